@@ -78,10 +78,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     let metrics = Arc::new(Metrics::new(level, kvd_api::ETCD_VERSION));
     metrics.slow_request.set_limit(monitoring.slow_request);
     metrics.slow_apply.set_limit(monitoring.slow_apply);
-    for (name, stage, on) in settings.feature_gates.all() {
-        let gate = metrics.feature_enabled.with_label_values(&[name, stage]);
-        gate.set(i64::from(on));
-    }
+    settings.export(&metrics);
     let security = Security::open(settings, &metrics)?;
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     kvd_raft::ticks::begin();

@@ -42,6 +42,43 @@ fn an_unknown_flag_prints_the_usage_and_exits_2() {
 }
 
 #[test]
+fn a_mistyped_flag_gets_a_suggestion() {
+    for (line, correct) in [
+        ("--data_dir=x", "--data-dir?"),
+        ("--BackupTo=x", "--backup-to?"),
+        ("--listen-client-url=x", "--listen-client-urls?"),
+        ("--quota=1", "--quota-backend-bytes?"),
+        ("--config kvd.yaml", "write --config-file"),
+    ] {
+        let output = kvd(&Vec::from_iter(line.split(' ')));
+        assert!(!output.status.success(), "{line}");
+        let text = String::from_utf8(output.stderr).expect("text");
+        assert!(text.contains(correct), "{text}");
+    }
+}
+
+/// Cargo gives this test the same build variables as `cargo run`.
+#[test]
+fn build_variables_cause_no_warning() {
+    let variables = Vec::from_iter(
+        std::env::vars()
+            .filter(|(name, _)| name.ends_with("_RUSTC_VERSION") || name.ends_with("_GIT_SHA")),
+    );
+    assert!(!variables.is_empty(), "run this test with cargo");
+    let output = Command::new(env!("CARGO_BIN_EXE_kvd"))
+        .env_clear()
+        .envs(variables)
+        .arg("--heartbeat-interval=0")
+        .output()
+        .expect("run kvd");
+    let text = String::from_utf8(output.stderr).expect("text");
+    assert!(
+        text.contains("failed to verify flags") && !text.contains("unrecognized"),
+        "{text}"
+    );
+}
+
+#[test]
 fn a_refused_setting_is_a_log_line_and_exits_1() {
     let output = kvd(&["--experimental-local-address=127.0.0.1"]);
     assert_eq!(output.status.code(), Some(1));

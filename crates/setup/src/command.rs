@@ -61,6 +61,7 @@ pub fn prepare(
     }
     .map(str::to_owned);
     let from_file = file.is_some();
+    let has_config_flag = given.is_on_command_line("config");
     let read: Result<()> = match file {
         Some(path) => config_file::read(Path::new(&path)).map(|mut read| {
             note_ignored(&mut read, &given, environment);
@@ -68,6 +69,17 @@ pub fn prepare(
         }),
         None => env::apply(&mut given, environment),
     };
+    if has_config_flag {
+        given.note_misspelled("--config", "--config-file");
+    }
+    // ETCD_CONFIG only warns, because scripts around etcd may use it for their own purposes.
+    if !from_file
+        && environment
+            .get("KVD_CONFIG")
+            .is_some_and(|path| !path.is_empty())
+    {
+        given.note_misspelled("KVD_CONFIG", "KVD_CONFIG_FILE");
+    }
     let mut resolved = read.and_then(|()| {
         let mut settings = resolve(&mut given, from_file)?;
         settings.root_password = root_password::read(environment)?;
@@ -91,7 +103,7 @@ fn note_ignored(file: &mut Assignments, command_line: &Assignments, environment:
         .written()
         .map(|name| (format!("--{name}"), name));
     for (ignored, name) in flags.chain(env::given(environment)) {
-        if name != "config-file" {
+        if !matches!(name, "config-file" | "config") {
             file.note(move || {
                 warn!("{ignored} is ignored because a config file is given: set it in that file");
             });

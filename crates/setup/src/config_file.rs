@@ -11,7 +11,7 @@
 //! Differs from etcd: a name or token that looks like a number stays as it is written, where etcd
 //! takes `1.10` for `1.1`. Numbers and booleans may be quoted, and a duration may be a text (`5s`). A
 //! repeated key is an error, and so is an unknown key that resembles a setting of security or of the
-//! data's location.
+//! data's location. Keys such as `backup_to` are recorded as [misspelled](crate::misspelled).
 
 mod plain;
 
@@ -25,7 +25,7 @@ use tracing::{info, warn};
 
 use crate::error::{Error, Result, excerpt, unusable};
 use crate::flags::parse::{Assignments, Source};
-use crate::flags::table::{Flag, Group, Kind, find};
+use crate::flags::table::{Flag, Group, Kind, find, strip_separators};
 use crate::flags::{secrets, value};
 
 /// Names of flags that are not keys of a file.
@@ -203,6 +203,9 @@ fn set(assignments: &mut Assignments, key: &str, flag: &str, value: &Value) -> R
         if named.is_none() && says_something {
             check_harmless(key)?;
         }
+        if let Some(correct) = correct_spelling(key) {
+            assignments.note_misspelled(key, &correct);
+        }
         let key = key.to_owned();
         assignments.note(move || warn!(key, "ignoring an unknown key in the config file"));
         return Ok(());
@@ -224,6 +227,26 @@ fn set(assignments: &mut Assignments, key: &str, flag: &str, value: &Value) -> R
 
 fn is_key(flag: &Flag) -> bool {
     flag.group != Group::Legacy && !NOT_IN_FILE.contains(&flag.name)
+}
+
+/// Returns the valid key that differs from the unknown `key` only in its separators, if there is one. Keys
+/// inside maps are written as `map.key`.
+fn correct_spelling(key: &str) -> Option<String> {
+    let (path, inner) = key.split_at(key.rfind('.').map_or(0, |dot| dot + 1));
+    // The flags behind the keys of a map share a prefix. Some keys have no flag of their name.
+    let (prefix, other_keys): (&str, &[&str]) = match path.split('.').next()? {
+        "" => ("", &["socket-options", "discovery-config"]),
+        "socket-options" => ("socket-", &[]),
+        "discovery-config" => ("discovery-", &["username", "insecure-skip-verify"]),
+        // `check_harmless` refuses TLS keys at every start, unless they are empty.
+        _ => return None,
+    };
+    crate::flags::table::all()
+        .filter(|flag| is_key(flag))
+        .filter_map(|flag| flag.name.strip_prefix(prefix))
+        .chain(other_keys.iter().copied())
+        .find(|name| *name != inner && strip_separators(name) == strip_separators(inner))
+        .map(|name| format!("{path}{name}"))
 }
 
 /// Checks that an unknown key may be ignored.
@@ -250,10 +273,6 @@ fn check_harmless(key: &str) -> Result<()> {
 fn is_near(key: &str, name: &str) -> bool {
     let name = strip_separators(name);
     levenshtein(&name, &strip_separators(key)) <= (name.len() / 5).min(2)
-}
-
-fn strip_separators(name: &str) -> String {
-    name.replace(['-', '_', ' '], "")
 }
 
 /// Turns a value into the text of a flag. Returns `None` if it is empty and etcd then uses the
@@ -466,6 +485,27 @@ mod tests {
     fn passes_over_unknown_keys_but_names_them() {
         let mut read = parsed("nonsense: 4\nraft-read-timeout: 1").expect("parse");
         assert_eq!(read.take_notes().len(), 2);
+    }
+
+    #[test]
+    fn keys_with_other_separators_are_recorded_with_their_correct_spelling() {
+        let read = parsed(
+            "BACKUP_TO: x\nautoCompactionRetention: 1h\npre_vote: false\ndiscovery_config: {}\n\
+             socket-options: {reuse_port: true}\ndiscovery-config: {client: {dial_timeout: 1s}}\n\
+             Log-Level: warn\nx-name: a\n.name: a\nproxy_dial_timeout: 1\n",
+        )
+        .expect("parse");
+        assert_eq!(
+            Vec::from_iter(read.misspelled().iter().map(|it| &it.correct)),
+            [
+                "backup-to",
+                "auto-compaction-retention",
+                "pre-vote",
+                "discovery-config",
+                "socket-options.reuse-port",
+                "discovery-config.client.dial-timeout"
+            ]
+        );
     }
 
     #[test]

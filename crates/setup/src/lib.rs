@@ -28,6 +28,7 @@ pub mod flags;
 pub mod gates;
 pub mod join;
 pub mod memory;
+pub mod misspelled;
 pub mod notes;
 pub mod ports;
 mod quota;

@@ -16,7 +16,7 @@ use crate::auto::early::Ports;
 use crate::discovery::{registry, srv, srv::SystemRecords};
 use crate::ports::Security;
 use crate::settings::{ClusterState, Discovery, Settings, SystemResolver};
-use crate::{auto, join, memory, quota, recovery, repair};
+use crate::{auto, join, memory, misspelled, quota, recovery, repair};
 
 /// Makes the data directory and `config` ready for a start. Returns the settings of autopilot.
 ///
@@ -83,7 +83,10 @@ async fn first_start(given: &Settings, security: &Security) -> anyhow::Result<Fi
         ClusterState::Auto => None,
         ClusterState::New => {
             settings.verify_bootstrap(&SystemResolver).await?;
-            join::has_been_bootstrapped(&settings, dialer).await?;
+            let state = join::has_been_bootstrapped(&settings, dialer).await?;
+            if state == ClusterState::New && settings.recovery.is_none() {
+                misspelled::check_bootstrap(&settings.misspelled)?;
+            }
             if let Discovery::Registry(registry) = &given.discovery {
                 settings.initial_cluster = registry::join(&settings, registry).await?;
             }

@@ -20,6 +20,7 @@ mod hosts;
 mod ipv6;
 mod maintenance;
 mod members;
+mod misspelled;
 mod no_space;
 mod quotas;
 mod rate_limits;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use kvd_tests::cluster::Cluster;
 use kvd_tests::production::{Production, TRAFFIC_KEY};
-use kvd_tests::wait;
+use kvd_tests::{printed, wait};
 
 #[tokio::test]
 async fn a_secured_cluster_serves_and_backs_up_its_traffic() -> Result<()> {
@@ -66,5 +67,66 @@ async fn one_deletion_is_found_and_undone_after_a_compaction() -> Result<()> {
         production.run("kvutl --version")?,
         production.run("kvutl version")?
     );
+    Ok(())
+}
+
+#[tokio::test]
+async fn doctor_passes_the_checklist_once_the_store_is_compacted() -> Result<()> {
+    let mut production = Production::prepare(&[])?;
+    production.cluster.members[0].add_arguments(&["--auto-compaction-retention=1h"]);
+    production.launch().await?;
+    // Other findings, such as a slow disk, depend on this machine.
+    let checklist =
+        "kvctl doctor --production --command-timeout=30s -w json | sed -n /production.md/p";
+    let findings = production.run(checklist)?;
+    ensure!(
+        findings.lines().count() == 1
+            && findings.contains("compaction is off")
+            && !findings.contains("m0"),
+        "{findings}"
+    );
+    production.run("kvctl put compact_rev_key 1")?;
+    assert_eq!(production.run(checklist)?, "");
+    Ok(())
+}
+
+#[tokio::test]
+async fn doctor_reports_the_checklist_of_a_default_member_only_on_request() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let with_flag = printed::at(&cluster.members[0], "! kvctl doctor --production")?;
+    let without_flag = String::from_utf8(cluster.members[0].kvctl(&["doctor"])?.stdout)?;
+    for problem in [
+        "1 voting member",
+        "m0: automatic compaction is off",
+        "m0: continuous backup is off",
+        "client port",
+        "peer port",
+        "authentication is off",
+    ] {
+        ensure!(with_flag.contains(problem), "{problem}: {with_flag}");
+        ensure!(!without_flag.contains(problem), "{without_flag}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs openssl"]
+async fn common_names_in_older_encodings_name_their_user_and_weak_keys_are_refused() -> Result<()> {
+    let production = Production::start(&[]).await?;
+    production.run(
+        r#"kvctl user add jörg --no-password; kvctl user grant-role jörg root
+        issue() {
+            printf '[req]\ndistinguished_name=dn\nstring_mask=MASK:%s\n[dn]\n' $1 >openssl.cnf
+            openssl req -config openssl.cnf -x509 -newkey rsa:$2 -nodes -utf8 -subj /CN=jörg \
+                -CA certs/ca.crt -CAkey certs/ca.key -keyout user.key -out user.crt
+            openssl asn1parse -in user.crt | grep -aq $3
+        }
+        export KVCTL_CERT=user.crt KVCTL_KEY=user.key
+        issue 4 2048 T61STRING; kvctl put a 1
+        issue 2048 2048 BMPSTRING; kvctl put a 2
+        issue 4 1024 T61STRING
+        printf 'GET /version HTTP/1.0\r\n\r\n' | openssl s_client -quiet -cipher DEFAULT@SECLEVEL=0 \
+            -cert user.crt -key user.key -connect ${KVCTL_ENDPOINTS##*/} 2>&1 | grep alert"#,
+    )?;
     Ok(())
 }

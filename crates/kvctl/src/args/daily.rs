@@ -188,6 +188,9 @@ pub(crate) struct DoctorArgs {
     /// List every health condition of every member, also the good and the unknown ones
     #[arg(long)]
     pub(crate) all: bool,
+    /// Also check the production checklist: cluster size, compaction, backup, mTLS and authentication
+    #[arg(long)]
+    pub(crate) production: bool,
     /// Apply the remedies that lose nothing, after asking: defragment, and disarm NOSPACE if there is room
     #[arg(long)]
     pub(crate) fix: bool,

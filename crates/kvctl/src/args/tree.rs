@@ -283,13 +283,15 @@ const EDIT_LONG: &str = "Opens a value in $VISUAL, $EDITOR or vi, and writes it 
 const EXPORT_LONG: &str = "Prints the keys below a prefix as JSON, one a line, with their leases.\n\n\
     $ kvctl export app/ > app.jsonl\n$ kvctl export --rev=120 | jq .key\n";
 
-const IMPORT_LONG: &str = "Writes the output of `kvctl export` or `etcdctl get -w json`, from a file or \
-    standard input. Skips keys that are there with the same value, and asks before it replaces \
+const IMPORT_LONG: &str = "Writes the output of `kvctl export`, `etcdctl get -w json` or \
+    `consul kv export`, from a file or standard input. \
+    Skips keys that are there with the same value, and asks before it replaces \
     others. It can run again after an interruption.\n\n$ kvctl import app.jsonl\n";
 
 const DOCTOR_LONG: &str = "Checks members, quorum, names, alarms, space, disks, network, clocks, \
     timers, certificates, versions and load. Prints \
-    each problem with its remedy. The exit status is 0 if there is none.\n\n$ kvctl doctor\n$ kvctl doctor --fix\n";
+    each problem with its remedy. The exit status is 0 if there is none.\n\n\
+    $ kvctl doctor\n$ kvctl doctor --fix\n$ kvctl doctor --production\n";
 
 const TOP_LONG: &str = "Shows members, calls, and the busiest prefixes, clients and users. Counts are those of \
     a second. The busiest names need the role root, and a server that is kvd. q ends it.\n\n\

@@ -133,7 +133,7 @@ impl<'a> Bootstrapper<'a> {
 
     /// Asks the other members until this one, whose disk is empty, knows how it begins.
     ///
-    /// Errors: the promise cannot be written to the disk.
+    /// Errors: the promise cannot be written to the disk, or a new cluster would ignore a setting.
     pub async fn begin(&self) -> anyhow::Result<Bootstrapped> {
         let mut read: Option<Instant> = None;
         loop {
@@ -204,6 +204,9 @@ impl<'a> Bootstrapper<'a> {
                     return Ok(None);
                 }
             }
+        }
+        if !self.has_any_started(round) {
+            crate::misspelled::check_bootstrap(&self.settings.misspelled)?;
         }
         if self.disk.promise().as_ref() != Some(&promise) {
             self.disk.set_promise(&promise)?;

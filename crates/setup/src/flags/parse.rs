@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvd_base::secret::Secret;
 use tracing::warn;
 
-use super::table::{Flag, Kind, Status, default_of, find};
+use super::table::{Flag, Kind, Status, default_of, find, most_similar};
 use super::{secrets, value};
 use crate::error::{Error, Result, excerpt, unusable};
+use crate::misspelled::Misspelled;
 use crate::notes::Note;
 
 /// The origin of a flag's value.
@@ -33,6 +34,7 @@ pub struct Assignments {
     /// The flags of the command line, by the names that it uses.
     written: BTreeSet<&'static str>,
     refused: Vec<(&'static str, &'static str)>,
+    misspelled: Vec<Misspelled>,
     notes: Vec<Note>,
 }
 
@@ -148,6 +150,20 @@ impl Assignments {
         self.notes.push(Note::new(log));
     }
 
+    /// Records that the setting `name` is ignored, and warns that it should be `correct`.
+    pub(crate) fn note_misspelled(&mut self, name: &str, correct: &str) {
+        let setting = Misspelled {
+            name: name.to_owned(),
+            correct: correct.to_owned(),
+        };
+        self.misspelled.push(setting.clone());
+        self.note(move || warn!("{setting}"));
+    }
+
+    pub(crate) fn misspelled(&self) -> &[Misspelled] {
+        &self.misspelled
+    }
+
     fn note_old_name(&mut self, flag: &'static Flag, new: &'static str) {
         self.note(move || {
             warn!(
@@ -205,6 +221,9 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
                 Some(argument)
             };
             return match positional.map(|word| secrets::shown(last_kind, word)) {
+                Some(word) if assignments.is_set("config") => Err(unusable(format!(
+                    "{word:?} is not a valid flag: write --config-file instead of --config"
+                ))),
                 Some(word) => Err(unusable(format!("{word:?} is not a valid flag"))),
                 None => Ok(Parsed::Run(assignments)),
             };
@@ -217,9 +236,7 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
             return match name {
                 "h" => Ok(Parsed::ShortHelp),
                 "help" => Ok(Parsed::Help),
-                _ => Err(Error::Usage(format!(
-                    "flag provided but not defined: -{name}"
-                ))),
+                _ => Err(unknown_flag(name)),
             };
         };
         last_kind = flag.kind;
@@ -228,6 +245,15 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
         })?;
     }
     Ok(Parsed::Run(assignments))
+}
+
+/// Returns etcd's error for an unknown flag, with a suggestion on a second line.
+fn unknown_flag(name: &str) -> Error {
+    let hint = most_similar(name).map(|flag| format!("\nDid you mean --{flag}?"));
+    Error::Usage(format!(
+        "flag provided but not defined: -{name}{}",
+        hint.unwrap_or_default()
+    ))
 }
 
 /// Returns the argument without its dashes, or `None` if the flags end there.

@@ -21,3 +21,28 @@ pub fn default_of(name: &str) -> &'static str {
 pub fn all() -> impl Iterator<Item = &'static Flag> {
     super::rows::FLAGS.iter().chain(super::legacy::FLAGS)
 }
+
+/// Returns the current flag that `typed` most likely stands for: one with nearly the same spelling, or else
+/// the shortest that begins with it. Returns `None` if there is neither.
+pub(crate) fn most_similar(typed: &str) -> Option<&'static str> {
+    let typed = strip_separators(&typed.to_lowercase());
+    let names = super::rows::FLAGS
+        .iter()
+        .map(|flag| flag.name)
+        .chain(["help"]);
+    let (distance, nearest) = names
+        .clone()
+        .map(|name| (strsim::osa_distance(&strip_separators(name), &typed), name))
+        .min()?;
+    if distance <= (typed.len() / 3).min(2) {
+        return Some(nearest);
+    }
+    names
+        .filter(|name| typed.len() >= 3 && strip_separators(name).starts_with(&typed))
+        .min_by_key(|name| name.len())
+}
+
+/// Removes the characters that separate the words of a name.
+pub(crate) fn strip_separators(name: &str) -> String {
+    name.replace(['-', '_', ' '], "")
+}

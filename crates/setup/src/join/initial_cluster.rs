@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use super::remote::{self, Cluster, Member};
 use super::version::{self, VersionMatch};
-use crate::settings::{Discovery, Resolve, Settings, same_places};
+use crate::settings::{ClusterState, Discovery, Resolve, Settings, same_places};
 
 /// Most time for an answer when a member joins. etcd: 10 s.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
@@ -100,10 +100,15 @@ async fn check_version(dialer: &dyn Dialer, cluster: &Cluster, own_id: u64) -> R
 /// A member that does not answer is logged and does not stop the start, because in a new cluster it
 /// may not run yet.
 ///
+/// Returns [`ClusterState::Existing`] if the other initial members already run the cluster.
+///
 /// Errors: name the member that answered, and the remedy.
-pub async fn has_been_bootstrapped(settings: &Settings, dialer: &dyn Dialer) -> Result<()> {
+pub async fn has_been_bootstrapped(
+    settings: &Settings,
+    dialer: &dyn Dialer,
+) -> Result<ClusterState> {
     let Some(own_urls) = settings.initial_cluster.get(&settings.member.name) else {
-        return Ok(());
+        return Ok(ClusterState::New);
     };
     let token = &settings.member.initial_cluster_token;
     let id = identity::member_id(&urls::texts(own_urls), token);
@@ -121,6 +126,7 @@ pub async fn has_been_bootstrapped(settings: &Settings, dialer: &dyn Dialer) -> 
     let urls = others(settings);
     let limit = BOOTSTRAPPED_LIMIT.max(settings.member.election_timeout);
     let asking = urls.iter().map(|url| remote::cluster(dialer, url, limit));
+    let mut state = ClusterState::New;
     let mut failures = Vec::new();
     for (url, answer) in urls.iter().zip(tasks::join_all(asking).await) {
         let cluster = match answer {
@@ -133,6 +139,9 @@ pub async fn has_been_bootstrapped(settings: &Settings, dialer: &dyn Dialer) -> 
         // Members publish their URLs once the cluster has a leader.
         let mut started = cluster.members.clone();
         started.retain(|member| !member.client_urls.is_empty());
+        if !started.is_empty() {
+            state = ClusterState::Existing;
+        }
         let url = &cluster.url;
         ensure!(
             started.iter().all(|member| member.id != id),
@@ -160,7 +169,7 @@ pub async fn has_been_bootstrapped(settings: &Settings, dialer: &dyn Dialer) -> 
              a new cluster starts"
         );
     }
-    Ok(())
+    Ok(state)
 }
 
 /// Returns the peer URLs of all other members, sorted.

@@ -15,6 +15,7 @@ mod discovery;
 mod follow;
 mod logs;
 mod member;
+mod metrics;
 mod reader;
 mod resolve;
 pub(crate) mod root_password;

@@ -71,6 +71,7 @@ pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
         worker_threads: read.positive_size("worker-threads"),
         feature_gates,
         log,
+        misspelled: given.misspelled().to_vec(),
     };
     given.add_notes(tls_notes);
     finish(&mut settings, given).map(|()| settings)

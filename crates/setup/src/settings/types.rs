@@ -12,6 +12,7 @@ use serde::Deserialize;
 
 use super::discovery::Discovery;
 use crate::gates::FeatureGates;
+use crate::misspelled::Misspelled;
 
 use super::autopilot::Autopilot;
 
@@ -85,6 +86,8 @@ pub struct Settings {
     pub feature_gates: FeatureGates,
     /// The `--log-*` flags.
     pub log: LogSettings,
+    /// The settings that are ignored because of their spelling.
+    pub misspelled: Vec<Misspelled>,
 }
 
 impl Settings {

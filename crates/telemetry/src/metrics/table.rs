@@ -309,6 +309,10 @@ metrics! {
     debugging_mvcc_keys: IntGauge = "etcd_debugging_mvcc_keys_total";
     /// The version of kvd that is running. 1 for 'version' label with current version.
     build_info: IntGaugeVec = "kvd_build_info" ["version"];
+    /// 1 if auto_compaction, client_mtls or peer_mtls is configured on this member, 0 otherwise.
+    setting_enabled: IntGaugeVec = "kvd_setting_enabled" ["setting"];
+    /// 1 for each setting that this member ignores because its name is misspelled.
+    setting_misspelled: IntGaugeVec = "kvd_setting_misspelled" ["name", "correct"];
     /// 1 for the current state of each health condition: good, bad or unknown.
     health_condition: IntGaugeVec = "kvd_health_condition" ["condition", "state"];
     /// The protocol level that the cluster uses.

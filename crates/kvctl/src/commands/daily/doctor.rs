@@ -7,6 +7,7 @@ mod copies;
 mod fix;
 mod limits;
 mod names;
+mod production;
 mod waiting;
 
 use std::collections::BTreeSet;
@@ -72,6 +73,9 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
     };
     if args.fix && fix::fix(globals, &session, &examination, args.yes, to).await? {
         examination = examine_patiently(&client).await?;
+    }
+    if args.production {
+        production::check(&client, &mut examination).await;
     }
     if args.all {
         list_conditions(&examination.reports, json, to)?;

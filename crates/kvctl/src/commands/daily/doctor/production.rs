@@ -1,0 +1,234 @@
+//! `doctor --production`: checks the cluster against the checklist in `docs/production.md`.
+//!
+//! Members report their settings as metrics. A setting that cannot be read is a finding too, so that exit
+//! code 0 means that every check has passed.
+
+use std::collections::BTreeSet;
+
+use kvd_base::escape;
+use kvd_base::urls::Url;
+use kvd_client::{Client, GetOptions};
+use kvd_health::Finding;
+
+use super::Examination;
+use crate::commands::cluster::roster::Contact;
+use crate::commands::daily::counted;
+use crate::commands::daily::metrics::Metrics;
+
+const CHECKLIST: &str = "docs/production.md#checklist";
+/// kube-apiserver writes this key each time that it compacts the store.
+const KUBERNETES_COMPACTION_KEY: &str = "compact_rev_key";
+
+/// Adds the findings and notes of the checklist to `examination`.
+pub(super) async fn check(client: &Client, examination: &mut Examination) {
+    let members = Vec::from_iter(
+        examination
+            .contacts
+            .iter()
+            .map(|it| MemberSettings::new(it, examination)),
+    );
+    let mut findings = Vec::from_iter(check_size(&examination.contacts));
+    findings.extend(check_compaction(client, &members, &mut examination.notes).await);
+    findings.extend(check_settings(&members));
+    findings.extend(check_authentication(client).await);
+    findings.extend(members.iter().flat_map(check_spelling));
+    examination
+        .findings
+        .extend(findings.into_iter().map(|finding| Finding {
+            runbook: Some(CHECKLIST.to_owned()),
+            ..finding
+        }));
+    // Members behind one proxy also share a host, so this is not a finding.
+    if let Some(host) = shared_host(&examination.contacts) {
+        examination.notes.push(format!(
+            "several members have the host {}: make sure that they run on separate machines",
+            escape::line(&host)
+        ));
+    }
+    examination.notes.push(
+        "check these yourself: SSDs, a copy of the backup key, a restore drill, alerts, client endpoints \
+         and tenant limits".to_owned(),
+    );
+}
+
+struct MemberSettings {
+    name: String,
+    /// Empty if the member has not answered.
+    metrics: Metrics,
+}
+
+impl MemberSettings {
+    fn new(contact: &Contact, examination: &Examination) -> MemberSettings {
+        let report = examination
+            .reports
+            .iter()
+            .find(|it| it.view.member.id == contact.member.id);
+        let metrics = match report {
+            // The client URL serves only gRPC.
+            Some(report) if report.metrics.0.is_empty() => {
+                Metrics(report.view.inspection.metrics.clone())
+            }
+            Some(report) => report.metrics.clone(),
+            None => Metrics::default(),
+        };
+        MemberSettings {
+            name: contact.name(),
+            metrics,
+        }
+    }
+
+    /// Returns false for etcd, kvd up to 0.3.0, and a member that has not answered.
+    fn are_known(&self) -> bool {
+        self.metrics
+            .each("kvd_setting_enabled", "setting")
+            .next()
+            .is_some()
+    }
+
+    fn is_off(&self, setting: &str) -> bool {
+        self.metrics
+            .by("kvd_setting_enabled", "setting")
+            .get(setting)
+            == Some(&0.0)
+    }
+}
+
+/// Returns one finding that names all affected members, or `None` if there are none.
+fn check_each(
+    members: &[MemberSettings],
+    is_affected: fn(&MemberSettings) -> bool,
+    problem: &str,
+    remedy: &str,
+) -> Option<Finding> {
+    let names = Vec::from_iter(
+        members
+            .iter()
+            .filter(|it| is_affected(it))
+            .map(|it| &it.name[..]),
+    );
+    (!names.is_empty()).then(|| Finding::new(format!("{}: {problem}", names.join(", ")), remedy))
+}
+
+fn check_size(contacts: &[Contact]) -> Option<Finding> {
+    let voters = contacts
+        .iter()
+        .filter(|it| !it.member.is_learner && !it.lacks_vote)
+        .count();
+    let consequence = match voters {
+        0..3 => "so it cannot survive a member failure".to_owned(),
+        _ if voters.is_multiple_of(2) => {
+            format!("which tolerate no more failures than {}", voters - 1)
+        }
+        _ => return None,
+    };
+    Some(Finding::new(
+        format!(
+            "the cluster has {}, {consequence}",
+            counted(voters as u64, "voting member")
+        ),
+        "Run three or five members on separate machines.",
+    ))
+}
+
+/// Only the leader compacts, but any member can become the leader.
+async fn check_compaction(
+    client: &Client,
+    members: &[MemberSettings],
+    notes: &mut Vec<String>,
+) -> Option<Finding> {
+    let finding = check_each(
+        members,
+        |it| it.is_off("auto_compaction"),
+        "automatic compaction is off",
+        "Set --auto-compaction-retention=1h on every member, unless kube-apiserver compacts the store. \
+         Without compaction, the history grows until the store is full.",
+    )?;
+    match client
+        .get(KUBERNETES_COMPACTION_KEY, GetOptions::new().serializable())
+        .await
+    {
+        Ok(response) if response.kvs.is_empty() => {}
+        Ok(_) => {
+            notes.push(format!(
+                "{}, but kube-apiserver has compacted this store",
+                finding.problem
+            ));
+            return None;
+        }
+        Err(error) => notes.push(format!(
+            "cannot tell whether kube-apiserver compacts the store: {error}"
+        )),
+    }
+    Some(finding)
+}
+
+fn check_settings(members: &[MemberSettings]) -> impl Iterator<Item = Finding> {
+    let findings = [
+        check_each(
+            members,
+            |it| !it.are_known(),
+            "the compaction, backup and TLS settings cannot be checked",
+            "Only running kvd members newer than 0.3.0 report their settings. Start or upgrade these \
+             members, or check their settings by hand.",
+        ),
+        check_each(
+            members,
+            |it| it.are_known() && it.metrics.sum("kvd_backup_enabled") == 0.0,
+            "continuous backup is off",
+            "Set --backup-to to the same destination on every member.",
+        ),
+        check_each(
+            members,
+            |it| it.is_off("client_mtls"),
+            "the client port accepts connections without mTLS",
+            "Listen only on https:// client URLs, and set --cert-file, --key-file, --trusted-ca-file and \
+             --client-cert-auth. `kvctl certs member NAME HOST` creates the files.",
+        ),
+        check_each(
+            members,
+            |it| it.is_off("peer_mtls"),
+            "the peer port accepts connections without mTLS",
+            "Anyone who reaches that port can read the whole store. Listen only on https:// peer URLs, and \
+             set --peer-cert-file, --peer-key-file, --peer-trusted-ca-file and --peer-client-cert-auth.",
+        ),
+    ];
+    findings.into_iter().flatten()
+}
+
+async fn check_authentication(client: &Client) -> Option<Finding> {
+    match client.auth_status().await {
+        Ok(status) if status.enabled => None,
+        Ok(_) => Some(Finding::new(
+            "authentication is off, so every client can read and change all keys".to_owned(),
+            "Create users and roles for your clients. Then run `kvctl user add root` and `kvctl auth enable`.",
+        )),
+        Err(error) => Some(Finding::new(
+            format!("cannot check whether authentication is on: {error}"),
+            "Run this command again as root, while the cluster has a quorum.",
+        )),
+    }
+}
+
+fn check_spelling(member: &MemberSettings) -> impl Iterator<Item = Finding> {
+    let names = member.metrics.each("kvd_setting_misspelled", "name");
+    let corrections = member.metrics.each("kvd_setting_misspelled", "correct");
+    names.zip(corrections).map(|((name, _), (correct, _))| {
+        Finding::new(
+            format!("{} ignores the setting {}", member.name, escape::line(&name)),
+            format!(
+                "Remove it, or check what it would change and write {} instead. Then restart the member.",
+                escape::line(&correct)
+            ),
+        )
+    })
+}
+
+/// Returns a host that is in the peer URLs of several members.
+fn shared_host(contacts: &[Contact]) -> Option<String> {
+    let mut seen = BTreeSet::new();
+    contacts
+        .iter()
+        .filter_map(|it| Url::parse(it.member.peer_ur_ls.first()?).ok())
+        .filter_map(|url| Some(url.host_and_port()?.0.to_owned()))
+        .find(|host| !seen.insert(host.clone()))
+}

@@ -1,0 +1,50 @@
+//! Exports settings as metrics, from which `kvctl doctor --production` reads them.
+
+use kvd_base::urls::Url;
+use kvd_net::tls;
+use kvd_state::config::AutoCompaction;
+use kvd_telemetry::metrics::Metrics;
+
+use super::Settings;
+
+impl Settings {
+    /// Sets the metrics that describe these settings.
+    pub fn export(&self, metrics: &Metrics) {
+        for (name, stage, on) in self.feature_gates.all() {
+            let gate = metrics.feature_enabled.with_label_values(&[name, stage]);
+            gate.set(i64::from(on));
+        }
+        let client_urls = [&self.listen_client_urls[..], &self.listen_client_http_urls].concat();
+        for (setting, on) in [
+            (
+                "auto_compaction",
+                !matches!(self.member.auto_compaction, AutoCompaction::Off),
+            ),
+            ("client_mtls", requires_mtls(&client_urls, &self.client_tls)),
+            (
+                "peer_mtls",
+                requires_mtls(&self.listen_peer_urls, &self.peer_tls),
+            ),
+        ] {
+            metrics
+                .setting_enabled
+                .with_label_values(&[setting])
+                .set(i64::from(on));
+        }
+        for setting in &self.misspelled {
+            metrics
+                .setting_misspelled
+                .with_label_values(&[&setting.name, &setting.correct])
+                .set(1);
+        }
+    }
+}
+
+/// Returns true if every TCP listener requires a certificate. A generated server certificate does not count,
+/// because the other side cannot verify it.
+fn requires_mtls(urls: &[Url], options: &tls::Options) -> bool {
+    let is_mutual = !options.is_empty() && options.wants_client_certificate();
+    urls.iter()
+        .map(Url::scheme)
+        .all(|scheme| scheme.is_unix() || scheme.is_tls() && is_mutual)
+}

@@ -1,0 +1,128 @@
+//! Misspelled settings stop a new, empty cluster, and no other start.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
+use kvd_tests::{printed, wait};
+
+const SOON: Duration = Duration::from_secs(60);
+const FLAG: &str = "--config=kvd.yaml";
+const WARNING: &str = "--config has no effect: write --config-file instead";
+
+/// Starts the first member twice, because a refusal must leave nothing that makes the next start a restart.
+async fn expect_refusal(cluster: &mut Cluster, reason: &str) -> Result<()> {
+    let initial_cluster = cluster.initial_cluster().to_owned();
+    let member = &mut cluster.members[0];
+    for _ in 0..2 {
+        member.start(&initial_cluster)?;
+        assert_eq!(member.wait_exit(SOON).await?.code(), Some(1));
+        let log = member.log();
+        let last = log.lines().last().context("a log line")?;
+        ensure!(
+            last.contains("new, empty cluster") && last.contains(reason),
+            "{log}"
+        );
+    }
+    Ok(())
+}
+
+fn expect_finding(member: &Member, setting: &str) -> Result<()> {
+    let findings = printed::at(member, "! kvctl doctor --production")?;
+    let expected = format!("{} ignores the setting {setting}\n", member.name());
+    ensure!(findings.contains(&expected), "{findings}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_refuses_the_config_flag_and_variable() -> Result<()> {
+    expect_refusal(&mut Cluster::prepare(3, &[FLAG])?, WARNING).await?;
+    let mut cluster = Cluster::prepare(1, &[])?;
+    cluster.members[0].set_variable("KVD_CONFIG", "kvd.yaml");
+    expect_refusal(&mut cluster, "write KVD_CONFIG_FILE").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_misspelled_key_stops_the_first_start_but_not_a_restart() -> Result<()> {
+    for has_autopilot in [false, true] {
+        let mut cluster = Cluster::prepare(1, &[])?;
+        let file = cluster.folder().join("kvd.yaml");
+        let member = &mut cluster.members[0];
+        member.add_arguments(&[&format!("--config-file={}", file.display())]);
+        let mut correct = format!(
+            "name: m0\ndata-dir: {}\nlisten-client-urls: {client}\nadvertise-client-urls: {client}\n\
+             listen-peer-urls: {peer}\ninitial-advertise-peer-urls: {peer}\n",
+            member.data_dir().display(),
+            client = member.client_url(),
+            peer = member.peer_url(),
+        );
+        if has_autopilot {
+            correct += &format!(
+                "initial-cluster-state: auto\nautopilot-bootstrap-expect: 1\ndiscovery-dns: {}\n",
+                member.peer_address()
+            );
+        }
+        let misspelled = format!("{correct}auto_compaction_retention: 1h\n");
+        fs::write(&file, &misspelled)?;
+        expect_refusal(&mut cluster, "write auto-compaction-retention").await?;
+        fs::write(&file, correct)?;
+        cluster.start_all().await?;
+        cluster.members[0].terminate(SOON).await?;
+        fs::write(&file, misspelled)?;
+        cluster.restart(0).await?;
+        expect_finding(&cluster.members[0], "auto_compaction_retention")?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_and_added_members_join_with_a_warning() -> Result<()> {
+    let mut cluster = Cluster::prepare(3, &[])?;
+    let initial_cluster = cluster.initial_cluster().to_owned();
+    cluster.members[0].start(&initial_cluster)?;
+    cluster.restart(1).await?;
+    cluster.members[2].add_arguments(&[FLAG]);
+    cluster.restart(2).await?;
+
+    let mut added = Member::new("added", &cluster.folder().join("added"))?;
+    let add = format!("kvctl member add added --peer-urls={}", added.peer_url());
+    wait::until("the addition", SOON, || async {
+        printed::at(&cluster.members[0], &add)
+    })
+    .await?;
+    added.add_arguments(&[FLAG, "--initial-cluster-state=existing"]);
+    added.start(&format!("{initial_cluster},added={}", added.peer_url()))?;
+    added.wait_ready(SOON).await?;
+    ensure!(added.log().contains(WARNING), "{}", added.log());
+    expect_finding(&cluster.members[2], "--config")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_kinds_of_restore_start_with_a_warning() -> Result<()> {
+    let bucket = tempfile::tempdir()?;
+    let url = format!("file://{}", bucket.path().display());
+    let mut source = Cluster::start(1, &[&format!("--backup-to={url}")]).await?;
+    wait::until("a backup", SOON, || async {
+        printed::at(&source.members[0], "kvctl put a 1; kvctl backup now")
+    })
+    .await?;
+    source.members[0].terminate(SOON).await?;
+
+    let offline = Cluster::prepare(1, &[FLAG])?;
+    printed::succeed(&mut printed::shell(&format!(
+        "kvutl restore {url} --name=m0 --data-dir={} --initial-cluster={} --initial-advertise-peer-urls={}",
+        offline.members[0].data_dir().display(),
+        offline.initial_cluster(),
+        offline.members[0].peer_url()
+    ))?)?;
+    let at_start = Cluster::prepare(1, &[FLAG, &format!("--restore-from={url}")])?;
+    for mut cluster in [offline, at_start] {
+        cluster.start_all().await?;
+        let member = &cluster.members[0];
+        assert_eq!(printed::at(member, "kvctl get a")?, "a\n1\n");
+        ensure!(member.log().contains(WARNING), "{}", member.log());
+    }
+    Ok(())
+}
