@@ -31,6 +31,23 @@ impl Tmpfs {
         Ok(Tmpfs { path })
     }
 
+    /// Adds a file that leaves `mebibytes` free.
+    ///
+    /// Errors: when less than that is free.
+    pub fn leave_free(&self, mebibytes: u64) -> Result<()> {
+        let file = fs::File::create(self.path.join("other-files"))?;
+        let file_system = rustix::fs::statvfs(&self.path)?;
+        let free = file_system.f_bavail * file_system.f_frsize;
+        ensure!(free > mebibytes << 20, "only {free} bytes are free");
+        let flags = rustix::fs::FallocateFlags::empty();
+        Ok(rustix::fs::fallocate(
+            &file,
+            flags,
+            0,
+            free - (mebibytes << 20),
+        )?)
+    }
+
     /// Changes the size to `mebibytes`.
     ///
     /// Errors: when the system refuses.

@@ -59,7 +59,7 @@ pub use inspect::{Inspection, examine, exists, inspect};
 pub use log::EntryPlace;
 pub use options::{Events, Options, StallLimits};
 pub use record::{Entry, LogId, Record, Vote};
-pub use spares::remove_spares;
+pub use spares::{Surplus, remove_spares};
 pub use votes::saved_memberships;
 pub use votes::{Doubt, VOTE_FILE};
 pub use writer::Done;

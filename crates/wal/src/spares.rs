@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +20,7 @@ use parking_lot::Mutex;
 use crate::disk::{Disk, RealDisk};
 use crate::error::{Error, Result};
 use crate::options::Options;
-use crate::segment::{Segment, Spare, is_spare, reserve_spare, spare_name};
+use crate::segment::{Segment, Spare, is_spare, reserve_spare, segment_number, spare_name};
 
 /// Bytes of zeros that are written and synced at once. A sync of the writer waits behind them.
 const ZERO_BYTES: u64 = 256 << 10;
@@ -53,6 +54,40 @@ pub fn remove_spares(dir: &Path) -> Result<()> {
         removed.map_err(|error| Error::io("remove a spare segment", &path, error))?;
     }
     Ok(())
+}
+
+/// The bytes that a log gives back when space is tight.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Surplus {
+    /// Spare files, which the next write removes.
+    pub spares: u64,
+    /// All segments but the newest. They are removed once the store has their entries on disk.
+    pub old_segments: u64,
+}
+
+impl Surplus {
+    /// Measures the log in `dir`, which may be open.
+    ///
+    /// Errors: the directory cannot be listed.
+    pub fn of(dir: &Path) -> io::Result<Surplus> {
+        let mut names = RealDisk::default().list(dir)?;
+        names.sort();
+        let mut surplus = Surplus::default();
+        let mut newest_segment = 0;
+        for name in names {
+            // The log may have removed the file since the listing.
+            let bytes = dir
+                .join(&name)
+                .metadata()
+                .map_or(0, |file| file.blocks() * 512);
+            if is_spare(&name) {
+                surplus.spares += bytes;
+            } else if segment_number(&name).is_some() {
+                surplus.old_segments += std::mem::replace(&mut newest_segment, bytes);
+            }
+        }
+        Ok(surplus)
+    }
 }
 
 enum Request {

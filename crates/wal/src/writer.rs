@@ -507,12 +507,15 @@ fn capacity(segment: &Segment, segment_bytes: u64) -> Result<u64> {
     Ok(size.min(segment_bytes))
 }
 
-/// Reserves a file for a segment. If the disk has no room for a whole segment, the file is shorter,
-/// but has room for a frame of `length`.
+/// Reserves a file for a segment. If space is tight or the disk has no room for a whole segment, the file is
+/// shorter, but has room for a frame of `length`.
 pub(crate) fn reserve(options: &Options, path: &Path, length: u64) -> Result<Spare> {
     let disk = options.disk.as_ref();
     let least = SEGMENT_HEADER_BYTES + STATE_BYTES_MAX + length;
     let mut bytes = options.segment_bytes;
+    if options.space_is_tight.load(Ordering::Relaxed) {
+        bytes = (bytes / 4).max(least);
+    }
     loop {
         match reserve_spare(disk, path.to_owned(), bytes) {
             Err(Error::NoSpace { .. }) if bytes > least => {

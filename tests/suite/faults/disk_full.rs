@@ -158,6 +158,39 @@ async fn a_disk_with_log_and_store_gets_full_and_comes_out_of_it() -> Result<()>
     fill(None, BOTH, &[]).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
+async fn spare_and_old_log_files_raise_no_alarm() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &[])?;
+    let disk = Tmpfs::mount(&cluster.members[0].data_dir(), 600)?;
+    cluster.start_all().await?;
+    for number in 0..60 {
+        put(&cluster, 0, number).await?;
+    }
+    let member = &cluster.members[0];
+    // Flushes the store.
+    member
+        .maintenance()
+        .await?
+        .defragment(DefragmentRequest {})
+        .await?;
+    ensure!(
+        member
+            .data_dir()
+            .join("member/wal")
+            .read_dir()?
+            .flatten()
+            .any(|file| file.file_name().to_string_lossy().starts_with("spare-"))
+    );
+    // The reserve is 150 MiB, and the spare has 64. These puts also need the next segment.
+    disk.leave_free(135)?;
+    for number in 60..80 {
+        put(&cluster, 0, number).await?;
+    }
+    ensure!(!member.log().contains("NOSPACE"), "{}", member.log());
+    Ok(())
+}
+
 /// Another file takes all the remaining space while the member is down. The store had flushed
 /// nothing, and the log has no spare files that could be removed.
 #[tokio::test(flavor = "multi_thread")]

@@ -15,6 +15,9 @@
 //!
 //! Other programs may fill the disk too. So a part of the reserve is a file, `member/reserve`. A
 //! member that starts on a full disk removes it, and has room to start and to delete.
+//!
+//! Files that the member is about to remove count as free, so that they never raise the alarm: the log's
+//! [`Surplus`] and temporary copies. Those that may stay for a while count up to half of the reserve.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,8 +25,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use kvd_mvcc::DiskSpace;
+use kvd_raft::wal::Surplus;
+use parking_lot::Mutex;
 
 /// Largest reserve on the disk of the store, and on a separate disk of the log.
 const STORE_RESERVE_MAX: u64 = 256 << 20;
@@ -37,10 +43,17 @@ const LOG_PART: u64 = 16;
 const HELD_MAX: u64 = 64 << 20;
 const HELD_PART: u64 = 8;
 
+/// Time that a file system may take to free the blocks of a file whose name is gone.
+const FREEING: Duration = Duration::from_millis(250);
+
 /// The disks of one member.
 #[derive(Debug)]
 pub struct Space {
+    /// The store is on the first disk, and the log on the last.
     disks: Vec<Disk>,
+    wal_dir: PathBuf,
+    /// The surplus of the log that counts, and the time since which a smaller one has been measured.
+    surplus: Mutex<(Surplus, Option<Instant>)>,
     /// The path of the reserve file.
     held: PathBuf,
     /// Set while space is tight. The log reads it.
@@ -122,12 +135,15 @@ impl Space {
         }
         let space = Space {
             disks,
+            wal_dir: wal_dir.to_owned(),
+            surplus: Mutex::default(),
             held: member_dir.join("reserve"),
             tight: Arc::default(),
             credit: AtomicU64::new(0),
             passing: Arc::default(),
         };
-        if let Some(room) = space.measure(0) {
+        // A start needs room before the log can give any back.
+        if let Some(room) = space.measure_with(0, Surplus::default) {
             space.release(wal_dir);
             tracing::warn!(
                 disk = %room.path.display(),
@@ -154,6 +170,12 @@ impl Space {
         let room = self.disks.first()?.room().ok()?;
         let needed = room.reserve.saturating_mul(2).saturating_add(bytes);
         (room.free < needed).then_some(room)
+    }
+
+    /// Returns true if `bytes` more would leave the disk of the store less than 1.25 reserves.
+    pub fn is_near_reserve(&self, bytes: u64) -> bool {
+        let room = self.disks[0].room();
+        room.is_ok_and(|room| room.free.saturating_sub(bytes) < room.reserve + room.reserve / 4)
     }
 
     /// Returns a test if a log file may grow by a number of bytes. On a disk of the member it must leave
@@ -246,10 +268,28 @@ impl Space {
 
     /// Measures the disks, less `waiting` bytes. Returns one that is nearly full, if any.
     pub fn measure(&self, waiting: u64) -> Option<Room> {
+        self.measure_with(waiting, || self.log_surplus())
+    }
+
+    /// Returns the surplus of the log. Removed files continue to count for [`FREEING`].
+    fn log_surplus(&self) -> Surplus {
+        // The log itself reports a directory that cannot be read.
+        let current = Surplus::of(&self.wal_dir).unwrap_or_default();
+        let (surplus, shrunk_at) = &mut *self.surplus.lock();
+        let has_shrunk =
+            current.spares + current.old_segments < surplus.spares + surplus.old_segments;
+        if !has_shrunk || shrunk_at.get_or_insert_with(Instant::now).elapsed() > FREEING {
+            *surplus = current;
+            *shrunk_at = None;
+        }
+        *surplus
+    }
+
+    fn measure_with(&self, waiting: u64, log_surplus: impl Fn() -> Surplus) -> Option<Room> {
         let mut low = None;
         let mut tight = false;
         let mut credit = u64::MAX;
-        for disk in &self.disks {
+        for (index, disk) in self.disks.iter().enumerate() {
             let room = match disk.room() {
                 Ok(room) => room,
                 // The next write reports the fault.
@@ -263,7 +303,13 @@ impl Space {
             tight |= left < 2 * room.reserve;
             // A write takes room in the log, in the store and in copies of its pages.
             credit = credit.min(left.saturating_sub(room.reserve) / 8);
-            if left < room.reserve {
+            let mut usable = room.free.saturating_add(passing);
+            if tight && index + 1 == self.disks.len() {
+                let surplus = log_surplus();
+                let old_segments = surplus.old_segments.min(room.reserve / 2 - passing);
+                usable = usable.saturating_add(surplus.spares + old_segments);
+            }
+            if usable.saturating_sub(waiting) < room.reserve {
                 low.get_or_insert(room);
             }
         }
