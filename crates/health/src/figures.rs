@@ -170,10 +170,18 @@ impl Figures<'_> {
             (_, hours) => format!("expires in {}", counted(hours / 24, "day")),
         };
         let cause = format!("a certificate on the {port} port of {} {when}", self.name);
+        let mut remedy =
+            "Write the new one over its file. The member reads it without a restart.".to_owned();
+        if port == "peer" && seconds_left <= 0 {
+            remedy.push_str(
+                " Restart no member until all are renewed: established peer connections continue, but new \
+                 ones are refused.",
+            );
+        }
         Condition::checked(
             &format!("{port}_certificates"),
             (seconds_left < RENEWAL).then_some(cause),
-            "Write the new one over its file. The member reads it without a restart.",
+            remedy,
         )
     }
 

@@ -8,5 +8,6 @@ mod production;
 mod rest;
 mod secrets;
 mod tls;
+mod tls_expiry;
 mod tls_ports;
 mod tls_rotation;

@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use kvd_base::clock::unix_seconds;
 use kvd_raft::Connection;
 use kvd_tls::Certificate;
 use rustls::server::Acceptor;
@@ -151,7 +152,7 @@ impl Live {
         // The files may have changed during the handshake, before the registry knew the connection.
         if self.generation() != generation
             && let Some(verifier) = &self.material().client_verifier
-            && let Err(error) = verifier.verify_again(certificates)
+            && let Err(error) = verifier.verify_again(certificates, unix_seconds())
         {
             return Err(reject(&certificate, kvd_tls::explain(&error)));
         }

@@ -1,4 +1,7 @@
 //! Connects to other members, with TLS if their URLs say so.
+//!
+//! After the TLS files have changed, a member replaces its connections. It first tests that new ones work:
+//! while another member's certificate is expired, the established connections are the only way to it.
 
 use std::fmt;
 use std::future::Future;
@@ -6,15 +9,19 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use kvd_base::clock::unix_seconds;
+use kvd_base::log_limit::LogLimit;
 use kvd_base::tasks;
 use kvd_base::urls::Url;
 use kvd_raft::{Connection, Dialer, Dialing, Hints, PlainDialer};
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -26,6 +33,10 @@ use super::trust::verify_again;
 
 /// Most time for a handshake with another member.
 const HANDSHAKE: Duration = Duration::from_secs(5);
+/// Time between two tests of new connections.
+const TEST_PAUSE: Duration = Duration::from_secs(2);
+/// The preface of an HTTP/2 client, with an empty SETTINGS frame.
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// An address, and the URL whose host must be in the certificate at that address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,6 +81,45 @@ impl PeerDialer {
         })
     }
 
+    /// Waits until all connected members accept new connections, and then has the old ones replaced.
+    async fn adopt_generation(&self) {
+        let log_limit = LogLimit::one_a_minute();
+        loop {
+            let generation = self.live.generation();
+            let Err(error) = self.test_members().await else {
+                self.live
+                    .usable_generation
+                    .store(generation, Ordering::Release);
+                return;
+            };
+            if log_limit.allows("kept") {
+                tracing::warn!(
+                    %error,
+                    "keeping the established peer connections, because a new one fails: check the \
+                     certificates of both members before you restart either"
+                );
+            }
+            tokio::time::sleep(TEST_PAUSE).await;
+        }
+    }
+
+    async fn test_members(&self) -> io::Result<()> {
+        for (url, address) in self.live.registry.members() {
+            let greeting = async {
+                let mut connection = self.connect(0, &url, address, Hints::default()).await?;
+                // In TLS 1.3 only an answer shows that this member's certificate was accepted.
+                connection.write_all(HTTP2_PREFACE).await?;
+                connection.flush().await?;
+                connection.read_u8().await
+            };
+            timeout(2 * HANDSHAKE, greeting)
+                .await
+                .unwrap_or_else(|elapsed| Err(elapsed.into()))
+                .map_err(|error| named(&url, &error))?;
+        }
+        Ok(())
+    }
+
     /// Connects to the member `to` with the peer URL `url`.
     async fn connect_to_member(
         &self,
@@ -89,12 +139,12 @@ impl PeerDialer {
         &self,
         to: u64,
         url: &str,
-        at: Option<SocketAddr>,
+        address: Option<SocketAddr>,
         hints: Hints,
     ) -> io::Result<Box<dyn Connection>> {
         let parsed = Url::parse(url)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string()))?;
-        let at = at.map(|address| format!("http://{address}"));
+        let at = address.map(|address| format!("http://{address}"));
         if !parsed.scheme().is_tls() {
             let plain = at.unwrap_or_else(|| url.to_owned());
             return PlainDialer.dial_with(to, vec![plain], hints).await;
@@ -129,7 +179,7 @@ impl PeerDialer {
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let open = Open::new(
             certificates,
-            End::Member(name.clone()),
+            End::Member(name.clone(), address),
             url.to_owned(),
             closing.clone(),
         );
@@ -138,7 +188,7 @@ impl PeerDialer {
             // The files may have changed during the handshake, before the registry knew the
             // connection.
             let dialling = live.material().dialling().map_err(io::Error::other)?;
-            verify_again(&dialling.trust, certificates, &name)
+            verify_again(&dialling.trust, certificates, &name, unix_seconds())
                 .map_err(|error| io::Error::other(kvd_tls::explain(&error)))?;
         }
         Ok(Box::new(Watched {
@@ -185,7 +235,18 @@ impl Dialer for PeerDialer {
     }
 
     fn generation(&self) -> u64 {
-        self.live.generation()
+        let usable = self.live.usable_generation.load(Ordering::Acquire);
+        if usable != self.live.generation()
+            && let Ok(runtime) = Handle::try_current()
+            && let Ok(guard) = Arc::clone(&self.live.generation_test).try_lock_owned()
+        {
+            let dialer = self.clone();
+            tasks::spawn_on(&runtime, async move {
+                dialer.adopt_generation().await;
+                drop(guard);
+            });
+        }
+        usable
     }
 }
 

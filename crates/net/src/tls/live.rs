@@ -49,6 +49,10 @@ pub struct Live {
     material: ArcSwap<Material>,
     /// Increases when connections between members should be replaced.
     generation: AtomicU64,
+    /// The last generation in which all connected members accepted a new connection.
+    pub(super) usable_generation: AtomicU64,
+    /// Locked by the task that tests a newer generation.
+    pub(super) generation_test: Arc<tokio::sync::Mutex<()>>,
     pub(super) registry: Registry,
     pub(super) metrics: Arc<Metrics>,
     reading: Mutex<LastRead>,
@@ -94,6 +98,8 @@ impl Live {
             port,
             material: ArcSwap::from_pointee(material),
             generation: AtomicU64::new(0),
+            usable_generation: AtomicU64::new(0),
+            generation_test: Arc::default(),
             registry: Registry::default(),
             metrics,
             reading: Mutex::new(LastRead {
@@ -136,7 +142,7 @@ impl Live {
         self.material.load_full()
     }
 
-    /// See [`kvd_raft::Dialer::generation`].
+    /// Returns a number that grows when connections between members should be replaced.
     pub(super) fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
@@ -255,18 +261,32 @@ impl Live {
         });
     }
 
+    /// Checks an open connection against the current CAs and revocation list.
+    ///
+    /// A peer connection also passes as of its handshake, so that it survives an expiry. A CA that was
+    /// renewed since was not valid at that time, so the certificate's last valid second is tried as well.
+    fn recheck(&self, material: &Material, open: &Open, now: i64) -> Result<(), rustls::Error> {
+        let verdict = verify_open(material, open, now);
+        match self.port {
+            Port::Client => verdict,
+            Port::Peer => verdict
+                .or_else(|_| verify_open(material, open, open.not_after.min(now)))
+                .or_else(|_| verify_open(material, open, open.opened)),
+        }
+    }
+
     fn sweep(&self, all: bool, grace: Duration) {
         let material = self.material.load_full();
         let now = unix_seconds();
         let grace = |open: &Open| match open.end {
             End::Client => Duration::ZERO,
-            End::Member(_) => grace,
+            End::Member(..) => grace,
         };
-        let invalid = self
-            .registry
-            .sweep(all, now, |open| verify_open(&material, open), grace);
+        let invalid =
+            self.registry
+                .sweep(all, now, |open| self.recheck(&material, open, now), grace);
         for (open, error) in &invalid {
-            if matches!(open.end, End::Member(_)) {
+            if matches!(open.end, End::Member(..)) {
                 // New requests use a new connection. Open ones may finish on the old one.
                 self.generation.fetch_add(1, Ordering::AcqRel);
             }
@@ -285,14 +305,14 @@ impl Live {
     }
 }
 
-fn verify_open(material: &Material, open: &Open) -> Result<(), rustls::Error> {
+fn verify_open(material: &Material, open: &Open, time: i64) -> Result<(), rustls::Error> {
     match &open.end {
         End::Client => match &material.client_verifier {
-            Some(verifier) => verifier.verify_again(&open.chain),
+            Some(verifier) => verifier.verify_again(&open.chain, time),
             None => Ok(()),
         },
-        End::Member(name) => match material.dialling() {
-            Ok(dialling) => verify_again(&dialling.trust, &open.chain, name),
+        End::Member(name, _) => match material.dialling() {
+            Ok(dialling) => verify_again(&dialling.trust, &open.chain, name, time),
             Err(why) => Err(rustls::Error::General(why)),
         },
     }

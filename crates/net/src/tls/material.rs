@@ -72,7 +72,7 @@ impl Identity {
     }
 
     fn not_after(&self) -> Result<i64, Error> {
-        earliest(&self.cert_path, self.chain.iter().take(1))
+        earliest(&self.cert_path, self.chain.iter())
     }
 
     fn resolver(&self, provider: &CryptoProvider) -> Result<Arc<SingleCertAndKey>, Error> {

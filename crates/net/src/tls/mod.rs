@@ -12,7 +12,8 @@
 //! reloads them. If new files cannot be used, the old configuration stays and the error is logged.
 //! [`registry`] keeps each open connection that came with a certificate. When files change or a
 //! certificate expires, the connection is checked again, and closed if it would no longer be
-//! accepted.
+//! accepted. On the peer port an expiry alone closes nothing, because the certificates of all members
+//! usually expire together.
 //!
 //! [`trust`] decides which certificates are accepted: a chain to a trusted certificate
 //! (`kvd-tls`), the revocation list, and the lists of allowed names. [`san`] adds etcd's rule that

@@ -1,10 +1,12 @@
 //! Keeps the open connections that came with a certificate, and closes those that are no longer
 //! accepted.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvd_base::clock::unix_seconds;
 use kvd_tls::Certificate;
 use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -24,8 +26,8 @@ pub struct Closing {
 pub(super) enum End {
     /// A client or member that connected to this one.
     Client,
-    /// A member to which this one connected, by this name.
-    Member(ServerName<'static>),
+    /// A member to which this one connected, by this name, and at this address unless DNS resolved the name.
+    Member(ServerName<'static>, Option<SocketAddr>),
 }
 
 /// An open connection.
@@ -34,10 +36,12 @@ pub(super) struct Open {
     /// The certificates, with the other end's own first.
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) end: End,
-    /// The address or URL, for log lines.
+    /// The client's address, or the member's URL.
     pub(super) remote: String,
     /// The earliest expiry of the certificates, in seconds since 1970.
-    not_after: i64,
+    pub(super) not_after: i64,
+    /// The time of the handshake, in seconds since 1970.
+    pub(super) opened: i64,
     closing: Closing,
 }
 
@@ -54,6 +58,7 @@ impl Open {
             .collect();
         Open {
             not_after: next_expiry(&chain, i64::MIN),
+            opened: unix_seconds(),
             chain,
             end,
             remote,
@@ -126,6 +131,18 @@ impl Registry {
             id,
             state: Arc::clone(&self.state),
         }
+    }
+
+    /// Returns the URL and address of each member to which this one has an accepted connection.
+    pub(super) fn members(&self) -> BTreeSet<(String, Option<SocketAddr>)> {
+        let state = self.state.lock();
+        let entries = state.open.values().filter(|entry| entry.cut_at.is_none());
+        entries
+            .filter_map(|entry| match entry.open.end {
+                End::Member(_, address) => Some((entry.open.remote.clone(), address)),
+                End::Client => None,
+            })
+            .collect()
     }
 
     /// Checks connections again: all, or those with a certificate that expired before `now`, in

@@ -9,8 +9,8 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
-use kvd_base::clock::unix_time;
 use kvd_tls::{Certificate, Purpose, Roots, ServerTrust, names, signature};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
@@ -128,19 +128,22 @@ impl ClientVerifier {
         }
     }
 
-    /// Checks the certificates of an open connection again.
-    pub(super) fn verify_again(&self, certificates: &[CertificateDer<'_>]) -> Result<(), Error> {
+    /// Checks the certificates of an open connection again, as of `time` in seconds since 1970.
+    pub(super) fn verify_again(
+        &self,
+        certificates: &[CertificateDer<'_>],
+        time: i64,
+    ) -> Result<(), Error> {
         let (leaf, others) = certificates
             .split_first()
             .ok_or(Error::NoCertificatesPresented)?;
-        let verified = self.verify_client_cert(leaf, others, now());
+        let verified = self.verify_client_cert(leaf, others, to_unix_time(time));
         verified.map(drop)
     }
 }
 
-/// Returns the system's time, or 1970 if the clock is before it.
-fn now() -> UnixTime {
-    UnixTime::since_unix_epoch(unix_time())
+fn to_unix_time(seconds: i64) -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -198,15 +201,16 @@ pub(super) fn server_trust(
     }
 }
 
-/// Checks the certificates of an open connection to a member again.
+/// Checks the certificates of an open connection to a member again, as of `time` in seconds since 1970.
 pub(super) fn verify_again(
     trust: &ServerTrust,
     certificates: &[CertificateDer<'_>],
     name: &ServerName<'_>,
+    time: i64,
 ) -> Result<(), Error> {
     let (leaf, others) = certificates
         .split_first()
         .ok_or(Error::NoCertificatesPresented)?;
-    let verified = trust.verify_server_cert(leaf, others, name, &[], now());
+    let verified = trust.verify_server_cert(leaf, others, name, &[], to_unix_time(time));
     verified.map(drop)
 }
