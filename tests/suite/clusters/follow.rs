@@ -374,15 +374,15 @@ async fn a_read_only_copy_opens_when_the_old_cluster_is_lost() -> Result<()> {
     }
     cluster.start_all().await?;
     let new = client(&cluster)?;
-    ensure!(revision(&new).await? > last + 1_000_000);
+    // The source may have been restored several times, each with a bump of a billion.
+    let seen = last + 10 * 1_000_000_000;
+    ensure!(revision(&new).await? > seen);
     for (id, ttl) in [(7, 600), (8, 900), (9, 3600)] {
         let kept = new.lease_time_to_live(id, true).await?;
         ensure!(kept.granted_ttl == ttl, "{kept:?}");
     }
     let resumed = async {
-        let mut watch = new
-            .watch("a", WatchOptions::new().revision(last + 1))
-            .await?;
+        let mut watch = new.watch("a", WatchOptions::new().revision(seen)).await?;
         watch.next().await
     };
     ensure!(resumed.await.is_err_and(|error| error.is_compacted()));

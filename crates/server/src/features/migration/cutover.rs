@@ -37,8 +37,10 @@ use crate::error::{Error, Result};
 const USERS_WAIT: Duration = Duration::from_millis(500);
 /// TTL of leases that only their keys tell about, in seconds. Only a copy below protocol level 2 has such.
 const UNKNOWN_TTL: i64 = 60;
-/// Number of revisions by which a lost source cluster may have been ahead of the copy.
-const LOST_REVISIONS_MAX: i64 = 1_000_000_000;
+/// Number of revisions by which a lost source cluster may have been ahead of the copy. Each restore or
+/// forced start of the source usually adds a billion, and this clears hundreds of them. Revisions stay far
+/// below 2^53, up to which JavaScript's numbers are exact.
+const LOST_REVISIONS_MAX: i64 = 1_000_000_000_000;
 
 /// Makes this cluster the one that takes writes. Returns the last revision of the source cluster.
 ///
