@@ -401,8 +401,9 @@ fn outcome(ending: Option<Ending>, stopped: anyhow::Result<()>) -> anyhow::Resul
         Some(Ending::Damaged(_)) => return Ok(Exit::Restart),
         Some(Ending::Failed(failure)) => anyhow::bail!("{failure}"),
         Some(Ending::Removed) => info!(
-            remedy = "to join again, it needs an empty data directory and the flags that \
-                      `kvctl member replace` or `kvctl member add` has printed",
+            remedy = "save a snapshot first if the cluster may lack some of its writes. To join again, move \
+                      its data directory away, and use the flags that `kvctl member replace` or \
+                      `kvctl member add` has printed",
             "the member was removed from the cluster and ends"
         ),
         None => {}

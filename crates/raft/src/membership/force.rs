@@ -54,7 +54,8 @@ pub(crate) async fn alone(
         member = format!("{:x}", member.id),
         removed = ?others,
         "--force-new-cluster: this member is now the only one; never start the removed members \
-         again with their old data"
+         again with their old data. It may hold writes that this member lacks, so save a snapshot of each \
+         with `kvutl snapshot save` before you replace it"
     );
     Ok(())
 }

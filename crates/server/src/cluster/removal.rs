@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kvd_base::tasks;
-use kvd_state::datadir::identity;
+use kvd_state::datadir::{identity, remedies};
 
 use crate::replica::context::MemberContext;
 
@@ -12,6 +12,7 @@ pub(crate) async fn removed(member: &Arc<MemberContext>) {
     tracing::warn!(
         local_member_id = format!("{:x}", member.member_id),
         data_dir = %member.config.data_dir.display(),
+        remedy = remedies::save_removed(&member.config),
         "the member has been permanently removed from the cluster; the data-dir used by this \
          member must be moved away"
     );

@@ -45,10 +45,27 @@ fn member_flags(config: &Config, is_alone: bool) -> String {
 
 /// Returns the flags with which a restore makes the directories of this member.
 pub fn restore_flags(config: &Config, is_alone: bool) -> String {
+    format!(
+        "{} {}",
+        directory_flags(config),
+        member_flags(config, is_alone)
+    )
+}
+
+fn directory_flags(config: &Config) -> String {
     let mut flags = vec![path_flag("data-dir", &config.data_dir)];
     flags.extend(config.wal_dir.iter().map(|dir| path_flag("wal-dir", dir)));
-    flags.push(member_flags(config, is_alone));
     flags.join(" ")
+}
+
+/// Returns the step that must come before a removed member's data is given up. The member cannot tell
+/// whether an operator or a forced start has removed it.
+pub fn save_removed(config: &Config) -> String {
+    format!(
+        "If another member was started with --force-new-cluster, this data may hold the only copy of some \
+         writes: first save a snapshot with `kvutl snapshot save {} removed.db`, and keep the directory",
+        directory_flags(config)
+    )
 }
 
 /// Returns the ways out if no member has a healthy store, the one that loses least first. `is_alone` means
@@ -82,14 +99,9 @@ pub fn ways_out(config: &Config, is_alone: bool, has_whole_log: bool, may_start:
          instead of `restore URL`",
         restore_flags(config, is_alone)
     ));
-    let wal_dir = config
-        .wal_dir
-        .as_ref()
-        .map(|dir| format!(" {}", path_flag("wal-dir", dir)));
     ways.push(format!(
-        "To lose the damaged keys, first make that FILE with `kvutl snapshot save --skip-damaged {}{} FILE`",
-        path_flag("data-dir", &config.data_dir),
-        wal_dir.unwrap_or_default()
+        "To lose the damaged keys, first make that FILE with `kvutl snapshot save --skip-damaged {} FILE`",
+        directory_flags(config)
     ));
     if !is_alone {
         ways.push("Restore the same data for each other member, with its own flags".to_owned());

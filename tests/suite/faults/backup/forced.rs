@@ -105,3 +105,26 @@ async fn the_writes_that_a_survivor_lacked_are_reported_and_not_passed_over() ->
     })
     .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_returns_after_a_mistaken_force_tells_how_to_save_its_writes() -> Result<()> {
+    let mut cluster = Cluster::start(3, &[]).await?;
+    cluster.members[0].terminate(SOON).await?;
+    put(&cluster.members[1], "a", "only copy", 0).await?;
+    cluster.members[1].terminate(SOON).await?;
+    cluster.members[2].kill()?;
+    cluster.members[0].add_arguments(&["--force-new-cluster"]);
+    cluster.restart(0).await?;
+    let initial = cluster.initial_cluster().to_owned();
+    // It learns of its removal at the first start, and refuses the second.
+    for start in ["first", "second"] {
+        cluster.members[1].start(&initial)?;
+        cluster.members[1].wait_exit(SOON).await?;
+        let log = cluster.members[1].log();
+        let save = printed::command(&log, "kvutl snapshot save")?;
+        let line = format!("{save} && kvutl snapshot restore removed.db --data-dir={start}");
+        printed::succeed(printed::shell(&line)?.current_dir(cluster.folder()))?;
+        ensure!(read(&cluster.folder().join(start), "a")?.1.as_deref() == Some("only copy"));
+    }
+    Ok(())
+}
