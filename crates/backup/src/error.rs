@@ -30,6 +30,16 @@ pub enum Error {
         /// The answer.
         problem: String,
     },
+    /// The destination did not answer in time. The operation may take effect later.
+    #[error("{destination}: cannot {action}: no answer within {seconds} s")]
+    Timeout {
+        /// The URL.
+        destination: String,
+        /// The operation.
+        action: String,
+        /// The limit.
+        seconds: u64,
+    },
     /// An object that a listing had is gone.
     #[error("{0} is missing")]
     Missing(String),

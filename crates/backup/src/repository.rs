@@ -2,12 +2,10 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use percent_encoding::percent_decode_str;
 
 use crate::catalog::{Catalog, DamageMark};
 use crate::destination::cloud::Cloud;
@@ -58,12 +56,12 @@ impl Location {
         }
     }
 
-    /// Returns the objects.
+    /// Returns the objects. Does not access the destination, which may hang.
     ///
     /// Errors: [`Error::Store`] if settings or credentials are missing or cannot be read.
     pub fn open(&self) -> Result<Arc<dyn Objects>> {
         if let Some(folder) = self.0.strip_prefix("file://") {
-            return Ok(Arc::new(Folder::new(folder_path(folder))));
+            return Ok(Arc::new(Folder::new(folder)));
         }
         let (_, rest) = self.0.split_once("://").unwrap_or_default();
         let (_, path) = rest.split_once('/').unwrap_or_default();
@@ -75,14 +73,6 @@ fn refuse_url(safe_url: &str, problem: &str) -> Error {
     Error::Url {
         url: safe_url.to_owned(),
         problem: problem.to_owned(),
-    }
-}
-
-/// Returns the folder that the path of a `file://` URL names. File managers write a space as `%20`.
-fn folder_path(path: &str) -> PathBuf {
-    match percent_decode_str(path).decode_utf8() {
-        Ok(decoded) if !Path::new(path).exists() => PathBuf::from(&*decoded),
-        _ => PathBuf::from(path),
     }
 }
 
@@ -214,16 +204,6 @@ pub fn is_history(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_folder_may_be_spelled_with_escapes_or_as_it_is() {
-        let folder = tempfile::tempdir().unwrap();
-        let spelled = |name: &str| folder_path(&format!("{}/{name}", folder.path().display()));
-        assert_eq!(spelled("a%20b%C3%A4"), folder.path().join("a bä"));
-        assert_eq!(spelled("100% a"), folder.path().join("100% a"));
-        std::fs::create_dir(folder.path().join("a%20b")).unwrap();
-        assert_eq!(spelled("a%20b"), folder.path().join("a%20b"));
-    }
 
     #[test]
     fn urls_are_checked_and_their_secrets_are_not_repeated() {

@@ -19,7 +19,6 @@ pub struct SegmentWriter {
     chunks: u32,
     /// Bytes of the chunks so far.
     written: u64,
-    is_closed: bool,
     /// The chunks that are in the destination.
     uploaded: Vec<String>,
     waiting: Option<SpooledChunks>,
@@ -48,7 +47,6 @@ impl SegmentWriter {
             entries: BytesMut::new(),
             chunks: 0,
             written: 0,
-            is_closed: false,
             uploaded: Vec::new(),
             waiting: file.map(|file| SpooledChunks {
                 file,
@@ -68,21 +66,11 @@ impl SegmentWriter {
         self.put(false).await
     }
 
-    /// Takes no more entries.
-    ///
-    /// Errors: those of [`add`](SegmentWriter::add).
-    pub async fn close(&mut self) -> Result<()> {
-        self.is_closed = true;
-        self.put(true).await
-    }
-
     /// Ends the upload, after which the segment counts. Returns the number of bytes in the store.
     ///
     /// Errors: [`Error::Store`]. The segment may count even so.
     pub async fn finish(mut self) -> Result<u64> {
-        if !self.is_closed {
-            self.close().await?;
-        }
+        self.put(true).await?;
         if let Some(mut waiting) = self.waiting.take() {
             waiting.file.rewind().map_err(unreadable)?;
             for (name, length) in waiting.chunks {
@@ -115,8 +103,10 @@ impl SegmentWriter {
             self.uploaded.push(name);
             return Ok(());
         };
-        // The last chunk may arrive after all, and the delta must then be whole.
-        if self.segment.kind == Kind::Full || !self.is_closed {
+        // The last chunk may arrive after all, and the segment must then be whole.
+        let is_last = name == self.segment.chunk(self.chunks - 1, true);
+        let may_arrive = self.segment.kind == Kind::Delta || matches!(error, Error::Timeout { .. });
+        if !(is_last && may_arrive) {
             // The first error is the one to report, and a cleanup removes what stays.
             let _ = self.repository.delete(&self.history, &self.uploaded).await;
         }

@@ -38,6 +38,14 @@ use crate::store::Store;
 use crate::transfer::edits::WAIT_MAX;
 
 impl Store {
+    /// Returns true if a compaction has stopped waiting for the backup, and has records left to remove.
+    pub fn is_removing_records(&self) -> bool {
+        let parts = self.parts();
+        let finished = jobs::decode_revision(self.table_get(Table::Meta, FINISHED));
+        let is_unfinished = finished.is_ok_and(|it| it.unwrap_or(0) < parts.edits.removed());
+        !parts.queue.is_idle() && (is_unfinished || parts.edits.has_gap())
+    }
+
     /// Returns [`Error::Abandoned`] if a compaction or a rewrite has failed its own check since the start.
     pub fn abandoned_work(&self) -> Option<Error> {
         let work = (*self.parts().records.write_back.abandoned.lock())?;
@@ -212,7 +220,7 @@ fn wait_for_turn(parts: &StoreParts) -> Option<MutexGuard<'_, ()>> {
 /// the job was interrupted.
 fn wait_for_backup(parts: &StoreParts, revision: i64) -> bool {
     let begun = Instant::now();
-    while parts.edits.needs(revision) && begun.elapsed() < WAIT_MAX {
+    while may_be_needed(parts, revision) && begun.elapsed() < WAIT_MAX {
         if parts.queue.pause(HOLD_POLL) {
             return false;
         }
@@ -220,6 +228,12 @@ fn wait_for_backup(parts: &StoreParts, revision: i64) -> bool {
     parts.edits.begin_removal(revision);
     note(parts, WAITING, None);
     true
+}
+
+/// Returns true if the backup may need the records up to `revision`. After a gap, a reader of the store may
+/// be the full backup that begins the next chain. The job would have to wait for that reader anyway.
+fn may_be_needed(parts: &StoreParts, revision: i64) -> bool {
+    parts.edits.has_gap() && parts.records.compaction_held() || parts.edits.needs(revision)
 }
 
 /// Sets the entry `name` of [`Table::Meta`] to a revision, or removes it.

@@ -20,17 +20,10 @@ use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt, Retr
 
 use crate::destination::objects::{ListedObject, Objects};
 use crate::destination::profile;
+use crate::destination::timeout::{self, Request};
 use crate::error::{Error, Result};
 
-/// Time limit of a request that reads. A chunk is some MiB, so this allows for 100 KB/s.
-const REQUEST: Duration = Duration::from_secs(120);
 const CONNECT: Duration = Duration::from_secs(10);
-/// Time limit of a write or removal with all its tries, so that a store that works again is used soon.
-const ANSWER: Duration = Duration::from_secs(10);
-/// Bytes a second that a write has in addition.
-const WRITE_RATE: u64 = 100_000;
-/// The removal of an object has the time of a write of this size.
-const DELETE_BYTES: usize = 10_000;
 /// Number of tries after the first, and the time for all of them. The caller tries again later anyway.
 const RETRIES: usize = 3;
 const RETRY_FOR: Duration = Duration::from_secs(30);
@@ -135,32 +128,20 @@ impl Cloud {
             .to_owned()
     }
 
-    /// Waits for the answer to a request with a body of so many bytes.
-    async fn within<T>(
+    /// Waits for the answer to a request. A failure drops the client, because stores refuse old credentials
+    /// with many different codes.
+    async fn send<T>(
         &self,
-        action: String,
-        bytes: usize,
-        request: impl Future<Output = object_store::Result<T>>,
+        request: &Request,
+        answer: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T> {
-        let limit = ANSWER + Duration::from_secs(bytes as u64 / WRITE_RATE);
-        match tokio::time::timeout(limit, caught(request)).await {
-            Ok(done) => done.map_err(|error| self.fail(action, &error)),
-            Err(_) => Err(Error::Store {
-                destination: self.url.clone(),
-                action,
-                problem: format!("no answer within {} s", limit.as_secs()),
-            }),
-        }
-    }
-
-    /// Describes a failure, and drops the client. Stores refuse old credentials with many different codes.
-    fn fail(&self, action: String, error: &object_store::Error) -> Error {
-        *self.client_slot() = None;
-        Error::Store {
-            destination: self.url.clone(),
-            action,
-            problem: with_remedy(&self.url, describe(error)),
-        }
+        request
+            .wait(&self.url, caught(answer))
+            .await?
+            .map_err(|error| {
+                *self.client_slot() = None;
+                request.error(&self.url, with_remedy(&self.url, describe(&error)))
+            })
     }
 }
 
@@ -169,10 +150,9 @@ impl Objects for Cloud {
         async move {
             let client = self.client()?;
             let path = self.path(name);
-            let bytes = body.len();
-            let put = client.put(&path, body.into());
-            let done = self.within(format!("write {name}"), bytes, put).await;
-            done.map(drop)
+            let request = Request::put(name, body.len());
+            self.send(&request, client.put(&path, body.into())).await?;
+            Ok(())
         }
         .boxed()
     }
@@ -180,11 +160,22 @@ impl Objects for Cloud {
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
         async move {
             let client = self.client()?;
-            let read = async { client.get(&self.path(name)).await?.bytes().await };
-            caught(read).await.map_err(|error| match error {
-                object_store::Error::NotFound { .. } => Error::Missing(name.to_owned()),
-                error => self.fail(format!("read {name}"), &error),
-            })
+            let request = Request::get(name);
+            let read = async {
+                let object = match client.get(&self.path(name)).await {
+                    Err(object_store::Error::NotFound { .. }) => return Ok(None),
+                    object => object?,
+                };
+                let size = object.meta.size;
+                let pieces = object
+                    .into_stream()
+                    .inspect_ok(|_| request.progress.advance());
+                object_store::collect_bytes(pieces, Some(size))
+                    .await
+                    .map(Some)
+            };
+            let body = self.send(&request, read).await?;
+            body.ok_or_else(|| Error::Missing(name.to_owned()))
         }
         .boxed()
     }
@@ -198,9 +189,9 @@ impl Objects for Cloud {
                 size: object.size,
                 written: object.last_modified.timestamp(),
             });
-            let mut objects: Vec<_> = caught(listing.try_collect())
-                .await
-                .map_err(|error| self.fail(format!("list {folder}"), &error))?;
+            let request = Request::list(folder);
+            let listing = listing.inspect_ok(|_| request.progress.advance());
+            let mut objects: Vec<_> = self.send(&request, listing.try_collect()).await?;
             objects.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(objects)
         }
@@ -212,8 +203,7 @@ impl Objects for Cloud {
             let client = self.client()?;
             let root = Some(&self.root).filter(|root| !root.as_ref().is_empty());
             let listing = client.list_with_delimiter(root);
-            let action = "list the histories".to_owned();
-            let listed = self.within(action, 0, listing).await?;
+            let listed = self.send(&Request::folders(), listing).await?;
             let names = listed.common_prefixes.iter().map(|path| self.name(path));
             Ok(names.collect())
         }
@@ -235,9 +225,7 @@ impl Objects for Cloud {
                 }
                 outcome
             };
-            let action = "delete objects".to_owned();
-            self.within(action, names.len() * DELETE_BYTES, delete)
-                .await
+            self.send(&Request::delete(names.len()), delete).await
         }
         .boxed()
     }
@@ -255,7 +243,7 @@ fn unusable(url: &str, problem: String) -> Error {
 /// when it gets options. The scheme of `endpoint` may turn TLS off.
 fn client_options(prefix: &str, endpoint: Option<String>) -> ClientOptions {
     let defaults = ClientOptions::new()
-        .with_timeout(REQUEST)
+        .with_timeout(timeout::READ)
         .with_connect_timeout(CONNECT)
         // Otherwise the library refuses a system without CAs, even for HTTP.
         .with_no_system_certificates(kvd_tls::Roots::of_system().is_err())

@@ -5,67 +5,121 @@
 //!
 //! `object_store::LocalFileSystem` cannot set these modes, and it creates a missing root, which here means a
 //! disk that is not mounted.
+//!
+//! A call on a network file system can hang, and cannot be cancelled. Each request therefore runs on a
+//! detached thread, which no shutdown waits for. After a timeout the thread stops at its next checkpoint. At
+//! most it finishes publishing one complete object, or deleting one that was not needed.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_base::directory::{NameSync, replace_with};
-use kvd_base::tasks;
+use percent_encoding::percent_decode_str;
+use tokio::sync::oneshot;
 
 use crate::destination::objects::{ListedObject, Objects, UNFINISHED};
+use crate::destination::timeout::{Progress, Request};
 use crate::error::{Error, Result};
 
+/// Number of abandoned threads at which new requests wait for one of them to end.
+const HUNG_THREADS_MAX: usize = 4;
+const HUNG_THREADS_POLL: Duration = Duration::from_millis(100);
+/// Bytes that are read between two checkpoints.
+const READ_BYTES: u64 = 1 << 20;
+
 /// A folder that exists.
-#[derive(Clone, Debug)]
-pub(crate) struct Folder(PathBuf);
+#[derive(Debug)]
+pub(crate) struct Folder {
+    /// The path as the URL spells it.
+    url_path: String,
+    /// The requests that have started a thread.
+    threads: Mutex<Vec<Weak<Progress>>>,
+}
 
 impl Folder {
-    pub(crate) fn new(path: PathBuf) -> Folder {
-        Folder(path)
+    pub(crate) fn new(url_path: &str) -> Folder {
+        Folder {
+            url_path: url_path.to_owned(),
+            threads: Mutex::default(),
+        }
     }
 
-    fn error(&self, action: &str, error: &io::Error) -> Error {
-        Error::Store {
-            destination: format!("file://{}", self.0.display()),
-            action: action.to_owned(),
-            problem: error.to_string(),
+    /// Registers the thread of a request. Returns false if too many threads hang.
+    fn admit(&self, progress: &Arc<Progress>) -> bool {
+        let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
+        threads.retain(|thread| thread.strong_count() > 0);
+        let running = threads.iter().filter_map(Weak::upgrade);
+        if running.filter(|thread| thread.is_abandoned()).count() >= HUNG_THREADS_MAX {
+            return false;
         }
+        threads.push(Arc::downgrade(progress));
+        true
     }
 
     /// Runs a function that blocks on the disk.
     fn blocking<T: Send + 'static>(
         &self,
-        action: String,
-        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
-    ) -> BoxFuture<'static, Result<T>> {
-        let folder = self.clone();
+        request: Request,
+        work: impl FnOnce(&Path, &Progress) -> io::Result<T> + Send + 'static,
+    ) -> BoxFuture<'_, Result<T>> {
+        let progress = Arc::clone(&request.progress);
+        let on_thread = async move {
+            while !self.admit(&progress) {
+                tokio::time::sleep(HUNG_THREADS_POLL).await;
+            }
+            let url_path = self.url_path.clone();
+            let (sender, receiver) = oneshot::channel();
+            std::thread::Builder::new()
+                .name("backup-folder".to_owned())
+                .spawn(move || {
+                    sender
+                        .send(work(&folder_path(&url_path), &progress))
+                        .is_ok()
+                })?;
+            receiver
+                .await
+                .map_err(|_| io::Error::other("its thread has panicked"))?
+        };
         async move {
-            let path = folder.0.clone();
-            let done = tasks::spawn_blocking(move || work(&path)).await;
-            let done = done.unwrap_or_else(|panic| Err(io::Error::other(panic)));
-            done.map_err(|error| folder.error(&action, &error))
+            let url = format!("file://{}", self.url_path);
+            let outcome = request.wait(&url, on_thread).await?;
+            outcome.map_err(|error| request.error(&url, error.to_string()))
         }
         .boxed()
+    }
+}
+
+/// Returns the folder that the path of a `file://` URL names. File managers write a space as `%20`.
+fn folder_path(path: &str) -> PathBuf {
+    match percent_decode_str(path).decode_utf8() {
+        Ok(decoded) if decoded != path && !Path::new(path).exists() => PathBuf::from(&*decoded),
+        _ => PathBuf::from(path),
     }
 }
 
 impl Objects for Folder {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>> {
         let relative = name.to_owned();
-        self.blocking(format!("write {name}"), move |root| {
+        self.blocking(Request::put(name, body.len()), move |root, progress| {
             // A missing root is a disk that is not mounted.
             fs::metadata(root)?;
             let path = root.join(relative);
             let folder = path.parent().unwrap_or(root);
+            progress.checkpoint()?;
             create(root, folder)?;
+            progress.checkpoint()?;
             replace_with(&path, UNFINISHED, 0o600, NameSync::Required, |file| {
-                file.write_all(&body)
+                file.write_all(&body)?;
+                // A hang is most likely in the sync, so it must come before the last checkpoint.
+                file.sync_all()?;
+                progress.checkpoint()
             })
         })
     }
@@ -73,8 +127,8 @@ impl Objects for Folder {
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
         let relative = name.to_owned();
         let missing = Error::Missing(name.to_owned());
-        let read = self.blocking(format!("read {name}"), move |root| {
-            match fs::read(root.join(relative)) {
+        let read = self.blocking(Request::get(name), move |root, progress| {
+            match read_file(&root.join(relative), progress) {
                 Ok(body) => Ok(Some(Bytes::from(body))),
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
                 Err(error) => Err(error),
@@ -85,19 +139,20 @@ impl Objects for Folder {
 
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
         let prefix = folder.to_owned();
-        self.blocking(format!("list {folder}"), move |root| {
+        self.blocking(Request::list(folder), move |root, progress| {
             fs::metadata(root)?;
             let mut objects = Vec::new();
-            visit(&root.join(&prefix), &prefix, &mut objects)?;
+            visit(&root.join(&prefix), &prefix, &mut objects, progress)?;
             objects.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(objects)
         })
     }
 
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>> {
-        self.blocking("list the histories".to_owned(), |root| {
+        self.blocking(Request::folders(), |root, progress| {
             let mut names = Vec::new();
             for entry in fs::read_dir(root)? {
+                progress.checkpoint()?;
                 let entry = entry?;
                 // As in a bucket, a folder without objects does not count.
                 if entry.file_type()?.is_dir() && has_files(&entry.path()) {
@@ -111,9 +166,10 @@ impl Objects for Folder {
 
     fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
         let names = names.to_vec();
-        self.blocking("delete objects".to_owned(), move |root| {
+        self.blocking(Request::delete(names.len()), move |root, progress| {
             let mut outcome = Ok(());
             for name in names {
+                progress.checkpoint()?;
                 match fs::remove_file(root.join(name)) {
                     Err(error) if error.kind() != ErrorKind::NotFound => outcome = Err(error),
                     _ => {}
@@ -122,6 +178,16 @@ impl Objects for Folder {
             outcome
         })
     }
+}
+
+fn read_file(path: &Path, progress: &Progress) -> io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    let mut body = Vec::new();
+    body.try_reserve_exact(usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX))?;
+    while (&file).take(READ_BYTES).read_to_end(&mut body)? > 0 {
+        progress.checkpoint()?;
+    }
+    Ok(body)
 }
 
 /// Returns false if `folder` has only empty folders. One that cannot be read may have files.
@@ -149,12 +215,18 @@ fn create(root: &Path, folder: &Path) -> io::Result<()> {
     }
 }
 
-fn visit(folder: &Path, prefix: &str, objects: &mut Vec<ListedObject>) -> io::Result<()> {
+fn visit(
+    folder: &Path,
+    prefix: &str,
+    objects: &mut Vec<ListedObject>,
+    progress: &Progress,
+) -> io::Result<()> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
     for entry in entries {
+        progress.checkpoint()?;
         let entry = entry?;
         let Ok(name) = entry.file_name().into_string() else {
             continue;
@@ -165,7 +237,7 @@ fn visit(folder: &Path, prefix: &str, objects: &mut Vec<ListedObject>) -> io::Re
             continue;
         };
         if metadata.is_dir() {
-            visit(&entry.path(), &name, objects)?;
+            visit(&entry.path(), &name, objects, progress)?;
         } else {
             let written = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH);
             objects.push(ListedObject {
@@ -176,4 +248,45 @@ fn visit(folder: &Path, prefix: &str, objects: &mut Vec<ListedObject>) -> io::Re
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn a_folder_may_be_spelled_with_escapes_or_as_it_is() {
+        let folder = tempfile::tempdir().unwrap();
+        let spelled = |name: &str| folder_path(&format!("{}/{name}", folder.path().display()));
+        assert_eq!(spelled("a%20b%C3%A4"), folder.path().join("a bä"));
+        assert_eq!(spelled("100% a"), folder.path().join("100% a"));
+        std::fs::create_dir(folder.path().join("a%20b")).unwrap();
+        assert_eq!(spelled("a%20b"), folder.path().join("a%20b"));
+    }
+
+    #[tokio::test]
+    async fn hung_calls_take_few_threads_and_stop_when_they_return() {
+        let root = tempfile::tempdir().unwrap();
+        let folder = Folder::new(root.path().to_str().unwrap());
+        let (report, continued) = mpsc::channel();
+        let mut releases = Vec::new();
+        for _ in 0..3 * HUNG_THREADS_MAX {
+            let (release, hang) = mpsc::channel::<()>();
+            releases.push(release);
+            let report = report.clone();
+            let request = Request::with_limit(Duration::from_millis(10));
+            let call = folder.blocking(request, move |_, progress| {
+                hang.recv().unwrap_err();
+                report.send(progress.checkpoint().is_ok()).unwrap();
+                Ok(())
+            });
+            assert!(call.await.unwrap_err().to_string().contains("no answer"));
+        }
+        drop(releases);
+        drop(report);
+        assert_eq!(Vec::from_iter(continued), [false; HUNG_THREADS_MAX]);
+        assert_eq!(folder.folders().await, Ok(Vec::new()));
+    }
 }

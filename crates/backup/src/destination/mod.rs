@@ -4,3 +4,4 @@ pub(crate) mod cloud;
 pub(crate) mod folder;
 pub(crate) mod objects;
 pub(crate) mod profile;
+mod timeout;

@@ -23,7 +23,8 @@ pub struct ListedObject {
 
 /// A bucket or folder. Names have slashes between their parts.
 ///
-/// Errors of all methods: [`Error::Store`](crate::Error::Store) with the reason.
+/// Errors of all methods: [`Error::Store`](crate::Error::Store) with the reason, and
+/// [`Error::Timeout`](crate::Error::Timeout).
 pub trait Objects: Send + Sync + Debug {
     /// Writes an object whole or not at all. It is durable on return.
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>>;

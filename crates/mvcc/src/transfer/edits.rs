@@ -12,6 +12,7 @@
 //!
 //! A compaction waits a while for the backup before it removes records. If the backup is too slow, the
 //! records are gone, and [`Store::changes`](crate::Store::changes) says so. After a restart it waits again.
+//! Once the backup has such a gap, only a full backup can continue it, so later compactions do not wait.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -93,6 +94,11 @@ struct Kept {
 }
 
 impl Kept {
+    fn has_gap(&self) -> bool {
+        self.backed_up
+            .is_some_and(|backed_up| (1..self.removed).contains(&backed_up))
+    }
+
     /// Adds the time of a new revision, unless one of the same second is there.
     fn note_revision(&mut self, revision: i64) {
         let is_new = revision > self.current;
@@ -229,8 +235,13 @@ impl Edits {
         let is_behind = |backed_up| (1..revision).contains(&backed_up);
         self.is_on && !self.is_paused.load(Ordering::Relaxed) && {
             let state = self.state.lock();
-            state.removed < revision && state.backed_up.is_none_or(is_behind)
+            state.removed < revision && !state.has_gap() && state.backed_up.is_none_or(is_behind)
         }
+    }
+
+    /// Returns true if records that the backup lacks may have been removed.
+    pub(crate) fn has_gap(&self) -> bool {
+        self.is_on && self.state.lock().has_gap()
     }
 
     /// Sets whether the backup pauses.
@@ -299,6 +310,18 @@ mod tests {
             }
             revisions.extend(page.iter().map(|(key, _)| key.revision()));
         }
+    }
+
+    #[test]
+    fn compactions_do_not_wait_between_a_gap_and_the_next_full_backup() {
+        let edits = super::Edits::new(true);
+        edits.note_backup(2, 3);
+        edits.begin_removal(3);
+        assert!(edits.needs(5));
+        edits.begin_removal(5);
+        assert!(!edits.needs(7));
+        edits.note_backup(8, 8);
+        assert!(edits.needs(9));
     }
 
     #[test]

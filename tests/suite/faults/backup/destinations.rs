@@ -249,15 +249,13 @@ async fn a_compaction_that_overtakes_the_upload_leaves_a_gap_with_a_name() -> Re
     member.kv().await?.compact(request).await?;
     wait::until("the compaction", SOON, || async {
         ensure!(member.log().contains("finished compaction"));
+        // Until then, a delta that was read before the compaction could close the gap.
+        ensure!(member.log().contains("cannot be restored"));
         Ok(())
     })
     .await?;
     bucket.set(Behavior::Works);
     wait_fresh(member).await?;
-    ensure!(
-        member.log().contains("cannot be restored"),
-        "the gap is not in the log"
-    );
     cluster.members[0].kill()?;
     let variables = bucket.variables();
     let dir = cluster.folder().join("restored");

@@ -9,6 +9,7 @@ mod destinations;
 mod drills;
 mod forced;
 mod handover;
+mod hangs;
 mod keys;
 mod moments;
 mod outages;

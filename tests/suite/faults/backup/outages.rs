@@ -17,7 +17,7 @@ use super::destinations::wait_failure;
 use super::{SOON, URL, open, put, read, restore, status, wait_fresh};
 
 /// Restores the newest state and compares it with the hash that a member had.
-async fn compare(cluster: &mut Cluster, url: &str, variables: &[(&str, String)]) -> Result<()> {
+pub async fn compare(cluster: &mut Cluster, url: &str, variables: &[(&str, String)]) -> Result<()> {
     let wanted = cluster.members[0].hash_kv(0).await?;
     cluster.members[0].kill()?;
     let dir = cluster.folder().join("restored");

@@ -80,6 +80,9 @@ impl Uploader {
                 continue; // a full backup begins the history
             }
             store.note_backup(state.index, state.revision);
+            // A destination that lists but refuses writes lets a chain begin, and leaves it without its full
+            // backup. Such a chain restores nothing, so compactions need not wait for it.
+            store.set_backup_paused(state.full_bytes == 0 && self.backup.status.is_stuck(&state));
             let has_changed = store.has_changed(state.revision, state.index);
             self.backup.status.note_changes(has_changed, state.index);
             if !has_changed {

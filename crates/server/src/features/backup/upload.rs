@@ -1,6 +1,11 @@
 //! Writes segments of the continuous backup from the store. Everything here blocks.
+//!
+//! An upload holds compactions back while it reads the store, and a full backup may occupy a temporary file.
+//! The upload fails rather than let either of them stop the cluster's writes.
 
 use std::fs::File;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::BackupState;
@@ -11,13 +16,19 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result};
+use crate::replica::context::MemberContext;
 
 /// Number of tries to read a content and its hash without a compaction in between.
 const ATTEMPTS: usize = 10;
+/// Time that a chunk may take even though a compaction is urgent.
+const CHUNK_PATIENCE: Duration = Duration::from_secs(10);
+/// Time between two checks for a shortage of space.
+const SPACE_POLL: Duration = Duration::from_millis(100);
 
 /// A history to write to and read from.
 #[derive(Clone)]
 pub(super) struct Sink {
+    pub(super) member: Arc<MemberContext>,
     pub(super) repository: Repository,
     pub(super) history: String,
     pub(super) runtime: Handle,
@@ -27,6 +38,58 @@ pub(super) struct Sink {
 impl Sink {
     fn writer(&self, segment: Segment, file: Option<File>) -> SegmentWriter {
         SegmentWriter::new(&self.repository, &self.history, segment, file)
+    }
+
+    /// Adds an entry while the caller holds compactions back.
+    fn add(&self, writer: &mut SegmentWriter, entry: &Entry) -> Result<()> {
+        self.run_unless(writer.add(entry), async {
+            tokio::time::sleep(CHUNK_PATIENCE).await;
+            while !self.is_compaction_urgent() {
+                tokio::time::sleep(SPACE_POLL).await;
+            }
+            "the destination is too slow, and a compaction must free space now"
+        })
+    }
+
+    /// Uploads the chunks that wait in a temporary file.
+    fn finish_spooled(&self, writer: SegmentWriter) -> Result<u64> {
+        self.run_unless(writer.finish(), async {
+            while !self.is_disk_short() {
+                tokio::time::sleep(SPACE_POLL).await;
+            }
+            "the member's disk has no room to keep the temporary file"
+        })
+    }
+
+    /// Runs `upload` until it ends, or until `objection` returns a reason to cancel it.
+    fn run_unless<T>(
+        &self,
+        upload: impl Future<Output = kvd_backup::Result<T>>,
+        objection: impl Future<Output = &'static str>,
+    ) -> Result<T> {
+        let outcome = self.runtime.block_on(async {
+            tokio::select! {
+                biased;
+                outcome = upload => outcome,
+                reason = objection => Err(kvd_backup::Error::Store {
+                    destination: "the backup".to_owned(),
+                    action: "finish an upload".to_owned(),
+                    problem: reason.to_owned(),
+                }),
+            }
+        });
+        Ok(outcome?)
+    }
+
+    fn is_compaction_urgent(&self) -> bool {
+        self.member.needs_compaction_now()
+            || self.member.store.is_compacting() && self.is_disk_short()
+    }
+
+    fn is_disk_short(&self) -> bool {
+        self.member
+            .space
+            .is_near_reserve(self.member.store.waiting_bytes())
     }
 }
 
@@ -91,20 +154,22 @@ impl FullBackup {
     /// Writes it. Returns its size in the destination. It waits in `file` for the upload, so that compactions
     /// go on in this time.
     pub(super) fn upload(mut self, sink: &Sink, file: Option<File>) -> Result<u64> {
-        let runtime = &sink.runtime;
+        let is_spooled = file.is_some();
         let mut writer = sink.writer(self.segment, file);
         records(&mut self.content, &mut writer, sink)?;
-        all_tables(&self.content, &mut writer, runtime)?;
-        times(&self.times, &mut writer, runtime)?;
+        all_tables(&self.content, &mut writer, sink)?;
+        times(&self.times, &mut writer, sink)?;
         let hash = Hash {
             revision: self.hash.revision,
             compacted: self.hash.compact_revision,
             hash: self.hash.hash,
         };
-        runtime.block_on(writer.add(&Entry::Hash(hash)))?;
-        runtime.block_on(writer.close())?;
+        sink.add(&mut writer, &Entry::Hash(hash))?;
         drop(self.content);
-        Ok(runtime.block_on(writer.finish())?)
+        if is_spooled {
+            return sink.finish_spooled(writer);
+        }
+        Ok(sink.runtime.block_on(writer.finish())?)
     }
 }
 
@@ -123,11 +188,10 @@ pub(super) fn delta(store: &Store, before: &BackupState, sink: &Sink) -> Result<
         id: 0,
     };
     let segment = segment.with_new_id(sink.repository.keys().current());
-    let runtime = &sink.runtime;
     let mut writer = sink.writer(segment, None);
     records(&mut changes.content, &mut writer, sink)?;
     match changes.edits {
-        None => all_tables(&changes.content, &mut writer, runtime)?,
+        None => all_tables(&changes.content, &mut writer, sink)?,
         Some(edits) => {
             for edit in edits {
                 let entry = Entry::Edit {
@@ -137,12 +201,13 @@ pub(super) fn delta(store: &Store, before: &BackupState, sink: &Sink) -> Result<
                     key: edit.key,
                     value: edit.value,
                 };
-                runtime.block_on(writer.add(&entry))?;
+                sink.add(&mut writer, &entry)?;
             }
         }
     }
-    times(&changes.times, &mut writer, runtime)?;
-    Ok((segment, runtime.block_on(writer.finish())?))
+    times(&changes.times, &mut writer, sink)?;
+    drop(changes.content);
+    Ok((segment, sink.runtime.block_on(writer.finish())?))
 }
 
 /// Returns the time of the newest revision, as its member's clock had it. The latest of all times would let
@@ -156,7 +221,6 @@ fn last_time(times: &[(i64, i64)], before: &BackupState) -> i64 {
 }
 
 fn records(content: &mut Content, writer: &mut SegmentWriter, sink: &Sink) -> Result<()> {
-    let runtime = &sink.runtime;
     loop {
         // A writer with a file makes no request that would notice the stop.
         if sink.stop.is_cancelled() {
@@ -170,15 +234,15 @@ fn records(content: &mut Content, writer: &mut SegmentWriter, sink: &Sink) -> Re
         }
         for (key, value) in page {
             let key = Bytes::copy_from_slice(key.as_bytes());
-            runtime.block_on(writer.add(&Entry::Record { key, value }))?;
+            sink.add(writer, &Entry::Record { key, value })?;
         }
     }
 }
 
-fn all_tables(content: &Content, writer: &mut SegmentWriter, runtime: &Handle) -> Result<()> {
+fn all_tables(content: &Content, writer: &mut SegmentWriter, sink: &Sink) -> Result<()> {
     let index = content.position().index;
     let revision = content.revision();
-    runtime.block_on(writer.add(&Entry::AllTables { index, revision }))?;
+    sink.add(writer, &Entry::AllTables { index, revision })?;
     for (table, key, value) in content.tables() {
         let entry = Entry::Edit {
             index,
@@ -187,14 +251,14 @@ fn all_tables(content: &Content, writer: &mut SegmentWriter, runtime: &Handle) -
             key: key.clone(),
             value: Some(value.clone()),
         };
-        runtime.block_on(writer.add(&entry))?;
+        sink.add(writer, &entry)?;
     }
     Ok(())
 }
 
-fn times(times: &[(i64, i64)], writer: &mut SegmentWriter, runtime: &Handle) -> Result<()> {
+fn times(times: &[(i64, i64)], writer: &mut SegmentWriter, sink: &Sink) -> Result<()> {
     for &(revision, seconds) in times {
-        runtime.block_on(writer.add(&Entry::Time { revision, seconds }))?;
+        sink.add(writer, &Entry::Time { revision, seconds })?;
     }
     Ok(())
 }

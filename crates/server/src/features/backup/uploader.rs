@@ -9,7 +9,7 @@
 //! It asks the others before it begins a history.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{BackupState, SetClusterVersion};
@@ -35,6 +35,8 @@ const ATTEMPTS: usize = 5;
 const SPOOL_BYTES_MAX: u64 = 256 << 20;
 /// Time for which a stopping member tries to note its last delta. The others may have stopped.
 const LAST_NOTE: Duration = Duration::from_millis(500);
+/// Longest wait for a compaction after a failed upload.
+const COMPACTION_WAIT: Duration = Duration::from_secs(30);
 /// Pauses between looks for an object that the destination may list late.
 pub(super) const LISTED_LATE: [Duration; 4] = [
     Duration::from_secs(1),
@@ -126,6 +128,7 @@ impl Uploader {
 
     pub(super) fn sink(&self, history: &str) -> Sink {
         Sink {
+            member: Arc::clone(&self.member),
             repository: self.repository.clone(),
             history: history.to_owned(),
             runtime: self.runtime.clone(),
@@ -156,6 +159,8 @@ impl Uploader {
             Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. })) if !is_last => {
                 tracing::debug!(after = state.revision, compacted, "another member uploads");
                 self.backup.status.note_stuck(state);
+                // Success would clear the report of an outage that continues.
+                self.repository.histories().await?;
                 return Ok(());
             }
             Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. })) => {
@@ -217,11 +222,29 @@ impl Uploader {
         Ok(())
     }
 
+    /// Runs an upload. If the destination fails, lets a running compaction finish, which one attempt after
+    /// the other could otherwise hold back for the whole outage.
+    async fn run_upload<T: Send + 'static>(
+        &self,
+        upload: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let outcome = blocking(upload).await;
+        if matches!(outcome, Err(Error::Repository(_))) {
+            let deadline = Instant::now() + COMPACTION_WAIT;
+            while self.member.store.is_removing_records() && Instant::now() < deadline {
+                tokio::time::sleep(self.poll()).await;
+            }
+        }
+        outcome
+    }
+
     async fn write_delta(&self, state: &BackupState) -> Result<(Segment, u64)> {
         let store = self.member.store.clone();
         let before = state.clone();
         let sink = self.sink(&state.history);
-        let (segment, bytes) = blocking(move || upload::delta(&store, &before, &sink)).await?;
+        let (segment, bytes) = self
+            .run_upload(move || upload::delta(&store, &before, &sink))
+            .await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
         Ok((segment, bytes))
     }
@@ -331,6 +354,7 @@ impl Uploader {
     async fn begin_full(&self, before: &BackupState, parent: u64) -> Result<FullBackup> {
         // Asks first, because reading the whole store is expensive.
         self.repository.histories().await?;
+        self.member.store.set_backup_paused(false);
         let store = self.member.store.clone();
         let before = before.clone();
         let key = self.repository.keys().current();
@@ -346,13 +370,14 @@ impl Uploader {
         // Without the file, the backup is uploaded while it is read, and compactions wait.
         // A large store goes without it only if its quota has room for much history.
         let is_roomy = u64::try_from(self.member.config.quota()).map_or(true, |it| size < it / 2);
-        let has_file =
-            (size <= SPOOL_BYTES_MAX || !is_roomy) && space.lacks_for_copy(size).is_none();
+        let has_file = (size <= SPOOL_BYTES_MAX || !is_roomy)
+            && space.lacks_for_copy(size).is_none()
+            && !space.is_near_reserve(size + self.member.store.waiting_bytes());
         let file = has_file
             .then(|| tempfile::tempfile_in(folder).ok())
             .flatten();
         let _room = file.as_ref().map(|_| space.copying(size));
-        let bytes = blocking(move || full.upload(&sink, file)).await?;
+        let bytes = self.run_upload(move || full.upload(&sink, file)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
         tracing::info!(revision = segment.revision, bytes, "uploaded a full backup");
         let noted = self.change(|state| {

@@ -157,7 +157,10 @@ fn check_memory(member: &MemberContext) -> Result<()> {
 /// Returns true for an error that says nothing about the backup, such as an outage.
 fn is_inconclusive(error: &Error) -> bool {
     match error {
-        Error::Repository(error) => matches!(error, kvd_backup::Error::Store { .. }),
+        Error::Repository(error) => matches!(
+            error,
+            kvd_backup::Error::Store { .. } | kvd_backup::Error::Timeout { .. }
+        ),
         Error::Backup(_) => false,
         _ => true,
     }

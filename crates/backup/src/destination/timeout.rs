@@ -1,0 +1,148 @@
+//! The timeout of a request, for every kind of destination.
+//!
+//! A request fails when it has made no progress for its limit. Its total time is not limited, because
+//! listing a long history on a healthy destination may take minutes.
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use crate::error::{Error, Result};
+
+/// Limit of a read or a listing. A chunk is some MiB, so this allows for 100 KB/s.
+pub(super) const READ: Duration = Duration::from_secs(120);
+/// Limit of other requests. It is short, so that an outage is reported soon.
+const ANSWER: Duration = Duration::from_secs(10);
+/// A write gets one more second for this many bytes.
+const WRITE_RATE: u64 = 100_000;
+/// A deletion gets one more second for this many objects.
+const DELETE_RATE: u64 = 10;
+
+/// Connects the work on a request with the caller who waits for it.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    advanced: Notify,
+    is_abandoned: AtomicBool,
+}
+
+impl Progress {
+    /// Restarts the timeout.
+    pub(super) fn advance(&self) {
+        self.advanced.notify_one();
+    }
+
+    /// Restarts the timeout between two blocking calls.
+    ///
+    /// Errors: the caller has stopped waiting, so the work must not continue.
+    pub(super) fn checkpoint(&self) -> io::Result<()> {
+        if self.is_abandoned() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        self.advance();
+        Ok(())
+    }
+
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Ordering::Relaxed)
+    }
+}
+
+/// One request to a destination. Dropping it abandons the work.
+pub(super) struct Request {
+    /// The operation, for error messages.
+    action: String,
+    pub(super) progress: Arc<Progress>,
+    limit: Duration,
+}
+
+impl Request {
+    fn new(action: String, limit: Duration) -> Request {
+        Request {
+            action,
+            progress: Arc::default(),
+            limit,
+        }
+    }
+
+    pub(super) fn put(name: &str, bytes: usize) -> Request {
+        let transfer = Duration::from_secs(bytes as u64 / WRITE_RATE);
+        Request::new(format!("write {name}"), ANSWER + transfer)
+    }
+
+    pub(super) fn get(name: &str) -> Request {
+        Request::new(format!("read {name}"), READ)
+    }
+
+    pub(super) fn list(folder: &str) -> Request {
+        Request::new(format!("list {folder}"), READ)
+    }
+
+    pub(super) fn folders() -> Request {
+        Request::new("list the histories".to_owned(), ANSWER)
+    }
+
+    pub(super) fn delete(objects: usize) -> Request {
+        let removal = Duration::from_secs(objects as u64 / DELETE_RATE);
+        Request::new("delete objects".to_owned(), ANSWER + removal)
+    }
+
+    /// Waits for `work` as long as it makes progress.
+    ///
+    /// Errors: [`Error::Timeout`].
+    pub(super) async fn wait<T>(&self, url: &str, work: impl Future<Output = T>) -> Result<T> {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                output = &mut work => return Ok(output),
+                () = self.progress.advanced.notified() => {}
+                () = tokio::time::sleep(self.limit) => break,
+            }
+        }
+        Err(Error::Timeout {
+            destination: url.to_owned(),
+            action: self.action.clone(),
+            seconds: self.limit.as_secs(),
+        })
+    }
+
+    pub(super) fn error(&self, url: &str, problem: String) -> Error {
+        Error::Store {
+            destination: url.to_owned(),
+            action: self.action.clone(),
+            problem,
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn with_limit(limit: Duration) -> Request {
+        Request::new("test".to_owned(), limit)
+    }
+}
+
+impl Drop for Request {
+    fn drop(&mut self) {
+        self.progress.is_abandoned.store(true, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_that_makes_progress_may_exceed_its_limit() {
+        let request = Request::with_limit(Duration::from_millis(50));
+        let work = async {
+            for _ in 0..20 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                request.progress.advance();
+            }
+        };
+        assert_eq!(request.wait("s3://b", work).await, Ok(()));
+    }
+}
