@@ -127,7 +127,8 @@ fn warn_of_log(args: &Save, applied: u64) {
                     entries = last - applied,
                     "the log has entries that the store and this file lack, because the member was \
                      killed; if the member can still be started, start it and use kvctl snapshot \
-                     save"
+                     save. If it was removed, start a copy of its directory with --force-new-cluster, \
+                     on other ports and without --backup-to"
                 );
             }
         }
