@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use kvd_base::log_limit::LogLimit;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::RaftError;
+use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -117,6 +119,22 @@ impl NodeContext {
                 .elect(is_ready && status.has_whole_log());
             false
         });
+    }
+
+    /// Answers a vote request as if the current leader had asked for the election.
+    pub(crate) async fn vote_despite_lease(
+        &self,
+        mut request: VoteRequest<TypeConfig>,
+    ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
+        loop {
+            let own_vote = self.raft.with_raft_state(|state| *state.vote_ref()).await?;
+            request.leadership_transfer_from = Some(own_vote);
+            let reply = self.raft.vote(request.clone()).await?;
+            // Otherwise the leader has changed between the two calls.
+            if reply.vote_granted || reply.vote == own_vote {
+                return Ok(reply);
+            }
+        }
     }
 
     /// Time limit for a read index.

@@ -371,7 +371,7 @@ impl Node {
         parts.stop.cancel();
         parts.tasks.close();
         parts.tasks.wait().await;
-        let stopped = parts.context.raft().shutdown().await;
+        let stopped = parts.context.raft().try_shutdown().await;
         parts.context.status.send_modify(|status| {
             status.running = false;
             status.leader = None;

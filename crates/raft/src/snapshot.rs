@@ -17,7 +17,7 @@ mod send;
 
 use std::time::Duration;
 
-use crate::adapter::type_config::{CommittedLeaderId, PeerNode};
+use crate::adapter::type_config::{CommittedLeaderId, Membership};
 use crate::state_machine::{Loaded, SnapshotSource};
 pub(crate) use receive::Receiver;
 pub(crate) use send::send;
@@ -31,7 +31,7 @@ pub fn new_transfer_id() -> u64 {
 }
 
 /// openraft's snapshot with kvd's content.
-pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId, u64, PeerNode, SnapshotData>;
+pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId, Membership, SnapshotData>;
 
 /// The content of a snapshot, besides its position.
 pub(crate) enum SnapshotData {

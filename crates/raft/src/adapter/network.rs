@@ -9,8 +9,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
@@ -83,23 +83,10 @@ impl RaftNetworkV2<TypeConfig> for Network {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let last = request
-            .entries
-            .last()
-            .map(|entry| entry.log_id)
-            .or(request.prev_log_id);
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let mut replies = self.stream_append(stream::iter([request]), option).await?;
-        match replies.next().await {
-            Some(Ok(Ok(matching))) if matching == last => Ok(AppendEntriesResponse::Success),
-            Some(Ok(Ok(matching))) => Ok(AppendEntriesResponse::PartialSuccess(matching)),
-            Some(Ok(Err(StreamAppendError::Conflict(_)))) => Ok(AppendEntriesResponse::Conflict),
-            Some(Ok(Err(StreamAppendError::HigherVote(vote)))) => {
-                Ok(AppendEntriesResponse::HigherVote(vote))
-            }
-            Some(Err(error)) => Err(error),
-            None => Err(NetworkError::from_string("the stream ended without a reply").into()),
-        }
+        let reply = replies.next().await;
+        reply.ok_or_else(|| NetworkError::from_string("the stream ended without a reply"))?
     }
 
     fn stream_append<'s, S>(
@@ -109,7 +96,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
     ) -> BoxFuture<
         's,
         Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
+            BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>,
             RPCError<TypeConfig>,
         >,
     >

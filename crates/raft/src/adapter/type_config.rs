@@ -23,6 +23,8 @@ impl RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, PeerNode>;
     type Payload = EntryPayload;
     type Entry = Entry;
     type AsyncRuntime = Runtime;
@@ -41,11 +43,11 @@ pub(crate) type LeaderId = leader_id_std::LeaderId<u64, u64>;
 pub(crate) type CommittedLeaderId = <LeaderId as RaftLeaderId>::Committed;
 pub(crate) type LogId = openraft::LogId<CommittedLeaderId>;
 pub(crate) type Vote = openraft::Vote<LeaderId>;
-pub(crate) type EntryPayload = openraft::EntryPayload<Commands, u64, PeerNode>;
+pub(crate) type EntryPayload = openraft::EntryPayload<Commands, Membership>;
 pub(crate) type Entry = openraft::Entry<CommittedLeaderId, EntryPayload>;
 pub(crate) type Membership = openraft::Membership<u64, PeerNode>;
-pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, PeerNode>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, PeerNode>;
+pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 
 /// Builds a log ID from a term and an index.
 pub(crate) fn log_id(term: u64, index: u64) -> LogId {

@@ -150,13 +150,12 @@ fn publish(context: &NodeContext, doubt: String) {
 
 /// Makes sure that this member grants no further vote in `term`, and follows no leader of an earlier one.
 async fn spend_vote(context: &NodeContext, term: u64) -> io::Result<()> {
-    let request = VoteRequest {
-        vote: vote_in(wal::Vote::spent(term)),
-        last_log_id: Some(id_in(Doubt::ANY_TERM)),
-        leadership_transfer: true,
-    };
+    let request = VoteRequest::new(
+        vote_in(wal::Vote::spent(term)),
+        Some(id_in(Doubt::ANY_TERM)),
+    );
     // openraft refuses only if it has a vote in this term or a later one.
-    let reply = context.raft().vote(request).await;
+    let reply = context.vote_despite_lease(request).await;
     reply.map(drop).map_err(io::Error::other)
 }
 

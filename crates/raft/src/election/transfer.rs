@@ -95,7 +95,7 @@ async fn begin(raft: Raft, me: u64, target: u64) -> std::result::Result<(), Raft
         (is_alone && state.server_state.is_leader()).then(|| VoteRequest {
             vote: Vote::new(state.vote_ref().leader_id.term + 1, target),
             last_log_id: state.log_ids.last().copied(),
-            leadership_transfer: true,
+            leadership_transfer_from: Some(*state.vote_ref()),
         })
     });
     if let Some(request) = step_down.await? {

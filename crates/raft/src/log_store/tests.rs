@@ -12,12 +12,8 @@ use super::*;
 use crate::adapter::type_config::{Membership, SnapshotMeta, StoredMembership};
 use crate::disk::{Fault, FaultPoint, SimDisk};
 
-type Snapshot = openraft::storage::Snapshot<
-    crate::adapter::type_config::CommittedLeaderId,
-    u64,
-    crate::adapter::type_config::PeerNode,
-    (),
->;
+type Snapshot =
+    openraft::storage::Snapshot<crate::adapter::type_config::CommittedLeaderId, Membership, ()>;
 
 /// Remembers positions only. Clones share them.
 #[derive(Clone, Default)]

@@ -27,7 +27,7 @@ use std::time::Instant;
 use futures_util::Stream;
 use kvd_api::pb::kvdpeerpb as pb;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -121,7 +121,7 @@ pub(crate) struct Session<'s, S> {
     purged: Option<Purged>,
 }
 
-type Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type Item = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 impl<'s, S> Session<'s, S>
 where
@@ -265,7 +265,10 @@ where
                 }
                 Some(prev) => {
                     self.finish();
-                    Ok(Err(StreamAppendError::Conflict(prev)))
+                    Ok(Err(AppendError::Conflict {
+                        log_id: prev,
+                        hint: None,
+                    }))
                 }
                 None => {
                     let what = "a conflict before the first entry";
@@ -275,7 +278,7 @@ where
             Some(Reply::HigherVote(vote)) => match codec::vote_in(Some(vote)) {
                 Ok(vote) => {
                     self.finish();
-                    Ok(Err(StreamAppendError::HigherVote(vote)))
+                    Ok(Err(AppendError::HigherVote(vote)))
                 }
                 Err(error) => Err(self.end(NetworkError::new(&error).into())),
             },

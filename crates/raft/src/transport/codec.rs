@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Bytes, BytesMut};
 use kvd_api::pb::kvdpeerpb as pb;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use openraft::vote::RaftLeaderId;
 use prost::Message;
@@ -163,15 +164,14 @@ pub(crate) fn append_in(pb: pb::AppendRequest) -> Read<AppendEntriesRequest<Type
 
 pub(crate) fn append_reply_out(
     sequence: u64,
-    result: Result<AppendEntriesResponse<TypeConfig>, String>,
+    result: Result<AppendResult<TypeConfig>, String>,
 ) -> pb::AppendReply {
     use pb::append_reply::Result as Out;
     let result = match result {
-        Ok(AppendEntriesResponse::Success) => Out::Success(true),
-        Ok(AppendEntriesResponse::PartialSuccess(Some(up_to))) => Out::Partial(log_id_out(&up_to)),
-        Ok(AppendEntriesResponse::PartialSuccess(None)) => Out::Nothing(true),
-        Ok(AppendEntriesResponse::Conflict) => Out::Conflict(true),
-        Ok(AppendEntriesResponse::HigherVote(vote)) => Out::HigherVote(vote_out(&vote)),
+        // openraft stores all entries of a request, or none.
+        Ok(Ok(_)) => Out::Success(true),
+        Ok(Err(AppendError::Conflict { .. })) => Out::Conflict(true),
+        Ok(Err(AppendError::HigherVote(vote))) => Out::HigherVote(vote_out(&vote)),
         Err(text) => Out::Failed(text),
     };
     pb::AppendReply {
@@ -189,17 +189,16 @@ pub(crate) fn vote_request_out(
         vote: Some(vote_out(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id_out),
         pre_vote,
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
         leader_is_gone: false,
     }
 }
 
 pub(crate) fn vote_request_in(pb: pb::VoteRequest) -> Read<VoteRequest<TypeConfig>> {
-    Ok(VoteRequest {
-        vote: vote_in(pb.vote)?,
-        last_log_id: pb.last_log_id.map(log_id_in),
-        leadership_transfer: pb.leadership_transfer,
-    })
+    Ok(VoteRequest::new(
+        vote_in(pb.vote)?,
+        pb.last_log_id.map(log_id_in),
+    ))
 }
 
 pub(crate) fn vote_reply_out(reply: &VoteResponse<TypeConfig>) -> pb::VoteReply {

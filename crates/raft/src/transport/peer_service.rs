@@ -13,7 +13,6 @@ use kvd_api::error::{peer_malformed, peer_refused, peer_unavailable};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::peer_server::{Peer, PeerServer};
 use kvd_base::tasks;
-use openraft::raft::AppendEntriesResponse;
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -137,6 +136,7 @@ impl Peer for PeerService {
         let request = request.into_inner();
         let pre_vote = request.pre_vote;
         let leader_is_gone = request.leader_is_gone;
+        let is_transfer = request.leadership_transfer;
         let request = codec::vote_request_in(request).map_err(malformed)?;
         // A candidate stores its own vote before it asks others.
         if let Some(evidence) = self.context.peers.evidence(from).filter(|_| !pre_vote) {
@@ -158,6 +158,9 @@ impl Peer for PeerService {
         // A pre-vote changes nothing, and has the same reply.
         let vote = if pre_vote || !may_grant {
             self.context.raft().pre_vote(request).await
+        } else if is_transfer {
+            // A delayed request cannot depose a later leader, because its term is too low.
+            self.context.vote_despite_lease(request).await
         } else {
             self.context.raft().vote(request).await
         };
@@ -395,7 +398,7 @@ fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFli
         let result = tokio::select! {
             biased;
             result = context.raft().append_entries(request) => result,
-            () = pass_slow_sync(&context, term), if is_heartbeat => Ok(AppendEntriesResponse::Success),
+            () = pass_slow_sync(&context, term), if is_heartbeat => Ok(Ok(None)),
         };
         if is_first {
             watcher::refresh(&context);
