@@ -1,7 +1,6 @@
 //! The context that a node's handles and tasks share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kvd_base::log_limit::LogLimit;
@@ -60,8 +59,6 @@ pub(crate) struct NodeContext {
     pub(crate) contact: Arc<Contact>,
     /// The peer service and the prober wake it.
     pub(crate) failover: Failover,
-    /// True while this member leads without a quorum and sends no heartbeats; see `election/quorum.rs`.
-    pub(crate) is_silent: AtomicBool,
     /// True while the disk under the log stalls. The log's watchdog writes it.
     pub(crate) stalled: watch::Receiver<bool>,
     /// The part of a snapshot that has arrived, in percent. The peer service writes it.
@@ -92,9 +89,10 @@ impl NodeContext {
 
     /// Stops or starts the heartbeats. Returns true if they were stopped before.
     pub(crate) fn pause_heartbeats(&self, is_silent: bool) -> bool {
-        let before = self.is_silent.swap(is_silent, Ordering::Relaxed);
+        let config = self.raft().runtime_config();
+        let before = !config.is_heartbeat_enabled();
         if before != is_silent {
-            self.raft().runtime_config().heartbeat(!is_silent);
+            config.heartbeat(!is_silent);
         }
         before
     }
@@ -114,9 +112,12 @@ impl NodeContext {
         let is_ready = !defers && self.log.vote_pause.is_over();
         // Under the status's lock, so that the last of two callers decides.
         self.status.send_if_modified(|status| {
-            self.raft()
-                .runtime_config()
-                .elect(is_ready && status.has_whole_log());
+            let config = self.raft().runtime_config();
+            let may_campaign = is_ready && status.has_whole_log();
+            // Setting the switch wakes openraft.
+            if config.is_elect_enabled() != may_campaign {
+                config.elect(may_campaign);
+            }
             false
         });
     }

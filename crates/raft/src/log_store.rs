@@ -213,12 +213,6 @@ impl LogStore {
         self.wal.vote().map_or(0, |vote| vote.term)
     }
 
-    /// Returns true if the entry at `index` has been purged.
-    pub(crate) fn is_purged(&self, index: u64) -> bool {
-        let (purged, _) = self.wal.bounds();
-        purged.is_some_and(|purged| purged.index >= index)
-    }
-
     /// Tells the log if the cluster has no other member. Then consensus may wait for the disk, because it
     /// sends no heartbeats.
     pub(crate) fn set_alone(&self, is_alone: bool) {
@@ -323,8 +317,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(bounds(&range), usize::MAX).await
     }
 
-    /// Returns no entry if the one at `start` has been purged. openraft may read for a follower while
-    /// it purges, and would send what is left as if it followed.
+    /// Returns no entry if the one at `start` has been purged, because the rest would leave a gap.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let bytes_max = self.wal.options().read_bytes_max;
         let mut entries = self.entries(start..end, bytes_max).await?;

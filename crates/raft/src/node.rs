@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -49,7 +48,7 @@ use crate::transport::identity::Identity;
 use crate::transport::peer_service::PeerService;
 use crate::transport::prober;
 use crate::transport::sender_check::SenderCheck;
-use crate::{ticks, wal, watcher};
+use crate::{wal, watcher};
 
 /// A running member of the cluster. Cheap to clone; all clones are the same node.
 ///
@@ -142,7 +141,6 @@ impl Node {
             received_percent: None.into(),
             failover: Failover::default(),
             refusals: LogLimit::one_a_minute(),
-            is_silent: AtomicBool::new(false),
             stalled: stalled.subscribe(),
             log,
             confirmations: Rounds::default(),
@@ -410,7 +408,6 @@ impl NodeParts {
         };
         let batcher = Batcher::run(context.clone(), queue, stop.clone());
         spawn("batcher", batcher.boxed());
-        spawn("ticks", until_stop(ticks::lead().boxed()));
         spawn(
             "promoter",
             until_stop(promoter::run(context.clone()).boxed()),

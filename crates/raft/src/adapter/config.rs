@@ -7,7 +7,6 @@ use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use crate::error::{Error, Result};
 use crate::limits::Limits;
 use crate::options::Options;
-use crate::ticks;
 
 /// Maximum number of entries in one append to a peer. Entries are batches, and the log limits their
 /// bytes.
@@ -42,7 +41,6 @@ pub(crate) fn config(options: &Options) -> Result<Config> {
         quorum_loss_probe_interval: None,
         ..Config::default()
     };
-    ticks::adapt_to_heartbeat(options.heartbeat);
     config
         .validate()
         .map_err(|error| Error::Unusable(format!("option election: {error}")))

@@ -20,7 +20,7 @@ use crate::limits::Purpose;
 use crate::log_store::LogStore;
 use crate::options::ProtocolLevel;
 use crate::snapshot::{self, Snapshot, SnapshotData};
-use crate::transport::append::{Link, Purged, Session};
+use crate::transport::append::{Link, Session};
 use crate::transport::client::{Peer, Peers};
 use crate::transport::codec;
 
@@ -103,18 +103,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
     where
         S: stream::Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        let log = self.log.clone();
-        let is_heartbeat = self.purpose == Purpose::Control;
-        let input = input.map(move |request| {
-            if is_heartbeat {
-                Ok(request)
-            } else {
-                checked(request, &log)
-            }
-        });
         let link = self.link.get_mut();
         let session = Session::new(&self.peer, self.purpose, link, input);
-        let session: BoxStream<'s, _> = if is_heartbeat {
+        let session: BoxStream<'s, _> = if self.purpose == Purpose::Control {
             // The answer may wait for the follower's disk. The next heartbeat must come before its timer
             // ends.
             Box::pin(session.take_until(sleep(self.peer.limits.lease())))
@@ -205,28 +196,6 @@ async fn check_level(peer: &Peer, level: u32) -> Result<(), RPCError<TypeConfig>
     Err(Unreachable::from_string("the member has not confirmed the protocol level").into())
 }
 
-/// Repairs or refuses a request that openraft made while this member's log or leadership changed.
-///
-/// - openraft reads the commit position after it has checked that this member still leads, so the
-///   position may be a later leader's. A follower that knows no later leader would apply its own
-///   entries up to there, which may differ. The request is sent without it.
-/// - If the next entry was purged, the request cannot continue the follower's log.
-///
-/// Errors: [`Purged`]. openraft then plans again, and sends a snapshot.
-fn checked(
-    mut request: AppendEntriesRequest<TypeConfig>,
-    log: &LogStore,
-) -> Result<AppendEntriesRequest<TypeConfig>, Purged> {
-    let next = request.prev_log_id.map_or(0, |prev| prev.index + 1);
-    if request.entries.is_empty() && log.is_purged(next) {
-        return Err(Purged(next));
-    }
-    if log.vote_after(request.vote.leader_id.term).is_some() {
-        request.leader_commit = None;
-    }
-    Ok(request)
-}
-
 impl Network {
     async fn ask_for_vote(
         &self,
@@ -251,72 +220,5 @@ impl Network {
             self.peer.evidence.voted(request.vote.leader_id.term);
         }
         codec::vote_reply_in(reply).map_err(|error| NetworkError::new(&error).into())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use openraft::storage::RaftLogStorage;
-
-    use super::*;
-    use crate::adapter::type_config::{Entry, EntryPayload, LogId, log_id};
-    use crate::disk::SimDisk;
-    use crate::wal;
-
-    /// Returns the log of a member that led in term 3 and holds the entries 5 to 9.
-    async fn log() -> LogStore {
-        let mut options = wal::Options::new("/log", 1, 1);
-        options.disk = Arc::new(SimDisk::new());
-        let mut log = LogStore::open(options).expect("an empty log");
-        log.save_vote(&Vote::new_committed(3, 1))
-            .await
-            .expect("saved");
-        log.purge(log_id(2, 4)).await.expect("purged");
-        for index in 4..9 {
-            let last = log_id(3, index);
-            log.append_and_sync(last, EntryPayload::Blank)
-                .await
-                .expect("written");
-        }
-        log
-    }
-
-    fn request(prev: LogId, entries: Vec<Entry>) -> AppendEntriesRequest<TypeConfig> {
-        AppendEntriesRequest {
-            vote: Vote::new_committed(3, 1),
-            prev_log_id: Some(prev),
-            entries,
-            leader_commit: Some(log_id(3, 9)),
-        }
-    }
-
-    #[tokio::test]
-    async fn a_request_of_an_earlier_term_carries_no_commit() {
-        let mut log = log().await;
-        let sent = checked(request(log_id(3, 9), Vec::new()), &log).expect("can be sent");
-        assert_eq!(sent.leader_commit, Some(log_id(3, 9)));
-        log.save_vote(&Vote::new_committed(5, 2))
-            .await
-            .expect("saved");
-        let sent = checked(request(log_id(3, 9), Vec::new()), &log).expect("can be sent");
-        assert_eq!(sent.leader_commit, None);
-    }
-
-    #[tokio::test]
-    async fn purged_entries_are_neither_read_nor_skipped() {
-        use openraft::storage::RaftLogReader;
-        let mut log = log().await;
-        let read = log.limited_get_log_entries(3, 9).await.expect("readable");
-        assert!(
-            read.is_empty(),
-            "entry 3 was purged, so no entry can follow 2"
-        );
-        assert!(checked(request(log_id(2, 2), read), &log).is_err());
-        let read = log.limited_get_log_entries(5, 9).await.expect("readable");
-        let indexes: BTreeSet<u64> = read.iter().map(|entry| entry.log_id.index).collect();
-        assert_eq!(indexes, BTreeSet::from([5, 6, 7, 8]));
-        assert!(checked(request(log_id(2, 4), read), &log).is_ok());
     }
 }

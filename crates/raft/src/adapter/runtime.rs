@@ -1,12 +1,8 @@
-//! openraft's tokio runtime with two changes.
+//! openraft's tokio runtime, except that very short sleeps only yield to other tasks.
 //!
-//! Time limits for peers' answers are [longer](GRACE). openraft's own are fixed and far too short
-//! for a slow network.
-//!
-//! Very short sleeps end at once. If the log reports two syncs within a microsecond, openraft
-//! sleeps until that microsecond has passed, to handle both together. But tokio's clock ticks in
-//! milliseconds, so the sleep would delay every entry in flight by one or two of them. Here such a
-//! sleep only yields to other tasks, which is its purpose.
+//! If the log reports two syncs within a microsecond, openraft sleeps until that microsecond has passed, to
+//! handle both together. But tokio's clock ticks in milliseconds, so the sleep would delay every entry in
+//! flight by one or two of them.
 
 use std::fmt;
 use std::future::Future;
@@ -16,19 +12,12 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, Instant};
 
-use crate::ticks;
-
 #[allow(deprecated)] // The replacement needs a direct dependency on a part of openraft.
 type Tokio = openraft::impls::TokioRuntime;
 type TokioInstant = <Tokio as AsyncRuntime>::Instant;
 
 /// Sleeps shorter than this do not start a timer.
 const SHORTEST: Duration = Duration::from_micros(50);
-
-/// Factor by which openraft's time limits for answers are extended, so that those of `adapter/network.rs`
-/// decide. openraft gives a heartbeat one heartbeat interval, and a vote a fifth of the election timeout.
-/// With members far apart, or with slow disks, no answer would ever count.
-const GRACE: u32 = 50;
 
 /// The runtime given to openraft.
 pub(crate) struct Runtime(Tokio);
@@ -90,22 +79,15 @@ impl AsyncRuntime for Runtime {
         }
     }
 
-    /// openraft uses this for its ticks, and for very short sleeps.
     fn sleep_until(deadline: TokioInstant) -> Sleep {
-        let now = TokioInstant::now();
-        if deadline < now + SHORTEST {
-            Sleep::GiveWay { done: false }
-        } else {
-            let wait = ticks::until_moment(deadline - now);
-            Sleep::Timer(Box::pin(Tokio::sleep(wait)))
-        }
+        Self::sleep(deadline.saturating_duration_since(TokioInstant::now()))
     }
 
     fn timeout<R, F: Future<Output = R> + Send>(
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        Tokio::timeout(duration * GRACE, future)
+        Tokio::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + Send>(

@@ -7,12 +7,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::RaftError;
-use openraft::raft::VoteRequest;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::adapter::type_config::{TypeConfig, Vote};
-use crate::context::{NodeContext, Raft};
+use crate::context::NodeContext;
 use crate::error::{Error, Result};
 use crate::transport::prober::{self, Reach};
 use crate::watcher;
@@ -59,11 +56,13 @@ pub(crate) async fn transfer_leadership(context: &NodeContext, to: Option<u64>) 
                 continue;
             }
         }
-        // In a task, because the caller may leave between its steps.
-        let beginning = context
-            .runtime
-            .spawn(begin(context.raft().clone(), me, target));
-        if !matches!(beginning.await, Ok(Ok(()))) {
+        if context
+            .raft()
+            .trigger()
+            .transfer_leader(target)
+            .await
+            .is_err()
+        {
             return Err(context.stopped());
         }
         let moved = status
@@ -82,27 +81,6 @@ pub(crate) async fn transfer_leadership(context: &NodeContext, to: Option<u64>) 
             Err(_) => take_over *= 2,
         }
     }
-}
-
-/// Begins the handover. If `target` was removed since its check and no other voter is left, no member would
-/// ever take over. This one then steps down and elects itself.
-async fn begin(raft: Raft, me: u64, target: u64) -> std::result::Result<(), RaftError<TypeConfig>> {
-    raft.trigger().transfer_leader(target).await?;
-    // From here on the membership cannot change in this term.
-    let step_down = raft.with_raft_state(move |state| {
-        let is_alone = state.membership_state.effective().voter_ids().eq([me]);
-        // openraft's leader steps down only for another member's vote. The answer goes to no member.
-        (is_alone && state.server_state.is_leader()).then(|| VoteRequest {
-            vote: Vote::new(state.vote_ref().leader_id.term + 1, target),
-            last_log_id: state.log_ids.last().copied(),
-            leadership_transfer_from: Some(*state.vote_ref()),
-        })
-    });
-    if let Some(request) = step_down.await? {
-        raft.vote(request).await?;
-        raft.trigger().elect(false).await?;
-    }
-    Ok(())
 }
 
 fn check_target(context: &NodeContext, target: u64) -> Result<()> {

@@ -39,11 +39,7 @@ impl VotePause {
         *end = end.max(Some(Instant::now() + pause));
     }
 
-    pub(crate) fn is_saving(&self) -> bool {
-        self.is_saving.load(Ordering::Relaxed)
-    }
-
     pub(crate) fn is_over(&self) -> bool {
-        !self.is_saving() && *self.end.lock() <= Some(Instant::now())
+        !self.is_saving.load(Ordering::Relaxed) && *self.end.lock() <= Some(Instant::now())
     }
 }

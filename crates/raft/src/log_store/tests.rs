@@ -374,3 +374,26 @@ async fn the_commit_index_does_not_go_back() {
     assert!(error.to_string().contains("from 2 to 1"), "{error}");
     assert_eq!(store.read_committed().await.expect("read"), Some(newer));
 }
+
+#[tokio::test]
+async fn purged_entries_are_neither_read_nor_skipped() {
+    let mut options = wal::Options::new("/log", 1, 1);
+    options.disk = Arc::new(SimDisk::new());
+    let mut log = LogStore::open(options).expect("an empty log");
+    log.save_vote(&Vote::new_committed(3, 1))
+        .await
+        .expect("saved");
+    log.purge(log_id(2, 4)).await.expect("purged");
+    for index in 4..9 {
+        log.append_and_sync(log_id(3, index), EntryPayload::Blank)
+            .await
+            .expect("written");
+    }
+    let entries = log.limited_get_log_entries(3, 9).await.expect("readable");
+    assert!(
+        entries.is_empty(),
+        "entry 3 was purged, so no entry can follow 2"
+    );
+    let entries = log.limited_get_log_entries(5, 9).await.expect("readable");
+    assert!(entries.iter().map(|entry| entry.log_id.index).eq(5..9));
+}

@@ -7,8 +7,8 @@
 //! A follower that asks for a read index gives its own answer with the request. Of three voters, the leader
 //! then asks no other one.
 //!
-//! Each answer belongs to one question by its number. openraft's own record of acknowledgements is
-//! not used: it can take an answer from before a pause for one to a later request.
+//! Each answer belongs to one question by its number. openraft's own read index is not used, because it
+//! cannot count the asking follower, and so takes another round trip.
 
 use std::sync::Arc;
 

@@ -12,7 +12,6 @@
 //! without it.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -145,7 +144,7 @@ async fn confirm(context: &Arc<NodeContext>) -> Confirmation {
 }
 
 async fn ask_quorum(context: Arc<NodeContext>, witness: Option<Witness>) -> Confirmation {
-    if context.is_silent.load(Ordering::Relaxed) {
+    if !context.raft().runtime_config().is_heartbeat_enabled() {
         // No quorum answers. A question would keep followers of an earlier version from electing
         // another leader.
         return Ok(None);

@@ -16,7 +16,6 @@ use kvd_api::error::{internal, peer_malformed};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
 use kvd_base::tasks;
-use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};
@@ -311,15 +310,6 @@ async fn install(
 ) -> Result<Vote, Status> {
     let snapshot = SnapshotData::Received(download.finish().await?);
     let raft = context.raft();
-    // Entries may have overtaken the snapshot, and openraft would move its record of the log back. So commit
-    // them: it then skips the snapshot. A log without them refuses this, and gets the snapshot.
-    let commit = AppendEntriesRequest {
-        vote,
-        prev_log_id: meta.last_log_id,
-        entries: Vec::new(),
-        leader_commit: meta.last_log_id,
-    };
-    raft.append_entries(commit).await.map_err(failed)?;
     let reply = raft.install_full_snapshot(vote, Snapshot { meta, snapshot });
     Ok(reply.await.map_err(failed)?.vote)
 }

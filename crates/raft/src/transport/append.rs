@@ -100,11 +100,6 @@ struct Pending {
     sent: Instant,
 }
 
-/// The next entry for the peer is no longer in the log.
-#[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("entry {0} was purged while it was to be sent")]
-pub(crate) struct Purged(pub(crate) u64);
-
 /// One of openraft's append streams over a link.
 pub(crate) struct Session<'s, S> {
     peer: &'s Arc<Peer>,
@@ -117,15 +112,13 @@ pub(crate) struct Session<'s, S> {
     /// The end of the last request that wants a reply.
     last_sent: Option<LogId>,
     notices: Notices<AppendEntriesRequest<TypeConfig>>,
-    /// The reason why openraft must plan again.
-    purged: Option<Purged>,
 }
 
 type Item = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 impl<'s, S> Session<'s, S>
 where
-    S: Stream<Item = Result<AppendEntriesRequest<TypeConfig>, Purged>> + Unpin,
+    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
     pub(crate) fn new(
         peer: &'s Arc<Peer>,
@@ -143,7 +136,6 @@ where
             pending_bytes: 0,
             last_sent: None,
             notices: Notices::new(),
-            purged: None,
         }
     }
 
@@ -152,16 +144,10 @@ where
         while self.pending.len() < REQUESTS_MAX && self.pending_bytes < BYTES_MAX {
             let Some(input) = &mut self.input else { return };
             match Pin::new(input).poll_next(cx) {
-                Poll::Ready(Some(Ok(request))) if self.is_notice(&request) => {
-                    self.notices.add(request)
-                }
-                Poll::Ready(Some(Ok(request))) => {
+                Poll::Ready(Some(request)) if self.is_notice(&request) => self.notices.add(request),
+                Poll::Ready(Some(request)) => {
                     self.notices.replace_by_entries();
                     self.send(request);
-                }
-                Poll::Ready(Some(Err(purged))) => {
-                    self.purged = Some(purged);
-                    self.input = None;
                 }
                 Poll::Ready(None) => self.input = None,
                 Poll::Pending => return,
@@ -309,7 +295,7 @@ where
 
 impl<S> Stream for Session<'_, S>
 where
-    S: Stream<Item = Result<AppendEntriesRequest<TypeConfig>, Purged>> + Unpin,
+    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
     type Item = Item;
 
@@ -321,9 +307,6 @@ where
                 this.send(notice);
             }
             if this.pending.is_empty() {
-                if let Some(purged) = this.purged.take() {
-                    return Poll::Ready(Some(Err(NetworkError::new(&purged).into())));
-                }
                 return if this.input.is_none() {
                     Poll::Ready(None)
                 } else {

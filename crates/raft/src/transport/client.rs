@@ -557,8 +557,7 @@ impl Peer {
         }
     }
 
-    /// Waits for a call, notes its outcome, and gives up after a while. openraft's own limits are
-    /// shorter than a round trip to members far away.
+    /// Waits for a call, notes its outcome, and gives up after a while.
     pub(crate) async fn call<T>(
         &self,
         call: impl Future<Output = Result<tonic::Response<T>, Status>>,

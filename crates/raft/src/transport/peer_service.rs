@@ -395,30 +395,19 @@ fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFli
         let term = request.vote.leader_id.term;
         let is_led = term >= context.log.voted_term();
         let is_first = is_led && context.contact.note();
-        let result = tokio::select! {
-            biased;
-            result = context.raft().append_entries(request) => result,
-            () = pass_slow_sync(&context, term), if is_heartbeat => Ok(Ok(None)),
-        };
+        let result = context.raft().append_entries(request).await;
         if is_first {
             watcher::refresh(&context);
+        }
+        // A member whose disk hangs must not keep up the lease of a leader that can commit nothing.
+        while is_heartbeat && context.log.busy_for() > context.read_timeout() {
+            tokio::time::sleep(context.options.heartbeat).await;
         }
         wants_reply.then(|| pb::AppendReply {
             in_doubt,
             ..codec::append_reply_out(sequence, result.map_err(|error| error.to_string()))
         })
     }))
-}
-
-/// Returns when a heartbeat of `term` may be answered although entries wait for the disk. openraft would wait
-/// for them, and the leader would lose its lease at each slow sync. Does not return while the disk hangs.
-async fn pass_slow_sync(context: &NodeContext, term: u64) {
-    tokio::time::sleep(context.options.heartbeat).await;
-    let log = &context.log;
-    let has_voted = log.voted_term() == term && !log.vote_pause.is_saving();
-    if !has_voted || log.busy_for() > context.read_timeout() {
-        std::future::pending().await
-    }
 }
 
 impl Stream for Replies {
