@@ -18,7 +18,8 @@ pub(crate) fn of_members(members: &[MemberView]) -> impl Iterator<Item = Finding
         of_timer(members, "--heartbeat-interval", |it| {
             it.heartbeat_interval_ms
         }),
-        of_timer(members, "--election-timeout", |it| it.election_timeout_ms),
+        of_timer(members, "--election-timeout", |it| it.election_timeout_ms)
+            .filter(|_| !is_only_minority_slower(members)),
         of_versions(members, |it| Some(&it.inspection.kvd_version))
             .or_else(|| of_versions(members, |it| Some(&it.presence.status()?.version))),
     ];
@@ -59,6 +60,19 @@ fn of_timer(members: &[MemberView], flag: &str, value: fn(Timing) -> u64) -> Opt
             format!("Give all members the same {flag}, and restart one after the other."),
         )
     })
+}
+
+/// Returns true if only a minority of the voters has a longer election timeout than the rest. Operators set
+/// that up on purpose, to keep small or distant members from leading.
+fn is_only_minority_slower(members: &[MemberView]) -> bool {
+    let voters = members.iter().filter(|it| !it.member.is_learner);
+    let shortest = members.iter().filter_map(election_timeout).min();
+    let slower = voters.clone().filter(|it| election_timeout(it) > shortest);
+    2 * slower.count() < voters.count()
+}
+
+fn election_timeout(member: &MemberView) -> Option<u64> {
+    Some(member.inspection.timing?.election_timeout_ms).filter(|it| *it > 0)
 }
 
 fn of_versions(

@@ -87,6 +87,14 @@ impl NodeContext {
         Some(self.peers.get(id, node))
     }
 
+    /// Returns the election timeout of the member `id`, or `None` if it has not reported one.
+    pub(crate) fn election_timeout_of(&self, id: u64) -> Option<Duration> {
+        if id == self.options.member_id {
+            return Some(self.options.election);
+        }
+        self.peer(id)?.election_timeout()
+    }
+
     /// Stops or starts the heartbeats. Returns true if they were stopped before.
     pub(crate) fn pause_heartbeats(&self, is_silent: bool) -> bool {
         let config = self.raft().runtime_config();

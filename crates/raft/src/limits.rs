@@ -11,7 +11,7 @@ use std::time::Duration;
 const ELECTION_MS_MAX: u64 = 50_000;
 
 /// The purpose of a connection to a peer. Each purpose has its own.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
     /// Log entries.
     Append,

@@ -210,7 +210,7 @@ impl Node {
         self.parts.context.status.borrow().clone()
     }
 
-    /// Hands leadership to `to`, or to the voter that has most of the log. Waits until another
+    /// Hands leadership to `to`, or to the best successor. Waits until another
     /// member leads and returns its ID. Writes wait during the transfer.
     ///
     /// Errors: [`Error::NotLeader`], [`Error::Membership`] if no other member can lead, and

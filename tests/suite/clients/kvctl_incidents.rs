@@ -340,6 +340,7 @@ async fn the_doctor_keeps_the_history_and_the_alarm_of_a_store_without_room() ->
 async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<()> {
     let unused = Port::reserve()?;
     let mut production = forwarded(&unused, &[])?;
+    production.cluster.members[1].add_arguments(&["--election-timeout=2000"]);
     production.cluster.members[2].add_arguments(&["--election-timeout=10000"]);
     production.launch().await?;
     let cluster = &production.cluster;

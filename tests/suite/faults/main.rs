@@ -11,3 +11,4 @@ mod paused;
 mod peers;
 mod phases;
 mod snapshots;
+mod successors;

@@ -103,6 +103,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
     where
         S: stream::Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
+        if self.purpose == Purpose::Control
+            && let Err(error) = check_entries_pass(&self.peer)
+        {
+            return Box::pin(std::future::ready(Err(error.into())));
+        }
         let link = self.link.get_mut();
         let session = Session::new(&self.peer, self.purpose, link, input);
         let session: BoxStream<'s, _> = if self.purpose == Purpose::Control {
@@ -196,12 +201,23 @@ async fn check_level(peer: &Peer, level: u32) -> Result<(), RPCError<TypeConfig>
     Err(Unreachable::from_string("the member has not confirmed the protocol level").into())
 }
 
+/// Refuses to lead a peer to which no entries can be sent, so that it can follow another member.
+fn check_entries_pass(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
+    if peer.failures.is_blocked(Purpose::Append) {
+        return Err(Unreachable::from_string(
+            "the connection for entries cannot be opened",
+        ));
+    }
+    Ok(())
+}
+
 impl Network {
     async fn ask_for_vote(
         &self,
         request: &VoteRequest<TypeConfig>,
         pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        check_entries_pass(&self.peer)?;
         let mut client = self.peer.client(Purpose::Control);
         let message = self
             .peer

@@ -17,8 +17,8 @@
 //! Silence is long after 1.25 election timeouts and a round trip. A leader that answers probes, but has not
 //! renewed its broken connection, gets 1.65 election timeouts and a round trip.
 //!
-//! Two candidates would split the vote. So followers ask in the order of their IDs, a voter agrees only to a
-//! candidate that is better than itself, and then does not ask for a while.
+//! Two candidates would split the vote. So followers ask in [one order](predecessors), a voter agrees only to
+//! a candidate that is better than itself, and then does not ask for a while.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ use tokio::time::sleep;
 use crate::adapter::type_config::{StoredMembership, TypeConfig, Vote};
 use crate::context::NodeContext;
 use crate::election::ballot::{Ballot, VoterAnswer};
-use crate::limits::Purpose;
+use crate::limits::{Limits, Purpose};
 use crate::log_store::id_in;
 use crate::transport::codec;
 use crate::transport::prober::{self, Reach};
@@ -91,14 +91,20 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
 /// successor.
 pub(crate) async fn grants(context: &NodeContext, request: &VoteRequest<TypeConfig>) -> bool {
     let candidate = request.vote.leader_id;
-    let Some((leader, _)) = followed(context) else {
+    let Some((leader, membership)) = followed(context) else {
         return false;
     };
-    if candidate.term != leader.leader_id.term + 1 || !is_gone(context, &leader).await {
+    // A voter whose long timeout keeps it from leading must not delay the failover of the others.
+    let own_timeout = context.options.election;
+    let election = context
+        .election_timeout_of(leader.leader_id.voted_for)
+        .map_or(own_timeout, |it| it.min(own_timeout));
+    let limits = Limits::new(context.options.heartbeat, election);
+    if candidate.term != leader.leader_id.term + 1 || !is_gone(context, &leader, limits).await {
         return false;
     }
     let own_last = context.log.last().map(id_in);
-    let has_precedence = candidate.voted_for < context.options.member_id
+    let has_precedence = predecessors(context, &leader, &membership).contains(&candidate.voted_for)
         || !context.may_lead(&context.status.borrow());
     let grants =
         request.last_log_id > own_last || request.last_log_id == own_last && has_precedence;
@@ -114,7 +120,7 @@ pub(crate) async fn grants(context: &NodeContext, request: &VoteRequest<TypeConf
 pub(crate) async fn keeps_leader(context: &NodeContext, candidate: u64) -> bool {
     match followed(context) {
         Some((leader, _)) if leader.leader_id.voted_for != candidate => {
-            !is_gone(context, &leader).await
+            !is_gone(context, &leader, context.limits).await
         }
         _ => false,
     }
@@ -146,12 +152,12 @@ fn round_trip(context: &NodeContext, leader: &Vote) -> Duration {
 /// Returns true if the leader's process has ended, or if the leader has been silent for long.
 ///
 /// A leader needs time to renew a broken connection. It gets that time if it answers a probe.
-async fn is_gone(context: &NodeContext, leader: &Vote) -> bool {
+async fn is_gone(context: &NodeContext, leader: &Vote, limits: Limits) -> bool {
     let round_trip = round_trip(context, leader);
-    if is_silent_for(context, context.limits.reconnection(round_trip)) {
+    if is_silent_for(context, limits.reconnection(round_trip)) {
         return true;
     }
-    let is_silent = || is_silent_for(context, context.limits.failover(round_trip));
+    let is_silent = || is_silent_for(context, limits.failover(round_trip));
     let peer = context.peer(leader.leader_id.voted_for);
     let Some(peer) = peer.filter(|_| context.contact.is_closed()) else {
         return is_silent();
@@ -159,12 +165,30 @@ async fn is_gone(context: &NodeContext, leader: &Vote) -> bool {
     let limit = if is_silent() {
         STAGGER + 2 * round_trip
     } else {
-        context.limits.round_trip_max()
+        limits.round_trip_max()
     };
     let reach = prober::reach(context, &peer, limit).await;
     let age = context.contact.age().unwrap_or_default();
     let has_ended = reach == Reach::Refuses || peer.has_restarted_within(age);
     has_ended && context.contact.is_closed() || reach != Reach::Answers && is_silent()
+}
+
+/// Returns the voters that come before this member as successors of `leader`.
+///
+/// A shorter election timeout comes first, and then a lower ID. All voters must agree on the order, and older
+/// versions neither report nor compare timeouts. So the IDs alone decide unless every timeout is known.
+fn predecessors(context: &NodeContext, leader: &Vote, membership: &StoredMembership) -> Vec<u64> {
+    let mut voters = Vec::from_iter(membership.voter_ids());
+    voters.retain(|id| *id != leader.leader_id.voted_for);
+    voters.sort_unstable();
+    if voters
+        .iter()
+        .all(|id| context.election_timeout_of(*id).is_some())
+    {
+        voters.sort_by_cached_key(|id| context.election_timeout_of(*id));
+    }
+    let me = context.options.member_id;
+    voters.into_iter().take_while(|id| *id != me).collect()
 }
 
 /// Campaigns if a majority has lost `leader`.
@@ -173,21 +197,21 @@ async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMem
     let old = leader.leader_id.voted_for;
     let others = Vec::from_iter(membership.voter_ids().filter(|id| *id != old && *id != me));
     let step = STAGGER + context.peers.round_trip();
-    let mut wait = step * others.iter().filter(|id| **id < me).count() as u32;
+    let mut wait = step * predecessors(context, &leader, membership).len() as u32;
     for _ in 0..ROUNDS {
         if !wait.is_zero() {
             sleep(wait).await;
         }
         wait = step * (others.len() as u32 + 1);
         if followed(context).is_none_or(|(vote, _)| vote != leader)
-            || !is_gone(context, &leader).await
+            || !is_gone(context, &leader, context.limits).await
         {
             return;
         }
         // Both may change while the voters answer.
         if may_campaign(context, &leader)
             && ask_voters(context, &leader, membership, &others).await
-            && is_gone(context, &leader).await
+            && is_gone(context, &leader, context.limits).await
             && may_campaign(context, &leader)
         {
             *context.failover.granted.lock() = Some((leader.leader_id.term + 1, Instant::now()));
@@ -249,7 +273,10 @@ async fn ask_voters(
 }
 
 async fn ask_voter(context: &NodeContext, id: u64, request: pb::VoteRequest) -> VoterAnswer {
-    let Some(peer) = context.peer(id) else {
+    let Some(peer) = context
+        .peer(id)
+        .filter(|it| !it.failures.is_blocked(Purpose::Append))
+    else {
         return VoterAnswer::Abstains;
     };
     let mut client = peer.client(Purpose::Control);

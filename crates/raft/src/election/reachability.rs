@@ -8,13 +8,10 @@
 //! over to a voter whose circle is a majority, and larger than its own. So leadership does not move back, and
 //! a mistake costs one handover. Voters that the leader cannot dial are in no circle, so a broken link moves
 //! nothing. A voter with a slow disk takes over only from a slow leader whose circle is no majority.
-//!
-//! A leader whose circle is no majority also tries a voter that can dial the missing ones. It cannot know if
-//! they can dial back, so it tries rarely. Leadership would otherwise run around a ring of one-way links.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -22,9 +19,6 @@ use crate::context::NodeContext;
 use crate::election::transfer;
 use crate::ticks::ticks;
 use crate::transport::prober;
-
-/// Least time between two handovers that count on voters which do not answer.
-const TRIAL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The voters that answer the leader, each with the members that it cannot reach.
 type Reports = BTreeMap<u64, Vec<u64>>;
@@ -35,12 +29,9 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
     let patience = context.options.election + prober::INTERVAL;
     let mut ticks = ticks(prober::INTERVAL);
     let mut since = None;
-    let mut next_trial = Instant::now();
     loop {
         ticks.tick().await;
-        let certain = successor(&context, false);
-        let may_try = next_trial <= Instant::now();
-        let Some(successor) = certain.or_else(|| successor(&context, may_try)) else {
+        let Some(successor) = successor(&context) else {
             since = None;
             continue;
         };
@@ -48,9 +39,6 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
             continue;
         }
         since = None;
-        if certain.is_none() {
-            next_trial = Instant::now() + TRIAL_INTERVAL;
-        }
         tracing::warn!(
             successor = format!("{successor:x}"),
             "other members cannot connect to this leader, so it hands over: check its peer URLs, its \
@@ -64,7 +52,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
 }
 
 /// Returns a voter that would serve more members, if this member leads.
-fn successor(context: &NodeContext, is_trial: bool) -> Option<u64> {
+fn successor(context: &NodeContext) -> Option<u64> {
     let me = context.options.member_id;
     let progress = context
         .raft()
@@ -74,15 +62,12 @@ fn successor(context: &NodeContext, is_trial: bool) -> Option<u64> {
         .clone()?;
     let voters = context.status.borrow().voters.clone();
     let others = voters.iter().filter(|id| context.peers.is_connected(**id));
-    let peers = Vec::from_iter(others.filter_map(|id| context.peer(*id)));
+    let mut peers = Vec::from_iter(others.filter_map(|id| context.peer(*id)));
+    peers.sort_by_cached_key(|peer| transfer::preference(context, peer.id));
     let reports = peers
         .iter()
         .filter_map(|peer| Some((peer.id, peer.report()?.unreachable)));
-    let mut reports: Reports = reports.chain([(me, Vec::new())]).collect();
-    if is_trial {
-        let silent = voters.iter().filter(|id| !context.peers.is_connected(**id));
-        assume_reports(&mut reports, voters.len(), me, silent.copied());
-    }
+    let reports: Reports = reports.chain([(me, Vec::new())]).collect();
     // A member that is catching up cannot be elected.
     let newest = peers.iter().map(|peer| progress.get(&peer.id)).max()?;
     let candidates = peers
@@ -93,22 +78,8 @@ fn successor(context: &NodeContext, is_trial: bool) -> Option<u64> {
     choose(&reports, voters.len(), (me, is_fit), candidates)
 }
 
-/// Assumes that the `silent` voters reach all but the leader, if its circle is no majority.
-fn assume_reports(
-    reports: &mut Reports,
-    voters: usize,
-    leader: u64,
-    silent: impl Iterator<Item = u64>,
-) {
-    if 2 * circle(reports, leader) <= voters {
-        for id in silent {
-            reports.entry(id).or_insert_with(|| vec![leader]);
-        }
-    }
-}
-
 /// Returns the best of the `candidates` that would serve more members. Each comes with true if it is fit to
-/// lead, as does the leader.
+/// lead, as does the leader. Among equals, the last one wins.
 fn choose(
     reports: &Reports,
     voters: usize,
@@ -120,7 +91,7 @@ fn choose(
     candidates
         .map(|(id, is_fit)| (is_fit, circle(reports, id), id))
         .filter(|(is_fit, size, _)| (*is_fit || takes_any) && *size > own_size && 2 * size > voters)
-        .max()
+        .max_by_key(|(is_fit, size, _)| (*is_fit, *size))
         .map(|(.., id)| id)
 }
 
@@ -138,18 +109,6 @@ fn circle(reports: &Reports, member: u64) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_leader_that_serves_no_majority_tries_a_voter_that_dials_the_silent_one() {
-        for (unreachable, expected) in [(vec![1], Some(2)), (vec![1, 3], None), (vec![], None)] {
-            let mut reports = Reports::from([(1, vec![]), (2, unreachable)]);
-            assume_reports(&mut reports, 3, 1, [3].into_iter());
-            assert_eq!(
-                choose(&reports, 3, (1, true), [(2, true)].into_iter()),
-                expected
-            );
-        }
-    }
 
     #[test]
     fn a_slow_voter_takes_over_only_from_a_slow_leader_that_serves_no_majority() {

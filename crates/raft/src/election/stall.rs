@@ -67,10 +67,13 @@ async fn hand_over(context: &NodeContext, stalled: &watch::Receiver<bool>) {
 
 /// Returns a voter whose disk is better than that of this leader.
 async fn successor(context: &NodeContext) -> Option<u64> {
-    for id in up_to_date_voters(context).await {
+    let mut voters = up_to_date_voters(context).await;
+    voters.sort_by_cached_key(|id| transfer::preference(context, *id));
+    for id in voters.into_iter().rev() {
         let peer = context.peer(id)?;
         let reach = prober::reach(context, &peer, context.limits.answer()).await;
-        if reach == Reach::Answers && peer.may_lead() {
+        if reach == Reach::Answers && peer.may_lead() && transfer::reaches_majority(context, &peer)
+        {
             return Some(id);
         }
     }

@@ -1,8 +1,10 @@
 //! Hands leadership from this member to another one.
 //!
-//! A leader that has begun to hand over takes no more writes, and openraft cannot undo that. So the
-//! successor must answer a probe first.
+//! A leader that has begun to hand over accepts no more writes in its term. So the successor must first
+//! answer a probe, and report that it reaches a majority. If no member has taken over after an election
+//! timeout, the old leader campaigns for a new term.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -11,6 +13,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::context::NodeContext;
 use crate::error::{Error, Result};
+use crate::status::Status;
+use crate::transport::client::Peer;
 use crate::transport::prober::{self, Reach};
 use crate::watcher;
 
@@ -19,7 +23,7 @@ use crate::watcher;
 /// machine an election takes longer, and the next member would only compete with the first.
 const TAKE_OVER: Duration = Duration::from_millis(150);
 
-/// Hands leadership to `to`, or to the voter that has most of the log. Waits until another member
+/// Hands leadership to `to`, or to the best successor. Waits until another member
 /// leads and returns its ID.
 pub(crate) async fn transfer_leadership(context: &NodeContext, to: Option<u64>) -> Result<u64> {
     let me = context.options.member_id;
@@ -27,48 +31,57 @@ pub(crate) async fn transfer_leadership(context: &NodeContext, to: Option<u64>) 
     watcher::refresh(context);
     let mut status = context.status.subscribe();
     let deadline = Instant::now() + 2 * context.options.election;
-    let leader = status.borrow().leader;
+    let Status { leader, term, .. } = *status.borrow();
     if leader != Some(me) {
         return Err(Error::NotLeader { leader });
     }
     let mut tried = BTreeSet::new();
     let mut down = BTreeSet::new();
     let mut take_over = TAKE_OVER + 3 * context.peers.round_trip();
+    let mut has_begun = false;
     loop {
         let target = match to {
             Some(to) => to,
-            None => most_caught_up(context, &mut tried, &down)?,
+            None => best_successor(context, &mut tried, &down)?,
         };
         check_target(context, target)?;
         let peer = context.peer(target).ok_or(Error::Timeout)?;
         let try_end = deadline.min(Instant::now() + take_over);
         match prober::reach(context, &peer, take_over).await {
-            Reach::Answers => {}
+            Reach::Answers if reaches_majority(context, &peer) => {}
             Reach::Refuses if to.is_some() => return Err(Error::Timeout),
             Reach::Refuses => {
                 down.insert(target);
                 continue;
             }
-            Reach::Unknown if try_end == deadline => return Err(Error::Timeout),
-            Reach::Unknown => {
+            Reach::Answers | Reach::Unknown if try_end == deadline => return Err(Error::Timeout),
+            Reach::Answers | Reach::Unknown => {
                 sleep_until(try_end).await;
                 take_over *= 2;
                 continue;
             }
         }
-        if context
-            .raft()
-            .trigger()
-            .transfer_leader(target)
-            .await
-            .is_err()
+        if !std::mem::replace(&mut has_begun, true) {
+            // openraft may campaign after a fifth of this time, and would compete with a slow successor.
+            context.log.vote_pause.pause_for(context.options.election);
+            context.allow_elections();
+        }
+        let is_same_term = status.borrow().term == term;
+        if is_same_term
+            && context
+                .raft()
+                .trigger()
+                .transfer_leader(target)
+                .await
+                .is_err()
         {
             return Err(context.stopped());
         }
         let moved = status
-            .wait_for(|status| !status.running || status.leader.is_some_and(|leader| leader != me));
+            .wait_for(|status| !status.running || status.term > term && status.leader.is_some());
         match timeout_at(deadline.min(Instant::now() + take_over), moved).await {
             Ok(Ok(status)) => match status.leader {
+                Some(leader) if status.running && leader == me => return Err(Error::Timeout),
                 Some(leader) if status.running => return Ok(leader),
                 _ => {
                     return Err(Error::Stopped {
@@ -83,6 +96,23 @@ pub(crate) async fn transfer_leadership(context: &NodeContext, to: Option<u64>) 
     }
 }
 
+/// Returns false if `peer` has reported that it cannot reach enough voters to be elected.
+pub(crate) fn reaches_majority(context: &NodeContext, peer: &Peer) -> bool {
+    let unreachable = peer.report().unwrap_or_default().unreachable;
+    let voters = &context.status.borrow().voters;
+    2 * voters.iter().filter(|id| !unreachable.contains(id)).count() > voters.len()
+}
+
+/// Returns a key that is greater for a voter with a shorter election timeout. Operators set a long timeout on
+/// a member that should not lead. A timeout that is unknown counts as this member's.
+pub(crate) fn preference(context: &NodeContext, id: u64) -> Reverse<Duration> {
+    Reverse(
+        context
+            .election_timeout_of(id)
+            .unwrap_or(context.options.election),
+    )
+}
+
 fn check_target(context: &NodeContext, target: u64) -> Result<()> {
     let is_voter = context.status.borrow().voters.contains(&target);
     if is_voter && target != context.options.member_id {
@@ -94,15 +124,14 @@ fn check_target(context: &NodeContext, target: u64) -> Result<()> {
     }
 }
 
-/// Returns the other voter that has most of the log and is not `down`. Each is tried once before any is tried
-/// again.
-fn most_caught_up(
+/// Returns the preferred voter that is not `down`, and among equals the one with most of the log. Each is
+/// tried once before any is tried again.
+fn best_successor(
     context: &NodeContext,
     tried: &mut BTreeSet<u64>,
     down: &BTreeSet<u64>,
 ) -> Result<u64> {
-    let receiver = context.raft().metrics();
-    let metrics = receiver.borrow_watched();
+    let metrics = context.raft().metrics().borrow_watched().clone();
     let progress = metrics.replication.clone().unwrap_or_default();
     let me = context.options.member_id;
     let is_successor = |id: &u64| *id != me && !down.contains(id);
@@ -112,7 +141,12 @@ fn most_caught_up(
     }
     let best = voters()
         .filter(|id| !tried.contains(id))
-        .max_by_key(|id| progress.get(id).and_then(|matched| *matched))
+        .max_by_key(|id| {
+            (
+                preference(context, *id),
+                progress.get(id).copied().flatten(),
+            )
+        })
         .ok_or_else(|| Error::Membership("no other voter is running".into()))?;
     tried.insert(best);
     Ok(best)

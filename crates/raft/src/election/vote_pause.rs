@@ -35,6 +35,11 @@ impl VotePause {
         let pause = took
             .min(VOTE_TIME_MAX)
             .mul_f64(rand::random_range(1.0..3.0));
+        self.pause_for(pause);
+    }
+
+    /// Pauses for at least `pause` from now.
+    pub(crate) fn pause_for(&self, pause: Duration) {
         let mut end = self.end.lock();
         *end = end.max(Some(Instant::now() + pause));
     }

@@ -249,12 +249,9 @@ where
                     self.peer.has_lost(&what, None);
                     Err(self.end(Unreachable::from_string(what).into()))
                 }
-                Some(prev) => {
+                Some(log_id) => {
                     self.finish();
-                    Ok(Err(AppendError::Conflict {
-                        log_id: prev,
-                        hint: None,
-                    }))
+                    Ok(Err(AppendError::Conflict { log_id, hint: None }))
                 }
                 None => {
                     let what = "a conflict before the first entry";

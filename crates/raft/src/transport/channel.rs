@@ -10,7 +10,8 @@
 use std::error::Error;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
 use hyper_util::rt::TokioIo;
@@ -49,6 +50,8 @@ pub(crate) struct PeerChannel {
     client: Client,
     /// Cancelled when the current connection must not be used any more.
     current: Arc<Mutex<CancellationToken>>,
+    /// The flag of the current connection, which ends with it: true once a probe has passed over it.
+    is_verified: Arc<Mutex<Weak<AtomicBool>>>,
     pub(super) hints: Hints,
 }
 
@@ -60,6 +63,8 @@ impl PeerChannel {
         let tokens = current.clone();
         let hints = Hints::new(&target.addresses, matches!(purpose, Purpose::Control));
         let dial_hints = hints.clone();
+        let is_verified = Arc::<Mutex<Weak<AtomicBool>>>::default();
+        let current_flag = Arc::clone(&is_verified);
         let connector = tower::service_fn(move |_: Uri| {
             // Taken before the name is resolved, so that a hang-up during that time ends this
             // connection, too.
@@ -67,10 +72,13 @@ impl PeerChannel {
             dial_hints.forget_connection();
             let urls = target.urls.lock().clone();
             let dialing = target.dialer.dial_with(target.id, urls, dial_hints.clone());
+            let flag = Arc::default();
+            *current_flag.lock() = Arc::downgrade(&flag);
             async move {
                 let connection = dialing.await.map_err(NotConnected)?;
                 Ok::<_, NotConnected>(TokioIo::new(ClosableConnection {
                     connection,
+                    _is_verified: flag,
                     has_waited: false,
                     cut: Box::pin(token.cancelled_owned()),
                 }))
@@ -92,6 +100,7 @@ impl PeerChannel {
             channel,
             client,
             current,
+            is_verified,
             hints,
         }
     }
@@ -104,10 +113,24 @@ impl PeerChannel {
         self.channel.clone()
     }
 
+    /// Returns true if a connection is open, and a probe has passed over it.
+    pub(super) fn is_verified(&self) -> bool {
+        let flag = self.is_verified.lock().upgrade();
+        flag.is_some_and(|it| it.load(Ordering::Relaxed))
+    }
+
+    /// Notes that a probe has passed over the current connection.
+    pub(super) fn mark_verified(&self) {
+        if let Some(flag) = self.is_verified.lock().upgrade() {
+            flag.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Closes the current connection, or the one being made. The next use connects again.
     pub(crate) fn disconnect(&self) {
         let old = std::mem::take(&mut *self.current.lock());
         old.cancel();
+        *self.is_verified.lock() = Weak::new();
     }
 }
 
@@ -175,6 +198,7 @@ pub(crate) fn innermost(status: &Status) -> String {
 /// A connection that [`PeerChannel::disconnect`] ends.
 struct ClosableConnection {
     connection: Box<dyn Connection>,
+    _is_verified: Arc<AtomicBool>,
     /// True if other tasks have run since the last flush.
     has_waited: bool,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,

@@ -1,5 +1,8 @@
 //! The sending side of the transport: a [`Peer`] for each member.
 
+pub(super) mod preconnect;
+mod processes;
+
 use std::collections::HashMap;
 use std::error::Error as _;
 use std::future::Future;
@@ -17,6 +20,8 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+use self::preconnect::Failures;
+use self::processes::Processes;
 use super::channel::{Client, PeerChannel, Route, Target, innermost, with_metadata};
 use super::evidence::Evidence;
 use super::forwards::Forwards;
@@ -90,23 +95,7 @@ impl Peers {
             return peer.clone();
         }
         let _context = self.runtime.enter();
-        let urls = old
-            .as_ref()
-            .map(|old| Arc::clone(&old.urls))
-            .unwrap_or_else(|| Arc::new(Mutex::new(node.peer_urls.clone())));
-        let evidence = old
-            .as_ref()
-            .map(|old| old.evidence.clone())
-            .unwrap_or_default();
-        let addresses = old.as_ref().map(|old| old.addresses.clone());
-        let peer = Arc::new(Peer::new(
-            id,
-            urls,
-            addresses.unwrap_or_default(),
-            generation,
-            evidence,
-            self,
-        ));
+        let peer = Arc::new(Peer::new(id, node, generation, old.as_deref(), self));
         if let Some(old) = old {
             *peer.connected_since.lock() = *old.connected_since.lock();
             peer.processes.lock().clone_from(&old.processes.lock());
@@ -163,9 +152,11 @@ impl Peers {
     /// Returns the peers to which calls fail. Those that only answer late are not among them.
     pub(crate) fn unreachable(&self) -> Vec<u64> {
         let by_id = self.by_id.lock();
-        let silent = by_id
-            .values()
-            .filter(|peer| !peer.is_connected() && peer.probe_error.lock().is_some());
+        let silent = by_id.values().filter(|peer| {
+            !peer.is_connected() && peer.probe_error.lock().is_some()
+                || peer.failures.is_blocked(Purpose::Append)
+                || peer.failures.is_blocked(Purpose::Forward)
+        });
         let mut ids = Vec::from_iter(silent.map(|peer| peer.id));
         ids.sort_unstable();
         ids
@@ -196,7 +187,7 @@ impl Peers {
     }
 }
 
-/// A member and the connections to it. Each connection is made when it is first used.
+/// A member and the connections to it.
 pub(crate) struct Peer {
     pub(crate) id: u64,
     /// Written when the membership changes, and read for every new connection.
@@ -230,6 +221,8 @@ pub(crate) struct Peer {
     processes: Mutex<Processes>,
     /// Evidence of the data that the peer has had on disk.
     pub(crate) evidence: Arc<Evidence>,
+    /// The failures to open a connection in advance.
+    pub(crate) failures: Arc<Failures>,
     /// Questions if this member leads.
     pub(crate) questions: Questions,
     /// Requests that this member forwards if the peer leads.
@@ -238,48 +231,14 @@ pub(crate) struct Peer {
     pub(crate) hurry: NoticeWanted,
 }
 
-/// The processes that have spoken for a member, by the random numbers that they drew.
-#[derive(Debug, Clone, Default)]
-struct Processes {
-    current: Option<u64>,
-    /// Earlier processes, the most recent one last.
-    past: Vec<u64>,
-    /// The time at which the current process was noticed to have replaced another.
-    replaced: Option<Instant>,
-}
-
-impl Processes {
-    /// Number of remembered earlier processes. An old process may still send messages while it
-    /// ends, and must not be taken for a new one.
-    const PAST_MAX: usize = 8;
-
-    /// Notes the sending process. Returns true if it is a new process that replaces another.
-    fn has_changed(&mut self, process: u64) -> bool {
-        // Zero comes from an older version of kvd, which sends no number.
-        if process == 0 || self.current == Some(process) || self.past.contains(&process) {
-            return false;
-        }
-        let Some(before) = self.current.replace(process) else {
-            return false;
-        };
-        if self.past.len() >= Self::PAST_MAX {
-            self.past.remove(0);
-        }
-        self.past.push(before);
-        self.replaced = Some(Instant::now());
-        true
-    }
-}
-
 impl Peer {
-    fn new(
-        id: u64,
-        urls: Arc<Mutex<Vec<String>>>,
-        addresses: Arc<Mutex<PeerAddresses>>,
-        generation: u64,
-        evidence: Arc<Evidence>,
-        peers: &Peers,
-    ) -> Peer {
+    /// Creates a peer without connections. It shares its addresses and records with the `old` one.
+    fn new(id: u64, node: &PeerNode, generation: u64, old: Option<&Peer>, peers: &Peers) -> Peer {
+        let urls = old.map_or_else(
+            || Arc::new(Mutex::new(node.peer_urls.clone())),
+            |old| old.urls.clone(),
+        );
+        let addresses = old.map(|old| old.addresses.clone()).unwrap_or_default();
         let target = Target {
             id,
             urls: urls.clone(),
@@ -311,7 +270,8 @@ impl Peer {
             gone: AtomicBool::new(false),
             probe_error: Mutex::default(),
             report: Mutex::default(),
-            evidence,
+            evidence: old.map(|old| old.evidence.clone()).unwrap_or_default(),
+            failures: old.map(|old| old.failures.clone()).unwrap_or_default(),
             hurry: NoticeWanted::default(),
             generation,
             addresses,
@@ -320,11 +280,15 @@ impl Peer {
     }
 
     pub(crate) fn client(&self, purpose: Purpose) -> Client {
+        self.channel(purpose).client()
+    }
+
+    fn channel(&self, purpose: Purpose) -> &PeerChannel {
         match purpose {
-            Purpose::Append => self.append.client(),
-            Purpose::Control => self.control.client(),
-            Purpose::Snapshot => self.snapshot.client(),
-            Purpose::Forward => self.forward.client(),
+            Purpose::Append => &self.append,
+            Purpose::Control => &self.control,
+            Purpose::Snapshot => &self.snapshot,
+            Purpose::Forward => &self.forward,
         }
     }
 
@@ -389,8 +353,11 @@ impl Peer {
         }
     }
 
-    /// Notes that the peer has answered.
+    /// Notes that the peer has answered. That does not count while it cannot receive entries.
     pub(crate) fn answered(&self) {
+        if self.failures.is_blocked(Purpose::Append) {
+            return;
+        }
         if self.log_limit.clear("failed") {
             tracing::info!(peer = format!("{:x}", self.id), "a member answers again");
         }
@@ -407,6 +374,7 @@ impl Peer {
                 peer = format!("{:x}", self.id),
                 "a member was restarted: reconnecting to it"
             );
+            self.failures.clear();
             for channel in [&self.control, &self.append, &self.forward, &self.snapshot] {
                 channel.disconnect();
             }
@@ -430,6 +398,13 @@ impl Peer {
     /// Returns false if the peer has said that its disk stalls or its log may lack entries.
     pub(crate) fn may_lead(&self) -> bool {
         self.report().is_none_or(|it| !it.is_unfit_to_lead)
+    }
+
+    /// Returns the peer's election timeout, or `None` if it has not reported one.
+    pub(crate) fn election_timeout(&self) -> Option<Duration> {
+        self.report()?
+            .election_timeout_ms
+            .map(Duration::from_millis)
     }
 
     /// Returns the peer's last answer to a probe.
@@ -590,23 +565,4 @@ impl Peer {
 
 pub(crate) fn unreachable(status: &Status) -> RPCError<TypeConfig> {
     Unreachable::from_string(innermost(status)).into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_new_process_is_noticed_once_and_the_old_one_is_ignored() {
-        let mut processes = Processes::default();
-        assert!(!processes.has_changed(0));
-        assert!(!processes.has_changed(7), "the first is no change");
-        assert!(!processes.has_changed(7));
-        assert!(processes.has_changed(8));
-        assert!(!processes.has_changed(7), "it is about to end");
-        assert!(!processes.has_changed(8));
-        for process in 9..40 {
-            assert!(processes.has_changed(process));
-        }
-    }
 }

@@ -2,9 +2,9 @@
 //!
 //! A member has four connections to each peer, so that no message waits behind a large or slow one:
 //! appends, control (heartbeats, votes, leadership transfer, probes), snapshots, and forwarded
-//! requests (proposals and read indexes). Each is a [`mod@channel`]. It is made when it is first
-//! needed, and made again when it breaks or the peer has been restarted. The peer's name is
-//! resolved at every attempt ([`Dialer`]).
+//! requests (proposals and read indexes). Each is a [`mod@channel`]. It is made
+//! [in advance](client::preconnect), and made again when it breaks or the peer has been restarted.
+//! The peer's name is resolved at every attempt ([`Dialer`]).
 //!
 //! Appends and heartbeats use a stream that stays open ([`append`]). Requests are numbered, many
 //! may be in flight, and replies come back in the same order. A leader's question if it still leads

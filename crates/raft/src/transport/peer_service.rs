@@ -288,6 +288,7 @@ impl Peer for PeerService {
             process: self.context.process,
             evidence: evidence.and_then(|evidence| evidence.message()),
             checks_terms: true,
+            election_timeout_ms: Some(self.context.options.election.as_millis() as u64),
             protocol_level: Some(kvd_api::PROTOCOL_LEVEL),
             unreachable: self.context.peers.unreachable(),
             is_unfit_to_lead: !self.context.may_lead(&self.context.status.borrow()),

@@ -7,6 +7,7 @@
 //! - a removed member, which learns of its removal this way, because it does not get the entry that
 //!   removes it;
 //! - a member whose disk is an older copy ([`evidence`](crate::transport::evidence));
+//! - [`preconnect`], which opens the other connections to a peer that answers;
 //! - the measurement of the [round trip](crate::transport::round_trip);
 //! - a leader that checks its [quorum](crate::election::quorum).
 
@@ -15,6 +16,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use kvd_api::pb::kvdpeerpb as pb;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{sleep, timeout};
@@ -25,7 +27,7 @@ use crate::election::quorum::Quorum;
 use crate::limits::Purpose;
 use crate::ticks::ticks;
 use crate::transport::channel::was_refused;
-use crate::transport::client::Peer;
+use crate::transport::client::{Peer, preconnect};
 use crate::transport::codec;
 
 /// Interval between two probes of a peer.
@@ -80,6 +82,7 @@ pub(crate) async fn reach(context: &NodeContext, peer: &Peer, limit: Duration) -
 pub(crate) async fn run(context: Arc<NodeContext>) {
     let mut ticks = ticks(INTERVAL_LOST.min(context.options.heartbeat));
     let mut probes = tokio::task::JoinSet::new();
+    let mut openings = tokio::task::JoinSet::new();
     let mut under_way = BTreeSet::new();
     let mut quorum = Quorum::default();
     let mut last_probes: BTreeMap<u64, Instant> = BTreeMap::new();
@@ -94,17 +97,25 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
                 for peer in peers {
                     let interval = if peer.is_connected() { INTERVAL } else { INTERVAL_LOST };
                     let is_due = last_probes.get(&peer.id).is_none_or(|at| at.elapsed() >= interval);
-                    if is_due && under_way.insert(peer.id) {
+                    if is_due && under_way.insert((peer.id, Purpose::Control)) {
                         last_probes.insert(peer.id, Instant::now());
-                        probes.spawn(probe(context.clone(), peer));
+                        let context = context.clone();
+                        probes.spawn(async move { (probe(&context, &peer).await, peer) });
                     }
                 }
             }
-            Some(probed) = probes.join_next() => {
-                // A probe does not panic. If one did, its peer would not be probed again.
-                if let Ok(id) = probed {
-                    under_way.remove(&id);
+            // A probe does not panic. If one did, its peer would not be probed again.
+            Some(Ok((has_answered, peer))) = probes.join_next() => {
+                under_way.remove(&(peer.id, Purpose::Control));
+                for purpose in preconnect::missing(&peer) {
+                    let key = (peer.id, purpose);
+                    if has_answered && under_way.insert(key) {
+                        openings.spawn(preconnect::open(peer.clone(), purpose).map(move |()| key));
+                    }
                 }
+            }
+            Some(Ok(key)) = openings.join_next() => {
+                under_way.remove(&key);
             }
         }
     }
@@ -128,7 +139,8 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
         .collect()
 }
 
-async fn probe(context: Arc<NodeContext>, peer: Arc<Peer>) -> u64 {
+/// Probes a peer on the control connection. Returns true if it has answered.
+async fn probe(context: &NodeContext, peer: &Peer) -> bool {
     let started = Instant::now();
     match timeout(
         context.limits.answer().max(PATIENCE),
@@ -140,9 +152,10 @@ async fn probe(context: Arc<NodeContext>, peer: Arc<Peer>) -> u64 {
         Ok(Ok(reply)) => {
             let took = started.elapsed();
             context.peers.note_process(peer.id, reply.process);
-            check_own_log(&context, &peer, reply.evidence).await;
+            check_own_log(context, peer, reply.evidence).await;
             peer.answered();
             peer.measured(took);
+            return true;
         }
         Ok(Err(status)) => {
             peer.failed(&status);
@@ -155,7 +168,7 @@ async fn probe(context: Arc<NodeContext>, peer: Arc<Peer>) -> u64 {
             peer.connected(false);
         }
     }
-    peer.id
+    false
 }
 
 /// Compares this member's log with a peer's evidence. If data is missing, this member stops asking

@@ -1,10 +1,12 @@
 //! Elections without a timeout, and proposals that outlive their leader.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use kvd_raft::Error;
+use kvd_raft::disk::{Fault, FaultPoint, SimDisk};
 
-use crate::harness::{Cluster, Setup, eventually, member};
+use crate::harness::{Cluster, ELECTION, Setup, eventually};
 
 /// Starts a cluster whose election timeout never ends during a test. The first member leads.
 fn start_without_timeouts(size: u64) -> Cluster {
@@ -13,11 +15,7 @@ fn start_without_timeouts(size: u64) -> Cluster {
         ..Setup::default()
     };
     let mut cluster = Cluster::prepare(size, setup);
-    for other in &mut cluster.members[1..] {
-        other.start(None);
-    }
-    let founders = (1..=size).map(|id| member(id, true));
-    cluster.members[0].start(Some(founders.collect()));
+    cluster.begin_with_first_as_leader();
     // The answer to a probe tells a follower that the leader checks terms.
     for follower in &cluster.members[1..] {
         eventually("the leader is probed", || {
@@ -99,4 +97,28 @@ fn a_transfer_to_a_dead_member_is_refused_and_writes_go_on() {
     leader.write(10);
     let moved = leader.wait(leader.node().transfer_leadership(None));
     assert_eq!(moved.expect("the third member takes over"), 3);
+}
+
+#[test]
+fn a_handover_times_out_if_the_successor_does_not_catch_up() {
+    let mut cluster = Cluster::prepare(3, Setup::default());
+    let disk = SimDisk::new();
+    cluster.members[1].disk = Arc::new(disk.clone());
+    // The followers cannot dial each other, and the third member cannot dial the leader.
+    for (from, to) in [(2, 3), (3, 2), (3, 1)] {
+        cluster.net.limit_dials(from, to, 0);
+    }
+    cluster.begin_with_first_as_leader();
+    let leader = &cluster.members[0];
+    leader.write(1);
+    cluster.converge(1);
+    let term = leader.status().term;
+    disk.inject(FaultPoint::Sync, 0, Fault::Stall(10 * ELECTION));
+    leader.write(2);
+    let outcome = leader.wait(leader.node().transfer_leadership(Some(2)));
+    assert!(matches!(outcome, Err(Error::Timeout)), "{outcome:?}");
+    leader.write(3);
+    assert_eq!(leader.status().leader, Some(leader.id));
+    assert!(leader.status().term > term, "the handover had begun");
+    disk.heal();
 }

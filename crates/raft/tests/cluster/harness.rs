@@ -290,6 +290,15 @@ impl Cluster {
         }
     }
 
+    /// Starts the prepared members. Only the first one knows the membership, so it wins the election.
+    pub(crate) fn begin_with_first_as_leader(&mut self) {
+        let founders = Vec::from_iter(self.members.iter().map(|it| member(it.id, true)));
+        for other in &mut self.members[1..] {
+            other.start(None);
+        }
+        self.members[0].start(Some(founders));
+    }
+
     /// Creates members without starting them.
     pub(crate) fn prepare(size: u64, setup: Setup) -> Cluster {
         let dir = tempfile::tempdir().expect("a temporary folder");

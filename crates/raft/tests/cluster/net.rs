@@ -18,6 +18,8 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 pub(crate) struct Net {
     addresses: Mutex<HashMap<u64, SocketAddr>>,
     cut: Mutex<HashSet<(u64, u64)>>,
+    /// Number of connections that a direction may still open. Without an entry, there is no limit.
+    dials_left: Mutex<HashMap<(u64, u64), usize>>,
     /// Breaks the open connections of a direction.
     open: Mutex<HashMap<(u64, u64), CancellationToken>>,
 }
@@ -66,8 +68,14 @@ impl Net {
         }
     }
 
+    /// Lets `from` open only `count` more connections to `to`.
+    pub(crate) fn limit_dials(&self, from: u64, to: u64, count: usize) {
+        self.dials_left.lock().insert((from, to), count);
+    }
+
     pub(crate) fn heal(&self) {
         self.cut.lock().clear();
+        self.dials_left.lock().clear();
     }
 
     /// Returns the dialer of member `from`.
@@ -97,6 +105,9 @@ impl Dialer for TestDialer {
                 .ok_or(io::ErrorKind::ConnectionRefused)?;
             if net.cut.lock().contains(&pair) {
                 return Err(io::ErrorKind::ConnectionRefused.into());
+            }
+            if let Some(left) = net.dials_left.lock().get_mut(&pair) {
+                *left = left.checked_sub(1).ok_or(io::ErrorKind::TimedOut)?;
             }
             let token = net.open.lock().entry(pair).or_default().clone();
             let stream = TcpStream::connect(address).await?;

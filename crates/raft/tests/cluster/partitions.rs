@@ -152,3 +152,28 @@ fn a_leader_that_followers_cannot_dial_hands_over() {
         }
     }
 }
+
+#[test]
+fn a_follower_that_cannot_receive_entries_is_unreachable_and_names_no_leader() {
+    let mut cluster = Cluster::prepare(3, Setup::default());
+    // The probes take the only connection, because they start first.
+    cluster.net.limit_dials(2, 3, 1);
+    cluster.begin_with_first_as_leader();
+    let [old, new, follower] = &cluster.members[..] else {
+        panic!("three members");
+    };
+    old.write(1);
+    cluster.converge(1);
+    old.wait(old.node().transfer_leadership(Some(new.id)))
+        .expect("handed over");
+    new.write(2);
+    eventually("both know of the blocked connection", || {
+        let has_no_leader = follower.status().leader.is_none();
+        (has_no_leader && new.node().connected_since(follower.id).is_none()).then_some(())
+    });
+    cluster.net.heal();
+    assert_eq!(cluster.converge(2), [1, 2]);
+    eventually("the follower is reachable", || {
+        new.node().connected_since(follower.id)
+    });
+}

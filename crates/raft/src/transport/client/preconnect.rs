@@ -1,0 +1,62 @@
+//! Opens the connections for entries, forwarded requests and snapshots before they are needed.
+//!
+//! A firewall or an expired certificate may block new connections and let established ones live. A member
+//! that dialled only after its election would then reach its followers with heartbeats, but not with entries.
+//! So whenever a peer answers on the control connection, each missing connection is opened with a probe.
+//!
+//! If that keeps failing, the connection is *blocked*. A peer that cannot receive entries counts as
+//! unreachable, and gets neither heartbeats nor vote requests. It then tells its clients that it has no
+//! leader, instead of leaving their watches silent.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kvd_api::pb::kvdpeerpb as pb;
+use parking_lot::Mutex;
+
+use super::Peer;
+use crate::limits::Purpose;
+
+/// Number of consecutive failures after which a connection is blocked. One lost packet can cause the first.
+const FAILURES_MIN: u32 = 2;
+
+/// The consecutive failures to open each connection to a peer whose control connection works.
+#[derive(Default)]
+pub(crate) struct Failures(Mutex<BTreeMap<Purpose, u32>>);
+
+impl Failures {
+    pub(crate) fn is_blocked(&self, purpose: Purpose) -> bool {
+        self.0.lock().get(&purpose) >= Some(&FAILURES_MIN)
+    }
+
+    /// Forgets all failures, so that they do not delay a peer that has restarted.
+    pub(super) fn clear(&self) {
+        self.0.lock().clear();
+    }
+}
+
+/// Returns the connections to `peer` that must be opened.
+pub(crate) fn missing(peer: &Peer) -> impl Iterator<Item = Purpose> {
+    [Purpose::Append, Purpose::Forward, Purpose::Snapshot]
+        .into_iter()
+        .filter(|it| !peer.channel(*it).is_verified() || peer.failures.is_blocked(*it))
+}
+
+/// Opens one connection. The probe has no time limit, because it may wait behind entries on a slow link. The
+/// pings of the connection end it if the peer is silent.
+pub(crate) async fn open(peer: Arc<Peer>, purpose: Purpose) {
+    let request = peer.request(pb::ProbeRequest::default());
+    match peer.client(purpose).probe(request).await {
+        Ok(_) => {
+            peer.channel(purpose).mark_verified();
+            peer.failures.0.lock().remove(&purpose);
+        }
+        Err(status) => {
+            *peer.failures.0.lock().entry(purpose).or_default() += 1;
+            if peer.failures.is_blocked(Purpose::Append) {
+                peer.failed(&status);
+                peer.connected(false);
+            }
+        }
+    }
+}
