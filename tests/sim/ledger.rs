@@ -46,6 +46,11 @@ impl Ledger {
         }
     }
 
+    /// Returns the highest index that any member has applied.
+    pub fn applied_index(&self) -> u64 {
+        lock(&self.members).0
+    }
+
     /// Returns the member at `place`, if the newest list of members has one.
     pub fn listed(&self, place: Place) -> Option<Member> {
         let urls = [peer_url(place)];

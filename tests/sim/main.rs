@@ -190,3 +190,25 @@ fn a_leader_is_replaced_neither_early_nor_late() -> Result<()> {
 fn failovers() -> Result<()> {
     seeds::play(failover::play)
 }
+
+#[test]
+fn a_firewall_leaves_no_follower_without_entries() -> Result<()> {
+    seeds::all("blocked_follower", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_firewall_leaves_no_follower_without_entries"]
+fn blocked_follower() -> Result<()> {
+    seeds::play(swarm::firewalls::play_blocked_follower)
+}
+
+#[test]
+fn writes_resume_after_a_handover_without_a_successor() -> Result<()> {
+    seeds::all("blocked_leader", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see writes_resume_after_a_handover_without_a_successor"]
+fn blocked_leader() -> Result<()> {
+    seeds::play(swarm::firewalls::play_blocked_leader)
+}

@@ -335,6 +335,12 @@ impl Machine {
         Some(self.process.as_ref()?.report.member.get()?.conditions())
     }
 
+    /// Reports whether a snapshot is arriving. The member must not be paused.
+    pub fn is_receiving_snapshot(&self) -> bool {
+        let member = self.process.as_ref().and_then(|it| it.report.member.get());
+        member.is_some_and(|it| it.node.received_percent().is_some())
+    }
+
     /// Reports whether the member has found damage that keeps it from starting.
     pub fn needs_repair(&self) -> bool {
         damage::unrepaired(&self.data_dir().join("member")).is_some()

@@ -41,6 +41,7 @@ const LOGGED: [(&str, &str); 21] = [
 ];
 pub const DOUBT_IN_CHANGE: &str = "doubt during a membership change";
 pub const LIVE_MAJORITY: &str = "writes beside a broken minority";
+pub const RESUMED_WRITES: &str = "writes after a transient event under lasting faults";
 pub const EXCUSED_MAJORITY: &str = "majority that may wait";
 pub const SECOND_CHANGE: &str = "change while a vote is pending";
 pub const SWAPPED_MAJORITY: &str = "majority that shares one member with the last";
@@ -68,6 +69,7 @@ pub fn report(events: &[String], summaries: &[String]) {
     for name in names.chain([
         DOUBT_IN_CHANGE,
         LIVE_MAJORITY,
+        RESUMED_WRITES,
         EXCUSED_MAJORITY,
         SECOND_CHANGE,
         SWAPPED_MAJORITY,

@@ -25,12 +25,12 @@ use crate::net::lock;
 use crate::paths;
 
 /// Longest time until a write succeeds. TCP alone may take 10 s to notice the end of a cut.
-const BOUND: Duration = Duration::from_secs(30);
+pub const BOUND: Duration = Duration::from_secs(30);
 /// Time in which members could start, elect a leader and serve.
 const SWAP: Duration = Duration::from_secs(6);
 
 /// Reports whether an effect is a part of the configuration.
-fn is_configured(lasting: &Lasting) -> bool {
+pub fn is_configured(lasting: &Lasting) -> bool {
     lasting.end > Instant::now() + FOR_GOOD
 }
 
@@ -106,25 +106,43 @@ impl Run {
     async fn expect_writes(&mut self, broken: &[usize], bound: Duration) -> Result<bool> {
         let mut healed = self.voters();
         healed.retain(|one| !broken.contains(one));
-        let writes = select_all(
-            self.ways_to(&healed)
-                .into_iter()
-                .map(|way| Box::pin(keep_writing(way))),
-        );
-        if self.during(timeout(bound, writes)).await?.is_ok() {
+        if self.accepts_writes(&healed, bound).await? {
             if !broken.is_empty() {
                 paths::reach(paths::LIVE_MAJORITY);
             }
             return Ok(true);
         }
-        let lacks_data = healed.iter().any(|one| self.lacks_data(*one, &healed));
-        let lacks_vote = healed.iter().any(|one| self.lacks_vote(*one, &healed));
         ensure!(
-            lacks_data || lacks_vote,
+            self.waits_for_member(&healed) || self.has_hidden_leader(&healed, bound).await?,
             "a healed majority takes no write within {bound:?}"
         );
         paths::reach(paths::EXCUSED_MAJORITY);
         Ok(false)
+    }
+
+    /// Reports whether writes through any of the `machines` succeed within `bound`.
+    pub async fn accepts_writes(&mut self, machines: &[usize], bound: Duration) -> Result<bool> {
+        let ways = self.ways_to(machines).into_iter();
+        let writes = select_all(ways.map(|way| Box::pin(keep_writing(way))));
+        Ok(self.during(timeout(bound, writes)).await?.is_ok())
+    }
+
+    /// Reports whether one of the `healed` members lacks its data or its vote.
+    pub fn waits_for_member(&self, healed: &[usize]) -> bool {
+        healed
+            .iter()
+            .any(|one| self.lacks_data(*one, healed) || self.lacks_vote(*one, healed))
+    }
+
+    /// Reports whether the leader accepts writes, although none of the `healed` members can dial it and it
+    /// cannot dial all of them. It cannot know whether another member would serve more clients.
+    async fn has_hidden_leader(&mut self, healed: &[usize], bound: Duration) -> Result<bool> {
+        let Some(leader) = self.cluster.leader() else {
+            return Ok(false);
+        };
+        Ok(healed.iter().all(|one| !self.can_dial(*one, leader))
+            && healed.iter().any(|one| !self.can_dial(leader, *one))
+            && self.accepts_writes(&[leader], bound).await?)
     }
 
     /// Reports whether a member has no vote yet in the eyes of one of the `healed` members.

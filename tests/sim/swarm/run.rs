@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::actions::Action;
+use super::freshness::Backlogs;
 use super::plan::{Event, Plan};
 use super::restore::backup_settings;
 use crate::clients::{self, Clients};
@@ -58,6 +59,7 @@ pub struct Run {
     pub actions: JoinSet<()>,
     /// True once data of the bad machine was destroyed.
     pub has_lost_data: bool,
+    pub backlogs: Backlogs,
 }
 
 /// Plays a run to its end, and returns its summary.
@@ -100,7 +102,7 @@ fn record_panics(ledger: Arc<Ledger>) {
 }
 
 impl Run {
-    fn start(plan: Plan, mut random: StdRng) -> Result<Run> {
+    pub fn start(plan: Plan, mut random: StdRng) -> Result<Run> {
         let net = Net::new(random.random());
         let mut cluster = Cluster::new(&net, 1..=MACHINES as Place, plan.settings.clone())?;
         if plan.settings.store.is_backed_up {
@@ -142,6 +144,7 @@ impl Run {
             cluster_id: 0,
             leaving: Vec::new(),
             has_lost_data: false,
+            backlogs: Backlogs::new(),
             random,
             plan,
             cluster,
@@ -163,6 +166,12 @@ impl Run {
         self.play_events().await?;
         self.check_liveness().await?;
         self.check_recovery().await?;
+        if self.voters().len() > 1 && self.random.random() {
+            self.check_resilience().await?;
+            self.check_recovery().await?;
+        }
+        // Distant members are hardly ever at the same revision, which the comparison of hashes needs.
+        self.cluster.end_effects(|_| true)?;
         calm.set(true);
         self.check_health().await?;
         let ways = self.ways_to(&self.voters());
@@ -318,7 +327,7 @@ impl Run {
         if has_changed && members.iter().any(|one| self.is_in_doubt(*one)) {
             paths::reach(paths::DOUBT_IN_CHANGE);
         }
-        Ok(())
+        self.check_freshness()
     }
 
     /// Reports whether the member of the machine `observer` runs and counts the vote of `one`.

@@ -53,8 +53,7 @@ impl Run {
             self.during(sleep(SCRUB_INTERVAL * 3 / 2)).await?;
             self.await_service().await?;
         }
-        // Distant members are hardly ever at the same revision, which the comparison of hashes needs.
-        self.cluster.end_effects(|_| true)
+        Ok(())
     }
 
     async fn await_service(&mut self) -> Result<()> {
