@@ -71,14 +71,10 @@ pub(super) async fn list(session: &mut Session, query: Query) -> Result<Response
     };
     let transcoder = session.transcoder.clone();
     let respond = move |reply: Bytes| {
-        let (mut text, revision) = page(&query, reply.clone())?;
-        let length = match text.known_length() {
-            Some(length) => length,
-            None => {
-                let length = text.measure()?;
-                (text, _) = page(&query, reply)?;
-                length
-            }
+        let (text, revision) = page(&query, reply.clone())?;
+        let (length, text) = match text.measure()? {
+            (length, Some(text)) => (length, text),
+            (length, None) => (length, page(&query, reply)?.0),
         };
         let headers = [(header::CONTENT_TYPE, JSON), (REVISION, revision.into())];
         Ok((headers, text.respond(&transcoder, length)).into_response())

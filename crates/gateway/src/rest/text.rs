@@ -25,6 +25,8 @@ use crate::v3::transcoder::{LONG_BYTES, Transcoder, run_long};
 
 /// Number of bytes that are escaped at once. A multiple of 3, so that Base64 is padded only at the end.
 const SLICE_BYTES: usize = 6 * 1024;
+/// Size of the text that may be in memory, relative to its reply.
+const ROOM_FACTOR: usize = 2;
 /// Size at which a piece ends even if the reply is larger.
 const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Characters that JSON allows in a string, but at which Python's `splitlines` would break an event.
@@ -108,8 +110,11 @@ impl Part {
             }
             Part::Escaped(bytes) => {
                 // A character that the slice cuts in two is left for the next slice.
-                let mut chunks = bytes[..bytes.len().min(SLICE_BYTES)].utf8_chunks();
-                let slice = chunks.next().map_or("", |chunk| chunk.valid());
+                let mut end = bytes.len().min(SLICE_BYTES);
+                while bytes.get(end).is_some_and(|byte| byte & 0xc0 == 0x80) {
+                    end -= 1;
+                }
+                let slice = str::from_utf8(&bytes[..end]).expect("UTF-8 is cut between characters");
                 let mut quoted = Value::from(slice).to_string();
                 if !slice.is_ascii() {
                     for (character, escape) in LINE_BREAKS {
@@ -133,6 +138,8 @@ pub(super) struct Text {
     /// The rest of the record at which that piece ends.
     parts: VecDeque<Part>,
     records: Box<dyn Iterator<Item = Record> + Send>,
+    /// True if no other piece follows.
+    is_written: bool,
 }
 
 impl Text {
@@ -145,7 +152,8 @@ impl Text {
             reply,
             piece: String::new(),
             parts: VecDeque::new(),
-            records: Box::new(records.fuse()),
+            records: Box::new(records),
+            is_written: false,
         };
         text.write_piece()?;
         Ok(text)
@@ -155,28 +163,36 @@ impl Text {
         self.piece.is_empty()
     }
 
-    /// Returns the length of the text if it has only one piece.
-    pub(super) fn known_length(&self) -> Option<usize> {
-        (self.piece.len() < self.piece_bytes()).then_some(self.piece.len())
-    }
-
-    /// Returns the length of the text, which takes as long as writing it.
-    pub(super) fn measure(mut self) -> Result<usize> {
-        let mut length = 0;
-        while !self.is_empty() {
-            length += self.piece.len();
-            self.write_piece()?;
+    /// Returns the length of the text, and the text itself if the reply's memory can hold all of it.
+    pub(super) fn measure(mut self) -> Result<(usize, Option<Text>)> {
+        let room = self.reply.len() * ROOM_FACTOR;
+        if !self.is_written {
+            // Growing step by step would need the memory twice.
+            self.piece.reserve_exact(room + LONG_BYTES);
+            self.write_up_to(room)?;
         }
-        Ok(length)
+        let mut length = self.piece.len();
+        if self.is_written {
+            return Ok((length, Some(self)));
+        }
+        while !self.is_written {
+            self.write_piece()?;
+            length += self.piece.len();
+        }
+        Ok((length, None))
     }
 
     fn piece_bytes(&self) -> usize {
-        (2 * self.reply.len()).clamp(LONG_BYTES, PIECE_BYTES_MAX)
+        (self.reply.len() * ROOM_FACTOR).clamp(LONG_BYTES, PIECE_BYTES_MAX)
     }
 
     fn write_piece(&mut self) -> std::result::Result<(), Status> {
         self.piece.clear();
-        while self.piece.len() < self.piece_bytes() {
+        self.write_up_to(self.piece_bytes())
+    }
+
+    fn write_up_to(&mut self, bytes: usize) -> std::result::Result<(), Status> {
+        while !self.is_written && self.piece.len() < bytes {
             if let Some(part) = self.parts.front_mut() {
                 if part.write_slice(&mut self.piece) {
                     self.parts.pop_front();
@@ -184,7 +200,7 @@ impl Text {
             } else if let Some(record) = self.records.next() {
                 self.parts = record.map_err(|error| undecodable(&error))?.into();
             } else {
-                break;
+                self.is_written = true;
             }
         }
         Ok(())
@@ -207,7 +223,7 @@ impl Text {
                 let write = move || text.write_piece().map(|()| text);
                 text = run_long(&*transcoder.rpcs, &transcoder.peer, bytes, write).await??;
             }
-            let has_more = text.known_length().is_none();
+            let has_more = !text.is_written;
             let piece = Bytes::from(std::mem::take(&mut text.piece));
             Ok((!piece.is_empty()).then_some((piece, (text, transcoder, has_more))))
         });
