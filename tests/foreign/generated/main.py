@@ -6,7 +6,13 @@ import io
 import sys
 
 from kvd_client import Client
-from kvd_client.api.keys import delete_key_by_query, get_key, list_keys, put_key, put_key_by_query
+from kvd_client.api.keys import (
+    delete_key_by_query,
+    get_key,
+    list_keys,
+    put_key,
+    put_key_by_query,
+)
 from kvd_client.types import File
 
 KEY = "/python//a +%?ü"

@@ -4,6 +4,7 @@ use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::{printed, wait};
+use rustix::process::Signal;
 
 use super::curl::Curl;
 use super::{SOON, basic, fields};
@@ -63,6 +64,27 @@ async fn frequent_progress_does_not_suppress_the_heartbeat() -> Result<()> {
     let revision = curl.put("a", "1")?;
     let mut stream = curl.open(&format!("/a?watch&revision={revision}"))?;
     stream.wait_log("\n\n:\n\n", SOON).await
+}
+
+#[tokio::test]
+#[ignore = "needs curl"]
+async fn a_stream_that_a_compaction_overtakes_starts_over() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let curl = Curl::new(&cluster);
+    let mut stream = curl.open("/a?watch&initial")?;
+    stream.wait_log("event: synced", SOON).await?;
+    stream.signal(Signal::STOP)?;
+    // More than the sockets and the watcher's outbox hold.
+    for _ in 0..40 {
+        curl.put("a", vec![0xff; 1_000_000])?;
+    }
+    let last = curl.put("a", "last")?;
+    printed::at(&cluster.members[0], "kvctl compaction now")?;
+    stream.signal(Signal::CONT)?;
+    stream.wait_log(&format!("id: {last}\n"), SOON).await?;
+    let events = fields(&stream.log(), "event: ").join(" ");
+    ensure!(events.ends_with("put reset put synced"), "{events}");
+    Ok(())
 }
 
 async fn wait_for_watchers(member: &Member, count: u8) -> Result<()> {
