@@ -353,3 +353,22 @@ async fn a_stream_has_so_many_watchers_and_no_more() -> Result<()> {
         .listen_until(last(&events)?)
         .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_resumes_from_the_header_misses_nothing() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let mut puts = Events::new();
+    // More than a watcher gets in one response while it catches up.
+    put(member, "old", 1_100, &mut puts).await?;
+    let mut events = Events::new();
+    let mut revision = 1;
+    while revision < last(&puts)? {
+        let response = Watcher::from(member, revision + 1).await?.next().await?;
+        let pairs = response.decode_events()?.into_iter().filter_map(|it| it.kv);
+        events.extend(pairs.map(|kv| (kv.mod_revision, kv.key)));
+        revision = response.header.context("a header")?.revision;
+    }
+    ensure!(events == puts, "{} of {} events", events.len(), puts.len());
+    Ok(())
+}

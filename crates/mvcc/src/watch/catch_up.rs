@@ -115,7 +115,7 @@ fn serve(
         if from <= to {
             let slice = read_slice(parts, from, to)?;
             from = slice.end + 1;
-            hand_out(parts, group, slice, to, behind);
+            hand_out(parts, group, slice, behind, None);
         }
         let mut state = parts.hub.lock();
         if move_to_hub(parts, &mut state, group, from, behind)? {
@@ -141,7 +141,7 @@ fn move_to_hub(
     while from <= state.revision {
         let slice = read_slice(parts, from, state.revision)?;
         from = slice.end + 1;
-        hand_out_locked(parts, group, slice, state.revision, behind, Some(state));
+        hand_out(parts, group, slice, behind, Some(state));
     }
     for watcher in group.take_all() {
         // A watcher of the group may start at a later revision.
@@ -211,23 +211,12 @@ fn finish_revision(
     Ok(Slice { records, end })
 }
 
+/// Queues the slice's events for the watchers of `group`. Cancels the watchers whose next revision
+/// is compacted. `state` is the hub's lock, if the caller has it.
 fn hand_out(
     parts: &StoreParts,
     group: &mut Group,
     slice: Slice,
-    revision: i64,
-    behind: &mut Vec<Arc<Watcher>>,
-) {
-    hand_out_locked(parts, group, slice, revision, behind, None);
-}
-
-/// Queues the slice's events for the watchers of `group`. Cancels the watchers whose next revision
-/// is compacted. `state` is the hub's lock, if the caller has it.
-fn hand_out_locked(
-    parts: &StoreParts,
-    group: &mut Group,
-    slice: Slice,
-    revision: i64,
     behind: &mut Vec<Arc<Watcher>>,
     state: Option<&SyncedWatchers>,
 ) {
@@ -248,7 +237,7 @@ fn hand_out_locked(
         let events = events.into();
         if !parts
             .hub
-            .deliver(&watcher, events, bytes, revision, &mut wakes)
+            .deliver(&watcher, events, bytes, slice.end, &mut wakes)
         {
             group.remove(&watcher);
             behind.push(watcher);

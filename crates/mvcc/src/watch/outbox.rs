@@ -47,7 +47,8 @@ pub enum Delivery {
     Events {
         /// The watcher's ID.
         id: i64,
-        /// The store's revision. For new events it is their own.
+        /// The revision up to which the watcher has every event after this delivery. Some clients resume
+        /// from it, so it is below the store's revision while the watcher catches up.
         revision: i64,
         /// The changes.
         events: Arc<[Arc<Event>]>,
