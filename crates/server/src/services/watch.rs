@@ -10,6 +10,9 @@
 //! that does not read holds up nobody: its deliveries wait in the store's bounded outbox. A created
 //! response is ready before any event of its watcher is taken from there.
 //!
+//! The member cancels a running watcher only for a compaction. For any other reason it ends the whole stream
+//! with an error, because the Go and Python clients hide other cancellations from their callers.
+//!
 //! Source: etcd `server/etcdserver/api/v3rpc/{watch,interceptor}.go`.
 
 mod permission;
@@ -23,7 +26,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, SelectAll};
 use futures_util::{FutureExt, StreamExt};
-use kvd_api::error::WireError;
+use kvd_api::error::{WireError, passed_on};
 use kvd_api::pb::etcdserverpb::watch_create_request::FilterType;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -38,7 +41,7 @@ use tokio::sync::watch;
 use tokio_stream::wrappers;
 use tonic::{Code, Status};
 
-use self::permission::{auth_refusal, go_text, permitted};
+use self::permission::{auth_refusal, interrupt, permitted};
 use self::responses::Responses;
 use super::answers::events::LongEvents;
 use super::answers::long::Answer;
@@ -121,7 +124,7 @@ enum Happened {
 /// Work that may take long: see [`Session::finish`].
 enum Work {
     Request(WatchRequest),
-    /// Many or large events for the watcher with this ID, at this revision of the store.
+    /// Many or large events for the watcher with this ID, complete up to this revision.
     Events(i64, i64, Arc<[Arc<Event>]>),
 }
 
@@ -181,7 +184,10 @@ impl Session {
                 return Poll::Pending;
             };
             let work = match happened {
-                Happened::Delivery(Some(delivery)) => self.delivery(delivery),
+                Happened::Delivery(Some(delivery)) => {
+                    self.check_deliverable()?;
+                    self.delivery(delivery)
+                }
                 Happened::Delivery(None) => {
                     return Poll::Ready(Err(WireError::ServerStopped.into()));
                 }
@@ -193,7 +199,7 @@ impl Session {
                 Happened::LeaderLost => return Poll::Ready(Err(WireError::NoLeader.into())),
                 Happened::Tie => return Poll::Ready(Err(WireError::CorruptCluster.into())),
                 Happened::AuthChanged => {
-                    self.for_all_watchers(Session::drop_forbidden);
+                    self.for_all_watchers(Session::check_permissions)?;
                     None
                 }
                 Happened::Progress => {
@@ -275,6 +281,9 @@ impl Session {
                 if let Some(mut line) = line {
                     line.answered(code);
                 }
+                if code == Code::Unavailable {
+                    return Err(passed_on(code, response.cancel_reason));
+                }
                 self.ready.push_back(response);
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
@@ -297,7 +306,7 @@ impl Session {
 
     /// Creates a watcher for the caller of `call`.
     ///
-    /// Errors: the code for the audit log, and the reason for the client.
+    /// Errors: the code for the audit log, and the reason for the client. Unavailable is temporary.
     async fn create(
         &mut self,
         call: Result<Call>,
@@ -313,10 +322,9 @@ impl Session {
             // The smallest key there is.
             request.key = Bytes::from_static(b"\0");
         }
-        let held = permitted(call, &request).await.map_err(|refusal| {
-            let refusal = auth_refusal(&refusal);
-            (refusal.code(), go_text(refusal))
-        })?;
+        let held = permitted(call, &request)
+            .await
+            .map_err(|refusal| auth_refusal(&refusal))?;
         let most = self.call.member.config.watchers_per_stream_max;
         if self.watches.len() >= most {
             let reason = format!("kvd: a stream may have {most} watchers at most");
@@ -363,14 +371,14 @@ impl Session {
     }
 
     /// Removes the options of a watcher.
-    fn forget(&mut self, id: i64) -> Option<Wish> {
-        let wish = self.wishes.remove(&id)?;
-        self.key_bytes -= wish.key.len() + wish.range_end.len();
-        Some(wish)
+    fn forget(&mut self, id: i64) {
+        if let Some(wish) = self.wishes.remove(&id) {
+            self.key_bytes -= wish.key.len() + wish.range_end.len();
+        }
     }
 
     /// Runs `work`, which visits all watchers. Lets other tasks run if they are many.
-    fn for_all_watchers(&mut self, work: fn(&mut Session)) {
+    fn for_all_watchers<T>(&mut self, work: fn(&mut Session) -> T) -> T {
         if self.wishes.len() <= limits::INLINE_RANGE_KEYS {
             work(self)
         } else {
@@ -378,31 +386,41 @@ impl Session {
         }
     }
 
-    /// Ends the watchers whose ranges may no longer be read.
-    fn drop_forbidden(&mut self) {
+    /// Checks that every watcher may still read its range.
+    ///
+    /// Errors: the [end of the stream](interrupt) if one may not.
+    fn check_permissions(&mut self) -> Result<(), Status> {
         let auth = &self.call.member.auth;
-        let mut forbidden: Vec<(i64, WireError)> = Vec::new();
-        for (id, wish) in &self.wishes {
-            if let Err(refusal) = wish.held.check(auth, &wish.key, &wish.range_end) {
-                forbidden.push((*id, refusal));
-            }
-        }
-        forbidden.sort_by_key(|(id, _)| *id);
-        for (id, refusal) in forbidden {
-            if let Some(wish) = self.forget(id)
-                && let Some(mut line) = self.call.audit(|| About::of_key("watch", &wish.key))
-            {
+        let mut forbidden = None;
+        for wish in self.wishes.values() {
+            let Err(refusal) = wish.held.check(auth, &wish.key, &wish.range_end) else {
+                continue;
+            };
+            if let Some(mut line) = self.call.audit(|| About::of_key("watch", &wish.key)) {
                 line.called_by(wish.held.user());
                 line.answered(refusal.code());
             }
-            self.watches.cancel(id);
-            self.ready.push_back(WatchResponse {
-                watch_id: id,
-                canceled: true,
-                cancel_reason: go_text(refusal),
-                ..self.response(self.call.member.store.current_revision())
-            });
+            forbidden = Some((&wish.held, refusal));
         }
+        match forbidden {
+            Some((held, refusal)) => Err(interrupt(&self.call, held, refusal)),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the stream may send its next delivery.
+    ///
+    /// Errors: a permission is gone, or the member has taken the previous pairs of waiting events back.
+    fn check_deliverable(&mut self) -> Result<(), Status> {
+        // The delivery may have overtaken the notification about the change of auth that preceded it.
+        if self.auth_changes.has_changed().unwrap_or(false) {
+            self.auth_changes.mark_unchanged();
+            self.for_all_watchers(Session::check_permissions)?;
+        }
+        if let Some(history) = &self.history {
+            history.get()?;
+        }
+        Ok(())
     }
 
     fn refuse(&self, cancel_reason: String) -> WatchResponse {
@@ -440,12 +458,6 @@ impl Session {
     }
 
     fn events(&mut self, id: i64, revision: i64, events: Arc<[Arc<Event>]>) -> Option<Work> {
-        // What was written after a permission was gone must not be told: the change of auth may
-        // be known here only now.
-        if self.auth_changes.has_changed().unwrap_or(false) {
-            self.auth_changes.mark_unchanged();
-            self.for_all_watchers(Session::drop_forbidden);
-        }
         let wish = self.wishes.get_mut(&id)?;
         wish.progress = wish.progress.map(|_| false);
         let prev_kv = wish.prev_kv;

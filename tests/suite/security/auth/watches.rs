@@ -12,10 +12,12 @@ use kvd_api::pb::etcdserverpb::{
     WatchCreateRequest, WatchRequest,
 };
 use kvd_api::wire::WatchResponse;
+use kvd_client::{Client, WatchOptions};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::printed;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tonic::{Code, Status, Streaming};
 
 use super::session::{CHEAP, Session, one_member};
 
@@ -48,6 +50,21 @@ impl Watcher {
         };
         self.requests.send(request).await?;
         self.next().await
+    }
+
+    /// Checks that the stream ends with Unavailable and `reason`, without any response before.
+    async fn expect_end(&mut self, reason: &str) -> Result<()> {
+        let status: Status = self
+            .next()
+            .await
+            .err()
+            .context("a response came")?
+            .downcast()?;
+        ensure!(
+            status.code() == Code::Unavailable && status.message().contains(reason),
+            "{status}"
+        );
+        Ok(())
     }
 
     async fn next(&mut self) -> Result<WatchResponse> {
@@ -118,12 +135,12 @@ async fn watches_are_for_whole_ranges_that_may_be_read() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_ends_with_its_permission() -> Result<()> {
-    let (_cluster, root, alice) = one_member().await?;
+    let (cluster, root, alice) = one_member().await?;
     root.permit("staff", Type::Read, "a", "").await?;
     root.permit("staff", Type::Read, "b", "").await?;
     let mut watcher = Watcher::open(&alice).await?;
     let a = watcher.create("a", "").await?.watch_id;
-    let b = watcher.create("b", "").await?.watch_id;
+    watcher.create("b", "").await?;
     root.put("a", "before").await?;
     assert_eq!(watcher.next().await?.watch_id, a);
 
@@ -137,12 +154,13 @@ async fn a_watch_ends_with_its_permission() -> Result<()> {
         .await?;
     root.put("a", "after").await?;
     root.put("b", "after").await?;
-    let ended = watcher.next().await?;
-    ensure!(ended.canceled && ended.watch_id == a, "{ended:?}");
-    assert_eq!(
-        ended.cancel_reason,
-        "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
-    );
+    watcher.expect_end("permission denied").await?;
+    let log = cluster.members[0].log();
+    ensure!(log.contains("its user lost a permission"), "{log}");
+    let mut watcher = Watcher::open(&alice).await?;
+    ensure!(watcher.create("a", "").await?.canceled);
+    let b = watcher.create("b", "").await?.watch_id;
+    root.put("b", "again").await?;
     let next = watcher.next().await?;
     ensure!(next.watch_id == b && next.events.len() == 1, "{next:?}");
 
@@ -154,13 +172,7 @@ async fn a_watch_ends_with_its_permission() -> Result<()> {
     };
     root.auth().user_change_password(root.with(change)).await?;
     root.put("b", "secret").await?;
-    let ended = watcher.next().await?;
-    ensure!(ended.canceled && ended.watch_id == b, "{ended:?}");
-    assert_eq!(
-        ended.cancel_reason,
-        "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
-    );
-    Ok(())
+    watcher.expect_end("invalid auth token").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -172,10 +184,55 @@ async fn watches_of_nobody_end_when_auth_is_turned_on() -> Result<()> {
     ensure!(created.created && !created.canceled, "{created:?}");
     nobody.add_user("root", "root").await?;
     nobody.auth().auth_enable(AuthEnableRequest {}).await?;
-    let ended = watcher.next().await?;
-    assert_eq!(
-        ended.cancel_reason,
-        "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
+    watcher.expect_end("authentication was enabled").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_permission_check_without_a_quorum_is_no_final_refusal() -> Result<()> {
+    let mut cluster = Cluster::start(2, &CHEAP).await?;
+    let nobody = Session::anonymous(&cluster.members[0]).await?;
+    nobody.add_user("root", "root").await?;
+    nobody.auth().auth_enable(AuthEnableRequest {}).await?;
+    cluster.members[1].kill()?;
+    let answer = Watcher::open(&nobody).await?.create("k", "").await;
+    let status: Status = answer.err().context("no error")?.downcast()?;
+    assert_eq!(status.code(), Code::Unavailable, "{status}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rust_client_logs_in_and_resumes_or_reports_why_not() -> Result<()> {
+    let cluster = Cluster::start(1, &CHEAP).await?;
+    let member = &cluster.members[0];
+    Session::anonymous(member)
+        .await?
+        .add_user("root", "root")
+        .await?;
+    let set_password = "echo $NEW | kvctl --user=root:old user passwd root --interactive=false";
+    printed::at(member, &format!("NEW=old; {set_password}"))?;
+    let client = Client::builder([member.client_url()])
+        .user("root", "old")
+        .build()?;
+    let mut watch = client.watch("k", WatchOptions::new()).await?;
+    let patience = Duration::from_secs(30);
+    for change in ["kvctl auth enable", set_password] {
+        printed::at(
+            member,
+            &format!("NEW=old; {change} && kvctl --user=root:old put k v"),
+        )?;
+        assert_eq!(
+            tokio::time::timeout(patience, watch.next())
+                .await??
+                .events
+                .len(),
+            1
+        );
+    }
+    printed::at(member, &format!("NEW=new; {set_password}"))?;
+    let end = tokio::time::timeout(patience, watch.next()).await?;
+    ensure!(
+        format!("{end:?}").contains("authentication failed"),
+        "{end:?}"
     );
     Ok(())
 }
