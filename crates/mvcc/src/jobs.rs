@@ -99,7 +99,7 @@ impl Queue {
     }
 
     /// Like [`wait`](Queue::wait), but returns early if `is_held` reports that no job can continue.
-    pub(crate) fn wait_unless(&self, revision: i64, is_held: impl Fn() -> bool) {
+    pub(crate) fn wait_unless(&self, revision: i64, mut is_held: impl FnMut() -> bool) {
         let mut state = self.state.lock();
         while state.finished < revision && !state.stopped && state.failure.is_none() && !is_held() {
             self.changed.wait_for(&mut state, HOLD_POLL);

@@ -419,8 +419,14 @@ impl Store {
     }
 
     /// Like [`wait_compacted`](Store::wait_compacted), but returns early when `gives_up` returns true.
-    pub fn wait_compacted_unless(&self, revision: i64, gives_up: impl Fn() -> bool) {
+    pub fn wait_compacted_unless(&self, revision: i64, gives_up: impl FnMut() -> bool) {
         self.parts().queue.wait_unless(revision, gives_up);
+    }
+
+    /// Returns true if a reader keeps the unfinished compaction at `revision` from removing its records.
+    pub fn is_compaction_blocked(&self, revision: i64) -> bool {
+        let holds = &self.parts().index.holds;
+        self.open_contents() > 0 || holds.floor() < revision && holds.has_below(revision)
     }
 
     /// Returns the number of open [contents](Store::content). Each holds compactions back.

@@ -3,6 +3,7 @@
 
 mod backup;
 mod damage;
+mod defrag;
 mod disk_full;
 mod disks;
 mod failover;

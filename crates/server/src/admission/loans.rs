@@ -6,6 +6,8 @@
 //! A loan is overdue when its client has kept the member waiting for `PATIENCE`. Bytes that the client
 //! reads make up for that time, so a trickle does not keep memory from others. Nothing renews a loan of
 //! history, because it is needed until the last byte.
+//!
+//! A defragmentation also takes history back, but only from watchers.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -39,11 +41,21 @@ pub enum Resource {
     Memory(u64),
     /// The records that a compaction above this revision would remove.
     History(i64),
+    /// The same records, kept for a watcher with `prev_kv`.
+    WatchHistory(i64),
     /// The records that any compaction would remove.
     Snapshot,
 }
 
 impl Resource {
+    fn blocks_compaction(self, revision: i64) -> bool {
+        match self {
+            Resource::Memory(_) => false,
+            Resource::History(held) | Resource::WatchHistory(held) => held < revision,
+            Resource::Snapshot => true,
+        }
+    }
+
     fn error(self) -> Status {
         let text = match self {
             Resource::Memory(_) => {
@@ -51,6 +63,9 @@ impl Resource {
             }
             Resource::History(_) | Resource::Snapshot => {
                 "kvd: the member lacks space, and a compaction waited for this client: try again"
+            }
+            Resource::WatchHistory(_) => {
+                "kvd: a compaction waited for this slow watcher, and its space was needed: watch again"
             }
         };
         passed_on(Code::Unavailable, text.to_owned())
@@ -86,13 +101,23 @@ impl Claim {
     /// Takes the loan back, unless the client has renewed it.
     pub(crate) fn take_back(&self) {
         let mut lent = self.lent.lock();
-        let Some(since) = lent.overdue_since() else {
-            return;
-        };
+        if lent.overdue_since().is_some() {
+            self.end(&mut lent);
+        }
+    }
+
+    /// Takes the loan back, even if it is not overdue.
+    pub(crate) fn revoke(&self) {
+        self.end(&mut self.lent.lock());
+    }
+
+    fn end(&self, lent: &mut Lent) {
         lent.value = None;
         tracing::warn!(
             address = self.address.map(tracing::field::display),
-            waited = ?since.elapsed(),
+            waited = lent
+                .idle_since
+                .map(|it| tracing::field::debug(it.elapsed())),
             error = self.resource.error().message(),
             "ended the stream of a slow client"
         );
@@ -140,12 +165,18 @@ impl Loans {
 
     /// Returns the overdue loans that a compaction at `revision` waits for.
     pub(crate) fn blocking(&self, revision: i64) -> Vec<Arc<Claim>> {
-        let blocking = self.overdue().filter(|claim| match claim.resource {
-            Resource::Memory(_) => false,
-            Resource::History(held) => held < revision,
-            Resource::Snapshot => true,
+        self.overdue()
+            .filter(|claim| claim.resource.blocks_compaction(revision))
+            .collect()
+    }
+
+    /// Returns all loans that a compaction at `revision` waits for, overdue or not.
+    pub(crate) fn all_blocking(&self, revision: i64) -> Vec<Arc<Claim>> {
+        let mut claims = Vec::from_iter(self.0.lock().iter().filter_map(Weak::upgrade));
+        claims.retain(|claim| {
+            claim.resource.blocks_compaction(revision) && claim.lent.lock().value.is_some()
         });
-        blocking.collect()
+        claims
     }
 }
 
@@ -186,6 +217,12 @@ impl Lender {
     pub(crate) fn history(&self, holds: Vec<Hold>) -> Loan<Vec<Hold>> {
         let oldest = holds.iter().map(Hold::revision).min();
         self.lend(Resource::History(oldest.unwrap_or(i64::MAX)), holds)
+    }
+
+    /// Lends the previous pairs of a watcher's events.
+    pub(crate) fn watch_history(&self, hold: Option<Hold>) -> Loan<Vec<Hold>> {
+        let revision = hold.as_ref().map_or(i64::MAX, Hold::revision);
+        self.lend(Resource::WatchHistory(revision), Vec::from_iter(hold))
     }
 
     /// Waits until the member wants a resource back that the caller holds. Returns the error for the client.

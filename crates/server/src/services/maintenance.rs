@@ -1,5 +1,7 @@
 //! etcd's Maintenance service. `services/snapshot` and `services/downgrade` hold two of its RPCs.
 
+mod pending_compaction;
+
 use std::time::Instant;
 
 use kvd_api::error::WireError;
@@ -125,8 +127,14 @@ pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<Defra
     Ok(DefragmentResponse::default())
 }
 
-/// Returns the unused space of the store to the file system.
+/// Returns the unused space of the store to the file system. After a success, no later snapshot of this
+/// member contains compacted data.
+///
+/// Errors: those of the store, and of [`pending_compaction::finish`]. In the latter case all other unused
+/// space has been returned.
 pub(crate) async fn defragment_store(member: &MemberContext) -> Result<()> {
+    pending_compaction::catch_up(member).await;
+    let loans = member.budget.loans.clone();
     let metrics = &member.metrics;
     let inflight = metrics.defrag_inflight.clone();
     let times = metrics.backend_defrag.clone();
@@ -141,11 +149,15 @@ pub(crate) async fn defragment_store(member: &MemberContext) -> Result<()> {
         tracing::info!("starting defragment");
         let started = Instant::now();
         inflight.inc();
+        let compaction = pending_compaction::finish(store, &loans);
         let done = store.defragment();
         inflight.dec();
         let took = started.elapsed();
         times.observe(took.as_secs_f64());
-        match done {
+        match done
+            .map_err(Error::from)
+            .and_then(|done| compaction.map(|()| done))
+        {
             Ok(done) => {
                 let before = done.before;
                 let after = done.after;
@@ -154,7 +166,7 @@ pub(crate) async fn defragment_store(member: &MemberContext) -> Result<()> {
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to defragment");
-                Err(error.into())
+                Err(error)
             }
         }
     })

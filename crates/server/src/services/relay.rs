@@ -7,7 +7,7 @@
 //!
 //! This member checks the caller. The named member trusts it, as with every call on the peer port.
 
-use kvd_api::error::WireError;
+use kvd_api::error::{WireError, passed_on};
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{InspectRequest, Inspection, RelayRequest, Report};
 use kvd_api::pb::kvdpeerpb::tasks_client::TasksClient;
@@ -42,6 +42,11 @@ pub(crate) async fn relay(call: Call, request: RelayRequest) -> Result<Report> {
     };
     if let Some(error) = WireError::of(&refusal) {
         return Err(error.into());
+    }
+    // Callers recognise an incomplete defragmentation by this code.
+    if refusal.code() == Code::Aborted {
+        let status = passed_on(Code::Aborted, refusal.message());
+        return Err(Error::Peer(Box::new(status)));
     }
     let reason = match refusal.code() {
         _ if kvd_raft::was_not_sent(&refusal) => "it cannot be reached",

@@ -61,7 +61,7 @@ impl LongEvents {
         let measure = move || {
             let previous = wants_previous.then(|| {
                 let mut range = store.previous_pairs(&events);
-                let history = Arc::new(lender.history(range.hold.take().into_iter().collect()));
+                let history = Arc::new(lender.watch_history(range.hold.take()));
                 PreviousPairs { range, history }
             });
             Ok(LongEvents::measure(events, previous))

@@ -4,8 +4,8 @@
 //! that drops history, and never disarms CORRUPT.
 
 use kvd_api::health::State;
-use kvd_client::Client;
 use kvd_client::pb::{AlarmMember, AlarmType};
+use kvd_client::{Client, Code};
 use kvd_health::fence;
 
 use super::{Examination, MemberReport};
@@ -68,8 +68,19 @@ pub(super) async fn fix(
     let patient = session.without_default_timeout(globals);
     for (contact, name) in stores.iter().zip(names) {
         let done = progress::during("defragmenting", contact.defragment(&patient)).await;
-        done.map_err(|error| Failure::because(&format!("cannot defragment {name}"), &error))?;
-        notify(to, &format!("defragmented {name}"))?;
+        match done {
+            Ok(()) => notify(to, &format!("defragmented {name}"))?,
+            // A reader keeps some history, but the rest of the space may be enough to disarm the alarm.
+            Err(error) if error.code() == Some(Code::Aborted) => {
+                notify(to, &format!("{name}: {error}"))?;
+            }
+            Err(error) => {
+                return Err(Failure::because(
+                    &format!("cannot defragment {name}"),
+                    &error,
+                ));
+            }
+        }
     }
     if !alarms.is_empty() {
         disarm(&session.client, examination, &alarms, to).await?;
