@@ -19,7 +19,7 @@ use kvd_api::pb::etcdserverpb::{
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -27,8 +27,10 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::retry::Rule;
 
-/// Pause after a renewal that failed.
+/// Time between the starts of two attempts to renew a lease.
 const RENEW_RETRY: Duration = Duration::from_millis(500);
+/// The same shortly before the lease expires.
+const RENEW_RETRY_MIN: Duration = Duration::from_millis(50);
 /// Time for the server to end the stream of a renewal.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Assumed TTL in seconds until the first answer.
@@ -252,7 +254,7 @@ pub(crate) async fn renew(
             Ok(Ok(answer)) => {
                 // The server starts its clock after this moment.
                 deadline = sent + seconds(answer.ttl);
-                let next = Instant::now() + seconds(answer.ttl) / 3;
+                let next = sent + seconds(answer.ttl) / 3;
                 tell(answer);
                 sleep_until(next).await;
                 continue;
@@ -261,11 +263,12 @@ pub(crate) async fn renew(
             Err(_) => Error::DeadlineExceeded,
         };
         tracing::info!(lease = format!("{id:x}"), %error, "a lease could not be renewed");
-        if Instant::now() + RENEW_RETRY >= deadline {
-            sleep_until(deadline).await;
+        // An attempt that timed out is repeated at once: with a short TTL, a failover leaves little time.
+        let interval = (patience / 4).clamp(RENEW_RETRY_MIN, RENEW_RETRY);
+        sleep_until(deadline.min(sent + interval)).await;
+        if Instant::now() >= deadline {
             return error;
         }
-        sleep(RENEW_RETRY).await;
     }
 }
 
