@@ -22,6 +22,8 @@ pub(crate) const BAD_FEATURE: u8 = 4;
 pub(crate) const INTERRUPTED: u8 = 5;
 /// Output could not be written.
 pub(crate) const IO: u8 = 6;
+/// `lock --no-wait` found the lock held. Only in kvctl: `EX_TEMPFAIL` of `sysexits.h`.
+pub(crate) const LOCKED: u8 = 75;
 /// The arguments are wrong in number or contradict each other.
 pub(crate) const BAD_ARGS: u8 = 128;
 

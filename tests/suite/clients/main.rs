@@ -11,6 +11,7 @@ mod kvctl;
 mod kvctl_daily;
 mod kvctl_hints;
 mod kvctl_incidents;
+mod kvctl_lock;
 mod kvctl_shells;
 mod kvctl_text;
 mod kvctl_undo;

@@ -113,6 +113,14 @@ impl Election<'_> {
         Observer::new(self.session.client(), self.prefix.clone())
     }
 
+    /// Waits until the term is over, because the session ended or the key was deleted. Returns at once
+    /// without a term.
+    pub async fn lost(&self) {
+        if let Some(place) = &self.place {
+            place.lost().await;
+        }
+    }
+
     /// Returns the key of the term. Returns `None` without a term.
     pub fn key(&self) -> Option<&Bytes> {
         self.place.as_ref().map(QueuedKey::key)

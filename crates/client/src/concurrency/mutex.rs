@@ -105,6 +105,14 @@ impl Mutex<'_> {
         Ok(())
     }
 
+    /// Waits until the lock is lost, because the session ended or the key was deleted. Returns at once if the
+    /// lock is not held.
+    pub async fn lost(&self) {
+        if let Some(place) = &self.held {
+            place.lost().await;
+        }
+    }
+
     /// Returns the key of the held lock. Returns `None` if the lock is not held.
     pub fn key(&self) -> Option<&Bytes> {
         self.held.as_ref().map(QueuedKey::key)

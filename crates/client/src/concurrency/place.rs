@@ -31,6 +31,8 @@ use crate::watch::WatchOptions;
 
 /// First and longest pause before the deletion of a key is tried again.
 const RETRY_PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// Pause before an owner reads its key again after the server has refused that.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(2);
 
 /// A key in a queue. It is deleted on drop, except after [`QueuedKey::stay`].
 #[derive(Debug)]
@@ -191,8 +193,9 @@ impl QueuedKey {
                 let Ok(response) =
                     wait::patiently(|| client.get(self.key.clone(), options.clone())).await
                 else {
-                    // The server refuses the question: only the session's end can be seen.
-                    return std::future::pending().await;
+                    // A refusal may pass, as when an administrator replaces a permission.
+                    sleep(jittered(REFUSAL_PAUSE)).await;
+                    continue;
                 };
                 let there = response.kvs.first().map(|kv| kv.create_revision);
                 if there != Some(self.revision) {

@@ -267,10 +267,18 @@ pub(crate) struct LeaseTimeToLiveArgs {
 pub(crate) struct LockArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// timeout for session
-    #[arg(long, value_name = "int", default_value = "10", value_parser = decimal,
+    /// Time after which the lock is lost if it cannot be renewed: seconds, or a duration such as 10s or 2m
+    #[arg(long, value_name = "duration", default_value = "10", value_parser = session_ttl,
           allow_hyphen_values = true)]
     pub(crate) ttl: i64,
+    /// Do not wait if the lock is held: exit with code 75 instead
+    #[arg(long)]
+    pub(crate) no_wait: bool,
+}
+
+/// Reads a duration, or any number of seconds as etcdctl does.
+fn session_ttl(text: &str) -> Result<i64, String> {
+    decimal(text).or_else(|_| time_to_live(text))
 }
 
 #[derive(Args, Clone, Debug)]

@@ -99,6 +99,7 @@ pub(crate) enum Command {
     /// Makes a mirror at the destination etcd cluster
     MakeMirror(Box<MirrorArgs>),
     /// Acquires a named lock
+    #[command(long_about = LOCK_LONG)]
     Lock(LockArgs),
     /// Observes and participates in leader election
     Elect(ElectArgs),
@@ -229,6 +230,10 @@ impl Command {
         )
     }
 }
+
+const LOCK_LONG: &str = "Acquires a named lock, and holds it until a signal or while a command runs.\n\n\
+    The command gets the lock's key in ETCD_LOCK_KEY and its fencing token in KVD_FENCING_TOKEN.\n\
+    If the lock is lost, the command gets SIGTERM, then SIGKILL after 10 s, and kvctl fails.";
 
 const PUT_LONG: &str = "\nPuts the given key into the store.\n\n\
     When <value> begins with '-', <value> is interpreted as a flag.\n\

@@ -1,6 +1,7 @@
 //! elect: campaigns with a value and holds the leadership until a signal, or listens.
 //!
-//! Differs from etcd: the lease is revoked at the end, where etcdctl lets it expire.
+//! Differs from etcd: a leader fails as soon as its key is deleted; and the lease is revoked at the end,
+//! where etcdctl lets it expire.
 //!
 //! Source: etcd `etcdctl/ctlv3/command/elect_command.go`.
 
@@ -8,6 +9,7 @@ use std::ffi::OsString;
 
 use kvd_client::{Election, GetOptions, Session as Lease};
 
+use super::ownership;
 use crate::args::{ElectArgs, Globals};
 use crate::commands::child::Signals;
 use crate::commands::{Session, bytes};
@@ -36,8 +38,7 @@ pub(crate) async fn run(globals: &Globals, args: &ElectArgs, to: &mut Streams<'_
         None => observe(&session, &election, &mut signals, to).await,
         Some(value) => campaign(&session, &lease, &mut election, &mut signals, value, to).await,
     };
-    // A failure is ignored: this session no longer leads, and the lease expires.
-    drop(lease.close().await);
+    ownership::revoke(lease).await;
     outcome
 }
 
@@ -84,6 +85,9 @@ async fn campaign(
     to.out.flush()?;
     tokio::select! {
         _ = signals.next() => Ok(election.resign().await?),
-        () = lease.expired() => Err(Failure::error("elect: session expired")),
+        () = election.lost() => {
+            let details = format!("The leadership was lost: {}.\n", ownership::loss_reason(lease));
+            Err(Failure::error("elect: session expired").with_details(details))
+        }
     }
 }

@@ -1,23 +1,27 @@
 //! lock: holds a lock until a signal, or while a command runs.
 //!
-//! Differs from etcd: SIGTERM is passed on to the command, where etcdctl leaves it running; and the
-//! lock's lease is revoked at the end, where etcdctl lets it expire.
+//! Differs from etcd: the command is stopped when the lock is lost, and SIGTERM is passed on to it, where
+//! etcdctl leaves it running. The lock's lease is revoked at the end, where etcdctl lets it expire.
 //!
 //! Source: etcd `etcdctl/ctlv3/command/lock_command.go`.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::pin::pin;
+use std::process::ExitStatus;
 use std::time::Duration;
 
-use kvd_client::{Client, GetOptions, Mutex, Session as Lease, SortOrder, SortTarget};
-use rustix::process::{Pid, Signal, kill_process};
+use kvd_client::{Client, Error, GetOptions, Mutex, Session as Lease, SortOrder, SortTarget};
+use rustix::process::Signal;
+use tokio::process::Child;
 use tokio::time::sleep;
 
+use super::{ownership, process_tree};
 use crate::args::{Globals, LockArgs};
 use crate::commands::child::{self, EndSignal, Signals};
+use crate::commands::silence::notify;
 use crate::commands::{Session, bytes};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{self, Failure, Outcome};
 use crate::print::{Streams, ranged};
 
 /// Time after which a waiting user learns who holds the lock.
@@ -43,7 +47,12 @@ pub(crate) async fn run(globals: &Globals, args: &LockArgs, to: &mut Streams<'_>
         signals.next().await;
     };
     let name = bytes(name);
-    let locked = {
+    let locked = if args.no_wait {
+        tokio::select! {
+            locked = mutex.try_lock() => locked,
+            () = stop => Err(Error::Canceled),
+        }
+    } else {
         let mut lock = pin!(mutex.lock_unless(stop));
         tokio::select! {
             locked = &mut lock => locked,
@@ -52,10 +61,13 @@ pub(crate) async fn run(globals: &Globals, args: &LockArgs, to: &mut Streams<'_>
     };
     let outcome = match locked {
         Ok(_) => hold(&session, &lease, &mut mutex, &mut signals, command, to).await,
+        Err(Error::Locked) => Err(Failure::new(
+            failure::LOCKED,
+            "the lock is held by another client: try again later, or omit --no-wait",
+        )),
         Err(error) => Err(error.into()),
     };
-    // A failure is ignored: the lock is released, and the lease expires.
-    drop(lease.close().await);
+    ownership::revoke(lease).await;
     outcome
 }
 
@@ -90,15 +102,15 @@ async fn hold(
     to: &mut Streams<'_>,
 ) -> Outcome {
     if !command.is_empty() {
-        let ran = execute(mutex, signals, command).await;
-        let unlocked = mutex.unlock().await;
-        ran?;
-        return Ok(unlocked?);
+        return execute(lease, mutex, signals, command).await;
     }
     show(&session.client, mutex, session, to).await?;
     tokio::select! {
         _ = signals.next() => Ok(mutex.unlock().await?),
-        () = lease.expired() => Err(Failure::error("session expired")),
+        () = mutex.lost() => {
+            let details = format!("The lock was lost: {}.\n", ownership::loss_reason(lease));
+            Err(Failure::error("session expired").with_details(details))
+        }
     }
 }
 
@@ -118,31 +130,80 @@ async fn show(
     Ok(())
 }
 
-async fn execute(mutex: &Mutex<'_>, signals: &mut Signals, command: &[OsString]) -> Outcome {
+/// Runs the command and releases the lock. Fails if the lock was lost, whatever the command's exit code.
+async fn execute(
+    lease: &Lease,
+    mutex: &mut Mutex<'_>,
+    signals: &mut Signals,
+    command: &[OsString],
+) -> Outcome {
+    let status = match spawn(mutex, command) {
+        Ok(mut running) => tokio::select! {
+            status = wait_forwarding_signals(&mut running, signals) => status,
+            () = mutex.lost() => return stop_command(lease, &mut running).await,
+        },
+        Err(error) => Err(error),
+    };
+    // The command may have ended before kvctl learned of the loss, for example while kvctl was paused.
+    if is_lost(lease, mutex).await {
+        return Err(lost_lock(lease));
+    }
+    let unlocked = mutex.unlock().await;
+    child::check_status(status, command).map_err(to_failure)?;
+    Ok(unlocked?)
+}
+
+fn spawn(mutex: &Mutex<'_>, command: &[OsString]) -> io::Result<Child> {
     use std::os::unix::ffi::OsStringExt as _;
     let key = mutex.key().cloned().unwrap_or_default();
     let revision = mutex.header().map_or(0, |header| header.revision);
-    let mut process = child::command(command);
-    process
+    let token = mutex.fencing_token().unwrap_or_default();
+    child::command(command)
         .env("ETCD_LOCK_KEY", OsString::from_vec(key.to_vec()))
-        .env("ETCD_LOCK_REV", revision.to_string());
-    let mut running = match process.spawn() {
-        Ok(running) => running,
-        Err(err) => return child::check_status(Err(err), command).map_err(to_failure),
-    };
+        .env("ETCD_LOCK_REV", revision.to_string())
+        .env("KVD_FENCING_TOKEN", token.to_string())
+        .spawn()
+}
+
+async fn wait_forwarding_signals(
+    running: &mut Child,
+    signals: &mut Signals,
+) -> io::Result<ExitStatus> {
     loop {
         tokio::select! {
-            status = running.wait() => return child::check_status(status, command).map_err(to_failure),
+            status = running.wait() => return status,
             signal = signals.next() => if signal == EndSignal::Terminate {
-                let id = running.id().and_then(|id| i32::try_from(id).ok());
-                if let Some(pid) = id.and_then(Pid::from_raw) {
-                    // An error means that the command has just ended, which the next turn of the
-                    // loop sees.
-                    let _ = kill_process(pid, Signal::TERM);
-                }
+                process_tree::signal(running, Signal::TERM);
             }
         }
     }
+}
+
+/// Stops the command after the loss of the lock. Always fails.
+async fn stop_command(lease: &Lease, running: &mut Child) -> Outcome {
+    let failure = lost_lock(lease);
+    let seconds = process_tree::GRACE_PERIOD.as_secs();
+    notify(&format!(
+        "Lost the lock: sending SIGTERM to the command, and SIGKILL after {seconds} s."
+    ));
+    match process_tree::stop(running).await {
+        Ok(()) => Err(failure),
+        Err(error) => Err(failure.with_details(format!("Cannot wait for the command: {error}\n"))),
+    }
+}
+
+/// Asks the cluster whether the lock's key is gone. Without an answer, the state of the lease decides.
+async fn is_lost(lease: &Lease, mutex: &Mutex<'_>) -> bool {
+    let key = mutex.key().cloned().unwrap_or_default();
+    match lease.client().get(key, GetOptions::new()).await {
+        Ok(response) => response.kvs.first().map(|kv| kv.create_revision) != mutex.fencing_token(),
+        Err(_) => lease.is_expired(),
+    }
+}
+
+fn lost_lock(lease: &Lease) -> Failure {
+    let reason = ownership::loss_reason(lease);
+    Failure::error(format!("the lock was lost while the command ran: {reason}"))
 }
 
 fn to_failure(why: child::ChildError) -> Failure {
