@@ -72,7 +72,7 @@ fix:
 	@if command -v typos >/dev/null; then typos --write-changes; fi
 
 # Clients that others wrote, and the quick starts of the manual.
-# Wants protoc, etcdctl (Debian: protobuf-compiler, etcd-client), jq, Go, Maven and pip.
+# Wants protoc, etcdctl (Debian: protobuf-compiler, etcd-client), jq, Go, Maven, pip and Chromium.
 foreign:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test foreign -- --ignored $(TEST_ARGS)

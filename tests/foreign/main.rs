@@ -1,8 +1,9 @@
 //! Clients that others wrote, against real members: etcdctl, curl, Go's `clientv3`, the Rust crate
-//! `etcd-client`, jetcd, and grpcio. `make foreign` runs them; they want protoc, etcdctl, jq, Go, Maven
-//! and pip.
+//! `etcd-client`, jetcd, and grpcio. `make foreign` runs them; they want protoc, etcdctl, jq, Go, Maven,
+//! pip and Chromium.
 #![allow(missing_docs)]
 
 mod curl;
 mod etcdctl;
 mod libraries;
+mod mirrors;
