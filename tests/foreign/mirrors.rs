@@ -1,8 +1,8 @@
 //! A client gets every event, or an error that its library reports.
 //!
 //! Three clients mirror a prefix: Go's `clientv3`, a client that resumes from the response header (both in
-//! `go/mirror`), and Chromium's `EventSource`. The Go programs list again only after an error, and the page has
-//! no code for recovery. So a lost event or a silent end leaves a mirror different from the store.
+//! `go/mirror`), and Chromium's `EventSource`. The Go programs list again only after an error, and the page
+//! has no code for recovery. So a lost event or a silent end leaves a mirror different from the store.
 
 use std::process::Command;
 use std::time::Duration;

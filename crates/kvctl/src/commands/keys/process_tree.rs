@@ -1,7 +1,7 @@
 //! Stops a command together with the processes that it has started.
 //!
 //! A shell script that gets SIGTERM leaves its current program running, so signalling the command is not
-//! enough. A process group of its own would cut the command off from the terminal, and from signals to kvctl's
+//! enough. A separate process group would cut the command off from the terminal, and from signals to kvctl's
 //! group. So its descendants are looked up in `/proc`. Without `/proc`, only the command itself is stopped.
 
 use std::collections::HashSet;

@@ -6,7 +6,7 @@
 //! | Reader | Outcome |
 //! |---|---|
 //! | a watcher with `prev_kv` | its stream ends with an error after [`WATCHER_WAIT`] |
-//! | a list, a snapshot or a full backup | it continues, and the defragmentation fails after [`READER_WAIT`] |
+//! | a list, a snapshot or a full backup | it continues; the defragmentation fails after [`READER_WAIT`] |
 //! | the continuous backup | the defragmentation waits; the compaction itself limits that time |
 
 use std::time::{Duration, Instant};
