@@ -14,6 +14,10 @@ concurrency:
   group: ci-${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
+env:
+  # Warnings are errors, so the lints of a newer Rust must not arrive unannounced.
+  RUSTUP_TOOLCHAIN: 1.95.0
+
 jobs:
   test:
     runs-on: ubuntu-24.04
@@ -25,7 +29,10 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
-      - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" KVD_CI_COMPLETE=1 .ci/run
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - run: >-
+          sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN"
+          KVD_CI_COMPLETE=1 .ci/run
 
   musl:
     strategy:

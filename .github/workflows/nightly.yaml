@@ -9,6 +9,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # The same as in ci.yaml. Only the fuzzers use the nightly compiler.
+  RUSTUP_TOOLCHAIN: 1.95.0
+
 jobs:
   nightly:
     runs-on: ubuntu-24.04
@@ -17,7 +21,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install nightly --profile minimal && cargo install --locked cargo-fuzz
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" nightly --profile minimal && cargo install --locked cargo-fuzz
       - run: sudo apt-get update && sudo apt-get install -y strace
       - run: >-
           curl -fsSL https://github.com/etcd-io/etcd/releases/download/v3.7.1/etcd-v3.7.1-linux-amd64.tar.gz |

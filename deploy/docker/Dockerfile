@@ -9,7 +9,9 @@
 # said where it is run.
 
 FROM docker.io/library/rust:1.90-alpine3.22 AS build
-RUN apk add --no-cache musl-dev=~1.2 gcc=~14 make=~4.4
+# cargo-auditable embeds the list of crates in each program, where image scanners find it.
+RUN apk add --no-cache musl-dev=~1.2 gcc=~14 make=~4.4 && \
+    cargo install --locked cargo-auditable@0.7.7
 ARG TARGETARCH
 WORKDIR /src
 COPY . .
@@ -17,7 +19,7 @@ COPY . .
 # ordinary user can write when a volume is mounted over them.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target,id=kvd-target-$TARGETARCH \
-    cargo build --profile dist --locked --bins && \
+    cargo auditable build --profile dist --locked --bins && \
     install -d /out/usr/local/bin && \
     install -d -o 65532 -g 65532 /out/var/lib/kvd && \
     for names in kvd:etcd kvctl:etcdctl kvutl:etcdutl; do \
@@ -29,7 +31,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 FROM docker.io/library/busybox:1.37.0-musl AS shell
 
 # Programs, certificates of public authorities and a user: nothing else.
-FROM gcr.io/distroless/static-debian12:nonroot AS bare
+FROM gcr.io/distroless/static-debian13:nonroot AS bare
 ARG VERSION=0.3.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="kvd" \
