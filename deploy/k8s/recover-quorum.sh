@@ -54,7 +54,8 @@ size=${facts%% *}
 state=$(disk "$survivor")
 [ "$state" != empty ] || fail "$survivor has no data: name the pod that kvctl doctor names. Nothing was changed"
 claims=$(kube get pvc --output 'jsonpath={range .items[*]}{.metadata.name}={.status.phase} {end}')
-[[ " $claims" == *" data-$survivor=Bound"* ]] || fail "$survivor has no volume. Nothing was changed"
+[[ " $claims" == *" data-$survivor=Bound"* ]] ||
+  fail "$survivor has no volume claim, so a restart would erase its data: use restore-cluster.sh. Nothing was changed"
 for claim in $claims; do
   [[ $claim =~ ^data-($set-[0-9]+)=Bound$ ]] || continue
   pod=${BASH_REMATCH[1]}

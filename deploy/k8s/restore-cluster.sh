@@ -47,7 +47,9 @@ size=${facts%% *}
 [ "$size" -gt 0 ] || fail "the StatefulSet has no replicas: scale it up first"
 
 claims=$(kube get pvc --output name | grep -E "^persistentvolumeclaim/data-$set-[0-9]+$" || true)
-if [ -z "$force" ] && [ -n "$claims" ]; then
+# Without persistence, the data is in the pods themselves.
+pod_volume=$(kube get statefulset "$set" --output 'jsonpath={.spec.template.spec.volumes[?(@.name=="data")].name}')
+if [ -z "$force" ] && [ -n "$claims$pod_volume" ]; then
   # kvctl doctor fails when it has a finding.
   findings=$(kube exec "$set-0" --container etcd -- kvctl doctor 2>&1 || true)
   [[ $findings == *"has started empty"* ]] ||
@@ -64,7 +66,7 @@ start_planner() {
   add /metadata/name "\"$planner\""
   add /metadata/labels/app "\"$planner\""
   add /spec "$spec"
-  add /spec/volumes/- '{"name":"data","emptyDir":{}}'
+  [ -n "$pod_volume" ] || add /spec/volumes/- '{"name":"data","emptyDir":{}}'
   add /spec/containers/0/command '["sleep","86400"]'
   add /spec/containers/0/resources/requests '{"cpu":"10m","memory":"64Mi"}'
   for path in affinity containers/0/{startupProbe,readinessProbe,livenessProbe,lifecycle}; do add "/spec/$path" null; done
