@@ -21,14 +21,14 @@ endif
 programs:
 	$(CARGO) build --profile dist $(if $(TARGET),--target $(TARGET)) -p kvd -p kvctl -p kvutl
 
-# An archive, a .deb and, with rpmbuild, an .rpm in dist/; with kubectl, the Helm chart as well. With
+# An archive, a .deb and, with rpmbuild, an .rpm in dist/; with helm, the Helm chart as well. With
 # TARGET=aarch64-unknown-linux-gnu for that machine; then with qemu-user, which runs the programs.
 dist: programs
-	@if command -v kubectl kustomize >/dev/null; then $(MAKE) chart; else echo "no chart: it wants kubectl"; fi
+	@if command -v helm >/dev/null; then $(MAKE) chart; else echo "no chart: helm is missing"; fi
 	deploy/linux/package --out dist \
 		--programs "$(abspath $(or $(CARGO_TARGET_DIR),target))/$(if $(TARGET),$(TARGET)/)dist"
 
-# The Helm chart in dist/; wants kustomize or kubectl.
+# The Helm chart in dist/. Requires helm.
 chart:
 	deploy/helm/build --out dist
 
@@ -54,10 +54,11 @@ tidy:
 	.ci/client-api
 	@if command -v typos >/dev/null; then typos; else echo "typos is missing: pip install typos"; fi
 
-# deploy/: wants kubectl or kustomize, and the Python packages of .ci/manifests.txt.
+# deploy/: requires helm, kubectl or kustomize, and the Python packages of .ci/manifests.txt.
 manifests:
 	$(PYTHON) .ci/manifests --self-test
 	$(PYTHON) .ci/manifests
+	$(PYTHON) .ci/chart
 
 # With --examples the dependencies have the features of clippy's run, so they are not checked again. The other
 # programs have the names of their libraries.
@@ -134,7 +135,7 @@ elections: programs
 		$(CARGO) test -p kvd-tests --test slow_network -- --nocapture --ignored elections::
 
 # Manifests and chart on a real Kubernetes cluster on this machine, as root. Wants containerd, runc,
-# containernetworking-plugins, iptables, conntrack, busybox-static, nginx-light, etcd-client, and in PATH the
+# containernetworking-plugins, iptables, conntrack, busybox-static, nginx-light, etcd-client, etcd-server, and in PATH the
 # programs of conda-forge's kubernetes-server, kubernetes-node, kubernetes-client, kubernetes-helm and coredns.
 # Then kubeadm installs two control planes on kvd.
 # STEPS=20 SEED=42 makes that many random steps. KVD_RELEASED=FOLDER updates the pods from older programs.

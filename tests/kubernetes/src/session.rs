@@ -37,9 +37,9 @@ pub fn run(name: &str) -> Result<()> {
             shell.env("REPOSITORY", &repository).env("PATH", &path);
             attempt(shell, folder.path(), &expected)
         };
-        kube::until(DEADLINE, run).with_context(|| format!("{name}: $ {command}"))?;
+        let output = kube::until(DEADLINE, run).with_context(|| format!("{name}: $ {command}"))?;
         println!(
-            "{name}, {:.1} s: $ {command}",
+            "{name}, {:.1} s: $ {command}\n{output}",
             began.elapsed().as_secs_f64()
         );
     }
@@ -60,12 +60,12 @@ fn steps(text: &str) -> Vec<(String, String)> {
     steps
 }
 
-fn attempt(shell: &mut Command, folder: &Path, expected: &str) -> Result<()> {
+fn attempt(shell: &mut Command, folder: &Path, expected: &str) -> Result<String> {
     let result = shell.current_dir(folder).output()?;
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
     let is_expected = matches(expected.trim_end(), output.trim_end());
     ensure!(is_expected, "it printed:\n{output}instead of:\n{expected}");
-    Ok(())
+    Ok(output)
 }
 
 /// Reports whether a text has this form, in which `*` stands for any text.

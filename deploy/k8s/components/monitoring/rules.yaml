@@ -23,7 +23,7 @@ spec:
             severity: warning
           annotations:
             summary: Members are down.
-            runbook_url: docs/runbooks.md#etcdmembersdown
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdmembersdown
             description: >-
               Members of {{ $labels.job }} are down, or cannot be reached by the others: {{ $value }}.
         - alert: etcdInsufficientMembers
@@ -35,7 +35,7 @@ spec:
             severity: critical
           annotations:
             summary: Too few members for a quorum.
-            runbook_url: docs/runbooks.md#etcdinsufficientmembers
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdinsufficientmembers
             description: >-
               Only {{ $value }} members of {{ $labels.job }} are up: no quorum, no writes.
         - alert: etcdNoLeader
@@ -46,7 +46,7 @@ spec:
             severity: critical
           annotations:
             summary: A member has no leader.
-            runbook_url: docs/runbooks.md#etcdnoleader
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdnoleader
             description: >-
               Member {{ $labels.instance }} of {{ $labels.job }} knows no leader.
         - alert: etcdHighNumberOfLeaderChanges
@@ -62,7 +62,7 @@ spec:
             severity: warning
           annotations:
             summary: The leader changes often.
-            runbook_url: docs/runbooks.md#etcdhighnumberofleaderchanges
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighnumberofleaderchanges
             description: >-
               {{ $labels.job }} saw {{ $value }} changes of leader in 15 minutes: slow disks, a slow network, or too little CPU.
         - alert: etcdHighNumberOfFailedGRPCRequests
@@ -79,7 +79,7 @@ spec:
             severity: warning
           annotations:
             summary: Many gRPC calls fail.
-            runbook_url: docs/runbooks.md#etcdhighnumberoffailedgrpcrequests
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighnumberoffailedgrpcrequests
             description: >-
               {{ $value }} % of the calls of {{ $labels.grpc_method }} fail on {{ $labels.instance }}.
         - alert: etcdHighNumberOfFailedGRPCRequests
@@ -96,7 +96,7 @@ spec:
             severity: critical
           annotations:
             summary: Many gRPC calls fail.
-            runbook_url: docs/runbooks.md#etcdhighnumberoffailedgrpcrequests
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighnumberoffailedgrpcrequests
             description: >-
               {{ $value }} % of the calls of {{ $labels.grpc_method }} fail on {{ $labels.instance }}.
         - alert: etcdGRPCRequestsSlow
@@ -112,7 +112,7 @@ spec:
             severity: critical
           annotations:
             summary: gRPC calls are slow.
-            runbook_url: docs/runbooks.md#etcdgrpcrequestsslow
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdgrpcrequestsslow
             description: >-
               The 99th percentile of {{ $labels.grpc_method }} on {{ $labels.instance }} is {{ $value }} s. Counted with --metrics=extensive only.
         - alert: etcdMemberCommunicationSlow
@@ -123,7 +123,7 @@ spec:
             severity: warning
           annotations:
             summary: The way between members is slow.
-            runbook_url: docs/runbooks.md#etcdmembercommunicationslow
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdmembercommunicationslow
             description: >-
               {{ $labels.instance }} needs {{ $value }} s to {{ $labels.To }} and back (99th percentile).
         - alert: etcdHighNumberOfFailedProposals
@@ -134,7 +134,7 @@ spec:
             severity: warning
           annotations:
             summary: Many proposals fail.
-            runbook_url: docs/runbooks.md#etcdhighnumberoffailedproposals
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighnumberoffailedproposals
             description: >-
               {{ $value }} proposals a second failed on {{ $labels.instance }} over 15 minutes.
         - alert: etcdHighFsyncDurations
@@ -145,7 +145,7 @@ spec:
             severity: warning
           annotations:
             summary: Syncs of the log are slow.
-            runbook_url: docs/runbooks.md#etcdhighfsyncdurations
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighfsyncdurations
             description: >-
               A sync of the log takes {{ $value }} s on {{ $labels.instance }} (99th percentile).
         - alert: etcdHighFsyncDurations
@@ -156,7 +156,7 @@ spec:
             severity: critical
           annotations:
             summary: Syncs of the log are slow.
-            runbook_url: docs/runbooks.md#etcdhighfsyncdurations
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighfsyncdurations
             description: >-
               A sync of the log takes {{ $value }} s on {{ $labels.instance }} (99th percentile).
         - alert: etcdHighCommitDurations
@@ -167,7 +167,7 @@ spec:
             severity: warning
           annotations:
             summary: Commits of the store are slow.
-            runbook_url: docs/runbooks.md#etcdhighcommitdurations
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighcommitdurations
             description: >-
               A commit of the store takes {{ $value }} s on {{ $labels.instance }} (99th percentile). Writes do not wait for it in kvd; a full cache would.
         - alert: etcdDatabaseQuotaLowSpace
@@ -179,7 +179,7 @@ spec:
             severity: critical
           annotations:
             summary: The store is nearly as large as its quota.
-            runbook_url: docs/runbooks.md#etcddatabasequotalowspace
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcddatabasequotalowspace
             description: >-
               The store of {{ $labels.instance }} takes more than 95 % of its quota: delete keys and compact, or raise it, before writes stop.
         - alert: etcdExcessiveDatabaseGrowth
@@ -191,7 +191,7 @@ spec:
             severity: warning
           annotations:
             summary: The store grows towards its quota.
-            runbook_url: docs/runbooks.md#etcdexcessivedatabasegrowth
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdexcessivedatabasegrowth
             description: >-
               At the pace of the last four hours the store of {{ $labels.instance }} reaches its quota within the next four.
         - alert: etcdDatabaseHighFragmentationRatio
@@ -204,7 +204,7 @@ spec:
             severity: warning
           annotations:
             summary: The store holds much unused space.
-            runbook_url: docs/runbooks.md#etcddatabasehighfragmentationratio
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcddatabasehighfragmentationratio
             description: >-
               Less than half of what the store of {{ $labels.instance }} takes on disk is in use, and the space has not returned by itself: run kvctl defrag.
         - alert: kvdBackupOld
@@ -214,7 +214,7 @@ spec:
             severity: critical
           annotations:
             summary: The continuous backup lacks recent changes.
-            runbook_url: docs/runbooks.md#kvdbackupold
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdbackupold
             description: >-
               {{ $labels.instance }} has changes of the last {{ $value }} s that are not in the backup: kvctl backup status tells why.
         - alert: kvdBackupNotRestorable
@@ -224,7 +224,7 @@ spec:
             severity: critical
           annotations:
             summary: The newest state cannot be restored from the continuous backup.
-            runbook_url: docs/runbooks.md#kvdbackupnotrestorable
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdbackupnotrestorable
             description: >-
               {{ $labels.instance }} cannot read the destination, or objects are missing there: kvctl backup status tells which.
         - alert: kvdBackupFullOld
@@ -234,7 +234,7 @@ spec:
             severity: warning
           annotations:
             summary: The continuous backup has no recent full backup.
-            runbook_url: docs/runbooks.md#kvdbackupfullold
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdbackupfullold
             description: >-
               Restores take longer each day, and nothing expires: kvctl backup now on {{ $labels.instance }} tells why.
         - alert: kvdBackupNotVerified
@@ -244,7 +244,7 @@ spec:
             severity: warning
           annotations:
             summary: The verification of the continuous backup is old or absent.
-            runbook_url: docs/runbooks.md#kvdbackupnotverified
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdbackupnotverified
             description: >-
               {{ $labels.instance }} knows of no verification within twice the interval: kvctl backup verify tells why.
         - alert: kvdBackupProofFailed
@@ -254,7 +254,7 @@ spec:
             severity: critical
           annotations:
             summary: The last verification of the continuous backup failed.
-            runbook_url: docs/runbooks.md#kvdbackupprooffailed
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdbackupprooffailed
             description: >-
               What {{ $labels.instance }} read back from the backup is damaged or differs from its data: kvctl backup status tells more.
         - alert: kvdFollowTrouble
@@ -264,7 +264,7 @@ spec:
             severity: critical
           annotations:
             summary: The copy of another cluster is wrong or does not go on.
-            runbook_url: docs/runbooks.md#kvdfollowtrouble
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdfollowtrouble
             description: >-
               {{ $labels.instance }} cannot copy the cluster that it follows, or the two differ: kvctl follow status tells why.
         - alert: kvdDamageFound
@@ -273,7 +273,7 @@ spec:
             severity: warning
           annotations:
             summary: A member has found damage to its data within a day.
-            runbook_url: docs/runbooks.md#kvddamagefound
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvddamagefound
             description: >-
               {{ $labels.instance }} repairs itself, but its disk or memory may be failing: see "found damage" in its log.
         - alert: kvdDataUnchecked
@@ -283,7 +283,7 @@ spec:
             severity: warning
           annotations:
             summary: A scrub is overdue, or the data of members differs.
-            runbook_url: docs/runbooks.md#kvddataunchecked
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvddataunchecked
             description: >-
               The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: kvctl doctor tells more.
         - alert: kvdTaskFailing
@@ -293,6 +293,6 @@ spec:
             severity: warning
           annotations:
             summary: A task of a feature has failed and is restarted.
-            runbook_url: docs/runbooks.md#kvdtaskfailing
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdtaskfailing
             description: >-
               The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: its log has the panic.

@@ -76,3 +76,8 @@ spec:
     - ports:
         - port: 443
         - port: 6443
+    # The clouds' token endpoints, such as those of GKE Workload Identity and EKS Pod Identity. Remove this rule
+    # unless the backup uses the pods' identity.
+    - ports:
+        - port: 80
+        - port: 988

@@ -60,6 +60,31 @@ fn the_last_pod_brings_the_cluster_back() -> Result<()> {
     })
 }
 
+#[test]
+#[ignore = "wants the machine for itself: make kubernetes"]
+fn the_chart_serves_a_parent_chart() -> Result<()> {
+    in_cluster("the_chart_serves_a_parent_chart", &[], || {
+        session::run("dependency")
+    })
+}
+
+#[test]
+#[ignore = "wants the machine for itself: make kubernetes"]
+fn the_chart_takes_over_from_etcd() -> Result<()> {
+    let settings = [("WITH_ETCD", "yes")];
+    in_cluster("the_chart_takes_over_from_etcd", &settings, || {
+        session::run("migration")
+    })
+}
+
+#[test]
+#[ignore = "wants the machine for itself: make kubernetes"]
+fn pods_without_claims_lose_nothing() -> Result<()> {
+    in_cluster("pods_without_claims_lose_nothing", &[], || {
+        session::run("ephemeral")
+    })
+}
+
 fn commands() -> Result<()> {
     let mut release = names_that_come_late()?;
     std::thread::scope(|threads| {

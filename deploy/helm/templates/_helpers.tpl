@@ -1,0 +1,120 @@
+{{/* Fragments that several objects share. VALUES are the effective values, from kvd.values. */}}
+
+{{/* Prints an object's namespace, labels and annotations. Takes (dict "values" VALUES), with optional labels and annotations. */}}
+{{- define "kvd.metadata" -}}
+{{- $standard := dict "app.kubernetes.io/name" "kvd" "app.kubernetes.io/part-of" "kvd" -}}
+namespace: {{ quote .values.namespace }}
+labels:
+  {{- mergeOverwrite $standard .values.commonLabels (.labels | default dict) | toYaml | nindent 2 }}
+{{- with mergeOverwrite dict .values.commonAnnotations (.annotations | default dict) }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* Prints a pod's labels and annotations. Takes (dict "values" VALUES "app" LABEL), with optional annotations. */}}
+{{- define "kvd.podMetadata" -}}
+labels:
+  {{- mergeOverwrite dict .values.commonLabels .values.podLabels (dict "app" .app) | toYaml | nindent 2 }}
+{{- with mergeOverwrite dict .values.podAnnotations (.annotations | default dict) }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* Prints the pod fields that members and jobs share. Takes (dict "values" VALUES), with an optional securityContext. */}}
+{{- define "kvd.podSpec" }}
+{{- $defaults := dict "runAsNonRoot" true "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532
+  "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- include "kvd.securityContext" (list (merge $defaults (.securityContext | default dict)) .values.podSecurityContext) }}
+{{- range $field, $value := pick .values "imagePullSecrets" "nodeSelector" "priorityClassName" "tolerations" }}
+{{- if $value }}
+{{ dict $field $value | toYaml }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Prints the fields that all containers share. Takes VALUES. */}}
+{{- define "kvd.container" -}}
+image: {{ quote .image }}
+{{- with .imagePullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
+{{- $defaults := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+{{ include "kvd.securityContext" (list $defaults .containerSecurityContext) }}
+{{- end }}
+
+{{/* Prints a security context unless it is disabled. A null override removes the field. Takes (list DEFAULTS OVERRIDES). */}}
+{{- define "kvd.securityContext" }}
+  {{- $context := first . }}
+  {{- $overrides := last . | default dict }}
+  {{- range $field, $value := omit $overrides "enabled" }}
+    {{- $_ := set $context $field $value }}
+    {{- if kindIs "invalid" $value }}{{ $_ := unset $context $field }}{{ end }}
+  {{- end }}
+  {{- if ne (toString $overrides.enabled) "false" }}
+    {{- dict "securityContext" $context | toYaml }}
+  {{- end }}
+{{- end }}
+
+{{/* Prints a member's resources. Requests and limits default to each other, so the pod is Guaranteed. Takes VALUES. */}}
+{{- define "kvd.resources" }}
+  {{- $givenRequests := (.resources).requests | default dict }}
+  {{- $givenLimits := (.resources).limits | default dict }}
+  {{- $defaults := dict "cpu" "1" "memory" "1Gi" }}
+  {{- $requests := merge dict $givenRequests $givenLimits $defaults }}
+  {{- $limits := merge dict $givenLimits $givenRequests $defaults }}
+  {{- /* If the pod is not Guaranteed anyway, a CPU limit would only throttle it. */}}
+  {{- if and (not $givenLimits.cpu) (ne (toString $requests.memory) (toString $limits.memory)) }}
+    {{- $_ := unset $limits "cpu" }}
+  {{- end }}
+  {{- dict "requests" $requests "limits" $limits | toYaml }}
+{{- end }}
+
+{{/* Prints the timing of a probe. Takes (list DEFAULTS OVERRIDES). */}}
+{{- define "kvd.probeTiming" }}
+  {{- mergeOverwrite (first .) (omit (last . | default dict) "enabled") | toYaml }}
+{{- end }}
+
+{{/* Prints the variables with which kvctl logs in: by certificate with TLS, otherwise by password. Takes (list VALUES HOST). */}}
+{{- define "kvd.clientEnv" -}}
+{{- $values := first . -}}
+- name: KVCTL_ENDPOINTS
+  value: {{ include "kvd.scheme" $values.clientTls }}://{{ last . }}:2379
+{{- if ne $values.clientTls "off" }}
+- name: KVCTL_CACERT
+  value: /etc/kvd-tls/client/ca.crt
+- name: KVCTL_CERT
+  value: /etc/kvd-tls/client/tls.crt
+- name: KVCTL_KEY
+  value: /etc/kvd-tls/client/tls.key
+{{- end }}
+{{- with $values.rootSecret }}
+- name: KVD_ROOT_PASSWORD
+  valueFrom:
+    secretKeyRef:
+      name: {{ quote .name }}
+      key: {{ quote .key }}
+{{- if eq $values.clientTls "off" }}
+- name: KVCTL_USER
+  value: root:$(KVD_ROOT_PASSWORD)
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Prints the spec of a claim. The class "-" turns dynamic provisioning off. Takes (list VALUES SIZE). */}}
+{{- define "kvd.claim" -}}
+accessModes: [ReadWriteOnce]
+{{- with (first .).persistence.storageClass }}
+storageClassName: {{ ternary "" . (eq . "-") | quote }}
+{{- end }}
+resources:
+  requests:
+    storage: {{ last . }}
+{{- end }}
+
+{{/* Prints the URL scheme of a TLS mode. */}}
+{{- define "kvd.scheme" }}{{ ternary "http" "https" (eq . "off") }}{{ end }}
+
+{{/* Prints the name of the snapshot scripts' ConfigMap, which running releases have under this name. Takes VALUES. */}}
+{{- define "kvd.backupScripts" }}{{ .fullname }}-backup-f754t5t8g7{{ end }}

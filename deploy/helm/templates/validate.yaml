@@ -1,0 +1,85 @@
+{{- /* Refuses values that the chart cannot honour, and names their replacements. Renders no object. */}}
+{{- $values := include "kvd.values" . | fromJson }}
+{{- $errors := list }}
+
+{{- range $path, $rule := .Files.Get "files/unsupported.yaml" | fromYaml }}
+  {{- $value := $.Values.AsMap }}
+  {{- range splitList "." $path }}
+    {{- $value = get (ternary $value dict (kindIs "map" $value)) . }}
+  {{- end }}
+  {{- $isDisabled := and (kindIs "map" $value) (eq (toString $value.enabled) "false") }}
+  {{- if and $value (not $isDisabled) (ne (toString $value) (toString $rule.accepted)) }}
+    {{- $errors = append $errors (printf "this value of %s is not supported: %s" $path $rule.advice) }}
+  {{- end }}
+{{- end }}
+
+{{- $replacements := dict
+  "auto-compaction-mode" "autoCompactionMode"
+  "auto-compaction-retention" "autoCompactionRetention"
+  "quota-backend-bytes" "storage.quota or config.quota-backend-bytes" }}
+{{- range $values.extraEnvVars }}
+  {{- $flag := regexReplaceAll "^(ETCD|KVD)_" .name "" | lower | replace "_" "-" }}
+  {{- if regexMatch "^(ETCD|KVD)_ROOT_PASSWORD" .name }}
+    {{- $errors = append $errors (printf "extraEnvVars cannot set %s: use auth.rbac.rootPassword or auth.rbac.existingSecret" .name) }}
+  {{- else if regexMatch "^(ETCD|KVD)_" .name }}
+    {{- $errors = append $errors (printf "extraEnvVars cannot set %s, because the config file overrides it: use %s"
+      .name (get $replacements $flag | default (print "config." $flag))) }}
+  {{- end }}
+{{- end }}
+
+{{- if and (kindIs "map" .Values.image) (regexMatch "(^|/)(bitnami[a-z]*|milvusdb|coreos)/etcd[:@]" $values.image) }}
+  {{- $errors = append $errors (printf "%s is an etcd image: set image.registry, image.repository and image.tag to kvd's image" $values.image) }}
+{{- end }}
+
+{{- if and (not $values.persistence.enabled) (lt (int $values.replicaCount) 3) }}
+  {{- $errors = append $errors "persistence.enabled=false needs a replicaCount of at least 3: a single member would lose all data with its pod" }}
+{{- end }}
+{{- if and (not $values.persistence.enabled) (eq (toString ($values.readinessProbe).enabled) "false") }}
+  {{- $errors = append $errors "persistence.enabled=false needs readinessProbe.enabled=true: a rollout must wait until each new pod has the data" }}
+{{- end }}
+{{- if and $values.persistence.enabled (lt (include "kvd.mebibytes" $values.persistence.size | int) 476) }}
+  {{- $errors = append $errors (printf "persistence.size=%s leaves too little room beside the log: use at least 500M" $values.persistence.size) }}
+{{- end }}
+
+{{- $retention := include "kvd.text" (get $values.config "auto-compaction-retention") }}
+{{- if and (eq (toString $values.autoCompactionMode) "revision") (not (regexMatch "^[0-9]+$" $retention)) }}
+  {{- $errors = append $errors "autoCompactionMode=revision needs a number of revisions in autoCompactionRetention, such as 1000" }}
+{{- end }}
+
+{{- $auth := $values.auth | default dict }}
+{{- if not $values.rootSecret }}
+  {{- if or ($auth.rbac).create ($auth.rbac).enabled }}
+    {{- $errors = append $errors "auth.rbac.create needs auth.rbac.existingSecret or auth.rbac.rootPassword: the chart does not generate a password" }}
+  {{- else if eq (toString ($auth.rbac).allowNoneAuthentication) "false" }}
+    {{- $errors = append $errors "auth.rbac.allowNoneAuthentication=false needs authentication: set auth.rbac.create and auth.rbac.rootPassword" }}
+  {{- end }}
+{{- end }}
+{{- if and $auth.token (ne (toString $auth.token.enabled) "false") (ne (toString $auth.token.type) "simple") }}
+  {{- $errors = append $errors "auth.token supports only the type simple: for JWT, use config.auth-token and mount the keys with extraVolumes" }}
+{{- end }}
+{{- if and ($auth.tls).enabled (eq $values.clientTls "off") }}
+  {{- $errors = append $errors "auth.tls.enabled configures only the parent chart's client: also set clientTls" }}
+{{- end }}
+
+{{- if and (include "kvd.text" $values.pdb.minAvailable) (include "kvd.text" $values.pdb.maxUnavailable) }}
+  {{- $errors = append $errors "pdb.minAvailable and pdb.maxUnavailable exclude each other: set one of them to \"\"" }}
+{{- end }}
+{{- if hasKey $values.podLabels "app" }}
+  {{- $errors = append $errors "podLabels cannot set app, which selects the pods" }}
+{{- end }}
+
+{{- with $values.follow }}
+  {{- if not (hasKey . "endpoints") }}
+    {{- $errors = append $errors "follow needs follow.endpoints, the client URLs of the source's members" }}
+  {{- else if and .endpoints .user (not .existingSecret) }}
+    {{- $errors = append $errors "follow.user needs follow.existingSecret, a Secret with that user's password" }}
+  {{- else if and .endpoints .tls (dig "tls" "certFilename" "tls.crt" .) (eq $values.clientTls "off") }}
+    {{- $errors = append $errors "follow.tls has a client certificate, so kvd must require certificates too: set clientTls, or follow.tls.certFilename=\"\" if the source requires none" }}
+  {{- else if and .endpoints $values.restoreFrom }}
+    {{- $errors = append $errors "follow and restoreFrom both provide the data of a new cluster: remove one of them" }}
+  {{- end }}
+{{- end }}
+
+{{- if and $values.enabled $errors }}
+  {{- fail (join "\n" $errors) }}
+{{- end }}
