@@ -47,6 +47,9 @@
 {{- end }}
 
 {{- $auth := $values.auth | default dict }}
+{{- if and $values.rootPassword (not (kindIs "string" $auth.rbac.rootPassword)) (not (regexMatch "^-?[0-9]{1,15}$" $values.rootPassword)) }}
+  {{- $errors = append $errors "auth.rbac.rootPassword is a long number, which would be rounded: quote it, or use --set-string" }}
+{{- end }}
 {{- if not $values.rootSecret }}
   {{- if or ($auth.rbac).create ($auth.rbac).enabled }}
     {{- $errors = append $errors "auth.rbac.create needs auth.rbac.existingSecret or auth.rbac.rootPassword: the chart does not generate a password" }}
