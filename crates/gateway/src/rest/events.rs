@@ -5,7 +5,6 @@
 //! event. An ID without data tells the client that it has all events up to there.
 
 use std::fmt;
-use std::iter::once;
 
 use bytes::Bytes;
 use http::HeaderValue;
@@ -16,7 +15,7 @@ use kvd_api::pb::mvccpb::{Event, KeyValue};
 use prost::Message;
 
 use super::problem::Result;
-use super::text::{Part, Text, literal, pair_parts};
+use super::text::{Output, Text};
 use super::watcher;
 
 /// The number of events that stands for all events of a revision.
@@ -88,9 +87,15 @@ impl EventWriter {
     /// Writes a reply of RangeStream as `put` events. They have no IDs, because no stream can resume there.
     pub(super) fn write_keys(self, reply: Bytes) -> Result<Text> {
         let chunk = RangeStreamResponse::decode(reply.clone())?;
-        let pairs = chunk.range_response.unwrap_or_default().kvs.into_iter();
-        let records = pairs.map(move |pair| Ok(self.parts("put", KeyValue::decode(pair)?, "\n\n")));
-        Text::new(reply, records)
+        let mut pairs = chunk.range_response.unwrap_or_default().kvs.into_iter();
+        Text::new(reply, move |output| {
+            let Some(pair) = pairs.next() else {
+                return Ok(false);
+            };
+            self.begin_event(output, "put", KeyValue::decode(pair)?);
+            write!(output, "\n\n");
+            Ok(true)
+        })
     }
 
     /// Writes a reply of Watch.
@@ -105,26 +110,26 @@ impl EventWriter {
         }
         let ids = self.number(&response.events)?;
         let known = response.events.len() - ids.len();
-        let events = response.events.into_iter().skip(known).zip(ids);
+        let mut events = response.events.into_iter().skip(known).zip(ids);
         let writer = *self;
-        let records = events.map(move |(encoded, id)| {
+        Text::new(reply, move |output| {
+            let Some((encoded, id)) = events.next() else {
+                return Ok(false);
+            };
             let event = Event::decode(encoded)?;
             let kind = match event.r#type() {
                 EventType::Put => "put",
                 EventType::Delete => "delete",
             };
-            Ok(writer.parts(
-                kind,
-                event.kv.unwrap_or_default(),
-                &format!("\nid: {id}\n\n"),
-            ))
-        });
-        Text::new(reply, records)
+            writer.begin_event(output, kind, event.kv.unwrap_or_default());
+            write!(output, "\nid: {id}\n\n");
+            Ok(true)
+        })
     }
 
-    fn parts(self, kind: &str, pair: KeyValue, end: &str) -> Vec<Part> {
-        let head = format!("event: {kind}\ndata: ");
-        pair_parts(pair, Some(kind), self.is_keys_only, [&head, end])
+    fn begin_event(self, output: &mut Output, kind: &str, pair: KeyValue) {
+        write!(output, "event: {kind}\ndata: ");
+        output.pair(pair, Some(kind), self.is_keys_only);
     }
 
     /// Returns the IDs of the events that are new to the client, which are the last ones.
@@ -162,6 +167,9 @@ impl EventWriter {
             self.sent = Position::end_of(revision);
             text = format!("id: {}\n\n", self.sent);
         }
-        Text::new(Bytes::new(), once(literal(text)))
+        Text::new(Bytes::new(), move |output| {
+            write!(output, "{text}");
+            Ok(false)
+        })
     }
 }

@@ -1,7 +1,5 @@
 //! Gets a value, and lists the keys of a prefix or one level of them.
 
-use std::iter::once;
-
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, StatusCode, header};
@@ -17,7 +15,7 @@ use super::condition::etag;
 use super::problem::{Problem, Result};
 use super::query::Query;
 use super::session::Session;
-use super::text::{Part, Record, Text, literal, open_string, pair_parts};
+use super::text::{Output, Text};
 use crate::error::{JSON, TEXT};
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -122,21 +120,34 @@ fn page(query: &Query, reply: Bytes) -> Result<(Text, i64)> {
         end += &format!(",\"next\":{}", Value::from(query.link(revision, &from)));
     }
     let is_keys_only = query.is_keys_only;
-    let items = range.kvs.into_iter().enumerate();
-    let records = once(literal(format!("{{\"revision\":{revision},\"kvs\":[")))
-        .chain(items.map(move |(index, encoded)| item(index, encoded, is_keys_only)))
-        .chain([literal(end + "}\n")]);
-    Ok((Text::new(reply, records)?, revision))
+    let mut items = range.kvs.into_iter();
+    let mut is_first = true;
+    let text = Text::new(reply, move |output| {
+        if is_first {
+            write!(output, "{{\"revision\":{revision},\"kvs\":[");
+        }
+        let Some(encoded) = items.next() else {
+            writeln!(output, "{end}}}");
+            return Ok(false);
+        };
+        if !is_first {
+            write!(output, ",");
+        }
+        is_first = false;
+        write_item(output, KeyValue::decode(encoded)?, is_keys_only);
+        Ok(true)
+    })?;
+    Ok((text, revision))
 }
 
-fn item(index: usize, encoded: Bytes, is_keys_only: bool) -> Record {
-    let pair = KeyValue::decode(encoded)?;
-    let comma = if index == 0 { "" } else { "," };
-    if !is_folder(&pair) {
-        return Ok(pair_parts(pair, None, is_keys_only, [comma, ""]));
+fn write_item(output: &mut Output, pair: KeyValue, is_keys_only: bool) {
+    if is_folder(&pair) {
+        write!(output, "{{\"folder\":true");
+        output.field(',', "key", pair.key);
+        write!(output, "}}");
+    } else {
+        output.pair(pair, None, is_keys_only);
     }
-    let [head, key] = open_string(&format!("{comma}{{\"folder\":true,"), "key", pair.key);
-    Ok(vec![head, key, Part::Literal("\"}".into())])
 }
 
 fn is_folder(pair: &KeyValue) -> bool {

@@ -5,6 +5,7 @@
 //! room for the next piece.
 
 use std::collections::VecDeque;
+use std::fmt::{self, Write as _};
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
@@ -27,6 +28,9 @@ use crate::v3::transcoder::{LONG_BYTES, Transcoder, run_long};
 const SLICE_BYTES: usize = 6 * 1024;
 /// Size of the text that may be in memory, relative to its reply.
 const ROOM_FACTOR: usize = 2;
+/// Most additional room for a list, whose short pairs need about four times their size. The member has
+/// reserved this memory for reading the reply, which is finished.
+const EXTRA_ROOM_MAX: usize = 4 << 20;
 /// Size at which a piece ends even if the reply is larger.
 const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Characters that JSON allows in a string, but at which Python's `splitlines` would break an event.
@@ -36,64 +40,78 @@ const LINE_BREAKS: [(char, &str); 3] = [
     ('\u{2029}', "\\u2029"),
 ];
 
-/// A part of a text.
-pub(super) enum Part {
+/// A part of a text that is not in a piece yet.
+enum Part {
     Literal(String),
     /// UTF-8 inside a JSON string.
     Escaped(Bytes),
     Base64(Bytes),
 }
 
-/// The parts of one list item or event.
-pub(super) type Record = std::result::Result<Vec<Part>, DecodeError>;
+/// Whether more records follow the list item or event that was just written.
+type HasMore = std::result::Result<bool, DecodeError>;
 
-/// Returns a record that is written as it is.
-pub(super) fn literal(text: impl Into<String>) -> Record {
-    Ok(vec![Part::Literal(text.into())])
+/// Receives a record. Short strings go straight into the piece, and long ones are queued.
+#[derive(Default)]
+pub(super) struct Output {
+    /// The next piece to send, which is empty at the end.
+    piece: String,
+    /// The rest of the record at which that piece ends.
+    parts: VecDeque<Part>,
 }
 
-/// Returns a pair as JSON between two texts. A deleted pair has only its key and its mod revision.
-pub(super) fn pair_parts(
-    pair: KeyValue,
-    event_type: Option<&str>,
-    is_keys_only: bool,
-    [before, after]: [&str; 2],
-) -> Vec<Part> {
-    let exists = pair.version != 0;
-    let mut head = format!("{before}{{");
-    if exists {
-        head += &format!("\"create_revision\":{},", pair.create_revision);
+impl Output {
+    /// The target of `write!`.
+    pub(super) fn write_fmt(&mut self, text: fmt::Arguments<'_>) {
+        if self.parts.is_empty() {
+            self.piece
+                .write_fmt(text)
+                .expect("a String accepts any text");
+        } else {
+            self.parts.push_back(Part::Literal(text.to_string()));
+        }
     }
-    let mut parts = Vec::from(open_string(&head, "key", pair.key));
-    let mut tail = String::from("\"");
-    if exists && pair.lease != 0 {
-        tail += &format!(",\"lease\":\"{:x}\"", pair.lease);
-    }
-    tail += &format!(",\"mod_revision\":{}", pair.mod_revision);
-    if let Some(event_type) = event_type {
-        tail += &format!(",\"type\":\"{event_type}\"");
-    }
-    if exists && !is_keys_only {
-        parts.extend(open_string(&(tail + ","), "value", pair.value));
-        tail = String::from("\"");
-    }
-    if exists {
-        tail += &format!(",\"version\":{}", pair.version);
-    }
-    parts.push(Part::Literal(tail + "}" + after));
-    parts
-}
 
-/// Returns `before`, and a field without its closing quote. Bytes that are not UTF-8 go into `NAME_base64`.
-pub(super) fn open_string(before: &str, name: &str, bytes: Bytes) -> [Part; 2] {
-    let (suffix, content) = match str::from_utf8(&bytes) {
-        Ok(_) => ("", Part::Escaped(bytes)),
-        Err(_) => ("_base64", Part::Base64(bytes)),
-    };
-    [
-        Part::Literal(format!("{before}\"{name}{suffix}\":\"")),
-        content,
-    ]
+    /// Writes a pair as JSON. A deleted pair has only its key and its mod revision.
+    pub(super) fn pair(&mut self, pair: KeyValue, event_type: Option<&str>, is_keys_only: bool) {
+        let exists = pair.version != 0;
+        if exists {
+            write!(self, "{{\"create_revision\":{}", pair.create_revision);
+        }
+        self.field(if exists { ',' } else { '{' }, "key", pair.key);
+        if exists && pair.lease != 0 {
+            write!(self, ",\"lease\":\"{:x}\"", pair.lease);
+        }
+        write!(self, ",\"mod_revision\":{}", pair.mod_revision);
+        if let Some(event_type) = event_type {
+            write!(self, ",\"type\":\"{event_type}\"");
+        }
+        if exists && !is_keys_only {
+            self.field(',', "value", pair.value);
+        }
+        if exists {
+            write!(self, ",\"version\":{}}}", pair.version);
+        } else {
+            write!(self, "}}");
+        }
+    }
+
+    /// Writes `before` and a string field. Bytes that are not UTF-8 go into `NAME_base64`.
+    pub(super) fn field(&mut self, before: char, name: &str, bytes: Bytes) {
+        let (suffix, mut part) = match str::from_utf8(&bytes) {
+            Ok(text) if text.len() <= SLICE_BYTES && text.is_ascii() => {
+                write!(self, "{before}\"{name}\":{}", Value::from(text));
+                return;
+            }
+            Ok(_) => ("", Part::Escaped(bytes)),
+            Err(_) => ("_base64", Part::Base64(bytes)),
+        };
+        write!(self, "{before}\"{name}{suffix}\":\"");
+        if !self.parts.is_empty() || !part.write_slice(&mut self.piece) {
+            self.parts.push_back(part);
+        }
+        write!(self, "\"");
+    }
 }
 
 impl Part {
@@ -118,7 +136,9 @@ impl Part {
                 let mut quoted = Value::from(slice).to_string();
                 if !slice.is_ascii() {
                     for (character, escape) in LINE_BREAKS {
-                        quoted = quoted.replace(character, escape);
+                        if quoted.contains(character) {
+                            quoted = quoted.replace(character, escape);
+                        }
                     }
                 }
                 piece.push_str(&quoted[1..quoted.len() - 1]);
@@ -133,11 +153,9 @@ impl Part {
 pub(super) struct Text {
     /// Holds the memory that the member has reserved for the reply and its text.
     reply: Bytes,
-    /// The next piece to send, which is empty at the end.
-    piece: String,
-    /// The rest of the record at which that piece ends.
-    parts: VecDeque<Part>,
-    records: Box<dyn Iterator<Item = Record> + Send>,
+    output: Output,
+    write_record: Box<dyn FnMut(&mut Output) -> HasMore + Send>,
+    has_records: bool,
     /// True if no other piece follows.
     is_written: bool,
 }
@@ -146,13 +164,13 @@ impl Text {
     /// Writes the first piece, so call it in [`Transcoder::convert`].
     pub(super) fn new(
         reply: Bytes,
-        records: impl Iterator<Item = Record> + Send + 'static,
+        write_record: impl FnMut(&mut Output) -> HasMore + Send + 'static,
     ) -> Result<Text> {
         let mut text = Text {
             reply,
-            piece: String::new(),
-            parts: VecDeque::new(),
-            records: Box::new(records),
+            output: Output::default(),
+            write_record: Box::new(write_record),
+            has_records: true,
             is_written: false,
         };
         text.write_piece()?;
@@ -160,24 +178,25 @@ impl Text {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.piece.is_empty()
+        self.output.piece.is_empty()
     }
 
     /// Returns the length of the text, and the text itself if the reply's memory can hold all of it.
     pub(super) fn measure(mut self) -> Result<(usize, Option<Text>)> {
         let room = self.reply.len() * ROOM_FACTOR;
+        let room = room + room.min(EXTRA_ROOM_MAX);
         if !self.is_written {
             // Growing step by step would need the memory twice.
-            self.piece.reserve_exact(room + LONG_BYTES);
+            self.output.piece.reserve_exact(room + LONG_BYTES);
             self.write_up_to(room)?;
         }
-        let mut length = self.piece.len();
+        let mut length = self.output.piece.len();
         if self.is_written {
             return Ok((length, Some(self)));
         }
         while !self.is_written {
             self.write_piece()?;
-            length += self.piece.len();
+            length += self.output.piece.len();
         }
         Ok((length, None))
     }
@@ -187,18 +206,19 @@ impl Text {
     }
 
     fn write_piece(&mut self) -> std::result::Result<(), Status> {
-        self.piece.clear();
+        self.output.piece.clear();
         self.write_up_to(self.piece_bytes())
     }
 
     fn write_up_to(&mut self, bytes: usize) -> std::result::Result<(), Status> {
-        while !self.is_written && self.piece.len() < bytes {
-            if let Some(part) = self.parts.front_mut() {
-                if part.write_slice(&mut self.piece) {
-                    self.parts.pop_front();
+        while !self.is_written && self.output.piece.len() < bytes {
+            if let Some(part) = self.output.parts.front_mut() {
+                if part.write_slice(&mut self.output.piece) {
+                    self.output.parts.pop_front();
                 }
-            } else if let Some(record) = self.records.next() {
-                self.parts = record.map_err(|error| undecodable(&error))?.into();
+            } else if self.has_records {
+                self.has_records =
+                    (self.write_record)(&mut self.output).map_err(|error| undecodable(&error))?;
             } else {
                 self.is_written = true;
             }
@@ -212,10 +232,10 @@ impl Text {
         if self.is_empty() {
             return stream::empty().boxed();
         }
-        if self.piece.len() < LONG_BYTES {
-            return call::one(self.piece.into());
+        if self.output.piece.len() < LONG_BYTES {
+            return call::one(self.output.piece.into());
         }
-        let memory = self.reply.len() + self.piece.len();
+        let memory = self.reply.len() + self.output.piece.len();
         let start = (self, transcoder.clone(), false);
         let pieces = stream::try_unfold(start, |(mut text, transcoder, has_more)| async move {
             if has_more {
@@ -224,7 +244,7 @@ impl Text {
                 text = run_long(&*transcoder.rpcs, &transcoder.peer, bytes, write).await??;
             }
             let has_more = !text.is_written;
-            let piece = Bytes::from(std::mem::take(&mut text.piece));
+            let piece = Bytes::from(std::mem::take(&mut text.output.piece));
             Ok((!piece.is_empty()).then_some((piece, (text, transcoder, has_more))))
         });
         (transcoder.rpcs).lend_pieces(&transcoder.peer, memory, pieces.boxed())
