@@ -149,6 +149,10 @@ pub(crate) async fn range_stream(
     reading.finish(&member.auth)?;
     let held = Held::new(&member.auth, caller)?;
     hide_v2(&member.config, &mut request);
+    if call.peer.gateway {
+        let chunks = range_stream::stream_on_demand(&call, held, request)?;
+        return Ok(rate_limit::throttle_replies(call.bill, chunks));
+    }
     // One chunk is sent while the next one is read.
     let chunks = member.config.request_bytes_max.min(limits::PIECE_BYTES / 2) as u64 * 4;
     let share = reads::reserve(&call, false, chunks).await?;

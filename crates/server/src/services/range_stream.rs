@@ -27,9 +27,10 @@ use tonic::Status;
 use super::call::Call;
 use super::leader_check::Replies;
 use crate::admission::ClientId;
-use crate::admission::budget::Share;
+use crate::admission::budget::{Share, Use};
 use crate::admission::loans::{Lender, Loan, Resource};
 use crate::error::{Error, Result};
+use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::read_off_thread;
 
@@ -83,6 +84,46 @@ pub(crate) fn stream(
             Ok(Some((response, cursor.map(read))))
         }
     })))
+}
+
+/// Does the same for the gateway, whose clients may be many browsers on slow links. The chunks are small, and
+/// each one is read only when the previous one has been sent, so a stream holds little memory.
+pub(crate) fn stream_on_demand(
+    call: &Call,
+    held: Held,
+    request: RangeRequest,
+) -> Result<Replies<RangeStreamResponse>> {
+    let member = Arc::clone(&call.member);
+    let client = call.client();
+    let chunk_bytes = limits::SHORT_ANSWER_BYTES.min(member.config.request_bytes_max);
+    let cursor = Cursor::new(&member.store, &call.lender(), request, chunk_bytes)?;
+    let next = move |(cursor, previous_share): (Option<Cursor>, Option<Share>)| {
+        drop(previous_share);
+        let member = Arc::clone(&member);
+        let held = held.clone();
+        async move {
+            let Some(cursor) = cursor else {
+                return Ok::<_, Status>(None);
+            };
+            let (bytes, cursor) = read_off_thread(&member.store, client, |_| cursor.fit()).await?;
+            let mut share = None;
+            if bytes > limits::SHORT_ANSWER_BYTES as u64 {
+                let memory = bytes * limits::JSON_ANSWER_FACTOR;
+                share = Some(
+                    member
+                        .budget
+                        .share(client, Use::of_answer(memory), memory)
+                        .await?,
+                );
+            }
+            let (chunk, cursor) = read_chunk(member, held, client, cursor).await?;
+            let response = RangeStreamResponse {
+                range_response: Some(chunk),
+            };
+            Ok(Some((response, (cursor, share))))
+        }
+    };
+    Ok(Box::pin(stream::try_unfold((Some(cursor), None), next)))
 }
 
 /// Reads the next chunk. Returns no cursor with the last one.
@@ -147,6 +188,27 @@ impl Cursor {
             pin: lender.lend(Resource::History(pin.revision()), pin),
             chunk_bytes,
         })
+    }
+
+    /// Lowers the limit until the next chunk is near the wanted size or has one pair. Returns its size.
+    fn fit(mut self) -> Result<(u64, Cursor)> {
+        if self.request.count_only {
+            return Ok((0, self));
+        }
+        let pin = self.pin.get()?;
+        loop {
+            let request = &self.request;
+            let options = RangeOptions {
+                limit: usize::try_from(request.limit).unwrap_or(usize::MAX),
+                ..RangeOptions::default()
+            };
+            let size = pin.measure(&request.key, &request.range_end, &options)?;
+            let bytes = apply::pair_bytes(request, size);
+            if request.limit <= 1 || bytes <= self.chunk_bytes as u64 * 2 {
+                return Ok((bytes, self));
+            }
+            self.request.limit /= 2;
+        }
     }
 
     /// Reads the next pairs. Lowers the limit if they are much larger than those before.

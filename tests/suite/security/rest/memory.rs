@@ -1,6 +1,9 @@
 //! Lists and events whose JSON is much longer than their values.
 
-use anyhow::{Context, Result, ensure};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+
+use anyhow::{Context, Result, bail, ensure};
 use kvd_tests::cluster::Cluster;
 use serde_json::Value;
 
@@ -47,6 +50,42 @@ async fn values_that_span_pieces_arrive_whole() -> Result<()> {
         ensure!(values_of(&events)? == values, "{start}");
     }
     Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs curl"]
+async fn clients_that_pause_in_the_initial_keys_do_not_displace_each_other() -> Result<()> {
+    let cluster = Cluster::start(1, &["--memory-limit=200000000"]).await?;
+    let curl = Curl::new(&cluster);
+    // More than the sockets hold.
+    for index in 0..40 {
+        curl.put(&format!("{index:02}"), vec![0xff; 200_000])?;
+    }
+    let mut streams = Vec::new();
+    for _ in 0..12 {
+        let mut socket = TcpStream::connect(curl.url.trim_start_matches("http://"))?;
+        socket.set_read_timeout(Some(SOON))?;
+        socket.write_all(b"GET /v1/kv?prefix&watch&initial HTTP/1.0\r\n\r\n")?;
+        let mut stream = BufReader::new(socket);
+        count_puts_before(&mut stream, "event: reset")?;
+        streams.push(stream);
+    }
+    for stream in &mut streams {
+        assert_eq!(count_puts_before(stream, "event: synced")?, 40);
+    }
+    Ok(())
+}
+
+fn count_puts_before(stream: &mut impl BufRead, last_line: &str) -> Result<usize> {
+    let mut puts = 0;
+    for line in stream.lines() {
+        let line = line?;
+        if line == last_line {
+            return Ok(puts);
+        }
+        puts += usize::from(line == "event: put");
+    }
+    bail!("the stream ended after {puts} keys, without {last_line:?}")
 }
 
 fn values_of(pairs: &[Value]) -> Result<Vec<Vec<u8>>> {
