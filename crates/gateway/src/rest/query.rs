@@ -109,6 +109,9 @@ impl Query {
                 return Err(Problem::new(StatusCode::METHOD_NOT_ALLOWED, message));
             }
         };
+        if operation == Operation::Get && form.get("separator").is_some() {
+            return Err(Problem::invalid("separator is for a list: add &prefix"));
+        }
         check_names(&form, operation.parameters())?;
         check_intended(head)?;
         let separator = separator(&form)?;

@@ -173,6 +173,8 @@ fn a_separator_lists_one_level(curl: &Curl) -> Result<()> {
         list(curl, "/t/b?prefix&separator=::", "key")?,
         json!(["t/b::"])
     );
+    let refusal = curl.get(400, "/t/?separator=/")?.json()?;
+    assert_eq!(refusal["error"], "separator is for a list: add &prefix");
     let past = format!("/t/g?prefix&separator=/&revision={revision}");
     assert_eq!(list(curl, &past, "key")?, json!(["t/gone/"]));
     Ok(())
