@@ -4,13 +4,16 @@
 //! apply to the subject alternative names of every certificate below it, but not to the subject. A name must
 //! match no excluded subtree and, if there are permitted subtrees of its kind, at least one of those.
 //!
-//! Go ignores the other kinds, such as directory names and UPNs. If the extension is critical, it refuses the
-//! CA instead.
+//! Subtrees of other kinds, such as directory names and UPNs, are ignored unless the extension is critical.
 //!
-//! Differs from etcd: a malformed name is refused only if the CA constrains names of its kind.
+//! Differs from etcd:
+//! - A subtree that is malformed, or critical and unsupported, forbids only the names of its kind. Go refuses
+//!   the whole CA, but kvd 0.3.0 accepted it, and an upgrade must not lock out its members and clients.
+//! - A malformed name is refused only if the CA constrains names of its kind.
 //!
 //! Source: Go's `crypto/x509`; RFC 5280, section 4.2.1.10.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -30,7 +33,7 @@ const COMPARISONS_MAX: usize = 250_000;
 const SEQUENCE: u8 = 0x30;
 const PERMITTED: u8 = 0xa0;
 const EXCLUDED: u8 = 0xa1;
-const CONTEXT_SPECIFIC: u32 = 0x80;
+const TAG_NUMBER_MASK: u8 = 0x1f;
 
 /// Returns true if the name constraints of the certificate `ca` allow `host`, a DNS name or an IP address.
 ///
@@ -50,13 +53,15 @@ pub fn may_sign(ca: &[u8], host: &str) -> Result<bool, Error> {
         .is_none())
 }
 
-/// Checks that the constraints of `certificate` are well formed, and supported if they are critical.
+/// Checks that the constraints of `certificate` can be read, and do not forbid every subject.
 pub(crate) fn check_supported(certificate: &X509Certificate<'_>) -> Result<(), Error> {
-    let constraints = Constraints::read(certificate)?;
-    if constraints.is_critical && constraints.has_other_kinds {
+    if Constraints::read(certificate)?
+        .forbidden
+        .contains(&Kind::Directory)
+    {
         return Err(refusal(
-            "the certificate has critical name constraints of an unsupported kind, such as a directory \
-             name or UPN: issue it with nameConstraints that are not critical".into(),
+            "the certificate has critical constraints on directory names, which are not supported: issue it \
+             with nameConstraints that are not critical".into(),
         ));
     }
     Ok(())
@@ -68,7 +73,7 @@ pub(crate) fn check(ca: &X509Certificate<'_>, below: &[&X509Certificate<'_>]) ->
     let mut names = Vec::new();
     for certificate in below {
         if let Some(extension) = certificate.subject_alternative_name().map_err(damaged)? {
-            names.extend(extension.value.general_names.iter().filter_map(Name::new));
+            names.extend(extension.value.general_names.iter().map(Name::new));
         }
     }
     let subtrees = constraints.permitted.len() + constraints.excluded.len();
@@ -93,9 +98,8 @@ pub(crate) fn check(ca: &X509Certificate<'_>, below: &[&X509Certificate<'_>]) ->
 struct Constraints<'a> {
     permitted: Vec<Name<'a>>,
     excluded: Vec<Name<'a>>,
-    is_critical: bool,
-    /// True if a subtree is of no supported [`Kind`].
-    has_other_kinds: bool,
+    /// The kinds that have a subtree which can be neither checked nor ignored.
+    forbidden: BTreeSet<Kind>,
 }
 
 impl<'a> Constraints<'a> {
@@ -117,10 +121,7 @@ impl<'a> Constraints<'a> {
         let [(SEQUENCE, lists)] = elements(der)?[..] else {
             return None;
         };
-        let mut constraints = Constraints {
-            is_critical,
-            ..Constraints::default()
-        };
+        let mut constraints = Constraints::default();
         for (tag, subtrees) in elements(lists)? {
             let list = match tag {
                 PERMITTED => &mut constraints.permitted,
@@ -129,18 +130,23 @@ impl<'a> Constraints<'a> {
             };
             for (_, subtree) in elements(subtrees)? {
                 let (tag, bytes) = *elements(subtree)?.first()?;
-                match Kind::from_tag(u32::from(tag) ^ CONTEXT_SPECIFIC) {
-                    Some(kind) => list.push(Name { kind, bytes }),
-                    None => constraints.has_other_kinds = true,
+                let kind = Kind::from_tag((tag & TAG_NUMBER_MASK).into());
+                let subtree = Name { kind, bytes };
+                if subtree.is_valid_subtree() {
+                    list.push(subtree);
+                } else if is_critical || !matches!(kind, Kind::Directory | Kind::Other(_)) {
+                    constraints.forbidden.insert(kind);
                 }
             }
         }
-        let mut subtrees = constraints.permitted.iter().chain(&constraints.excluded);
-        subtrees.all(Name::is_valid_subtree).then_some(constraints)
+        Some(constraints)
     }
 
     /// Describes how `name` violates the constraints. Returns `None` if it is allowed.
     fn violation(&self, name: Name<'_>) -> Option<&'static str> {
+        if self.forbidden.contains(&name.kind) {
+            return Some("is subject to a malformed or unsupported entry in");
+        }
         let permitted = Vec::from_iter(self.permitted.iter().filter(|it| it.kind == name.kind));
         let excluded = Vec::from_iter(self.excluded.iter().filter(|it| it.kind == name.kind));
         if permitted.is_empty() && excluded.is_empty() {
@@ -162,22 +168,26 @@ impl<'a> Constraints<'a> {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     Email,
     Dns,
     Uri,
     Ip,
+    Directory,
+    /// Any other kind, by its tag number. A UPN is an `otherName`, which has the number 0.
+    Other(u32),
 }
 
 impl Kind {
-    fn from_tag(number: u32) -> Option<Kind> {
+    fn from_tag(number: u32) -> Kind {
         match number {
-            1 => Some(Kind::Email),
-            2 => Some(Kind::Dns),
-            6 => Some(Kind::Uri),
-            7 => Some(Kind::Ip),
-            _ => None,
+            1 => Kind::Email,
+            2 => Kind::Dns,
+            4 => Kind::Directory,
+            6 => Kind::Uri,
+            7 => Kind::Ip,
+            _ => Kind::Other(number),
         }
     }
 }
@@ -190,16 +200,21 @@ struct Name<'a> {
 }
 
 impl<'a> Name<'a> {
-    fn new(name: &GeneralName<'a>) -> Option<Self> {
+    fn new(name: &GeneralName<'a>) -> Self {
         let (kind, bytes) = match *name {
             GeneralName::RFC822Name(text) => (Kind::Email, text.as_bytes()),
             GeneralName::DNSName(text) => (Kind::Dns, text.as_bytes()),
             GeneralName::URI(text) => (Kind::Uri, text.as_bytes()),
             GeneralName::IPAddress(bytes) => (Kind::Ip, bytes),
-            GeneralName::Invalid(tag, bytes) => (Kind::from_tag(tag.0)?, bytes),
-            _ => return None,
+            GeneralName::Invalid(tag, bytes) => (Kind::from_tag(tag.0), bytes),
+            GeneralName::DirectoryName(_) => (Kind::Directory, &[][..]),
+            GeneralName::OtherName(_, bytes) => (Kind::Other(0), bytes),
+            GeneralName::X400Address(ref any) | GeneralName::EDIPartyName(ref any) => {
+                (Kind::from_tag(any.tag().0), any.data)
+            }
+            GeneralName::RegisteredID(_) => (Kind::Other(8), &[][..]),
         };
-        Some(Name { kind, bytes })
+        Name { kind, bytes }
     }
 
     fn text(&self) -> Option<&'a str> {
@@ -209,6 +224,7 @@ impl<'a> Name<'a> {
     /// Returns `None` if the name is malformed, or is a URI without a DNS name.
     fn parse(&self) -> Option<ParsedName<'a>> {
         match self.kind {
+            Kind::Directory | Kind::Other(_) => None,
             Kind::Ip => address(self.bytes).map(|_| ParsedName::Address(self.bytes)),
             Kind::Dns => self.text().filter(|it| is_domain(it)).map(ParsedName::Host),
             Kind::Uri => uri_host(self.text()?).map(ParsedName::Host),
@@ -221,10 +237,11 @@ impl<'a> Name<'a> {
     fn is_valid_subtree(&self) -> bool {
         match (self.kind, self.text()) {
             (Kind::Ip, _) => matches!(self.bytes.len(), 8 | 32),
-            (_, None) => false,
+            (Kind::Directory | Kind::Other(_), _) | (_, None) => false,
+            (_, Some("" | ".")) => true,
             (Kind::Email, Some(text)) if text.contains('@') => split_mailbox(text).is_some(),
             (Kind::Uri, Some(text)) if text.parse::<IpAddr>().is_ok() => false,
-            (_, Some(text)) => text.is_empty() || is_domain(text.strip_prefix('.').unwrap_or(text)),
+            (_, Some(text)) => is_domain(text.strip_prefix('.').unwrap_or(text)),
         }
     }
 }
@@ -238,6 +255,7 @@ impl fmt::Display for Name<'_> {
             (Kind::Dns, _) => write!(f, "DNS name {text:?}"),
             (Kind::Uri, _) => write!(f, "URI {text:?}"),
             (Kind::Email, _) => write!(f, "email address {text:?}"),
+            (Kind::Directory | Kind::Other(_), _) => write!(f, "UPN or other name"),
         }
     }
 }
@@ -281,13 +299,13 @@ impl ParsedName<'_> {
 }
 
 /// Returns true if `host` is `domain` or below it. A domain with a leading dot matches only hosts below it,
-/// and an empty domain matches all.
+/// and an empty domain or a single dot matches all.
 fn is_in_domain(host: &str, domain: &[u8]) -> bool {
     let (head, tail) = host
         .as_bytes()
         .split_at(host.len().saturating_sub(domain.len()));
     let is_at_label = head.is_empty() || head.ends_with(b".") || domain.starts_with(b".");
-    domain.is_empty() || is_at_label && tail.eq_ignore_ascii_case(domain)
+    matches!(domain, b"" | b".") || is_at_label && tail.eq_ignore_ascii_case(domain)
 }
 
 fn is_domain(text: &str) -> bool {
@@ -337,6 +355,7 @@ mod tests {
             (Kind::Dns, "db.a.test", "*.A.test", false),
             (Kind::Dns, "db.b.a.test", "*.a.test", true),
             (Kind::Dns, "a.test", "a.test.", false),
+            (Kind::Dns, ".", "a.test", false),
             (Kind::Uri, "a.test", "x://b.test@a.test:1", false),
             (Kind::Uri, "a.test", "x://a.test@b.test:1", true),
             (Kind::Uri, "a.test", "x://%61.test", false),

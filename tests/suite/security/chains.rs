@@ -216,6 +216,21 @@ async fn each_port_admits_the_chains_that_etcd_admits() -> Result<()> {
     Ok(())
 }
 
+/// etcd refuses these CAs if their constraints are critical, but kvd 0.3.0 accepted them.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_constraint_that_cannot_be_checked_forbids_only_names_of_its_kind() -> Result<()> {
+    let chains = names::from_cases(&[
+        ("upn:@a.test", "", "dns:a.test"),
+        ("email:@a.test", "", "dns:a.test"),
+        ("", "email:@a.test", "email:ann@a.test"),
+        ("upn:@a.test dns:a.test", "", "dns:b.test"),
+    ])?;
+    let verdicts = verdicts_of_ports(None, &chains).await?;
+    assert_eq!(verdicts[..4], [[true; 3]; 4]);
+    assert_eq!(verdicts[4..], [[false; 3]; 4]);
+    Ok(())
+}
+
 /// Returns true if `client` finishes the handshake with a server that shows `chain`.
 async fn trusts(client: &Path, chain: &Chain) -> Result<bool> {
     let provider = kvd_tls::provider::shared();

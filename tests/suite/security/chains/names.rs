@@ -8,7 +8,9 @@ use rcgen::CustomExtension;
 use super::{Chain, Oddity, chain_with_leaf};
 
 /// Permitted subtrees, excluded subtrees, and the leaf's names besides 127.0.0.1.
-const CASES: [(&str, &str, &str); 30] = [
+pub(super) type Case = (&'static str, &'static str, &'static str);
+
+const CASES: [Case; 34] = [
     ("uri:a.test", "", "uri:spiffe://a.test/app"),
     ("uri:a.test", "", "uri:https://ann@x.A.test:8/"),
     ("uri:a.test", "", "uri:spiffe://b.test/a.test"),
@@ -38,13 +40,17 @@ const CASES: [(&str, &str, &str); 30] = [
     ("dir:Corp dns:a.test", "", "dns:b.test"),
     ("upn:@a.test", "", "upn:ann@a.test"),
     ("upn:@a.test", "", "upn:ann@b.test"),
-    ("", "upn:@a.test", ""),
+    ("", "upn:@a.test", "upn:ann@a.test"),
+    ("dns:a.test", "email:. uri:.", "dns:a.test"),
+    ("", "dns:.", ""),
+    ("", "dns:.", "dns:a.test"),
+    ("dns:.", "", "dns:a.test"),
 ];
 
 /// Returns each case with a root whose constraints are critical, and an intermediate whose are not.
-pub(super) fn chains() -> Result<Vec<Chain>> {
+pub(super) fn from_cases(cases: &[Case]) -> Result<Vec<Chain>> {
     let mut chains = Vec::new();
-    for (permitted, excluded, names) in CASES {
+    for (permitted, excluded, names) in cases {
         let label = format!("permits [{permitted}], excludes [{excluded}], signs [{names}]");
         let content = der(
             0x30,
@@ -73,6 +79,12 @@ pub(super) fn chains() -> Result<Vec<Chain>> {
             )?);
         }
     }
+    Ok(chains)
+}
+
+/// Returns the chains on which kvd must agree with etcd.
+pub(super) fn chains() -> Result<Vec<Chain>> {
+    let mut chains = from_cases(&CASES)?;
     let constrained: Oddity = |ca| super::permit(ca, "localhost");
     for (label, oddity) in super::ODDITIES {
         chains.push(chain_with_leaf(
