@@ -142,6 +142,12 @@ async fn import_decodes_the_values_of_a_consul_export() -> Result<()> {
         member.kvctl(&["get", "", "--prefix"])?.stdout,
         b"Zm9v\nbar\napp/\n\napp/binary\n\xff\0\napp/null\n\n"
     );
+    let (code, text) = kvctl(
+        member,
+        &["import", "--overwrite"],
+        r#"[{"key":"Zm9v","flags":0}]"#,
+    )?;
+    ensure!(code == Some(3) && text.contains("have no value"), "{text}");
     let decoded = r#"{"key":"b","flags":0,"value":"plain text"}"#;
     let (code, text) = kvctl(member, &["import"], decoded)?;
     ensure!(

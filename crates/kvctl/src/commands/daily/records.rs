@@ -210,7 +210,6 @@ impl Object {
         let is_consul = consul_flags.is_some() && !is_etcdctl;
         let is_base64 = named.map_or(is_etcdctl || is_consul, |named| named == Encoding::Base64);
         let ambiguity = match (&key, &self.value) {
-            _ if is_consul => None,
             (_, None) if is_base64 || is_etcdctl => Some(Ambiguity::KeysOnly),
             (_, None) => return Err("missing field `value`".to_owned()),
             (Text::Plain(key), Some(Text::Plain(value))) if !is_base64 && self.ttl.is_none() => {
