@@ -47,7 +47,9 @@ fn a_mistyped_flag_gets_a_suggestion() {
         ("--data_dir=x", "--data-dir?"),
         ("--BackupTo=x", "--backup-to?"),
         ("--listen-client-url=x", "--listen-client-urls?"),
-        ("--quota=1", "--quota-backend-bytes?"),
+        ("--quota=1", "--quota-backend-bytes"),
+        ("--auto-compaction=1h", "or --auto-compaction-retention?"),
+        ("--client-urls=x", "mean --listen-client-urls or"),
         ("--config kvd.yaml", "write --config-file"),
     ] {
         let output = kvd(&Vec::from_iter(line.split(' ')));

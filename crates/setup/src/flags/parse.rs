@@ -249,7 +249,8 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
 
 /// Returns etcd's error for an unknown flag, with a suggestion on a second line.
 fn unknown_flag(name: &str) -> Error {
-    let hint = most_similar(name).map(|flag| format!("\nDid you mean --{flag}?"));
+    let flags = most_similar(name).join(" or --");
+    let hint = (!flags.is_empty()).then(|| format!("\nDid you mean --{flags}?"));
     Error::Usage(format!(
         "flag provided but not defined: -{name}{}",
         hint.unwrap_or_default()

@@ -22,24 +22,41 @@ pub fn all() -> impl Iterator<Item = &'static Flag> {
     super::rows::FLAGS.iter().chain(super::legacy::FLAGS)
 }
 
-/// Returns the current flag that `typed` most likely stands for: one with nearly the same spelling, or else
-/// the shortest that begins with it. Returns `None` if there is neither.
-pub(crate) fn most_similar(typed: &str) -> Option<&'static str> {
-    let typed = strip_separators(&typed.to_lowercase());
-    let names = super::rows::FLAGS
+/// Returns the current flags that `typed` may stand for: one with nearly the same spelling, or else the
+/// shortest ones that contain all its words.
+pub(crate) fn most_similar(typed: &str) -> Vec<&'static str> {
+    const SUGGESTIONS_MAX: usize = 3;
+    let typed = typed.to_lowercase();
+    let letters = strip_separators(&typed);
+    let mut names = Vec::from_iter(
+        super::rows::FLAGS
+            .iter()
+            .map(|flag| flag.name)
+            .chain(["help"]),
+    );
+    let nearest = names
         .iter()
-        .map(|flag| flag.name)
-        .chain(["help"]);
-    let (distance, nearest) = names
-        .clone()
-        .map(|name| (strsim::osa_distance(&strip_separators(name), &typed), name))
-        .min()?;
-    if distance <= (typed.len() / 3).min(2) {
-        return Some(nearest);
+        .map(|name| {
+            (
+                strsim::osa_distance(&strip_separators(name), &letters),
+                *name,
+            )
+        })
+        .min();
+    if let Some((distance, name)) = nearest
+        && distance <= (letters.len() / 3).min(2)
+    {
+        return vec![name];
     }
+    names.retain(|name| {
+        let has_word = |word: &str| name.split('-').any(|it| it.starts_with(word));
+        letters.len() >= 3
+            && (strip_separators(name).starts_with(&letters)
+                || typed.split(['-', '_']).all(has_word))
+    });
+    names.sort_by_key(|name| name.len());
+    names.truncate(SUGGESTIONS_MAX);
     names
-        .filter(|name| typed.len() >= 3 && strip_separators(name).starts_with(&typed))
-        .min_by_key(|name| name.len())
 }
 
 /// Removes the characters that separate the words of a name.
