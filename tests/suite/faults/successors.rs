@@ -30,8 +30,8 @@ async fn settle(cluster: &Cluster, leader: usize) -> Result<()> {
             ensure!(member.status().await?.raft_applied_index == last);
         }
         // `doctor` waits for the connections of a member that has just started.
-        let findings = cluster.members[leader].kvctl(&["doctor"])?.stdout;
-        let findings = String::from_utf8(findings)?;
+        let output = cluster.members[leader].kvctl(&["doctor"])?;
+        let findings = String::from_utf8([output.stdout, output.stderr].concat())?;
         ensure!(findings.contains("3 members"), "{findings}");
         ensure!(
             !findings.contains("cannot reach") && !findings.contains("timeout differs"),

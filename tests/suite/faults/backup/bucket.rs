@@ -17,6 +17,7 @@ use kvd_tests::member::Member;
 use kvd_tests::ports::Port;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
+use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
 use tokio::task::{JoinHandle, JoinSet};
 
 /// The secret in the members' environment. No log and no answer may have it.
@@ -59,6 +60,8 @@ struct Content {
     behavior: Behavior,
     /// The time by which the clock of the bucket is ahead.
     ahead: Duration,
+    /// Requests wait while this is locked for writing.
+    gate: Arc<RwLock<()>>,
 }
 
 impl Content {
@@ -76,6 +79,7 @@ impl Bucket {
                 written: BTreeMap::new(),
                 behavior: Behavior::Works,
                 ahead: Duration::ZERO,
+                gate: Arc::default(),
             })),
             serving: None,
         };
@@ -91,7 +95,14 @@ impl Bucket {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
                 let content = Arc::clone(&shared);
-                let service = service_fn(move |request| answer(Arc::clone(&content), request));
+                let service = service_fn(move |request| {
+                    let content = Arc::clone(&content);
+                    let gate = Arc::clone(&content.lock().gate);
+                    async move {
+                        drop(gate.read().await);
+                        answer(content, request).await
+                    }
+                });
                 // A member that is killed breaks its connection.
                 connections
                     .spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
@@ -130,6 +141,12 @@ impl Bucket {
 
     pub fn set(&self, behavior: Behavior) {
         self.content.lock().behavior = behavior;
+    }
+
+    /// Delays all answers until the guard is dropped.
+    pub async fn pause(&self) -> OwnedRwLockWriteGuard<()> {
+        let gate = Arc::clone(&self.content.lock().gate);
+        gate.write_owned().await
     }
 
     /// Moves the clock of the bucket.

@@ -41,6 +41,19 @@ fn set_both_ahead(bucket: &Bucket, clock: &Clock, hours: u32) -> Result<()> {
     clock.set_ahead(3600 * i64::from(hours))
 }
 
+/// Runs `jump`, and then writes `value`. The full backup that the jump causes includes the write, because a
+/// member lists the bucket before it reads its store.
+async fn put_after(
+    jump: impl FnOnce() -> Result<()>,
+    bucket: &Bucket,
+    member: &Member,
+    value: &str,
+) -> Result<i64> {
+    let _pause = bucket.pause().await;
+    jump()?;
+    put(member, "a", value, 0).await
+}
+
 /// Waits for a full backup that has a revision.
 async fn wait_full(member: &Member, revision: i64) -> Result<()> {
     wait::until("a full backup", SOON, || async {
@@ -86,8 +99,8 @@ async fn a_clock_that_jumps_removes_nothing_and_holds_nothing_up() -> Result<()>
     revisions.push(put(member, "a", "0", 0).await?);
     wait_fresh(member).await?;
     for days in [400, 0, -400, 0] {
-        clock.set_ahead(days * DAY)?;
-        revisions.push(put(member, "a", &days.to_string(), 0).await?);
+        let jump = || clock.set_ahead(days * DAY);
+        revisions.push(put_after(jump, &bucket, member, &days.to_string()).await?);
         wait_full(member, revisions[revisions.len() - 1]).await?;
     }
     tokio::time::sleep(Duration::from_millis(1_100)).await;
@@ -137,8 +150,8 @@ async fn old_objects_go_as_soon_as_the_bucket_lets_them() -> Result<()> {
     .enumerate()
     {
         bucket.set(behavior);
-        set_both_ahead(&bucket, &clock, 25 * u32::try_from(day)?)?;
-        revisions.push(put(member, "a", &day.to_string(), 0).await?);
+        let jump = || set_both_ahead(&bucket, &clock, 25 * u32::try_from(day)?);
+        revisions.push(put_after(jump, &bucket, member, &day.to_string()).await?);
         if day == 0 {
             wait_fresh(member).await?;
             first = bucket.names();
@@ -180,8 +193,8 @@ async fn old_objects_go_soon_if_they_are_kept_for_less_than_a_day() -> Result<()
     wait_fresh(member).await?;
     let first = bucket.names();
     for hours in [2, 4] {
-        set_both_ahead(&bucket, &clock, hours)?;
-        wait_full(member, put(member, "a", "1", 0).await?).await?;
+        let jump = || set_both_ahead(&bucket, &clock, hours);
+        wait_full(member, put_after(jump, &bucket, member, "1").await?).await?;
     }
     wait_until(|| !first.iter().any(|name| bucket.names().contains(name))).await?;
     Ok(())
