@@ -264,6 +264,12 @@ impl Node {
         self.parts.context.peers.connected_since(id)
     }
 
+    /// Returns true if one of the connections to a peer cannot be opened, although the peer answers probes.
+    pub fn has_blocked_connection(&self, id: u64) -> bool {
+        let peer = self.parts.context.peer(id);
+        peer.is_some_and(|it| it.failures.is_any_blocked())
+    }
+
     /// Returns true if a voter that has been reachable for `time` reports that it cannot dial this member.
     pub fn is_unreachable(&self, time: std::time::Duration) -> bool {
         let context = &self.parts.context;

@@ -7,6 +7,7 @@ mod defrag;
 mod disk_full;
 mod disks;
 mod failover;
+mod firewall;
 mod logs;
 mod paused;
 mod peers;

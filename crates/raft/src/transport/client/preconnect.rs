@@ -29,6 +29,10 @@ impl Failures {
         self.0.lock().get(&purpose) >= Some(&FAILURES_MIN)
     }
 
+    pub(crate) fn is_any_blocked(&self) -> bool {
+        self.0.lock().values().any(|count| *count >= FAILURES_MIN)
+    }
+
     /// Forgets all failures, so that they do not delay a peer that has restarted.
     pub(super) fn clear(&self) {
         self.0.lock().clear();

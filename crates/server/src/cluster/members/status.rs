@@ -154,7 +154,8 @@ pub(crate) fn own_reply(member: &MemberContext, request: StandingRequest) -> Res
 fn unreached_ids(own_id: u64, node: &Node) -> Vec<u64> {
     let status = node.status().borrow().clone();
     let ids = status.voters.iter().chain(&status.learners).copied();
-    ids.filter(|id| *id != own_id && node.connected_since(*id).is_none())
+    ids.filter(|id| *id != own_id)
+        .filter(|id| node.connected_since(*id).is_none() || node.has_blocked_connection(*id))
         .collect()
 }
 
