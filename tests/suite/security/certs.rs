@@ -176,6 +176,8 @@ fn certificates_pass_strict_checks_and_renewals_keep_what_openssl_wrote() -> Res
             show old/$file >before; show $file | diff before - >&2
             openssl x509 -in $file -checkend 9000000
         done
+        openssl x509 -in old/ca.crt -noout -startdate >before
+        openssl x509 -in ca.crt -noout -startdate | diff before - >&2
         for ca in ca.crt old/ca.crt; do openssl verify -x509_strict -CAfile $ca old/app.crt app.crt bob.crt; done";
     succeed(folder.path(), lines).map(drop)
 }

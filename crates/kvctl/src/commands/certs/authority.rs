@@ -202,7 +202,14 @@ impl Authority {
         let position = if name == CA { self.position } else { 0 };
         let mut content =
             Content::of(&read_certificate(&file, position)?.0).map_err(failed(&file))?;
-        let fresh = self.content(parameters(name, validity), &self.key)?;
+        let mut parameters = parameters(name, validity);
+        // A CA keeps its start date, because members verify established connections as of their handshake.
+        if name == CA {
+            let seconds = u64::try_from(self.certificate.not_before).unwrap_or(0);
+            let start = UNIX_EPOCH + Duration::from_secs(seconds);
+            parameters.not_before = start.min(SystemTime::now()).into();
+        }
+        let fresh = self.content(parameters, &self.key)?;
         // The certificates that a CA has signed may name its serial number.
         if name != CA {
             content.add_authority_key_id(&fresh);
