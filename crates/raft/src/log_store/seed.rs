@@ -77,6 +77,9 @@ pub fn seed_log(
     member_id: u64,
     members: &[Member],
 ) -> Result<Position> {
+    if !members.iter().any(|member| member.voter) {
+        return Err(Error::Membership("a cluster needs a voter".into()));
+    }
     let nodes: BTreeMap<_, _> = members.iter().map(|m| (m.id, m.node())).collect();
     let voters = members.iter().filter(|m| m.voter).map(|m| m.id).collect();
     let membership = Membership::new(vec![voters], nodes)

@@ -82,6 +82,9 @@ pub(crate) fn membership_in(pb: pb::Membership) -> Read<Membership> {
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
+    if configs.iter().any(BTreeSet::is_empty) {
+        return Err(Malformed("membership"));
+    }
     Membership::new(configs, nodes).map_err(|_| Malformed("membership"))
 }
 
@@ -348,6 +351,8 @@ mod tests {
     fn a_membership_without_its_voters_is_refused() {
         let mut pb = membership_out(&membership(&[1, 2], &[1, 2]));
         pb.nodes.pop();
+        assert!(membership_in(pb.clone()).is_err());
+        pb.configs[0].ids.clear();
         assert!(membership_in(pb).is_err());
         assert_eq!(
             membership_in(pb::Membership::default()),
