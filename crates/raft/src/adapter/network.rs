@@ -41,6 +41,7 @@ impl NetworkFactory {
 
     fn network(&self, target: u64, node: &PeerNode, purpose: Purpose) -> Network {
         Network {
+            peers: Arc::clone(&self.peers),
             peer: self.peers.get(target, node),
             purpose,
             log: self.log.clone(),
@@ -68,6 +69,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 
 /// openraft's connection to one member, for one purpose.
 pub(crate) struct Network {
+    peers: Arc<Peers>,
     peer: Arc<Peer>,
     purpose: Purpose,
     log: LogStore,
@@ -103,6 +105,12 @@ impl RaftNetworkV2<TypeConfig> for Network {
     where
         S: stream::Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
+        // After a certificate reload, only the newest connections are kept open in advance.
+        if self.link.get_mut().is_none()
+            && let Some(peer) = self.peers.current(self.peer.id)
+        {
+            self.peer = peer;
+        }
         if self.purpose == Purpose::Control
             && let Err(error) = check_entries_pass(&self.peer)
         {

@@ -107,6 +107,11 @@ impl Peers {
         peer
     }
 
+    /// Returns the peer that [`Peers::get`] last returned for `id`, or `None` if it is not a member.
+    pub(crate) fn current(&self, id: u64) -> Option<Arc<Peer>> {
+        self.by_id.lock().get(&id).cloned()
+    }
+
     /// Forgets peers that are not members. A caller that holds such a peer can continue to use it.
     pub(crate) fn forget_others(&self, is_member: impl Fn(u64) -> bool) {
         self.by_id.lock().retain(|id, peer| {
@@ -124,8 +129,7 @@ impl Peers {
     /// connections lead nowhere, even if they look open. They are replaced, and the member's name
     /// is resolved again.
     pub(crate) fn note_process(&self, id: u64, process: u64) {
-        let peer = self.by_id.lock().get(&id).cloned();
-        if let Some(peer) = peer {
+        if let Some(peer) = self.current(id) {
             peer.note_process(process);
         }
     }
@@ -174,8 +178,8 @@ impl Peers {
 
     /// Returns true if a peer has answered any request since `then`.
     pub(crate) fn has_answered_since(&self, id: u64, then: Instant) -> bool {
-        let peer = self.by_id.lock().get(&id).cloned();
-        peer.is_some_and(|peer| peer.answered_since(then))
+        self.current(id)
+            .is_some_and(|peer| peer.answered_since(then))
     }
 
     /// Returns the longest round trip to a reachable peer, or 0 if no peer is reachable.
