@@ -149,16 +149,16 @@ impl Budget {
         let kind = Use::of_answer(bytes);
         let capacity = self.available.max(self.limit);
         let mut waiting = pin!(self.share(id, kind, bytes));
-        while bytes <= capacity {
+        let mut is_too_large = bytes > capacity;
+        while !is_too_large {
             if let Ok(share) = timeout(RELEASE_WAIT, &mut waiting).await {
                 return share;
             }
             // While other lists run, `idle` may include memory that earlier answers have freed.
             let state = self.state.lock();
             let is_only_list = state.balance(Account::Held(None, kind)) == 0;
-            if kind == Use::List && is_only_list && bytes > capacity.saturating_sub(state.idle) {
-                break;
-            }
+            is_too_large =
+                kind == Use::List && is_only_list && bytes > capacity.saturating_sub(state.idle);
         }
         Overload::Memory.refuse();
         Err(Error::Peer(Box::new(answer_exceeds_memory())))
