@@ -225,7 +225,7 @@ async fn the_backup_goes_on_at_once_after_the_source_is_lost() -> Result<()> {
     wait_for(&copy, "kvctl backup verify", ", equal").await?;
     source.members[0].kill()?;
     run(&copy, OPEN)?;
-    wait_for(&copy, "kvctl backup verify", "revision 1000000002")
+    wait_for(&copy, "kvctl backup verify", "revision 1000000000002")
         .await
         .map(drop)
 }
