@@ -74,11 +74,15 @@ pub(crate) const RUNBOOKS: &[Asset] = &[
     asset!("autopilot.md", TEXT, "../../../docs/autopilot.md"),
     asset!("backup.md", TEXT, "../../../docs/backup.md"),
     asset!("cluster.md", TEXT, "../../../docs/cluster.md"),
-    asset!("damage.md", TEXT, "../../../docs/damage.md"),
+    asset!(
+        "data-corruption.md",
+        TEXT,
+        "../../../docs/data-corruption.md"
+    ),
     asset!("kubernetes.md", TEXT, "../../../docs/kubernetes.md"),
     asset!("migration.md", TEXT, "../../../docs/migration.md"),
     asset!("operations.md", TEXT, "../../../docs/operations.md"),
     asset!("production.md", TEXT, "../../../docs/production.md"),
-    asset!("sharing.md", TEXT, "../../../docs/sharing.md"),
+    asset!("multi-tenancy.md", TEXT, "../../../docs/multi-tenancy.md"),
     asset!("tls.md", TEXT, "../../../docs/tls.md"),
 ];
