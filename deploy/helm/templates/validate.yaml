@@ -8,9 +8,14 @@
     {{- $value = get (ternary $value dict (kindIs "map" $value)) . }}
   {{- end }}
   {{- $isDisabled := and (kindIs "map" $value) (eq (toString $value.enabled) "false") }}
-  {{- if and $value (not $isDisabled) (ne (toString $value) (toString $rule.accepted)) }}
+  {{- $isRequest := or (and $value (not $isDisabled)) (and (kindIs "bool" $value) (kindIs "bool" $rule.accepted)) }}
+  {{- if and $isRequest (ne (toString $value) (toString $rule.accepted)) }}
     {{- $errors = append $errors (printf "this value of %s is not supported: %s" $path $rule.advice) }}
   {{- end }}
+{{- end }}
+
+{{- if not (hasKey $values.networkPolicy "enabled") }}
+  {{- $errors = append $errors "networkPolicy needs networkPolicy.enabled: unlike in Bitnami's chart, the policies are off by default" }}
 {{- end }}
 
 {{- $replacements := dict
