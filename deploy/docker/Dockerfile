@@ -1,12 +1,10 @@
 # syntax=docker/dockerfile:1
-# kvd, kvctl and kvutl as static programs, for the architecture that
-# the build runs for. From the root of the repository:
+# Builds static kvd, kvctl and kvutl binaries for the target architecture. From the repository root:
 #
 #   docker build --file deploy/docker/Dockerfile --tag kvd:local .
 #   docker build --file deploy/docker/Dockerfile --target bare --tag kvd:bare .     # no shell
 #
-# The image runs as user 65532 and declares no volume and no port: what is mounted and published is
-# said where it is run.
+# The image runs as user 65532. It declares no volumes or ports, so specify them when you run it.
 
 FROM docker.io/library/rust:1.90-alpine3.22 AS build
 # cargo-auditable embeds the list of crates in each program, where image scanners find it.
@@ -15,8 +13,8 @@ RUN apk add --no-cache musl-dev=~1.2 gcc=~14 make=~4.4 && \
 ARG TARGETARCH
 WORKDIR /src
 COPY . .
-# /out is the file system of the image: programs, etcd's names for them, and directories that an
-# ordinary user can write when a volume is mounted over them.
+# /out is the image's file system: the programs, their etcd aliases, and directories that stay writable for an
+# unprivileged user when a volume is mounted on them.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target,id=kvd-target-$TARGETARCH \
     cargo auditable build --profile dist --locked --bins && \
@@ -30,7 +28,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 
 FROM docker.io/library/busybox:1.37.0-musl AS shell
 
-# Programs, certificates of public authorities and a user: nothing else.
+# Contains only the programs, public CA certificates and a user account.
 FROM gcr.io/distroless/static-debian13:nonroot AS bare
 ARG VERSION=0.3.0
 ARG REVISION=unknown
@@ -48,6 +46,6 @@ HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \
   CMD ["kvctl", "auth", "status"]
 CMD ["kvd"]
 
-# The same with a small shell, which the manifests' command lines and scripts run in.
+# Adds a small shell for the manifests' commands and scripts.
 FROM bare AS kvd
 COPY --from=shell /bin/ /bin/

@@ -1,7 +1,7 @@
 # Three members on one Docker engine: docker compose -f deploy/docker/compose.yaml up --wait
 #
-# Clients reach them on 2379, 22379 and 32379 of this machine alone. `docker compose down` keeps the
-# data in its volumes; `down --volumes` deletes it.
+# The client ports 2379, 22379 and 32379 are published only to this machine. `docker compose down` keeps the
+# data, and `down --volumes` deletes it.
 name: kvd
 
 x-member: &member

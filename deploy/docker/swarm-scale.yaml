@@ -1,23 +1,20 @@
-# One service of a swarm that is scaled: its tasks find one another, join, heal and leave by
-# themselves.
+# A scalable swarm service. Its members discover each other, join, recover and leave automatically.
 #
 #   docker node update --label-add kvd=true NODE        on each node that may have a member
 #   docker stack deploy --compose-file swarm-scale.yaml kvd
 #   docker service scale kvd_etcd=5
 #
-# A member is what lies on a node's disk: the volume `data` of each node, and the name of the node.
-# So no node has two tasks, and a task that comes back to its node is the member that it was. Label
-# as many nodes as there will be tasks: with more, a task whose node is down for a moment is begun on
-# another one, which joins with an empty disk, while the old one is removed. That is what should be
-# when a node is lost for good, and a needless copy of all data otherwise. If all tasks move to empty disks
-# at once, they begin a new, empty cluster.
+# A member's identity is its node's name and `data` volume, so each node runs at most one task. Label exactly
+# as many nodes as there are tasks. With spare nodes, even a brief outage moves a task to an empty disk, which
+# replaces the member and copies all data. If all tasks move to empty disks at once, they bootstrap a new,
+# empty cluster.
 #
-# `tasks.etcd` is the addresses of all tasks, and there is no name for one of them: members ask who is
-# where (KVD_AUTOPILOT_FIND_PEERS). How many are wanted is read from the Docker API, of which
-# `docker-api` passes one question on (docker-api.conf); the name of the stack must be kvd.
+# `tasks.etcd` resolves to all tasks, and individual tasks have no DNS name, so members probe each address
+# (KVD_AUTOPILOT_FIND_PEERS). They read the desired size from the Docker API through the `docker-api` proxy
+# (docker-api.conf), which requires the stack to be named kvd.
 #
-# Docker shows tasks with a health check in `tasks.etcd` only when they are healthy, and members are
-# healthy only when they have found one another: so there is none here.
+# There is no health check: Docker lists only healthy tasks in `tasks.etcd`, but members must find each other
+# before they can be healthy.
 services:
   etcd:
     image: ${KVD_IMAGE:-kvd:local}
@@ -28,7 +25,7 @@ services:
     healthcheck:
       disable: true
     environment:
-      # The end is no number, whatever the node is called: members of a service are counted.
+      # The suffix keeps autopilot from reading a number in the node's name as an ordinal.
       KVD_NAME: "{{.Node.Hostname}}.etcd"
       KVD_INITIAL_ADVERTISE_PEER_URLS: "http://{{.Node.Hostname}}.etcd:2380"
       KVD_ADVERTISE_CLIENT_URLS: http://tasks.etcd:2379

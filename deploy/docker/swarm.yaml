@@ -1,16 +1,14 @@
 # Three members on three nodes of a swarm: docker stack deploy --compose-file swarm.yaml kvd
 #
-# A volume belongs to its node, so each member is a service of its own, bound to the node with its
-# label; set the labels once:
+# Volumes are local, so each member is a separate service, pinned to a node by a label. Set the labels once:
 #
 #   docker node update --label-add kvd=1 NODE-A      and kvd=2, kvd=3 on two others
 #
-# Peers find one another by `tasks.SERVICE`, which is the address of the running task itself and
-# follows it when it comes back elsewhere in the network; the service's own name would be a virtual
-# address. Clients in the network kvd_members use the same names.
+# Peers connect to `tasks.SERVICE`, which resolves to the task's current address instead of a virtual IP.
+# Clients on the kvd_members network use the same names.
 #
-# Docker gives a task with a health check its name only when it is healthy, and members are healthy
-# only when they have found one another: so there is none here. `kvctl endpoint health` asks.
+# There is no health check: Docker resolves only healthy tasks, but members must find each other before they
+# can be healthy. Use `kvctl endpoint health` instead.
 x-member: &member
   image: ${KVD_IMAGE:-kvd:local}
   stop_grace_period: 30s

@@ -1,4 +1,4 @@
-# make doall: a cluster of SIZE members, and a look at it. make reset: the way back.
+# `make doall` creates a cluster of SIZE members and tries it out. `make reset` removes it.
 
 SIZE ?= 3
 COMPONENTS ?=
@@ -15,7 +15,7 @@ doall: create session status
 create:
 	./create-cluster.sh $(SIZE) $(COMPONENTS)
 
-# The document's session, shortly.
+# A short version of the session in etcd's documentation.
 session:
 	$(KUBECTL) exec etcd-0 --container etcd -- kvctl put message "Hello world"
 	for pod in $$(seq 0 $$(($(SIZE) - 1))); do \

@@ -3,9 +3,9 @@
 #
 #   create-cluster.sh [--print] SIZE [COMPONENT…]        create-cluster.sh 3 storage-ebs monitoring
 #
-# Run again with another SIZE, it grows or shrinks the cluster. Disks that an earlier cluster left are
-# used again, with their data. --print writes the manifests to standard output and applies nothing.
-# NAMESPACE (kvd) and IMAGE set others.
+# To resize the cluster, run the script again with another SIZE. It reuses the disks and data of an earlier
+# cluster. --print writes the manifests to standard output instead of applying them. Variables: NAMESPACE
+# (default kvd) and IMAGE.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 
@@ -82,7 +82,7 @@ if ! command -v kubectl >/dev/null; then
   exit 1
 fi
 
-# Disks of an earlier cluster: it goes on when more than half of its members are back.
+# An earlier cluster's disks can be reused only if a majority of its members returns.
 disks=$(kubectl get pvc --namespace "$namespace" --ignore-not-found --output name |
   grep -c -E '^persistentvolumeclaim/data-etcd-[0-9]+$' || true)
 running=$(kubectl get statefulset etcd --namespace "$namespace" --ignore-not-found \

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Deletes the cluster and keeps its disks: create-cluster.sh with the same size goes on from them.
+# Deletes the cluster but keeps its disks, which create-cluster.sh reuses when run with the same size.
 #
 #   delete-cluster.sh        NAMESPACE (kvd) sets another
 set -euo pipefail

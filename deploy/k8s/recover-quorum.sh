@@ -3,10 +3,11 @@
 #
 #   recover-quorum.sh [--force] POD
 #
-# It starts POD once with --force-new-cluster, and the other pods join it. It deletes no claim, and refuses while
-# another claim may have data: two members with their old data would be a second cluster. It works on the manifests
-# and on the chart, and can run again. NAMESPACE (kvd), STATEFULSET (etcd) and TIMEOUT (30m) set others.
-# Without --force, it also refuses unless kvctl doctor finds that POD has all writes of the backup.
+# Starts POD once with --force-new-cluster, and lets the other pods join it. The script deletes no claim, and
+# refuses to run while another claim may hold data, because two old members could form a second cluster.
+# Without --force, it also requires kvctl doctor to confirm that POD has every write in the backup. It works
+# with the manifests and the chart, and is safe to repeat. Variables and their defaults: NAMESPACE (kvd),
+# STATEFULSET (etcd), TIMEOUT (30m).
 set -euo pipefail
 
 . "$(dirname "$0")/pods.sh"

@@ -3,10 +3,10 @@
 #
 #   restore-cluster.sh [--force] URL [--history=NAME] [--at=TIME] [--revision=N] [--branch=ID] [--allow-unencrypted]
 #
-# It reads the backup with the pods' credentials and key. Only if that works, it deletes the members' claims and pods,
-# and the new pods restore. The choices are those of kvutl restore. It works on the manifests and on the chart, and
-# leaves no setting behind. Without --force, it deletes only a cluster that has started empty beside a backup.
-# NAMESPACE (kvd), STATEFULSET (etcd) and TIMEOUT (30m) set others.
+# Checks that the pods' credentials and key can read the backup, then deletes the members' claims and pods so
+# that the new pods restore it. The options are those of kvutl restore. Without --force, the script deletes
+# only a cluster that started empty beside a backup. It works with the manifests and the chart, and leaves no
+# setting behind. Variables and their defaults: NAMESPACE (kvd), STATEFULSET (etcd), TIMEOUT (30m).
 set -euo pipefail
 
 . "$(dirname "$0")/pods.sh"

@@ -1,4 +1,4 @@
-# A drain takes one member at a time, and waits while one is not ready.
+# A drain evicts one member at a time, and waits while any member is not ready.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -4,7 +4,7 @@ metadata:
   name: etcd
 automountServiceAccountToken: false
 ---
-# How many members are wanted, and no more: reading its own StatefulSet.
+# Members may read only their own StatefulSet, to learn the desired cluster size.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

@@ -1,10 +1,10 @@
-# Clients come here; only members that are ready get them.
+# Sends clients to the members that are ready.
 apiVersion: v1
 kind: Service
 metadata:
   name: etcd-client
   annotations:
-    # The load balancer has an address of the private network, in clouds that know one of these.
+    # Requests a private address from the clouds that support these annotations.
     networking.gke.io/load-balancer-type: Internal
     service.beta.kubernetes.io/aws-load-balancer-internal: "true"
     service.beta.kubernetes.io/aws-load-balancer-scheme: internal
@@ -28,7 +28,7 @@ metadata:
     app: etcd
 spec:
   clusterIP: None
-  # Members find one another before any of them can be ready: that takes a quorum.
+  # Members must find each other and form a quorum before they can be ready.
   publishNotReadyAddresses: true
   selector:
     app: etcd

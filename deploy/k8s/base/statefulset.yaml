@@ -8,7 +8,7 @@ spec:
   serviceName: etcd
   # Members join and leave when this changes.
   replicas: 3
-  # A member is ready when a quorum answers: one alone never would be.
+  # No member is ready without a quorum, so they must start together.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -25,7 +25,7 @@ spec:
         app: etcd
     spec:
       serviceAccountName: etcd
-      # For reading how many members are wanted.
+      # Autopilot reads the number of replicas from the Kubernetes API.
       automountServiceAccountToken: true
       enableServiceLinks: false
       terminationGracePeriodSeconds: 60
@@ -39,7 +39,7 @@ spec:
           type: RuntimeDefault
       affinity:
         podAntiAffinity:
-          # Two members on one node would be lost together. The component single-node lifts it.
+          # Two members on one node would fail together. The single-node component removes this rule.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
@@ -109,7 +109,7 @@ spec:
               port: metrics
             periodSeconds: 2
             timeoutSeconds: 3
-            # Twenty minutes: a large log is replayed, or the other members are late.
+            # Twenty minutes, for replaying a large log or waiting for the other members.
             failureThreshold: 600
           readinessProbe:
             httpGet:
@@ -130,8 +130,7 @@ spec:
             preStop:
               exec:
                 command: [/bin/sh, /etc/kvd/prestop.sh]
-          # Requests equal limits in all containers: on a node without memory, the kernel ends other
-          # pods first.
+          # Requests equal limits in all containers, so a node that runs out of memory kills other pods first.
           resources:
             requests:
               cpu: "1"

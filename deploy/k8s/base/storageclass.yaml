@@ -1,4 +1,4 @@
-# The claims' class. The components storage-* make it another cloud's, or local disks.
+# The members' StorageClass. The storage-* components switch it to another cloud or to local disks.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
@@ -7,6 +7,6 @@ provisioner: pd.csi.storage.gke.io
 parameters:
   type: pd-ssd
 reclaimPolicy: Retain
-# The disk is made in the zone that the pod was put in, not the other way round.
+# Creates each disk in the zone where its pod was scheduled.
 volumeBindingMode: WaitForFirstConsumer
 allowVolumeExpansion: true

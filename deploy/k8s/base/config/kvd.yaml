@@ -1,5 +1,4 @@
-# What every member is started with: the flags of docs/flags.md. render.sh fills in what stands
-# between @ signs, pod by pod.
+# The members' configuration; see docs/flags.md. render.sh fills in the placeholders for each pod.
 name: "@NAME@"
 data-dir: /var/run/etcd/default.etcd
 
@@ -9,17 +8,17 @@ listen-metrics-urls: http://0.0.0.0:2381
 advertise-client-urls: "@SCHEME@://@NAME@.etcd.@NAMESPACE@.svc:2379"
 initial-advertise-peer-urls: "@SCHEME@://@NAME@.etcd:2380"
 
-# Members begin one cluster, join it, replace lost disks and leave by themselves: docs/autopilot.md.
+# Members bootstrap, join, replace lost disks and leave automatically; see docs/autopilot.md.
 initial-cluster-state: auto
 initial-cluster-token: etcd-cluster-1
 # The headless Service: every pod, ready or not.
 discovery-dns: etcd
-# Its spec.replicas is the wanted number of members.
+# This StatefulSet's spec.replicas is the desired number of members.
 autopilot-statefulset: etcd
-# A new member must be healthy for so long before it gets its vote.
+# How long a new member must be healthy before it can vote.
 autopilot-stabilization-time: "10s"
 
 auto-compaction-mode: periodic
 auto-compaction-retention: "1h"
-# The disk has 1 GiB: two copies of the store while a member catches up or repairs, and 192 MiB for the log.
+# Fits a 1 GiB volume: two copies of the store during a catch-up or repair, and 192 MiB for the log.
 quota-backend-bytes: 402653184

@@ -1,5 +1,5 @@
-# For kind, k3s, minikube and any other cluster: the disks are of its default class, members share a
-# node only if there are fewer nodes than members, and only the cluster itself reaches them.
+# For any cluster, including kind, k3s and minikube: uses the default StorageClass and a ClusterIP Service,
+# and lets members share a node if there are too few nodes.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
@@ -16,7 +16,8 @@ patches:
       - op: replace
         path: /spec/type
         value: ClusterIP
-  # That of the component backup, if it comes first. Else it takes the members' class.
+  # Patches the backup component's claim if that component is listed first. Otherwise the claim inherits the
+  # members' class.
   - target:
       kind: PersistentVolumeClaim
       name: etcd-backup

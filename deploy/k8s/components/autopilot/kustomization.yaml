@@ -1,5 +1,4 @@
-# Adds nothing: every cluster of the base grows, shrinks and heals by itself. It stays for
-# kustomizations that name it.
+# Has no effect, because autopilot is always on. It exists for kustomizations that refer to it.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 labels:

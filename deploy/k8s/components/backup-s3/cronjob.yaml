@@ -24,7 +24,7 @@ spec:
             fsGroup: 65532
             seccompProfile:
               type: RuntimeDefault
-          # The volume is ReadWriteOnce: on the node where a backup runs, if one does.
+          # The volume is ReadWriteOnce, so run on the same node as a running backup.
           affinity:
             podAffinity:
               preferredDuringSchedulingIgnoredDuringExecution:
@@ -37,8 +37,7 @@ spec:
           containers:
             - name: copy
               image: docker.io/rclone/rclone:1.71
-              # copy, not sync: what the volume no longer holds stays in the bucket. Let a lifecycle
-              # rule of the bucket end it.
+              # Unlike sync, copy keeps old snapshots in the bucket. Expire them with a lifecycle rule.
               command: [/bin/sh, -c, 'exec rclone copy --include "kvd-*.db" /backup "$TARGET"']
               env:
                 - name: RCLONE_CONFIG_BUCKET_TYPE

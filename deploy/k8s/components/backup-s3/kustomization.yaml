@@ -1,5 +1,5 @@
-# Copies the snapshots to a bucket of any store that speaks S3, every hour after they are made. Wants
-# the component backup, and a Secret etcd-backup-s3 in rclone's variables:
+# Copies the hourly snapshots to an S3-compatible bucket. Requires the backup component, and a Secret with
+# rclone's variables:
 #
 #   kubectl -n kvd create secret generic etcd-backup-s3 \
 #     --from-literal=RCLONE_CONFIG_BUCKET_ENDPOINT=https://s3.example.org \

@@ -1,4 +1,4 @@
-# Backups of a cluster with the component tls: the client certificate for the backup.
+# Gives the snapshot job a client certificate. Use it when you combine the backup and tls components.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -1,4 +1,4 @@
-# At once and by hand: kubectl -n kvd create job --from=cronjob/etcd-restore-drill drill-now
+# To run it immediately: kubectl -n kvd create job --from=cronjob/etcd-restore-drill drill-now
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -35,7 +35,7 @@ spec:
                 # A drill that finds fewer keys than this fails.
                 - name: MIN_KEYS
                   value: "0"
-                # So does one whose newest snapshot is older than this.
+                # The drill also fails if the newest snapshot is older than this.
                 - name: MAX_AGE_MINUTES
                   value: "180"
               resources:

@@ -1,5 +1,5 @@
-# A snapshot of all the data every hour, on a volume of its own, and a drill that restores the newest
-# one every day: a backup that nobody has restored is a hope. backup-s3 also copies them to a bucket.
+# Saves hourly snapshots to a separate volume, and test-restores the newest one every day. Add backup-s3 to
+# copy them to a bucket.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 components:

@@ -29,8 +29,8 @@ spec:
   ca:
     secretName: etcd-ca-tls
 ---
-# The members' face to clients. kvd takes a wildcard only with two labels after it, so the short names
-# that members have for one another stand here one by one, for seven members. In another namespace than kvd, change the names that hold it.
+# The server certificate. A wildcard needs at least two labels after it, so the short names of up to seven
+# members are listed individually. If your namespace is not kvd, change the names that contain it.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -96,7 +96,7 @@ spec:
     name: etcd-ca
     kind: Issuer
 ---
-# For kvctl in the pods, and for clients: with users switched on, it is the user root.
+# For clients, including kvctl in the pods. While authentication is on, it logs in as root.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:

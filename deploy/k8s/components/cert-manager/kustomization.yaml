@@ -1,5 +1,5 @@
-# cert-manager issues and renews the Secrets of the component tls. A CA of this namespace's
-# own: put your own Issuer's name into the Certificates to use another.
+# cert-manager issues and renews the tls component's Secrets, using a CA dedicated to this namespace. To use
+# another CA, put your Issuer's name into the Certificates.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

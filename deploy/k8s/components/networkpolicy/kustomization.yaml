@@ -1,5 +1,5 @@
-# Who may talk to the members: peers to peers, clients to the client port, monitoring to the metrics
-# port. Where the network plugin knows policies.
+# Admits members to the peer port, clients to the client port, and monitoring to the metrics port. Requires a
+# network plugin that enforces policies.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

@@ -16,7 +16,7 @@ spec:
         - port: 2379
         - port: 2380
 ---
-# Any client may ask for the client port; narrow it to the namespaces that use kvd by a `from`.
+# Any client may connect. To admit only certain namespaces, add a `from` rule.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -48,7 +48,7 @@ spec:
       ports:
         - port: 2381
 ---
-# What a member itself asks for: the names of its peers, and the peers.
+# The members' outgoing connections.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -71,8 +71,8 @@ spec:
           protocol: UDP
         - port: 53
           protocol: TCP
-    # The Kubernetes API, for the wanted number of members, and a bucket; narrow it by a `to` with an ipBlock.
-    # Add the port of an object store that has another one.
+    # The Kubernetes API and object storage. To restrict the destinations, add `to` with an ipBlock. If your
+    # object storage uses another port, add it here.
     - ports:
         - port: 443
         - port: 6443

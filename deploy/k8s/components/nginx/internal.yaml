@@ -1,7 +1,7 @@
 - op: add
   path: /metadata/annotations
   value:
-    # An address of the private network, in clouds that know one of these.
+    # Requests a private address from the clouds that support these annotations.
     networking.gke.io/load-balancer-type: Internal
     service.beta.kubernetes.io/aws-load-balancer-internal: "true"
     service.beta.kubernetes.io/aws-load-balancer-scheme: internal

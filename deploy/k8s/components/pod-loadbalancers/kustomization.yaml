@@ -1,5 +1,5 @@
-# A load balancer for each of the first three members: clients outside of Kubernetes that choose their
-# member. Members with a higher number need one more Service each.
+# A load balancer for each of the first three members, for external clients that choose their member. Add a
+# Service for each further member.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

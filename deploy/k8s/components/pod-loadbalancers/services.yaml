@@ -4,7 +4,7 @@ metadata:
   name: etcd-0
 spec:
   type: LoadBalancer
-  # The address belongs to this one pod, ready or not: who asks for it wants to see why.
+  # Keeps the pod reachable for diagnosis while it is not ready.
   publishNotReadyAddresses: true
   externalTrafficPolicy: Local
   selector:
@@ -20,7 +20,7 @@ metadata:
   name: etcd-1
 spec:
   type: LoadBalancer
-  # The address belongs to this one pod, ready or not: who asks for it wants to see why.
+  # Keeps the pod reachable for diagnosis while it is not ready.
   publishNotReadyAddresses: true
   externalTrafficPolicy: Local
   selector:
@@ -36,7 +36,7 @@ metadata:
   name: etcd-2
 spec:
   type: LoadBalancer
-  # The address belongs to this one pod, ready or not: who asks for it wants to see why.
+  # Keeps the pod reachable for diagnosis while it is not ready.
   publishNotReadyAddresses: true
   externalTrafficPolicy: Local
   selector:

@@ -1,5 +1,5 @@
-# All members on one small node, as in kind or minikube. They ask for little and may use more, so a node
-# without memory ends them early.
+# Fits all members on one small node, as in kind or minikube. Their requests are below their limits, so they
+# are among the first to be killed if the node runs out of memory.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -1,4 +1,4 @@
-# Azure's premium SSDs, by the Azure disk CSI driver.
+# Azure premium SSDs, using the Azure Disk CSI driver.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -1,4 +1,4 @@
-# Amazon's gp3 volumes, by the EBS CSI driver.
+# Amazon gp3 volumes, using the EBS CSI driver.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

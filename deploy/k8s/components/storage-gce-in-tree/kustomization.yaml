@@ -1,4 +1,4 @@
-# Google's disks by the in-tree provisioner, as the etcd document has it: clusters before 1.28.
+# Google Cloud disks, using the in-tree provisioner of Kubernetes before 1.28, as in etcd's documentation.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

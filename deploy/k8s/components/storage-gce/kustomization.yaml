@@ -1,4 +1,4 @@
-# Google's SSD disks: what the base has, said by name.
+# Google Cloud SSDs, which are also the base's default.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

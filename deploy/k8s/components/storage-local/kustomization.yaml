@@ -1,4 +1,4 @@
-# Disks of the nodes themselves: fast, and lost with their node. See volumes-example.yaml.
+# Local disks, which are fast but are lost with their node. See volumes-example.yaml.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -1,5 +1,5 @@
-# One volume a node, made by hand: set the nodes' names and make the directories, or let the
-# local static provisioner do both. Not part of the component.
+# An example with one volume per node; the component does not apply it. Set the node names and create the
+# directories, or use the local static provisioner.
 apiVersion: v1
 kind: PersistentVolume
 metadata:

@@ -1,7 +1,6 @@
-# TLS between members and towards clients, both with certificates on both sides. It wants three
-# Secrets with ca.crt, tls.crt and tls.key: etcd-server-tls, etcd-peer-tls, etcd-client-tls. The
-# component cert-manager has them issued; tls/make-certs.sh makes them where there is no cert-manager.
-# Secrets that change are mounted anew by the kubelet, and kvd reads its files at every handshake.
+# mTLS for peers and clients. Requires the Secrets etcd-server-tls, etcd-peer-tls and etcd-client-tls, each
+# with ca.crt, tls.crt and tls.key. Create them with the cert-manager component or make-certs.sh. Members
+# reload changed Secrets without a restart.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 configMapGenerator:

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Makes the three Secrets of the component tls without cert-manager: one CA, and certificates
-# for server, peers and clients.
+# Creates the tls component's three Secrets without cert-manager: a CA, and server, peer and client
+# certificates.
 #
 #   make-certs.sh DIRECTORY [NAMESPACE]      then: kubectl apply -f DIRECTORY/secrets.yaml
 #
@@ -32,8 +32,7 @@ umask 077
 
 certs() { "$kvctl" certs "$@" --dir="$directory" --days="$days" >/dev/null; }
 
-# kvd takes a wildcard only with two labels after it: the short names that members have for one
-# another stand there one by one, for seven members.
+# A wildcard needs at least two labels after it, so list the short names of up to seven members.
 members="$set,*.$set.$namespace.svc,*.$set.$namespace.svc.cluster.local"
 for number in 0 1 2 3 4 5 6; do members=$members,$set-$number.$set; done
 client=$set-client,$set-client.$namespace,$set-client.$namespace.svc,$set-client.$namespace.svc.cluster.local

@@ -10,6 +10,5 @@ peer-transport-security:
   key-file: /etc/kvd-tls/peer/tls.key
   trusted-ca-file: /etc/kvd-tls/peer/ca.crt
   client-cert-auth: true
-  # The CA is this cluster's own. Otherwise the names of a peer's certificate would be looked
-  # up at each of its connections, and peers cut off while names cannot be.
+  # The CA belongs to this cluster, and verifying names would cut peers off during a DNS outage.
   skip-client-san-verification: true

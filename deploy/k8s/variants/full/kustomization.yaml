@@ -1,4 +1,4 @@
-# Everything that goes together, as one would run it: TLS, monitoring, backups, policies.
+# A production setup: TLS, monitoring, backups and network policies.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: kvd

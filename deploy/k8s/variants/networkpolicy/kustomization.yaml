@@ -1,4 +1,4 @@
-# Only who must may talk to the members.
+# Network policies that admit only peers, clients and monitoring.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: kvd

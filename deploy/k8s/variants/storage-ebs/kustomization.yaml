@@ -1,4 +1,4 @@
-# Disks of Amazon.
+# Amazon EBS volumes.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: kvd

@@ -1,4 +1,4 @@
-# Disks of Google, by the in-tree provisioner of clusters before 1.28.
+# Google Cloud disks, using the in-tree provisioner of Kubernetes before 1.28.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: kvd

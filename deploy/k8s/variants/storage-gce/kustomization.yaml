@@ -1,4 +1,4 @@
-# Disks of Google, by the CSI driver.
+# Google Cloud disks, using the CSI driver.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: kvd

@@ -1,4 +1,4 @@
-# Disks of the nodes.
+# Local disks.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: kvd
