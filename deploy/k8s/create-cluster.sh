@@ -20,17 +20,17 @@ if [ "${1:-}" = --print ]; then
   print=yes
   shift
 fi
-[ $# -ge 1 ] && [ -n "$1" ] || refuse "how many members? SIZE is missing"
+[ $# -ge 1 ] && [ -n "$1" ] || refuse "SIZE is missing: specify the number of members"
 size=$1
 shift
-[[ $size =~ ^[0-9]+$ ]] || refuse "'$size' is no number of members"
+[[ $size =~ ^[0-9]+$ ]] || refuse "'$size' is not a valid number of members"
 [[ $size =~ ^[0-9]{1,4}$ ]] || refuse "$size members are too many: 7 at most"
 size=$((10#$size))
-[ "$size" -ge 1 ] || refuse "a cluster has one member at least"
+[ "$size" -ge 1 ] || refuse "a cluster needs at least one member"
 [ "$size" -le 7 ] || refuse "$size members are too many: each write waits for a majority, 7 at most"
 [ $((size % 2)) -eq 1 ] ||
-  refuse "$size is even: it survives no more losses than $((size - 1)) members do, and costs more"
-[ "${STATEFULSET:-etcd}" = etcd ] || refuse "the manifests have only the name etcd: unset STATEFULSET, or use helm"
+  refuse "$size is even: it tolerates no more failures than $((size - 1)) members do, and costs more"
+[ "${STATEFULSET:-etcd}" = etcd ] || refuse "the manifests support only the name etcd: unset STATEFULSET, or use helm"
 . "$here/pods.sh"
 for component in "$@"; do
   [[ $component =~ ^[a-z0-9-]+$ ]] && [ -f "$here/components/$component/kustomization.yaml" ] ||
@@ -88,14 +88,14 @@ disks=$(kubectl get pvc --namespace "$namespace" --ignore-not-found --output nam
 running=$(kubectl get statefulset etcd --namespace "$namespace" --ignore-not-found \
   --output 'jsonpath={.spec.replicas}')
 if [ "${running:-0}" -gt 0 ]; then
-  [ "$running" = "$size" ] || echo "the cluster of $running members gets $size"
+  [ "$running" = "$size" ] || echo "resizing the cluster from $running to $size members"
 elif [ $((size * 2)) -le "$disks" ]; then
-  echo "create-cluster.sh: $namespace has the disks of a cluster of $disks, of which $size are no" \
-    "majority. Create that size and shrink it then. Only if a backup has their data, delete the disks:" \
+  echo "create-cluster.sh: $namespace has the disks of a cluster of $disks members, and $size would not be a" \
+    "majority. Create the cluster at its old size, then shrink it. Delete the disks only if their data is backed up:" \
     "kubectl -n $namespace delete pvc data-etcd-N" >&2
   exit 1
 elif [ "$disks" -gt 0 ]; then
-  echo "using the $disks disks that exist, with their data"
+  echo "reusing the $disks existing disks and their data"
 fi
 
 # Pods that have failed already may be what this run repairs. A member that was removed exits once and joins again.

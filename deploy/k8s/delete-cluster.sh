@@ -5,12 +5,12 @@
 set -euo pipefail
 
 if [ $# -ne 0 ]; then
-  echo "delete-cluster.sh: '$1': it takes no arguments; NAMESPACE is an environment variable" >&2
+  echo "delete-cluster.sh: '$1': this script takes no arguments; NAMESPACE is an environment variable" >&2
   exit 2
 fi
 namespace=${NAMESPACE:-kvd}
 [[ $namespace =~ ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$ ]] ||
-  { echo "delete-cluster.sh: '$namespace' is no name of a namespace" >&2; exit 2; }
+  { echo "delete-cluster.sh: '$namespace' is not a valid namespace name" >&2; exit 2; }
 command -v kubectl >/dev/null || { echo "delete-cluster.sh: kubectl is missing" >&2; exit 1; }
 
 # The label below is on the objects of every cluster in the namespace.
@@ -41,5 +41,5 @@ if [ -z "$disks" ]; then
 else
   echo "the cluster is gone; its disks are kept, with their data:"
   printf '  %s\n' $disks
-  echo "to delete them for good: kubectl -n $namespace delete pvc --all"
+  echo "to delete them permanently: kubectl -n $namespace delete pvc --all"
 fi

@@ -8,8 +8,8 @@ fail() {
 
 namespace=${NAMESPACE:-kvd}
 set=${STATEFULSET:-etcd}
-[[ $namespace =~ ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$ ]] || fail "'$namespace' is no name of a namespace" 2
-[[ $set =~ ^[a-z]([-a-z0-9]*[a-z0-9])?$ ]] || fail "'$set' is no name of a StatefulSet" 2
+[[ $namespace =~ ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$ ]] || fail "'$namespace' is not a valid namespace name" 2
+[[ $set =~ ^[a-z]([-a-z0-9]*[a-z0-9])?$ ]] || fail "'$set' is not a valid StatefulSet name" 2
 
 kube() { kubectl --namespace "$namespace" "$@"; }
 

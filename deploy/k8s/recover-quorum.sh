@@ -47,13 +47,13 @@ name_survivor() {
 
 facts=$(kube get statefulset "$set" --output 'jsonpath={.spec.replicas} {..volumes[?(@.name=="config")].configMap.name}')
 size=${facts%% *}
-[ "${survivor##*-}" -lt "$size" ] || fail "the StatefulSet has $size replicas, so $survivor does not run: scale it up first"
+[ "${survivor##*-}" -lt "$size" ] || fail "the StatefulSet has $size replicas, so $survivor is not running: scale it up first"
 # The pods of the chart have their files in the template.
 [[ -z ${facts#* } || $(kube get configmap "${facts#* }" --output yaml) == *SURVIVOR* ]] ||
   fail "the StatefulSet is too old for this script: apply the current manifests or chart"
 
 state=$(disk "$survivor")
-[ "$state" != empty ] || fail "$survivor has no data: name the pod that kvctl doctor names. Nothing was changed"
+[ "$state" != empty ] || fail "$survivor has no data: specify the pod that kvctl doctor recommends. Nothing was changed"
 claims=$(kube get pvc --output 'jsonpath={range .items[*]}{.metadata.name}={.status.phase} {end}')
 [[ " $claims" == *" data-$survivor=Bound"* ]] ||
   fail "$survivor has no volume claim, so a restart would erase its data: use restore-cluster.sh. Nothing was changed"
@@ -61,7 +61,7 @@ for claim in $claims; do
   [[ $claim =~ ^data-($set-[0-9]+)=Bound$ ]] || continue
   pod=${BASH_REMATCH[1]}
   [ "$pod" = "$survivor" ] || has_disk "$pod" empty ||
-    fail "$pod has data, or does not run. If it can run with its data, the quorum may return without a loss. Only if its \
+    fail "$pod has data, or is not running. If it can start with its data, the quorum may return without data loss. Only if its \
 data is lost, or kvctl doctor lists it and names $survivor as the newest copy, delete the claim data-$pod and the pod. \
 Try again when the new pod runs. Nothing was changed"
 done
@@ -93,12 +93,12 @@ kube delete --ignore-not-found "pod/$survivor"
 await "$survivor does not start" has_disk "$survivor" forced
 
 ready() {
-  await "$1 is not created" kube get "$1"
+  await "$1 was not created" kube get "$1"
   watch_pods wait --for condition=Ready --timeout "${TIMEOUT:-30m}" "$1" || fail "$2"
 }
 ready "pod/$survivor" "$survivor is not ready: see kubectl -n $namespace logs $survivor --container etcd"
-echo "$survivor takes writes again"
+echo "$survivor accepts writes again"
 for pod in $pods; do
-  ready "$pod" "$survivor serves, but $pod is not ready. It joins by itself once it runs"
+  ready "$pod" "$survivor is serving clients, but $pod is not ready. It will join automatically once it starts"
 done
 echo "$size members are ready in $namespace, with the data of $survivor"

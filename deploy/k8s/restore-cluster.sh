@@ -17,7 +17,7 @@ url=
 choices=
 flags=()
 for word in "$@"; do
-  [[ $word != *[\'$'\n']* ]] || fail "an argument has a quote or a line break; $usage" 2
+  [[ $word != *[\'$'\n']* ]] || fail "an argument contains a quote or a line break; $usage" 2
   case $word in
   --force) force=yes ;;
   --allow-unencrypted) choices+=$'\nrestore-allow-unencrypted: true' ;;
@@ -26,14 +26,14 @@ for word in "$@"; do
     choices+=$'\n'"restore-${name#--}: '${word#*=}'"
     ;;
   --revision=*)
-    [[ ${word#*=} =~ ^[1-9][0-9]*$ ]] || fail "'${word#*=}' is no revision" 2
+    [[ ${word#*=} =~ ^[1-9][0-9]*$ ]] || fail "'${word#*=}' is not a valid revision" 2
     choices+=$'\n'"restore-revision: ${word#*=}"
     ;;
   s3://?* | gs://?* | az://?* | file:///?*)
-    [ -z "$url" ] || fail "there are two URLs; $usage" 2
+    [ -z "$url" ] || fail "more than one URL was given; $usage" 2
     url=$word
     ;;
-  *) fail "'$word' is no backup URL and no option; $usage" 2 ;;
+  *) fail "'$word' is neither a backup URL nor an option; $usage" 2 ;;
   esac
   [[ $word == --force || $word != --* ]] || flags+=("--restore-${word#--}")
 done
@@ -53,7 +53,7 @@ if [ -z "$force" ] && [ -n "$claims$pod_volume" ]; then
   # kvctl doctor fails when it has a finding.
   findings=$(kube exec "$set-0" --container etcd -- kvctl doctor 2>&1 || true)
   [[ $findings == *"has started empty"* ]] ||
-    fail "kvctl doctor in $set-0 does not report an empty start beside a backup, so the volumes may have data. Add --force to delete them"
+    fail "kvctl doctor in $set-0 does not report that the cluster started empty despite a backup, so the volumes may contain data. Add --force to delete them"
 fi
 
 # Starts a pod like the members', but without their claim, their label and their probes.
@@ -73,7 +73,7 @@ start_planner() {
   trap 'kube delete pod "$planner" --ignore-not-found --now >/dev/null' EXIT
   kube run "$planner" --image unused --override-type json --overrides "[${patch#,}]" -- true
   kube wait --for condition=Ready --timeout 3m "pod/$planner" ||
-    fail "no pod starts that could read the backup: see kubectl -n $namespace events. Nothing was deleted"
+    fail "could not start a pod to read the backup: see kubectl -n $namespace events. Nothing was deleted"
 }
 
 # A member's pod will do unless it is down, or older than the template, whose key may be another.
@@ -100,7 +100,7 @@ kube delete --ignore-not-found $pods
 
 for pod in $pods; do
   until kube get "$pod" >/dev/null 2>&1; do
-    [ $((tries = ${tries:-0} + 1)) -le 120 ] || fail "$pod is not created: see kubectl -n $namespace describe statefulset $set"
+    [ $((tries = ${tries:-0} + 1)) -le 120 ] || fail "$pod was not created: see kubectl -n $namespace describe statefulset $set"
     sleep 1
   done
 done

@@ -64,7 +64,7 @@ report() {
       stop
     fi
   elif [ -z "$stopping" ]; then
-    echo "${names[$1]} ended; the others go on"
+    echo "${names[$1]} exited; the other members keep running"
   fi
 }
 

@@ -33,7 +33,7 @@ until kvctl --endpoints "$url" endpoint health >/dev/null 2>&1; do
   tries=$((tries + 1))
   if [ "$tries" -gt 60 ] || ! kill -0 "$member"; then
     cat /drill/log >&2
-    echo "the restored member does not serve" >&2
+    echo "the restored member is not serving requests" >&2
     exit 1
   fi
   sleep 1

@@ -16,17 +16,17 @@ usage() {
 
 [ $# -ge 1 ] && [ $# -le 2 ] && [ -n "$1" ] || usage
 kvctl=$(command -v "${KVCTL:-kvctl}") ||
-  { echo "make-certs.sh: kvctl is missing: install it, or name it in KVCTL" >&2; exit 1; }
+  { echo "make-certs.sh: kvctl is missing: install it, or set KVCTL to its path" >&2; exit 1; }
 directory=$1
 namespace=${2:-kvd}
 days=${DAYS:-365}
 set=${STATEFULSET:-etcd}
 [[ $set =~ ^[a-z]([-a-z0-9]*[a-z0-9])?$ ]] ||
-  { echo "make-certs.sh: '$set' is no name of a StatefulSet" >&2; exit 2; }
+  { echo "make-certs.sh: '$set' is not a valid StatefulSet name" >&2; exit 2; }
 [[ $namespace =~ ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$ ]] ||
-  { echo "make-certs.sh: '$namespace' is no name of a namespace" >&2; exit 2; }
+  { echo "make-certs.sh: '$namespace' is not a valid namespace name" >&2; exit 2; }
 [[ $days =~ ^[1-9][0-9]*$ ]] ||
-  { echo "make-certs.sh: DAYS is a number of days, not '$days'" >&2; exit 2; }
+  { echo "make-certs.sh: DAYS must be a number of days, not '$days'" >&2; exit 2; }
 
 umask 077
 
@@ -59,4 +59,4 @@ data:
   tls.key: $(one_line "$name.key")
 YAML
 done >secrets.yaml
-echo "$directory/secrets.yaml: kubectl apply -f it, before the variant tls-script"
+echo "$directory/secrets.yaml: apply this file with kubectl apply -f before you apply the tls-script variant"
