@@ -54,7 +54,7 @@ export function explain(error) {
   if (error.denied) return 'Permission denied: none of your roles allows this.';
   if (error.compacted) return 'That revision was compacted, so it cannot be read any more.';
   if (/no leader|request timed out|deadline exceeded/.test(error.message)) {
-    return 'The cluster did not answer in time. It cannot while a majority of its members is away.';
+    return 'The cluster did not respond in time. Check that a majority of its members is reachable.';
   }
   return error.message.replace(/^etcdserver: (mvcc: )?/, (_, mvcc) => mvcc ?? '');
 }
@@ -94,7 +94,7 @@ async function send(path, init, signal, timeout = TIMEOUT_MS) {
   } catch (error) {
     if (signal?.aborted) throw new DOMException('left', 'AbortError');
     listeners.answered(false);
-    throw new ApiError(0, 14, 'This member does not answer.');
+    throw new ApiError(0, 14, 'This member is not responding.');
   }
 }
 

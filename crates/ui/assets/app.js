@@ -100,8 +100,8 @@ function answered(ok) {
   banner.hidden = ok;
   if (ok) return;
   const time = new Date(silentSince).toLocaleTimeString('en-GB');
-  banner.textContent = `This member has not answered since ${time}. The page may show old data. Trying again…`;
-  setHealth('bad', 'no answer');
+  banner.textContent = `This member has not responded since ${time}. The page may show stale data. Trying again…`;
+  setHealth('bad', 'unreachable');
 }
 
 function setHealth(kind, text) {
@@ -127,12 +127,12 @@ async function lookAtCluster() {
   }
 }
 
-/** Asks what everyone may know: whether the cluster serves this member's clients. */
+/** Asks what everyone may know: whether the cluster available this member's clients. */
 async function lookAtMember() {
   showWhere(location.host, 'This page is served from here');
   try {
     const { status, text } = await api.probe('health');
-    if (status === 200) return setHealth('good', 'cluster serves');
+    if (status === 200) return setHealth('good', 'cluster available');
     let reason = text.trim();
     try {
       reason = JSON.parse(text).reason || reason;
@@ -178,7 +178,7 @@ function nextTheme() {
 }
 
 const SHORTCUTS = [
-  ['1 … 7', 'the views, from left to right'],
+  ['1 … 7', 'switch views'],
   ['/', 'go to the search field'],
   ['?', 'this help'],
   ['t', 'theme: system, light, dark'],
@@ -187,13 +187,13 @@ const SHORTCUTS = [
 ];
 const VIEW_SHORTCUTS = {
   Keys: [
-    ['j, k', 'next key, key before'],
+    ['j, k', 'next key, previous key'],
     ['n', 'new key'],
     ['e', 'edit'],
     ['d', 'delete'],
-    ['x', 'select, to delete several'],
+    ['x', 'select keys to delete'],
     ['w', 'watch'],
-    ['Ctrl Enter', 'review, in the editor'],
+    ['Ctrl Enter', 'review your edit'],
   ],
   Watch: [
     ['s', 'start, stop'],
@@ -214,7 +214,7 @@ function showHelp() {
       ? Object.entries(VIEW_SHORTCUTS).flatMap(([name, rows]) => [h('h3', {}, name), list(rows)])
       : []),
     h('h3', {}, 'Notes'),
-    h('p', {}, 'The web UI is a client of the member that serves it, and has the permissions of its user.'),
+    h('p', {}, 'The web UI is a client of the member that serves it, and uses the permissions of the signed-in user.'),
     h('p', {}, 'Bytes that are not text are written as \\xNN, in names and in search. A change is made only if the key has not changed since you read it.'),
     h('p', { class: 'muted' }, `kvd ${api.port.version}`),
     h('div', { class: 'actions' }, button('Close', () => dialog.close(), { class: 'primary' })),

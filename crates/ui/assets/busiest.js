@@ -12,7 +12,7 @@ const COLUMNS = ['Reads/s', 'Writes/s', 'Events/s', 'Data/s', 'Latency', 'Errors
 const KINDS = [
   { label: 'Prefix', of: 'prefixes', text: (name) => escape(fromBase64(name)) },
   { label: 'Client', of: 'addresses', text: (name) => name || 'on this machine' },
-  { label: 'User', of: 'users', text: (name) => name || 'without a user' },
+  { label: 'User', of: 'users', text: (name) => name || 'anonymous' },
 ];
 
 /** Returns a panel with the first `shown` names of each kind. It stays hidden unless the members tell this user. */
@@ -33,7 +33,7 @@ export function busiestPanel(signal, shown = 10) {
       const reports = answers.flatMap(({ value }) => value ?? []);
       KINDS.forEach((kind, i) => fill(tables[i], kind, ranked(reports, kind.of).slice(0, shown)));
       const missing = members.filter((_, i) => !answers[i].value).map(({ name, id }) => name || id);
-      const idle = reports.some(({ prefixes }) => prefixes.length) ? '' : 'No calls about keys in the last seconds. ';
+      const idle = reports.some(({ prefixes }) => prefixes.length) ? '' : 'No key requests in the last few seconds. ';
       note.textContent = idle + (missing.length ? `Not counted: ${missing.join(', ')}.` : '');
       panel.hidden = reports.length === 0;
     } catch (error) {

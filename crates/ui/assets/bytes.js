@@ -220,6 +220,6 @@ export function idToHex(decimal) {
 /** Converts a hex ID to the gateway's format, signed like lease IDs. Throws if it is invalid. */
 export function hexToId(text) {
   const digits = text.trim().replace(/^0x/i, '');
-  if (!/^[0-9a-fA-F]{1,16}$/.test(digits)) throw new Error('An ID has 1 to 16 hex digits.');
+  if (!/^[0-9a-fA-F]{1,16}$/.test(digits)) throw new Error('An ID must have 1 to 16 hex digits.');
   return BigInt.asIntN(64, BigInt(`0x${digits}`)).toString();
 }

@@ -48,7 +48,7 @@ class ChangesView {
         field('Since', this.since),
         h('button', { type: 'submit', class: 'primary' }, 'Compare'),
       ),
-      h('p', { class: 'muted lead' }, 'Since a revision, or a time such as 10m, 2h or 3d ago, or 07:00.'),
+      h('p', { class: 'muted lead' }, 'Enter a revision, or a time such as 10m, 2h or 3d ago, or 07:00.'),
       h('section', { class: 'panel', 'aria-label': 'Changes' }, h('div', { class: 'panel-head' }, this.summary, this.undo), this.problem.element, this.list),
     );
   }
@@ -113,9 +113,9 @@ class ChangesView {
     const oldest = (await oldestRevision(unescape(this.prefix.value), signal)) ?? times[0][0];
     const next = new URLSearchParams({ p: this.prefix.value, since: oldest });
     this.summary.textContent = '';
-    this.problem.show('The history begins later. ');
-    this.problem.element.append(h('a', { href: `#/changes?${next}` }, `Compare with revision ${oldest}, the oldest that is left`));
-    this.problem.element.append('. For an earlier time, kvctl diff and kvctl revert take --from-backup.');
+    this.problem.show('The history does not go back that far. ');
+    this.problem.element.append(h('a', { href: `#/changes?${next}` }, `Compare with revision ${oldest}, the oldest available`));
+    this.problem.element.append('. For an earlier time, use kvctl diff or kvctl revert with --from-backup.');
   }
 
   item({ key, kind }) {
@@ -160,10 +160,10 @@ class ChangesView {
         const operations = await Promise.all(some.map((change) => this.undoing(change)));
         const compare = some.map(({ key, seen }) => ({ target: 'MOD', result: 'EQUAL', key: toBase64(key), mod_revision: seen }));
         const answer = await api.call('kv/txn', { compare, success: operations });
-        if (!answer.succeeded) throw new Error(`A key was changed meanwhile. ${plural(written, 'key')} of ${count(changes.length)} were written.`);
+        if (!answer.succeeded) throw new Error(`A key was changed in the meantime. ${plural(written, 'key')} of ${count(changes.length)} were written.`);
         written += some.length;
       }
-      toast(`${plural(written, 'key')} written as at revision ${from}.`, 'good');
+      toast(`${plural(written, 'key')} reverted to revision ${from}.`, 'good');
     } catch (error) {
       toast(api.explain(error), 'error');
     }
@@ -185,7 +185,7 @@ function question(changes, from) {
     ['Delete', of('added')],
     ['Overwrite', of('changed')],
     ['Restore', of('removed')],
-    ['Leave out, because of a lease,', changes.filter(({ isLeased }) => isLeased)],
+    ['Skip (attached to a lease)', changes.filter(({ isLeased }) => isLeased)],
   ];
   const parts = groups.filter(([, some]) => some.length > 0).flatMap(([verb, some]) => {
     const names = some.slice(0, NAMED_MAX).map(({ key }) => h('li', {}, escape(key)));
@@ -212,7 +212,7 @@ async function keysAt(prefix, revision, signal) {
     at ??= answer.header.revision;
     for (const pair of answer.kvs ?? []) keys.set(pair.key, { revision: pair.mod_revision, isLeased: (pair.lease ?? '0') !== '0' });
     if (!answer.more) return { keys, revision: at };
-    if (keys.size > KEYS_MAX) throw new Error(`These are more than ${count(KEYS_MAX)} keys. Choose a longer prefix, or use kvctl diff.`);
+    if (keys.size > KEYS_MAX) throw new Error(`There are more than ${count(KEYS_MAX)} keys to compare. Choose a longer prefix, or use kvctl diff.`);
     key = keyAfter(fromBase64(answer.kvs[answer.kvs.length - 1].key));
   }
 }

@@ -69,7 +69,7 @@ async function loadMembers(signal) {
   const now = Date.now() / 1_000;
   const named = members.map(({ id, name, failure, history }) => {
     if (history) lastHistories.set(id, { history, times: history.age.map((age) => now - age) });
-    return { name: name || id || 'this member; only users see the others', failure, history: {}, times: [], ...lastHistories.get(id) };
+    return { name: name || id || 'this member; sign in to see the others', failure, history: {}, times: [], ...lastHistories.get(id) };
   });
   return named.toSorted((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
 }

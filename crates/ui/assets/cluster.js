@@ -28,15 +28,15 @@ const COLUMNS = [
 /** The checks of /readyz, as [passed, failed]. */
 const CHECKS = {
   data_corruption: ['no corruption alarm', 'corruption alarm'],
-  serializable_read: ['reads its own store', 'cannot read its own store'],
-  linearizable_read: ['reads with a quorum', 'cannot read with a quorum'],
-  non_learner: ['has a vote', 'has no vote'],
+  serializable_read: ['local reads succeed', 'local reads fail'],
+  linearizable_read: ['quorum reads succeed', 'quorum reads fail'],
+  non_learner: ['voting member', 'non-voting member'],
 };
 
 /** Returns the state of the whole cluster as [kind, text]. */
 export function mark({ members, alarms, findings, leader_id: leader }) {
   const { voters, answering, spare } = quorum(members);
-  if (spare < 0) return ['bad', `${answering.length} of ${voters.length} answer: no quorum`];
+  if (spare < 0) return ['bad', `${answering.length} of ${voters.length} reachable: no quorum`];
   if (BigInt(`0x${leader}`) === 0n) return ['bad', 'no leader'];
   if (alarms.length) return ['bad', [...new Set(alarms.map(({ alarm }) => `alarm ${alarm}`))].join(', ')];
   if (findings.length) return ['warn', plural(findings.length, 'problem')];
@@ -82,7 +82,7 @@ class ClusterView {
       'div',
       { class: 'stack' },
       this.told,
-      h('section', { class: 'panel', 'aria-label': 'Checks' }, h('h2', {}, 'Checks of this member'), this.checks),
+      h('section', { class: 'panel', 'aria-label': 'Checks' }, h('h2', {}, 'Health checks on this member'), this.checks),
     );
     root.append(h('h1', { class: 'visually-hidden' }, 'Cluster'), this.problem.element, body);
   }
@@ -111,7 +111,7 @@ class ClusterView {
     if (notice) return notice;
     return api.port.gateway
       ? 'Sign in to see the state of the members.'
-      : 'Only users can see the state of the members. Sign in on the client port.';
+      : 'Sign in on the client port to see the state of the members.';
   }
 
   /** Loads the members' client URLs, if there is a member without known URLs. */
@@ -137,7 +137,7 @@ class ClusterView {
     const leader = members.find((member) => member.id === cluster.leader_id);
     const newest = Math.max(0, ...members.map((member) => member.revision ?? 0));
     const facts = [
-      ['Members', `${answering.length} of ${voters.length} answer`, answering.length < voters.length ? 'warn' : ''],
+      ['Members', `${answering.length} of ${voters.length} reachable`, answering.length < voters.length ? 'warn' : ''],
       ['Quorum', margin(spare, voters.length), spare < 0 ? 'bad' : spare === 0 && voters.length > 2 ? 'warn' : ''],
       ['Leader', leader ? leader.name || leader.id : 'none', leader ? '' : 'bad'],
       ['Alarms', cluster.alarms.length || 'none', cluster.alarms.length ? 'bad' : ''],
@@ -197,7 +197,7 @@ class ClusterView {
   async loadChecks(signal) {
     // Checks that have passed must not stay green while the next answer is overdue.
     const overdue = setTimeout(() => {
-      if (!this.hasFailedCheck) this.checks.replaceChildren(h('li', {}, state(false), ' the checks take unusually long'));
+      if (!this.hasFailedCheck) this.checks.replaceChildren(h('li', {}, state(false), ' the checks are taking unusually long'));
     }, INTERVAL_MS);
     try {
       const { status, text } = await api.probe('readyz?verbose', signal);
@@ -260,7 +260,7 @@ function compaction() {
 
 /** Defragments the members that answer, the leader last. */
 function defragmentation() {
-  const text = 'Frees the disk space that the stores do not use, one member after the other. Each answers slowly meanwhile.';
+  const text = 'Reclaims unused disk space, one member at a time. A member responds more slowly while it is being defragmented.';
   return action('Defragment', text, async () => {
     const { members, leader_id: leader } = await api.getJson('v1/members');
     const inOrder = members.filter(answers).toSorted((a, b) => (a.id === leader) - (b.id === leader));
@@ -279,7 +279,7 @@ function alarmsView({ alarms, members }) {
 /** Offers what ends an alarm, in the order of the steps. */
 function remedies({ alarms }) {
   if (alarms.length === 0) return [];
-  const disarm = action('Disarm alarms', 'Writes are accepted again. Do this after the cause is gone.', async () => {
+  const disarm = action('Disarm alarms', 'The cluster will accept writes again. Fix the cause of the alarm first.', async () => {
     for (const { member_id: id, alarm } of alarms) {
       await api.call('maintenance/alarm', { action: 'DEACTIVATE', memberID: decimal(id), alarm });
     }
@@ -299,7 +299,7 @@ function actions({ leader_id: leader, member_id: here }, members, hasQuorum) {
   if (leader !== here || !hasQuorum) return buttons;
   const heirs = members.filter((member) => member.role === 'follower' && member.healthy);
   const transfers = heirs.map((heir) =>
-    action(`Make ${heir.name} the leader`, 'Requests wait for a moment.', () =>
+    action(`Make ${heir.name} the leader`, 'Requests will pause briefly.', () =>
       api.call('maintenance/transfer-leadership', { targetID: decimal(heir.id) }),
     ),
   );
@@ -345,15 +345,15 @@ function signInButton() {
 
 function margin(spare, voters) {
   if (spare < 0) return 'lost: writes and linearizable reads fail';
-  if (voters === 1) return 'one member, no spare';
-  if (spare === 0) return 'no further member may fail';
-  return `${spare} more may fail`;
+  if (voters === 1) return 'single member, no redundancy';
+  if (spare === 0) return 'cannot tolerate a failure';
+  return `tolerates ${plural(spare, 'failure')}`;
 }
 
 function health(member) {
   const joining = member.received_percent;
   if (joining !== undefined) {
-    const label = `receives the store: ${joining} %`;
+    const label = `receiving the store: ${joining} %`;
     return [h('progress', { max: 100, value: joining, 'aria-label': label }), ` ${label}`];
   }
   // Every member reports all alarms, and its problems have its own.
@@ -379,10 +379,10 @@ function showBackup(panel, { to, newest, age_seconds: age, is_complete: whole, r
   const lag = whole ? 'complete' : `${duration(age)} behind`;
   const rows = [
     ['Destination', to, ''],
-    ['Newest', newest ? `revision ${count(newest.revision)}, ${lag}` : 'nothing so far', ''],
-    ['Restorable', since ? `since ${when(since)}` : `nothing: ${problem ?? 'not checked so far'}`, problem ? 'bad' : ''],
+    ['Newest', newest ? `revision ${count(newest.revision)}, ${lag}` : 'nothing yet', ''],
+    ['Restorable', since ? `since ${when(since)}` : `nothing: ${problem ?? 'not checked yet'}`, problem ? 'bad' : ''],
     ...gaps.map((gap) => ['Gap', `${when(gap.from)} to ${when(gap.until)}`, 'bad']),
-    ['Verification', proof ? `${when(proof.time)}: ${proof.ok ? 'equal' : proof.error}` : 'none so far', proof?.ok === false ? 'bad' : ''],
+    ['Verification', proof ? `${when(proof.time)}: ${proof.ok ? 'passed' : proof.error}` : 'none yet', proof?.ok === false ? 'bad' : ''],
   ];
   if (failure) rows.push(['Failure', `cannot ${failure.action}: ${failure.error}`, 'bad']);
   panel.replaceChildren(
@@ -397,7 +397,7 @@ function showAutopilot(panel, status) {
   if (status.reason) rows.push(['Reason', status.reason]);
   if (status.desired_replicas !== null && status.desired_replicas !== undefined) {
     const source = status.desired_source ? ` by ${status.desired_source}` : '';
-    rows.push(['Wanted', `${plural(status.desired_replicas, 'member')}${source}`]);
+    rows.push(['Desired size', `${plural(status.desired_replicas, 'member')}${source}`]);
   }
   if (status.desired_error) rows.push(['Error', status.desired_error]);
   rows.push(['Next', status.next ? deed(status.next) : 'nothing to do']);

@@ -35,7 +35,7 @@ export function conditions(members) {
 
 /** Says since when a member has not answered the one that serves the page. */
 export function downSince({ silent_seconds: seconds }) {
-  if (seconds === undefined) return 'no answer since this member started';
+  if (seconds === undefined) return 'unreachable since this member started';
   const time = new Date(Date.now() - seconds * 1_000).toLocaleTimeString('en-GB', { hour: '2-digit', minute: '2-digit' });
   return `down since ${time} (${duration(seconds)})`;
 }
@@ -67,7 +67,7 @@ export function checkedView(all) {
   return h(
     'ul',
     { class: 'plain' },
-    good.length ? h('li', {}, state(true), ` Checked, and no problem found: ${conditionNames(good)}`) : null,
+    good.length ? h('li', {}, state(true), ` Checks passed: ${conditionNames(good)}`) : null,
     noted.map(({ cause }) => h('li', { class: 'muted' }, state(true), ` ${cause}`)),
     unknown.length ? h('li', { class: 'muted', title: causes.join('\n') }, `? Not known yet: ${conditionNames(unknown)}`) : null,
   );

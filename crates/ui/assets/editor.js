@@ -68,7 +68,7 @@ function showForm(state) {
     name: 'lease',
   });
   const forms = formChoice(state, area, problem, measure);
-  const tidy = button('Lay out JSON', () => {
+  const tidy = button('Format JSON', () => {
     const text = formatJson(area.value);
     problem.show(text === null ? 'The value is not JSON.' : '');
     if (text !== null) area.value = text;
@@ -80,7 +80,7 @@ function showForm(state) {
     try {
       state.name = name.value;
       if (!seen) state.key = unescape(name.value);
-      if (state.key.length === 0) throw new Error('A key has at least one byte.');
+      if (state.key.length === 0) throw new Error('The key must not be empty.');
       state.value = read();
       state.lease = lease.value.trim();
       if (state.lease && !secondsOf(state.lease)) hexToId(state.lease);
@@ -95,7 +95,7 @@ function showForm(state) {
     field('Key', name, seen ? null : 'Write bytes that cannot be typed as \\xNN, and a backslash as \\\\'),
     h('div', { class: 'row' }, forms, tidy, length),
     field('Value', area),
-    field('Time to live', lease, 'A time such as 30s, 10m or 2h after which the key is deleted, or the ID of a lease in hex. Leave empty to keep the key.'),
+    field('Time to live', lease, 'A time such as 30s, 10m or 2h after which the key is deleted, or a lease ID in hex. Leave empty to keep the key.'),
     problem.element,
     h('div', { class: 'actions' }, button('Cancel', () => dialog.close()), review),
   );

@@ -56,7 +56,7 @@ export function pathView(prefix, link) {
     const name = escape(prefix.subarray(start <= 0 ? 0 : start + 1, i + 1));
     steps.push(h('a', { href: link(prefix.slice(0, i + 1)), class: 'mono' }, name));
   });
-  return h('div', { class: 'path', role: 'navigation', 'aria-label': 'Folders above' }, steps);
+  return h('div', { class: 'path', role: 'navigation', 'aria-label': 'Parent folders' }, steps);
 }
 
 /** Shows the largest entries, with a bar for the share of each. */
@@ -69,7 +69,7 @@ export function sizesView(entries, link, shortName, isPartial) {
     { label: 'Stored', class: 'number' },
     { label: 'With history', class: 'number' },
   ];
-  const { element, body, label } = table('What fills this folder', columns);
+  const { element, body, label } = table('Space used in this folder', columns);
   for (const entry of largest) {
     const name = shortName(entry.name);
     const bar = h('meter', { min: 0, max: most, value: entry.history, 'aria-label': `Size of ${name}` });
@@ -88,6 +88,6 @@ export function sizesView(entries, link, shortName, isPartial) {
       ),
     );
   }
-  const note = isPartial ? h('p', { class: 'muted' }, `Of the first ${plural(entries.length, 'name')}. kvctl tree --by=size ranks all.`) : '';
-  return [h('h2', {}, 'What fills this folder'), element, note];
+  const note = isPartial ? h('p', { class: 'muted' }, `Covers only the first ${plural(entries.length, 'name')}. To rank them all, run kvctl tree --by=size.`) : '';
+  return [h('h2', {}, 'Space used in this folder'), element, note];
 }

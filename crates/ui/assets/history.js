@@ -32,7 +32,7 @@ async function deletionSince(key, from, { before, made }, signal) {
       const either = AbortSignal.any([signal, idle.signal]);
       for await (const answer of api.stream('watch', { create_request: create }, either)) {
         if (answer.canceled) {
-          if (!answer.compact_revision) throw new Error(answer.cancel_reason || 'The member has ended the search.');
+          if (!answer.compact_revision) throw new Error(answer.cancel_reason || 'The member cancelled the search.');
           again = BigInt(answer.compact_revision);
           break;
         }
@@ -49,7 +49,7 @@ async function deletionSince(key, from, { before, made }, signal) {
     } finally {
       clearTimeout(timer);
     }
-    if (again === null) throw new Error('The member has ended the search.');
+    if (again === null) throw new Error('The member cancelled the search.');
     found.compacted = again;
     start = again + 1n;
     if (start >= before) return found;
@@ -118,7 +118,7 @@ export function historyView(key, pair, at, restore, signal) {
     }
     const made = first ? `Created at revision ${first.mod_revision}; ` : '';
     if (compacted !== null) end = `${made}everything before revision ${compacted} was compacted.`;
-    else end = `${made}there was no such key before.`;
+    else end = `${made}the key did not exist before that.`;
     end = end[0].toUpperCase() + end.slice(1);
   }
 

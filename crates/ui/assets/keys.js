@@ -25,7 +25,7 @@ export const title = 'Keys';
 const WAYS = [
   ['folders', 'in folders'],
   ['list', 'in one list'],
-  ['containing', 'containing it'],
+  ['containing', 'containing the text'],
 ];
 /** Width of a page that shows the list beside a key. */
 const WIDE = '(min-width: 761px)';
@@ -121,7 +121,7 @@ class KeysView {
       field('Keys', this.way),
       field('At revision', this.revision),
       h('button', { type: 'submit', class: 'primary' }, 'Search'),
-      button('Changes…', () => this.compare(), { title: 'What has changed here' }),
+      button('Changes…', () => this.compare(), { title: 'Show changes under this prefix' }),
       writesAtAll() ? button('New key…', () => this.create(), { title: 'New key (n)' }) : null,
     );
     this.columns = h(
@@ -148,7 +148,7 @@ class KeysView {
     try {
       const prefix = unescape(this.search.value);
       const revision = this.revision.value.trim();
-      if (revision && !/^[1-9]\d{0,18}$/.test(revision)) throw new Error('A revision is a number above 0.');
+      if (revision && !/^[1-9]\d{0,18}$/.test(revision)) throw new Error('The revision must be a positive integer.');
       const next = link({ prefix, revision, way: this.way.value });
       if (next === location.hash) this.reload();
       else location.hash = next;
@@ -314,7 +314,7 @@ class KeysView {
     const show = (i, text) => anchors[i].lastChild.before(h('span', { class: 'tag lifetime', title: 'Time to live' }, text));
     const signal = AbortSignal.any([this.signal, this.loading.signal]);
     showLifetimes(anchors.map((anchor) => anchor.dataset.key), show, signal).catch((error) => {
-      if (!api.isAborted(error)) this.problem.show(`The times to live are missing. ${api.explain(error)}`);
+      if (!api.isAborted(error)) this.problem.show(`The TTLs could not be loaded. ${api.explain(error)}`);
     });
   }
 
@@ -465,7 +465,7 @@ class KeysView {
     }
     const notes = [];
     if (past) notes.push(h('p', { class: 'notice' }, `This is the state at revision ${this.at.revision}. It cannot be changed.`));
-    else if (!writable) notes.push(h('p', { class: 'notice' }, `Read only: no role of ${session.user} may write this key.`));
+    else if (!writable) notes.push(h('p', { class: 'notice' }, `Read only: ${session.user} has no permission to write this key.`));
     const value = fromBase64(pair.value);
     const restore = writable && !past ? (old) => this.edit(old) : null;
     this.detail.replaceChildren(

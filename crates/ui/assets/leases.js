@@ -161,7 +161,7 @@ class LeaseRow {
     this.left = h('td', { class: 'left' });
     this.granted = h('td', { class: 'muted' });
     this.attached = h('td', {});
-    this.bar = h('progress', { max: 1, value: 0, 'aria-label': 'Remaining part of its time' });
+    this.bar = h('progress', { max: 1, value: 0, 'aria-label': 'Time remaining' });
     this.text = h('span', {}, '…');
     this.left.append(this.bar, ' ', this.text);
     const hex = idToHex(id);

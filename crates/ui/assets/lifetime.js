@@ -13,7 +13,7 @@ export async function showLifetimes(keys, show, signal) {
   const leases = responses.map(({ response_range: { kvs } }) => kvs?.[0]?.lease ?? '0');
   const ask = async (id) => {
     const { TTL: seconds } = await api.call('lease/timetolive', { ID: id }, signal);
-    leases.forEach((lease, i) => lease === id && show(i, seconds > 0 ? `${duration(Number(seconds))} left` : 'ending'));
+    leases.forEach((lease, i) => lease === id && show(i, seconds > 0 ? `${duration(Number(seconds))} left` : 'expiring'));
   };
   await Promise.all([...new Set(leases)].filter((id) => id !== '0').map(ask));
 }
@@ -25,7 +25,7 @@ export function lifetime(id, signal) {
   const show = () => {
     if (ends === null) return;
     const left = (ends - performance.now()) / 1_000;
-    element.textContent = left < 0 ? 'ending' : duration(left);
+    element.textContent = left < 0 ? 'expiring' : duration(left);
   };
   const ask = async () => {
     try {

@@ -34,7 +34,7 @@ export function show(root, _parameters, signal) {
       }
     }
     all.body.replaceChildren(...rows);
-    summary.textContent = `${count(matching)} series${rows.length < matching ? `, the first ${count(rows.length)} shown` : ''}; buckets of histograms are left out`;
+    summary.textContent = `${count(matching)} series${rows.length < matching ? `, the first ${count(rows.length)} shown` : ''}; histogram buckets are omitted`;
   };
   filter.addEventListener('input', list);
   const details = h(

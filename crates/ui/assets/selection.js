@@ -22,9 +22,9 @@ export function selectionView(list, remove) {
     'div',
     { class: 'selection', hidden: true },
     text,
-    button('All', () => choose(true), { class: 'quiet', 'aria-label': 'Select all that are listed' }),
+    button('All', () => choose(true), { class: 'quiet', 'aria-label': 'Select all listed keys' }),
     button('None', () => choose(false), { class: 'quiet', 'aria-label': 'Select none' }),
-    button('Delete…', () => remove(chosen()), { class: 'danger', 'aria-label': 'Delete the selected' }),
+    button('Delete…', () => remove(chosen()), { class: 'danger', 'aria-label': 'Delete the selected keys' }),
   );
   function show() {
     const number = chosen().length;
@@ -93,7 +93,7 @@ export async function removeAll(entries) {
       deleted += done.deleted;
       if (!done.changed) break;
     }
-    toast(`${plural(deleted, 'key')} deleted. "Changes…" since revision ${before} can undo it until the next compaction.`, 'good');
+    toast(`${plural(deleted, 'key')} deleted. Until the next compaction, you can undo this in "Changes…" since revision ${before}.`, 'good');
   } catch (error) {
     toast(api.explain(error), 'error');
   }
@@ -104,7 +104,7 @@ function question(entries, keys, isAgain) {
   const names = entries.slice(0, NAMED_MAX).map(({ name, isFolder }) => h('li', {}, `${escape(name)}${isFolder ? '…' : ''}`));
   if (entries.length > NAMED_MAX) names.push(h('li', {}, `… and ${count(entries.length - NAMED_MAX)} more`));
   return [
-    isAgain ? h('p', { class: 'notice', role: 'alert' }, 'Other clients have changed keys since the question. Delete them all the same?') : '',
+    isAgain ? h('p', { class: 'notice', role: 'alert' }, 'Other clients have changed keys in the meantime. Delete them anyway?') : '',
     h('p', {}, `${plural(keys, 'key')} will be deleted:`),
     h('ul', { class: 'plain mono block' }, names),
   ];

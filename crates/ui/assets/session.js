@@ -137,8 +137,8 @@ export async function quorumNotice() {
   // A member that was not reached since the start is known, but has no line as an active one.
   const others = [...text.matchAll(/^etcd_network_known_peers(\{Local="(\w+)",Remote="(?!\2")(\w+)"\}) 1$/gm)];
   const down = others.filter(([, labels]) => !text.includes(`etcd_network_active_peers${labels} 1`)).map((line) => line[3]);
-  const missing = down.length ? ` It does not reach the members ${down.join(', ')}.` : '';
-  return `This member has no quorum, so no login works.${missing} Run kvctl doctor with the endpoints of all members.`;
+  const missing = down.length ? ` It cannot reach the members ${down.join(', ')}.` : '';
+  return `This member has no quorum, so you cannot sign in.${missing} Run kvctl doctor with the endpoints of all members.`;
 }
 
 /** Shows a quorum loss in the dialog for as long as it lasts. */
@@ -186,7 +186,7 @@ async function form(reason) {
       'form',
       { onsubmit },
       reason ? h('p', { class: 'notice' }, reason) : null,
-      h('p', { class: 'muted' }, 'This cluster requires a user. The web UI has the permissions of its user.'),
+      h('p', { class: 'muted' }, 'This cluster requires authentication. Your roles determine what you can see and change.'),
       field('User', user),
       field('Password', password),
       problem.element,
@@ -220,7 +220,7 @@ export async function showUser() {
     h('li', {}, h('span', { class: 'tag' }, one.kind.toLowerCase()), ' ', describe(one).text),
   );
   const rights = session.root
-    ? h('p', {}, 'The role root allows everything.')
+    ? h('p', {}, 'The root role allows everything.')
     : list.length
       ? h('ul', { class: 'plain' }, list)
       : h('p', { class: 'muted' }, 'No permissions are known.');

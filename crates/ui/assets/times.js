@@ -32,7 +32,7 @@ function secondsAt(text, now) {
   const date = day ? Date.parse(`${day}T${clock}${zone}`) : NaN;
   if (!Number.isNaN(date)) return date / 1_000;
   const [, hours, minutes, seconds = 0] = /^([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d))?$/.exec(text) ?? [];
-  if (!hours) throw new Error('Write a revision, or a time such as 10m or 3d ago, 07:00, or 2026-12-24 11:59 in UTC.');
+  if (!hours) throw new Error('Enter a revision, or a time such as 10m or 3d ago, 07:00, or 2026-12-24 11:59 in UTC.');
   const time = new Date(now);
   time.setHours(Number(hours), Number(minutes), Number(seconds), 0);
   if (time > now) time.setDate(time.getDate() - 1);
@@ -47,7 +47,7 @@ export function revisionAt(text, times, now = Date.now()) {
   if (/^[1-9]\d{0,18}$/.test(text)) return text;
   const wanted = secondsAt(text, now);
   const next = times.findIndex(([, seconds]) => seconds > wanted);
-  if (next < 0) throw new Error('Nothing was written since then.');
+  if (next < 0) throw new Error('Nothing has been written since then.');
   const before = times[next][0] - 1;
   // Revision 1 is the store without keys, so nothing is missing before revision 2.
   return next === 0 && before > 1 ? null : String(before);

@@ -62,11 +62,11 @@ class UsersView {
 
   showState(isOn) {
     const text = isOn
-      ? 'Authentication is on: every request needs a user. '
-      : 'Authentication is off: anyone who reaches the cluster may do everything. ';
+      ? 'Authentication is on: every request requires credentials. '
+      : 'Authentication is off: anyone who can reach the cluster has full access. ';
     const change = isOn
       ? ['Turn authentication off', 'Anyone who reaches the cluster may then read, change and delete everything, without a password. Users and roles are kept.', 'auth/disable']
-      : ['Turn authentication on', 'Every request then needs a user. There must be a user root with the role root.', 'auth/enable'];
+      : ['Turn authentication on', 'Every request will require credentials. The root user must exist and have the root role.', 'auth/enable'];
     const [label, warning, path] = change;
     const act = async () => {
       if (await confirm(label, h('p', {}, warning), label, isOn ? 'danger' : 'primary')) this.change(path, {}, label);
@@ -87,14 +87,14 @@ class UsersView {
 
   user(name, roles) {
     const tags = roles.map((role) =>
-      removable(role, `Take the role ${role} from ${name}`, () =>
-        this.change('auth/user/revoke', { name, role }, `Role ${role} of ${name} revoked`),
+      removable(role, `Revoke the role ${role} from ${name}`, () =>
+        this.change('auth/user/revoke', { name, role }, `Role ${role} revoked from ${name}`),
       ),
     );
     const free = this.names.filter((role) => !roles.includes(role));
     // The role root need not exist to be granted.
     if (!roles.includes('root') && !free.includes('root')) free.push('root');
-    const grant = h('select', { 'aria-label': `Give ${name} a role` }, h('option', { value: '' }, 'Give a role…'), free.map((role) => h('option', {}, role)));
+    const grant = h('select', { 'aria-label': `Grant ${name} a role` }, h('option', { value: '' }, 'Grant a role…'), free.map((role) => h('option', {}, role)));
     grant.addEventListener('change', () =>
       this.change('auth/user/grant', { user: name, role: grant.value }, `Role ${grant.value} granted to ${name}`),
     );
@@ -106,7 +106,7 @@ class UsersView {
       h(
         'td',
         { class: 'end' },
-        button('Password…', () => this.newPassword(name), { 'aria-label': `New password of ${name}` }),
+        button('Password…', () => this.newPassword(name), { 'aria-label': `New password for ${name}` }),
         ' ',
         this.deletion(`user ${name}`, 'auth/user/delete', { name }),
       ),
@@ -118,7 +118,7 @@ class UsersView {
       const one = toPermission(raw);
       const text = `${KINDS[one.kind]} ${describe(one).text}`;
       const body = { role: name, key: raw.key, range_end: raw.range_end };
-      return removable(text, `Take the permission to ${text} from ${name}`, () =>
+      return removable(text, `Revoke the permission to ${text} from ${name}`, () =>
         this.change('auth/role/revoke', body, 'Permission revoked'),
       );
     });
@@ -126,11 +126,11 @@ class UsersView {
       'tr',
       {},
       h('th', { scope: 'row' }, name),
-      h('td', {}, h('div', { class: 'tags' }, name === 'root' ? 'may do everything' : tags)),
+      h('td', {}, h('div', { class: 'tags' }, name === 'root' ? 'full access' : tags)),
       h(
         'td',
         { class: 'end' },
-        name === 'root' ? null : button('Permission…', () => this.grant(name), { 'aria-label': `New permission of ${name}` }),
+        name === 'root' ? null : button('Permission…', () => this.grant(name), { 'aria-label': `New permission for ${name}` }),
         ' ',
         this.deletion(`role ${name}`, 'auth/role/delete', { role: name }),
       ),
@@ -154,7 +154,7 @@ class UsersView {
 
   newPassword(name) {
     const password = h('input', { name: 'password', type: 'password', required: true, autocomplete: 'new-password' });
-    this.form(`New password of ${name}`, 'Change', [field('Password', password)], () =>
+    this.form(`New password for ${name}`, 'Change', [field('Password', password)], () =>
       api.call('auth/user/changepw', { name, password: password.value }),
     );
   }
@@ -169,9 +169,9 @@ class UsersView {
     const kind = h('select', { name: 'kind' }, options(Object.entries(KINDS)));
     const scope = h('select', { name: 'scope' }, options([['prefix', 'all keys that begin with'], ['key', 'the key']]));
     const key = h('input', { name: 'key', class: 'mono', autocomplete: 'off', spellcheck: false });
-    this.form(`New permission of ${role}`, 'Grant', [field('May', kind), field('Range', scope), field('Name', key, 'Empty for every key.')], () => {
+    this.form(`New permission for ${role}`, 'Grant', [field('Access', kind), field('Range', scope), field('Name', key, 'Leave empty to match every key.')], () => {
       const bytes = unescape(key.value);
-      if (scope.value === 'key' && bytes.length === 0) throw new Error('A key has at least one byte.');
+      if (scope.value === 'key' && bytes.length === 0) throw new Error('The key must not be empty.');
       const range = scope.value === 'key' ? { key: bytes, end: new Uint8Array(0) } : prefixRange(bytes);
       const perm = { permType: kind.value, key: toBase64(range.key), range_end: toBase64(range.end) };
       return api.call('auth/role/grant', { name: role, perm });

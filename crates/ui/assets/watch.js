@@ -113,7 +113,7 @@ class WatchView {
   request() {
     const key = unescape(this.name.value);
     const from = this.from.value.trim();
-    if (from && !/^[1-9]\d{0,18}$/.test(from)) throw new Error('A revision is a number above 0.');
+    if (from && !/^[1-9]\d{0,18}$/.test(from)) throw new Error('The revision must be a positive integer.');
     if (this.exact.checked && key.length === 0) throw new Error('Enter a key.');
     const range = this.exact.checked ? { key, end: null } : prefixRange(key);
     const create = { key: toBase64(range.key), prev_kv: true, progress_notify: true };
@@ -158,7 +158,7 @@ class WatchView {
           if (answer.canceled) throw this.cancelled(answer);
           this.take(answer, create);
         }
-        throw new api.ApiError(0, 14, 'The member has ended the watch.');
+        throw new api.ApiError(0, 14, 'The member closed the watch.');
       } catch (error) {
         if (api.isAborted(error) || signal.aborted) return this.tell('Stopped.');
         if (!(error instanceof api.ApiError) || !error.unreachable) {
@@ -180,7 +180,7 @@ class WatchView {
     const compacted = answer.compact_revision;
     const reason = compacted
       ? `History before revision ${compacted} was compacted.`
-      : answer.cancel_reason || 'The member has ended the watch.';
+      : answer.cancel_reason || 'The member closed the watch.';
     return new api.ApiError(400, null, reason);
   }
 
@@ -242,7 +242,7 @@ function eventRow(event) {
     if (event.prev_kv && !gone) {
       parts.push(h('h4', {}, 'Changes'), valueDiff(fromBase64(event.prev_kv.value), value));
     }
-    if (gone && event.prev_kv) parts.push(h('h4', {}, 'It was'), valueView(fromBase64(event.prev_kv.value)));
+    if (gone && event.prev_kv) parts.push(h('h4', {}, 'Previous value'), valueView(fromBase64(event.prev_kv.value)));
     if (!gone) parts.push(h('h4', {}, 'Value'), valueView(value));
     details.append(h('div', { class: 'version' }, parts));
   });

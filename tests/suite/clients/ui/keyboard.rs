@@ -108,12 +108,12 @@ async fn create(browser: &Browser, address: &str) -> Result<()> {
         .await?;
     // A key must have a name.
     browser.press(&keys::ENTER.to_string())?;
-    browser.until_shown("A key has at least one byte.").await?;
+    browser.until_shown("The key must not be empty.").await?;
     tab_to(browser, "key")?;
     browser.press("/config/\\x00name")?;
     tab_to(browser, "value")?;
     browser.press("{\"a\":1}")?;
-    tab_to(browser, "Lay out JSON")?;
+    tab_to(browser, "Format JSON")?;
     browser.press(&keys::ENTER.to_string())?;
     browser
         .until("document.querySelector('dialog textarea').value.includes('\"a\": 1')")

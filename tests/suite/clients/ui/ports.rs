@@ -62,7 +62,7 @@ async fn members_are_shown_at_once_without_a_majority() -> Result<()> {
         member.kill()?;
     }
     browser.open(&cluster.members[0].client_url())?;
-    browser.until_shown("1 of 3 answer: no quorum").await?;
+    browser.until_shown("1 of 3 reachable: no quorum").await?;
     browser.until_shown("Start the missing members").await?;
     let offers = browser.eval("/Compact|member replace/.test(document.body.innerText)")?;
     ensure!(offers == json!(false), "these need a quorum");
@@ -164,6 +164,6 @@ async fn a_quorum_loss_is_told_without_a_login() -> Result<()> {
     .await?;
     turn.browser.open(&cluster.members[0].client_url())?;
     turn.browser
-        .until_shown("no login works. It does not reach the members")
+        .until_shown("you cannot sign in. It cannot reach the members")
         .await
 }

@@ -116,7 +116,7 @@ async fn what_a_reader_sees(browser: &Browser) -> Result<()> {
         .await?;
     browser.click(".keylist .name", "name")?;
     browser
-        .until_shown("Read only: no role of alice may write this key.")
+        .until_shown("Read only: alice has no permission to write this key.")
         .await?;
     let buttons = browser.eval("[...document.querySelectorAll('.detail button')].some((b) => /Edit|Delete/.test(b.textContent))")?;
     ensure!(buttons == json!(false), "a reader is offered to write");
@@ -210,7 +210,7 @@ async fn users_and_roles(browser: &Browser) -> Result<()> {
             shows("jobs")
         ))
         .await?;
-    browser.click("[aria-label='New permission of jobs']", "Permission…")?;
+    browser.click("[aria-label='New permission for jobs']", "Permission…")?;
     browser.eval("(document.querySelector('dialog [name=key]').value = '/jobs/', true)")?;
     browser.click("dialog button", "Grant")?;
     browser.until_shown("read /jobs/*").await?;
@@ -222,13 +222,13 @@ async fn users_and_roles(browser: &Browser) -> Result<()> {
             shows("bob")
         ))
         .await?;
-    browser.eval("(() => { const s = document.querySelector('[aria-label=\"Give bob a role\"]'); s.value = 'jobs'; s.dispatchEvent(new Event('change')); return true; })()")?;
+    browser.eval("(() => { const s = document.querySelector('[aria-label=\"Grant bob a role\"]'); s.value = 'jobs'; s.dispatchEvent(new Event('change')); return true; })()")?;
     browser
-        .until("document.querySelector('[aria-label=\"Take the role jobs from bob\"]')")
+        .until("document.querySelector('[aria-label=\"Revoke the role jobs from bob\"]')")
         .await?;
-    browser.eval("(document.querySelector('[aria-label=\"Take the role readers from alice\"]').click(), true)")?;
+    browser.eval("(document.querySelector('[aria-label=\"Revoke the role readers from alice\"]').click(), true)")?;
     browser
-        .until("!document.querySelector('[aria-label=\"Take the role readers from alice\"]')")
+        .until("!document.querySelector('[aria-label=\"Revoke the role readers from alice\"]')")
         .await?;
     Ok(())
 }

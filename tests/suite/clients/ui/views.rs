@@ -79,7 +79,7 @@ async fn every_view_shows_what_the_cluster_has() -> Result<()> {
     browser.eval("location.hash = '#/cluster'")?;
     a_compaction(browser, &address).await?;
     cluster.members[2].kill()?;
-    browser.until_shown("2 of 3 answer").await?;
+    browser.until_shown("2 of 3 reachable").await?;
     browser
         .until("document.querySelector('tbody .state.bad')")
         .await?;
@@ -91,7 +91,7 @@ async fn every_view_shows_what_the_cluster_has() -> Result<()> {
         .terminate(Duration::from_secs(30))
         .await?;
     browser
-        .until_shown("This member has not answered since")
+        .until_shown("This member has not responded since")
         .await?;
     look(browser, "no-answer")
 }
@@ -123,8 +123,8 @@ async fn the_cluster(browser: &Browser) -> Result<()> {
     browser
         .until("document.querySelectorAll('tbody .state.good').length === 3")
         .await?;
-    browser.until_shown("3 of 3 answer").await?;
-    browser.until_shown("1 more may fail").await?;
+    browser.until_shown("3 of 3 reachable").await?;
+    browser.until_shown("tolerates 1 failure").await?;
     let leaders = browser.eval("document.querySelectorAll('tbody .role-leader').length")?;
     ensure!(leaders == json!(1), "{leaders} leaders");
     browser
@@ -193,7 +193,7 @@ async fn a_compaction(browser: &Browser, address: &str) -> Result<()> {
 async fn the_keys(browser: &Browser) -> Result<()> {
     browser.click("nav a", "Keys")?;
     browser.until_shown("127 keys at revision").await?;
-    browser.until_shown("What fills this folder").await?;
+    browser.until_shown("Space used in this folder").await?;
     look(browser, "folders")?;
     // The size in the list is that of the value.
     browser
@@ -228,7 +228,7 @@ async fn the_keys(browser: &Browser) -> Result<()> {
     browser.eval("(document.querySelector('[name=revision]').value = 'x', true)")?;
     browser.click("button", "Search")?;
     browser
-        .until_shown("A revision is a number above 0.")
+        .until_shown("The revision must be a positive integer.")
         .await?;
     Ok(())
 }
@@ -239,7 +239,9 @@ async fn a_key(browser: &Browser) -> Result<()> {
     browser
         .until("document.querySelectorAll('.versions li').length === 3")
         .await?;
-    browser.until_shown("there was no such key before").await?;
+    browser
+        .until_shown("the key did not exist before that")
+        .await?;
     browser.eval("(document.querySelector('.versions details').open = true, true)")?;
     browser
         .until("document.querySelector('.versions .diff .gone')?.textContent.includes('5433')")
@@ -321,10 +323,10 @@ async fn changes(browser: &Browser, address: &str) -> Result<()> {
     look(browser, "changes")?;
     browser.click("button", "Undo these changes…")?;
     browser
-        .until_shown("Leave out, because of a lease, 1 key:")
+        .until_shown("Skip (attached to a lease) 1 key:")
         .await?;
     browser.click("dialog button", "Undo")?;
-    browser.until_shown("3 keys written as at revision").await?;
+    browser.until_shown("3 keys reverted to revision").await?;
     // It compares again, and everything but the lock is as it was.
     browser
         .until_shown("0 added, 1 removed, 0 changed from revision")
@@ -364,7 +366,7 @@ async fn several_keys(browser: &Browser, address: &str) -> Result<()> {
     put(address, "/old/a/2", "new")?;
     browser.click("dialog button", "Delete 3 keys")?;
     browser
-        .until_shown("Other clients have changed keys since the question.")
+        .until_shown("Other clients have changed keys in the meantime.")
         .await?;
     ensure!(get(address, "/old/b")?.is_some(), "nothing is deleted yet");
     browser.click("dialog button", "Delete 3 keys")?;
@@ -418,7 +420,9 @@ async fn earlier_lives(browser: &Browser, address: &str) -> Result<()> {
         .until("document.querySelectorAll('.versions > li').length === 6")
         .await?;
     browser.click("button", "Older versions")?;
-    browser.until_shown("there was no such key before").await?;
+    browser
+        .until_shown("the key did not exist before that")
+        .await?;
     let script = "[...document.querySelectorAll('.versions > li')].map((e) => \
                  e.classList.contains('deletion') ? 'deleted' : \
                  e.querySelector('.muted').textContent.split(' · ')[0])";
@@ -630,7 +634,9 @@ async fn the_metrics(browser: &Browser, address: &str) -> Result<()> {
 async fn the_frame(browser: &Browser) -> Result<()> {
     browser.press("?")?;
     browser
-        .until("document.querySelector('dialog[open]')?.innerText.includes('next key, key before')")
+        .until(
+            "document.querySelector('dialog[open]')?.innerText.includes('next key, previous key')",
+        )
         .await?;
     look(browser, "help")?;
     browser.click("button", "Close")?;
