@@ -22,7 +22,7 @@ pub(crate) struct Cli {
     /// Set the output format
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Simple)]
     pub(crate) write_out: Format,
-    /// Time to wait for the lock of a data directory, 0 to wait without a limit
+    /// Time to wait for the data directory lock; 0 waits indefinitely
     #[arg(long, global = true, default_value = "10s", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
 }
@@ -57,7 +57,7 @@ pub(crate) enum Command {
     /// Lists and deletes the histories of a continuous backup
     #[command(subcommand)]
     Backup(BackupCommand),
-    /// Makes a kvd data directory from that of a stopped etcd, including its newest writes
+    /// Creates a kvd data directory from a stopped etcd member's data, including its latest writes
     Migrate(Migrate),
     /// Prints the KV history hash of a snapshot file or a data directory
     Hashkv {
@@ -67,7 +67,7 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 0)]
         rev: i64,
     },
-    /// Frees disk space that a stopped member's store does not use
+    /// Reclaims unused disk space in a stopped member's store
     Defrag {
         /// The data directory of a stopped member
         #[arg(long)]
@@ -75,7 +75,7 @@ pub(crate) enum Command {
     },
     /// Checks a stopped member's data directory for damage
     Check(Place),
-    /// Shows the records on the disk of a stopped member
+    /// Shows a stopped member's on-disk records
     #[command(subcommand)]
     Dump(DumpCommand),
     /// Generates a completion script
@@ -97,7 +97,7 @@ pub(crate) struct Place {
 pub(crate) enum DumpCommand {
     /// Shows each record of the write-ahead log, with its file and offset
     Wal(Place),
-    /// Shows each record of the store, by revision, then the small tables
+    /// Shows each record in the store in revision order, followed by the metadata tables
     Store {
         /// The data directory of a stopped member
         data_dir: PathBuf,
@@ -125,7 +125,7 @@ pub(crate) struct Save {
     /// Path to the WAL directory, if it is not in the data directory
     #[arg(long)]
     pub(crate) wal_dir: Option<PathBuf>,
-    /// Leave out damaged records with the earlier revisions of their keys, and list them
+    /// Skip and list damaged records; earlier revisions of the affected keys are skipped too
     #[arg(long)]
     pub(crate) skip_damaged: bool,
 }
@@ -144,7 +144,7 @@ pub(crate) enum BackupCommand {
         /// The history to delete
         #[arg(long, value_name = "NAME")]
         history: String,
-        /// Delete it even if it has an upload of the last day
+        /// Delete the history even if it received an upload in the last 24 hours
         #[arg(long)]
         force: bool,
     },
@@ -155,28 +155,29 @@ pub(crate) enum BackupCommand {
 pub(crate) struct FromBackup {
     /// The destination, as in kvd --backup-to: s3://BUCKET/PATH, gs://…, az://… or file:///FOLDER
     pub(crate) url: String,
-    /// Restore the state at this time: 10m ago, 07:00 by this machine's clock, or 2026-12-24 11:59 in UTC
+    /// Restore the state at this time: 10m ago, 07:00 in local time, or 2026-12-24 11:59 in UTC
     #[arg(long, value_name = "TIME", conflicts_with = "revision")]
     pub(crate) at: Option<String>,
     /// Restore the state at this revision (default: the newest state)
     #[arg(long, value_parser = clap::value_parser!(i64).range(0..))]
     pub(crate) revision: Option<i64>,
-    /// Ignore later uploads, so that all members get the same leases and users; the first restore prints it
+    /// Ignore uploads after this index (printed by the first restore), so that all members get the same
+    /// leases and users
     #[arg(long, value_name = "INDEX", requires = "revision")]
     pub(crate) log_index: Option<u64>,
     /// The history to restore, if the backup has several
     #[arg(long, value_name = "NAME")]
     pub(crate) history: Option<String>,
-    /// The end of the history to restore, if two clusters have written to it
+    /// The branch to restore, if two clusters have written to the same history
     #[arg(long, value_name = "ID")]
     pub(crate) branch: Option<String>,
-    /// File with the keys of an encrypted backup; may be repeated
+    /// File that contains the backup's encryption keys; may be repeated
     #[arg(long, value_name = "FILE")]
     pub(crate) backup_key_file: Vec<PathBuf>,
-    /// Accept unencrypted objects although a key is given
+    /// Accept unencrypted objects even though a key is given
     #[arg(long)]
     pub(crate) allow_unencrypted: bool,
-    /// Write a snapshot file for kvutl or etcdutl snapshot restore, and no data directory
+    /// Instead of a data directory, write a snapshot file that kvutl or etcdutl can restore
     #[arg(long, value_name = "FILE")]
     pub(crate) to_file: Option<PathBuf>,
     #[command(flatten)]
@@ -226,10 +227,10 @@ pub(crate) struct Bump {
 
 #[derive(Debug, Args)]
 pub(crate) struct Migrate {
-    /// The data directory of a stopped etcd, version 3.4 to 3.7. It is not changed
+    /// The data directory of a stopped etcd member, version 3.4 to 3.7. It is not modified
     #[arg(long, value_name = "ETCD_DATA_DIR")]
     pub(crate) from: PathBuf,
-    /// The WAL directory of that etcd. Required if etcd ran with --wal-dir
+    /// The etcd member's WAL directory. Required if etcd ran with --wal-dir
     #[arg(long, value_name = "ETCD_WAL_DIR")]
     pub(crate) from_wal_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -257,7 +258,7 @@ pub(crate) struct NewMember {
     /// Human-readable name for this member
     #[arg(long, default_value = "default")]
     pub(crate) name: String,
-    /// Engine of the store: redb or sled. It cannot be changed later
+    /// Storage engine: redb or sled. It cannot be changed later
     #[arg(long, default_value = "redb")]
     pub(crate) storage_engine: kvd_mvcc::EngineKind,
 }

@@ -9,13 +9,13 @@ use super::common::decimal;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum CertsCommand {
-    /// Makes a member's certificate for its names and addresses, and prints its settings
+    /// Creates a member certificate for the given host names and addresses, and prints the kvd settings
     #[command(override_usage = "member [options] <name> <host>...")]
     Member(CertsMemberArgs),
-    /// Makes a user's certificate, and prints the variables for kvctl
+    /// Creates a user certificate and prints the environment variables for kvctl
     #[command(override_usage = "user [options] <name>")]
     User(CertsArgs),
-    /// Renews the named certificates, or those of all members and users. Keys stay
+    /// Renews the named certificates, or all member and user certificates, keeping their private keys
     #[command(override_usage = "renew [options] [name]...")]
     Renew(CertsArgs),
 }
@@ -24,10 +24,10 @@ pub(crate) enum CertsCommand {
 pub(crate) struct CertsArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Directory of the CA and the certificates
+    /// Directory that contains the CA and the certificates
     #[arg(long, value_name = "string", default_value = "certs")]
     pub(crate) dir: PathBuf,
-    /// Number of days for which a certificate is valid. That of the CA lasts ten years
+    /// Certificate validity in days. The CA certificate is valid for ten years
     #[arg(long, value_name = "int", default_value = "365", value_parser = decimal)]
     pub(crate) days: i64,
 }
@@ -36,7 +36,7 @@ pub(crate) struct CertsArgs {
 pub(crate) struct CertsMemberArgs {
     #[command(flatten)]
     pub(crate) certs: CertsArgs,
-    /// The common name by which the peer port tells members from users
+    /// Common name that distinguishes members from users on the peer port
     #[arg(long, value_name = "string", default_value = MEMBER_COMMON_NAME)]
     pub(crate) common_name: String,
 }

@@ -18,21 +18,21 @@ pub(crate) enum AlarmCommand {
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum AutopilotCommand {
-    /// Prints how the members are, what autopilot does next, and why
+    /// Prints the state of each member, and autopilot's next action with its reason
     Status(Ignored),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum UpgradeCommand {
-    /// Prints if the last upgrade of kvd can be rolled back, and for how long
+    /// Prints whether the last kvd upgrade can be rolled back, and for how long
     Status(Ignored),
-    /// Finalizes the upgrade. The release before then refuses the data
+    /// Finalizes the upgrade, after which you cannot roll back to the previous release
     Finalize(Ignored),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum BackupCommand {
-    /// Prints how much the continuous backup has, and if it works
+    /// Prints the health of the continuous backup and the range that can be restored
     Status(Ignored),
     /// Uploads a full backup, and waits until it can be restored
     Now(Ignored),
@@ -42,15 +42,15 @@ pub(crate) enum BackupCommand {
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum FollowCommand {
-    /// Prints how far this cluster has copied the source cluster, and if a cutover is possible
+    /// Prints the progress of replication from the source cluster, and whether a cutover is possible
     Status(Ignored),
-    /// Checks every precondition of the cutover, and changes nothing
+    /// Checks every precondition of the cutover without changing anything
     #[command(override_usage = "check [options]")]
     Check(QuietArgs),
-    /// Cutover: makes this cluster take the writes, and fences the source cluster
+    /// Performs the cutover: fences the source cluster and moves writes to this cluster
     #[command(override_usage = "take-over [options]")]
     TakeOver(TakeOverArgs),
-    /// Rollback: lets the source cluster continue, while this one has changed nothing
+    /// Rolls back the cutover, provided that no data has changed on this cluster since
     GiveBack(Ignored),
     /// Ends the migration: this cluster no longer keeps the source cluster fenced
     Finish(Ignored),
@@ -69,10 +69,10 @@ pub(crate) struct QuietArgs {
 pub(crate) struct TakeOverArgs {
     #[command(flatten)]
     pub(crate) quiet: QuietArgs,
-    /// Leave out the comparison of the data, and the search for other clients
+    /// Skip the data comparison and the check for clients that use the source cluster directly
     #[arg(long)]
     pub(crate) force: bool,
-    /// The source cluster is gone for good: open with what is copied
+    /// Take over with the data copied so far, because the source cluster is permanently lost
     #[arg(long)]
     pub(crate) old_cluster_lost: bool,
 }
@@ -134,7 +134,7 @@ pub(crate) enum MemberCommand {
     /// Removes a member from the cluster
     #[command(override_usage = "remove <memberID|name>")]
     Remove(Ignored),
-    /// Removes a member whose data is lost or damaged, adds it again, and prints the flags for its start
+    /// Removes and re-adds a member whose data is lost or damaged, and prints the flags to start it with
     Replace(MemberReplaceArgs),
     /// Updates a member in the cluster
     Update(MemberUpdateArgs),
@@ -185,7 +185,7 @@ pub(crate) struct MemberUpdateArgs {
 pub(crate) struct MemberReplaceArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// comma separated peer URLs for the new member, if they are not those of the old one
+    /// comma separated peer URLs for the new member (default: the old member's URLs)
     #[arg(long, value_name = "string")]
     pub(crate) peer_urls: Option<String>,
 }

@@ -20,7 +20,7 @@ pub(crate) struct HistoryArgs {
     /// Show what changed in each value instead of the whole value
     #[arg(long)]
     pub(crate) diff: bool,
-    /// List only the deletions, a line for each revision
+    /// List only deletions, one line per revision
     #[arg(long)]
     pub(crate) deleted: bool,
     /// Maximum number of changes, newest first; 0 for all
@@ -68,19 +68,19 @@ impl ViewArgs {
 // The flags that name a backup. A doc comment would replace the help of the commands that have them.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct BackupSource {
-    /// Read the past from a continuous backup (kvd --backup-to): s3://BUCKET/PATH or another URL
+    /// Read past revisions from a continuous backup (kvd --backup-to): s3://BUCKET/PATH or another URL
     #[arg(long, value_name = "string")]
     pub(crate) from_backup: Option<String>,
-    /// File with the keys of an encrypted backup
+    /// File that contains the backup's encryption keys
     #[arg(long, value_name = "string", requires = "from_backup")]
     pub(crate) backup_key_file: Option<PathBuf>,
-    /// The history to read, if the backup has several (default: that of the running cluster)
+    /// The history to read, if the backup has several (default: the running cluster's history)
     #[arg(long, value_name = "string", requires = "from_backup")]
     pub(crate) backup_history: Option<String>,
-    /// The end of the history to read, if two clusters have written to it
+    /// The branch to read, if two clusters have written to the same history
     #[arg(long, value_name = "string", requires = "from_backup")]
     pub(crate) backup_branch: Option<String>,
-    /// Accept unencrypted objects of the backup although a key is given
+    /// Accept unencrypted backup objects even though a key is given
     #[arg(long, requires = "from_backup")]
     pub(crate) allow_unencrypted: bool,
 }
@@ -101,7 +101,7 @@ pub(crate) struct DiffArgs {
     /// The newer revision, or its time; 0 for the current one
     #[arg(long, value_name = "string", default_value = "0")]
     pub(crate) to: String,
-    /// Leave out the values
+    /// Show only the keys, without their values
     #[arg(long)]
     pub(crate) keys_only: bool,
     #[command(flatten)]
@@ -115,7 +115,7 @@ pub(crate) struct DiffArgs {
 pub(crate) struct RevertArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// The revision whose keys and values to write again, or its time, such as 10m
+    /// The revision to revert to, or a time such as 10m for ten minutes ago
     #[arg(
         long,
         value_name = "string",
@@ -123,20 +123,20 @@ pub(crate) struct RevertArgs {
         hide_default_value = true
     )]
     pub(crate) to: String,
-    /// Undo the changes of this one revision, and keep all later ones
+    /// Undo only the changes made in this revision, keeping all later changes
     #[arg(long, value_name = "int", value_parser = revision)]
     pub(crate) undo: Option<i64>,
-    /// Bring back deleted keys, and leave all others as they are
+    /// Restore deleted keys only, leaving all other keys unchanged
     #[arg(long)]
     pub(crate) only_deleted: bool,
-    /// Also bring back keys with a lease, if that has not ended
+    /// Also restore keys that had a lease, if the lease still exists
     #[arg(long)]
     pub(crate) with_leases: bool,
     #[command(flatten)]
     pub(crate) backup: BackupSource,
     #[command(flatten)]
     pub(crate) view: ViewArgs,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,
 }
@@ -148,7 +148,7 @@ pub(crate) struct FindArgs {
     pub(crate) words: Vec<OsString>,
     #[command(flatten)]
     pub(crate) view: ViewArgs,
-    /// Search the names of the keys alone, which is faster
+    /// Search only key names, which is faster
     #[arg(long)]
     pub(crate) keys_only: bool,
 }
@@ -158,7 +158,7 @@ pub(crate) struct FindArgs {
 pub(crate) struct CopyArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Replace keys that are there already
+    /// Overwrite existing keys
     #[arg(long)]
     pub(crate) overwrite: bool,
 }
@@ -175,7 +175,7 @@ pub(crate) struct TreeArgs {
         long,
         value_name = "string",
         default_value = "name",
-        help = "Order of the folders: name, keys or size, which counts older revisions, too"
+        help = "Sort folders by name, keys or size; size includes older revisions"
     )]
     pub(crate) by: String,
 }
@@ -185,16 +185,16 @@ pub(crate) struct TreeArgs {
 pub(crate) struct DoctorArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// List every health condition of every member, also the good and the unknown ones
+    /// List every health condition of every member, including good and unknown conditions
     #[arg(long)]
     pub(crate) all: bool,
     /// Also check the production checklist: cluster size, compaction, backup, mTLS and authentication
     #[arg(long)]
     pub(crate) production: bool,
-    /// Apply the remedies that lose nothing, after asking: defragment, and disarm NOSPACE if there is room
+    /// Apply safe fixes after confirmation: defragment, and disarm NOSPACE if there is enough space
     #[arg(long)]
     pub(crate) fix: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,
 }
@@ -204,10 +204,10 @@ pub(crate) struct DoctorArgs {
 pub(crate) struct TopArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Time between two refreshes
+    /// Refresh interval
     #[arg(long, value_name = "duration", default_value = "2s", value_parser = duration::parse)]
     pub(crate) interval: Duration,
-    /// Print one refresh as text
+    /// Print the statistics once and exit
     #[arg(long)]
     pub(crate) once: bool,
 }
@@ -234,10 +234,10 @@ pub(crate) struct ExportArgs {
 pub(crate) struct ImportArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Replace keys that have another value, without asking
+    /// Overwrite keys that have a different value without asking for confirmation
     #[arg(long)]
     pub(crate) overwrite: bool,
-    /// Read keys and values as text or base64, if the input does not show which
+    /// Encoding of keys and values, text or base64, if it cannot be detected from the input
     #[arg(long, value_name = "string", value_parser = encoding)]
     pub(crate) encoding: Option<Encoding>,
 }
@@ -272,13 +272,13 @@ pub(crate) struct PlaygroundArgs {
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum ProfileCommand {
-    /// Keeps the global flags of this command line under a name
+    /// Saves the given global flags as a named profile
     #[command(override_usage = "add <name> --endpoints=<list> [global flags]")]
     Add(ProfileAddArgs),
-    /// Chooses the profile for later commands; without a name, none
+    /// Selects the profile for later commands; omit the name to use no profile
     #[command(override_usage = "use [name]")]
     Use(Ignored),
-    /// Lists the profiles; the chosen one has a star
+    /// Lists the profiles, marking the selected one with an asterisk
     List(Ignored),
     /// Removes a profile
     #[command(override_usage = "remove <name>")]

@@ -94,7 +94,7 @@ pub(crate) struct Globals {
     /// password)
     #[arg(long, global = true, hide = true, value_name = "string")]
     password: Option<String>,
-    /// profile whose flags to use, see `kvctl profile`
+    /// profile to read global flags from, see `kvctl profile`
     #[arg(long, global = true, hide = true, value_name = "string")]
     profile: Option<String>,
     /// The name of the profile whose flags are used, given or not.

@@ -13,13 +13,13 @@ const OPTIONS_HINT: &str =
 
 const EXAMPLES: &str = "
 Examples:
-  kvctl playground                  # a cluster to try things on
+  kvctl playground                  # start a temporary cluster
   kvctl put app/color blue
   kvctl get app/ --prefix
   kvctl watch app/ --prefix
-  kvctl diff app/ --from=10m        # the changes of the last ten minutes
+  kvctl diff app/ --from=10m        # show changes in the last ten minutes
   kvctl --endpoints=10.0.0.1:2379 member list -w table
-  kvctl doctor                      # problems of the cluster, with remedies
+  kvctl doctor                      # diagnose problems and suggest fixes
 
 ";
 

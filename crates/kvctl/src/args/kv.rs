@@ -103,7 +103,7 @@ pub(crate) struct PutArgs {
         allow_hyphen_values = true
     )]
     pub(crate) lease: String,
-    /// give the key a lease of its own with this time to live: seconds, or a duration such as 10m
+    /// attach the key to a new lease with this time to live: seconds, or a duration such as 10m
     #[arg(long, value_name = "duration", value_parser = time_to_live)]
     pub(crate) ttl: Option<i64>,
     /// return the previous key-value pair before modification

@@ -9,17 +9,21 @@ use super::common::Ignored;
 /// The name by which clap knows the `--user` of `limit`, because the login has that name already.
 pub(super) const LIMITED_USER: &str = "limited-user";
 
-pub(super) const QUOTA_LONG: &str = "Limits the keys below a prefix. At the limit new keys are refused, and \
-    existing ones may grow to 110 %.\n\n\
+pub(super) const QUOTA_LONG: &str = "Limits the number and size of the keys under a prefix.\n\
+    Once the quota is reached, new keys are rejected. Existing keys may grow until usage reaches \
+    110%.\n\n\
     $ kvctl quota set /tenant-a/ --bytes=200MB --keys=100000\n\
-    $ kvctl quota list\n$ kvctl quota delete /tenant-a/\n";
+    $ kvctl quota list\n\
+    $ kvctl quota delete /tenant-a/\n";
 
-pub(super) const LIMIT_LONG: &str = "Limits the requests of a user or an address, a second and on each \
-    member. They are delayed first, and then refused.\n\
-    Give the login before the word limit: kvctl --user=root limit set --user=batch\n\n\
+pub(super) const LIMIT_LONG: &str = "Limits the request rate of a user or an address. Limits are per \
+    second and apply to each member separately.\n\
+    Requests above the limit are first delayed, then rejected.\n\
+    To log in, put your own --user before the command: kvctl --user=root limit set --user=batch\n\n\
     $ kvctl limit set --user=batch --requests=100 --bytes=5MB\n\
     $ kvctl limit set --address=10.0.0.7 --requests=0\n\
-    $ kvctl limit list\n$ kvctl limit delete --user=batch\n";
+    $ kvctl limit list\n\
+    $ kvctl limit delete --user=batch\n";
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum QuotaCommand {
@@ -37,16 +41,16 @@ pub(crate) enum QuotaCommand {
 pub(crate) struct QuotaSetArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Size of the existing keys and values, such as 200MB or 1GiB
+    /// Maximum total size of the current keys and values, such as 200MB or 1GiB
     #[arg(long, value_name = "string", value_parser = size)]
     pub(crate) bytes: Option<u64>,
-    /// Number of existing keys
+    /// Maximum number of keys
     #[arg(long, value_name = "int", value_parser = count)]
     pub(crate) keys: Option<u64>,
-    /// Size of the revisions since the last compaction (default 4 times --bytes, and at least 1MB)
+    /// Maximum size of all revisions since the last compaction (default 4 times --bytes, and at least 1MB)
     #[arg(long, value_name = "string", value_parser = size)]
     pub(crate) history_bytes: Option<u64>,
-    /// Log and count the writes above the limits, but do not refuse them
+    /// Log and count writes that exceed the quota instead of rejecting them
     #[arg(long)]
     pub(crate) warn_only: bool,
 }
@@ -66,10 +70,10 @@ pub(crate) enum LimitCommand {
 pub(crate) struct Limited {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// The limited user, or the name in its certificate
+    /// The user to limit, or the common name in the client's certificate
     #[arg(long = LIMITED_USER, value_name = "string")]
     pub(crate) limited_user: Option<String>,
-    /// The limited IP address
+    /// The IP address to limit
     #[arg(long, value_name = "string")]
     pub(crate) address: Option<String>,
 }
@@ -79,10 +83,10 @@ pub(crate) struct Limited {
 pub(crate) struct LimitSetArgs {
     #[command(flatten)]
     pub(crate) limited: Limited,
-    /// Requests a second; 0 shuts the client out
+    /// Maximum requests per second; 0 blocks the client
     #[arg(long, value_name = "int", value_parser = count)]
     pub(crate) requests: Option<u64>,
-    /// Size of requests and answers a second, such as 5MB
+    /// Maximum request and response bytes per second, such as 5MB
     #[arg(long, value_name = "string", value_parser = size)]
     pub(crate) bytes: Option<u64>,
 }

@@ -94,7 +94,7 @@ pub(crate) enum Command {
     #[command(subcommand, long_about = "Lease related commands")]
     Lease(LeaseCommand),
     /// Manages etcd node snapshots
-    #[command(subcommand)]
+    #[command(subcommand, long_about = SNAPSHOT_LONG)]
     Snapshot(SnapshotCommand),
     /// Makes a mirror at the destination etcd cluster
     MakeMirror(Box<MirrorArgs>),
@@ -131,22 +131,22 @@ pub(crate) enum Command {
     /// subcommands
     #[command(subcommand, long_about = FOLLOW_LONG)]
     Follow(FollowCommand),
-    /// Limits the keys below a prefix. Use `kvctl quota --help` to see subcommands
+    /// Manages storage quotas for key prefixes. Use `kvctl quota --help` to see subcommands
     #[command(subcommand, long_about = QUOTA_LONG)]
     Quota(QuotaCommand),
-    /// Limits the requests of a client. Use `kvctl limit --help` to see subcommands
+    /// Manages client rate limits. Use `kvctl limit --help` to see subcommands
     #[command(subcommand, long_about = LIMIT_LONG)]
     Limit(LimitCommand),
-    /// Shows every change of a key that is not compacted
+    /// Shows every change to a key since the last compaction
     #[command(long_about = HISTORY_LONG)]
     History(HistoryArgs),
     /// Shows the keys that differ between two revisions
     #[command(long_about = DIFF_LONG)]
     Diff(DiffArgs),
-    /// Writes the keys and values of an earlier revision again
+    /// Reverts keys to their values at an earlier revision
     #[command(long_about = REVERT_LONG)]
     Revert(RevertArgs),
-    /// Finds keys that contain a text in their name or value
+    /// Searches key names and values for a string
     #[command(long_about = FIND_LONG)]
     Find(FindArgs),
     /// Copies a key or a folder
@@ -158,28 +158,28 @@ pub(crate) enum Command {
     /// Shows the keys as folders, with counts and sizes
     #[command(long_about = TREE_LONG)]
     Tree(TreeArgs),
-    /// Changes a value in your editor
+    /// Edits a value in your editor
     #[command(long_about = EDIT_LONG)]
     Edit(EditArgs),
     /// Prints keys and values as JSON lines
     #[command(long_about = EXPORT_LONG)]
     Export(ExportArgs),
-    /// Writes the JSON lines of `kvctl export`
+    /// Imports the JSON lines written by `kvctl export`
     #[command(long_about = IMPORT_LONG)]
     Import(ImportArgs),
-    /// Looks for problems of the cluster, and says what to do
+    /// Diagnoses cluster problems and suggests fixes
     #[command(long_about = DOCTOR_LONG)]
     Doctor(DoctorArgs),
-    /// Shows live what the cluster is doing, and for whom
+    /// Shows live cluster activity by member, prefix, client and user
     #[command(long_about = TOP_LONG)]
     Top(TopArgs),
-    /// Starts a cluster on this machine that is gone with Ctrl-C
+    /// Runs a temporary local cluster until you press Ctrl-C
     #[command(long_about = PLAYGROUND_LONG)]
     Playground(PlaygroundArgs),
-    /// Names for endpoints and certificates. Use `kvctl profile --help` to see subcommands
+    /// Manages saved connection settings. Use `kvctl profile --help` to see subcommands
     #[command(subcommand, long_about = PROFILE_LONG)]
     Profile(ProfileCommand),
-    /// Makes and renews certificates for TLS. Use `kvctl certs --help` to see subcommands
+    /// Creates and renews TLS certificates. Use `kvctl certs --help` to see subcommands
     #[command(subcommand, long_about = CERTS_LONG)]
     Certs(CertsCommand),
 }
@@ -231,9 +231,14 @@ impl Command {
     }
 }
 
-const LOCK_LONG: &str = "Acquires a named lock, and holds it until a signal or while a command runs.\n\n\
+const LOCK_LONG: &str = "Acquires a named lock and holds it until kvctl is interrupted or the given \
+    command exits.\n\n\
     The command gets the lock's key in ETCD_LOCK_KEY and its fencing token in KVD_FENCING_TOKEN.\n\
     If the lock is lost, the command gets SIGTERM, then SIGKILL after 10 s, and kvctl fails.";
+
+const SNAPSHOT_LONG: &str = "Manages etcd node snapshots\n\n\
+    Restoring a snapshot requires kvutl, which works offline:\n\n\
+    $ kvutl snapshot restore FILE --data-dir=DIR\n";
 
 const PUT_LONG: &str = "\nPuts the given key into the store.\n\n\
     When <value> begins with '-', <value> is interpreted as a flag.\n\
@@ -261,57 +266,69 @@ const COMPACTION_LONG: &str = "Compacts the event history in kvd\n\n\
 const FOLLOW_LONG: &str = "Controls a live migration or a standby (kvd --follow), and its cutover.\n\n\
     $ kvctl follow status\n$ kvctl follow check\n$ kvctl follow take-over\n";
 
-const HISTORY_LONG: &str = "Shows every change of a key that is not compacted, newest first.\n\n\
+const HISTORY_LONG: &str = "Shows every change to a key since the last compaction, newest first.\n\n\
     $ kvctl history app/color\n$ kvctl history app/config --diff --limit=3\n";
 
-const DIFF_LONG: &str = "Shows the keys below a prefix that differ between two revisions.\n\n\
+const DIFF_LONG: &str = "Shows the keys under a prefix that differ between two revisions.\n\n\
     $ kvctl diff app/ --from=10m\n$ kvctl diff --from=120 --to=140 --keys-only\n";
 
-const REVERT_LONG: &str = "Writes the keys below a prefix as they were at an earlier revision.\n\
-    Shows the changes and asks first. Fails if another client changes a key in between.\n\
-    Keys with a lease are left out.\n\n\
+const REVERT_LONG: &str = "Reverts the keys under a prefix to their values at an earlier revision.\n\
+    Shows the changes and asks for confirmation. Fails if another client changes a key in the meantime.\n\
+    Keys with a lease are skipped.\n\n\
     $ kvctl revert app/ --to=10m\n\
     $ kvctl revert app/ --to=7d --only-deleted --from-backup=s3://backups/prod\n";
 
-const FIND_LONG: &str = "Finds keys that contain a text in their name or value, in any case. Shows the \
-    first line with it.\n\n$ kvctl find 10.0.0.7\n$ kvctl find color app/ --keys-only\n";
+const FIND_LONG: &str = "Searches key names and values for a string, ignoring case, and shows the \
+    first matching line.\n\n\
+    $ kvctl find 10.0.0.7\n\
+    $ kvctl find color app/ --keys-only\n";
 
-const COPY_LONG: &str = "A name that ends with / is a folder. Up to 126 keys are one transaction. Keys keep \
-    their leases.\n\n$ kvctl cp app/config app/config.old\n$ kvctl mv app/ apps/blue/\n";
+const COPY_LONG: &str = "A name that ends with / is a folder. Up to 126 keys are handled in a single \
+    transaction. Keys keep their leases.\n\n\
+    $ kvctl cp app/config app/config.old\n\
+    $ kvctl mv app/ apps/blue/\n";
 
 const TREE_LONG: &str = "Shows the keys as folders, with the number of keys in each.\n\n\
     $ kvctl tree\n$ kvctl tree /registry/ --depth=2\n$ kvctl tree --by=size\n";
 
-const EDIT_LONG: &str = "Opens a value in $VISUAL, $EDITOR or vi, and writes it unless another client has \
-    changed the key. Asks before JSON or YAML becomes invalid.\n\n$ kvctl edit app/config\n";
+const EDIT_LONG: &str = "Opens a value in $VISUAL, $EDITOR or vi, and saves it unless another client \
+    has changed the key. Asks for confirmation if your edit makes JSON or YAML invalid.\n\n\
+    $ kvctl edit app/config\n";
 
-const EXPORT_LONG: &str = "Prints the keys below a prefix as JSON, one a line, with their leases.\n\n\
+const EXPORT_LONG: &str = "Prints the keys under a prefix as JSON, one per line, with their leases.\n\n\
     $ kvctl export app/ > app.jsonl\n$ kvctl export --rev=120 | jq .key\n";
 
-const IMPORT_LONG: &str = "Writes the output of `kvctl export`, `etcdctl get -w json` or \
-    `consul kv export`, from a file or standard input. \
-    Skips keys that are there with the same value, and asks before it replaces \
-    others. It can run again after an interruption.\n\n$ kvctl import app.jsonl\n";
+const IMPORT_LONG: &str = "Imports the output of `kvctl export`, `etcdctl get -w json` or `consul kv \
+    export`, from a file or standard input. Skips keys that already have the same value, and asks \
+    before overwriting other keys. An interrupted import can safely be run again.\n\n\
+    $ kvctl import app.jsonl\n";
 
 const DOCTOR_LONG: &str = "Checks members, quorum, names, alarms, space, disks, network, clocks, \
     timers, certificates, versions and load. Prints \
-    each problem with its remedy. The exit status is 0 if there is none.\n\n\
+    each problem with a suggested fix. The exit status is 0 if there are no problems.\n\n\
     $ kvctl doctor\n$ kvctl doctor --fix\n$ kvctl doctor --production\n";
 
-const TOP_LONG: &str = "Shows members, calls, and the busiest prefixes, clients and users. Counts are those of \
-    a second. The busiest names need the role root, and a server that is kvd. q ends it.\n\n\
-    $ kvctl top\n$ kvctl top --once -w json | jq .prefixes\n";
+const TOP_LONG: &str = "Shows members, calls, and the busiest prefixes, clients and users. Rates are \
+    per second. The rankings require the root role and are not available from etcd. Press q to \
+    quit.\n\n\
+    $ kvctl top\n\
+    $ kvctl top --once -w json | jq .prefixes\n";
 
-const PLAYGROUND_LONG: &str = "Starts members on free ports of this machine, with data in a temporary folder. \
-    Ctrl-C ends them and removes the data.\n\n$ kvctl playground --members=5\n$ kvctl playground --tls\n";
+const PLAYGROUND_LONG: &str = "Starts a local cluster on free ports, with its data in a temporary \
+    directory. Ctrl-C stops the cluster and deletes the data.\n\n\
+    $ kvctl playground --members=5\n\
+    $ kvctl playground --tls\n";
 
-const PROFILE_LONG: &str = "Keeps endpoints, certificates and users under a name, for later commands.\n\
-    Flags and variables win over the profile.\n\n\
+const PROFILE_LONG: &str = "Saves endpoints, certificates and users as a named profile for later commands.\n\
+    Flags and environment variables override the profile.\n\n\
     $ kvctl profile add prod --endpoints=10.0.0.1:2379,10.0.0.2:2379 --cacert=ca.crt\n\
     $ kvctl profile use prod\n$ kvctl --profile=test get app/color\n";
 
-const CERTS_LONG: &str = "Makes and renews certificates in a directory. The first command also makes a CA.\n\n\
-    $ kvctl certs member m0 10.0.0.1 m0.example.com\n$ kvctl certs user root\n$ kvctl certs renew\n";
+const CERTS_LONG: &str = "Creates and renews certificates in a directory. The first command also \
+    creates a CA.\n\n\
+    $ kvctl certs member m0 10.0.0.1 m0.example.com\n\
+    $ kvctl certs user root\n\
+    $ kvctl certs renew\n";
 
 const COMPLETION_LONG: &str = "To load completions:\n\n\
     Bash:\n\n  $ source <(kvctl completion bash)\n\n\

@@ -6,15 +6,19 @@ use super::table::{Flag, Group, Kind, Status, all};
 pub fn markdown() -> String {
     let mut text = String::from(
         "# Flags\n\n\
-         Write a flag as `--name=value` or `--name value`, with one dash or two, and a boolean \
-         also as `--name`. Each\nflag can also be set by an environment variable: `KVD_DATA_DIR` \
-         or `ETCD_DATA_DIR` for `--data-dir`. `KVD_`\nwins. A flag that is also set by a variable \
-         is an error. A config file (`--config-file`, with etcd's keys)\nreplaces flags and \
-         variables. A size is a number of bytes, or has a unit: `500MB`, `8GiB`.\n\n\
-         A flag that is *not built* is refused with the reason, unless it has its default value. \
-         A flag with *no effect*\nis accepted with a warning.\n\n\
-         This page is generated from `crates/setup/src/flags`: \
-         `KVD_BLESS=1 cargo test -p kvd-setup --test golden`.\n",
+         Write a flag as `--name=value` or `--name value`, with one dash or two, and a boolean also \
+         as `--name`. Each\n\
+         flag can also be set by an environment variable: `KVD_DATA_DIR` or `ETCD_DATA_DIR` for \
+         `--data-dir`. `KVD_`\n\
+         takes precedence. Setting both a flag and its variable is an error. A config file \
+         (`--config-file`, with etcd's keys)\n\
+         replaces flags and variables. A size is a number of bytes, optionally with a unit: `500MB`, \
+         `8GiB`.\n\n\
+         A flag marked *not built* is unsupported: kvd rejects any value but the default. A flag \
+         marked *no effect*\n\
+         is accepted with a warning.\n\n\
+         This page is generated from `crates/setup/src/flags`: `KVD_BLESS=1 cargo test -p kvd-setup \
+         --test golden`.\n",
     );
     for group in Group::SHOWN.into_iter().chain([Group::Legacy]) {
         text.push_str(&format!(
@@ -48,14 +52,14 @@ fn rest_of(flag: &Flag) -> String {
     if let Status::Alias(name) = flag.status
         && flag.name.strip_prefix("experimental-") == Some(name)
     {
-        return "| | Old names, today without `experimental-`.".into();
+        return "| | Deprecated names: omit `experimental-`.".into();
     }
     let status = match flag.status {
         Status::Works => String::new(),
         Status::NotYet(_) => " *Not built.*".into(),
         Status::Ignored(reason) => format!(" *No effect:* {reason}."),
-        Status::Alias(name) => format!(" Means `{name}`."),
-        Status::Gate(name) => format!(" Means `feature-gates` with `{name}`."),
+        Status::Alias(name) => format!(" Equivalent to `{name}`."),
+        Status::Gate(name) => format!(" Equivalent to `feature-gates` with `{name}`."),
     };
     let default = match flag.default {
         "" => "none".to_owned(),

@@ -25,22 +25,22 @@ pub const SHORT: &str = "\
 Usage: kvd [flags]        Without flags, one member serves localhost:2379.
 
   --name NAME                         this member's name
-  --data-dir DIR                      its data (default NAME.etcd)
-  --listen-client-urls URLS           where it serves clients
-  --advertise-client-urls URLS        where clients reach it
-  --listen-peer-urls URLS             where it serves other members
-  --initial-advertise-peer-urls URLS  where they reach it
+  --data-dir DIR                      data directory (default NAME.etcd)
+  --listen-client-urls URLS           URLs to listen on for clients
+  --advertise-client-urls URLS        URLs that clients connect to
+  --listen-peer-urls URLS             URLs to listen on for other members
+  --initial-advertise-peer-urls URLS  URLs that other members connect to
   --initial-cluster NAME=URL,...      all members of a new cluster
-  --initial-cluster-state existing    joins a running cluster
-  --initial-cluster-token TEXT        tells new clusters apart
-  --cert-file FILE, --key-file FILE   TLS; `kvctl certs` makes the files
-  --quota-backend-bytes SIZE          the store's limit, such as 8GiB
-  --auto-compaction-retention TIME    the history to keep, such as 1h
-  --backup-to URL                     a continuous backup: s3://BUCKET/PATH
-  --config-file FILE                  reads all settings from YAML instead
+  --initial-cluster-state existing    join a running cluster
+  --initial-cluster-token TEXT        unique token for a new cluster
+  --cert-file FILE, --key-file FILE   TLS; `kvctl certs` creates the files
+  --quota-backend-bytes SIZE          maximum store size, such as 8GiB
+  --auto-compaction-retention TIME    history to keep, such as 1h
+  --backup-to URL                     continuous backup: s3://BUCKET/PATH
+  --config-file FILE                  read all settings from YAML instead
   --version
 
-A variable can set each flag: KVD_DATA_DIR for --data-dir.
+Every flag has an environment variable, such as KVD_DATA_DIR for --data-dir.
 `kvd --help` lists all flags.
 ";
 
@@ -48,10 +48,10 @@ A variable can set each flag: KVD_DATA_DIR for --data-dir.
 pub fn help() -> String {
     let mut text = String::from(USAGE);
     text.push_str(
-        "\nAn environment variable can set each flag: KVD_DATA_DIR or ETCD_DATA_DIR for ",
+        "\nEvery flag has an environment variable, such as KVD_DATA_DIR or ETCD_DATA_DIR for ",
     );
     text.push_str(
-        "--data-dir. KVD_ wins.\nLists are separated by commas. Flags marked (not built) ",
+        "--data-dir. KVD_ takes precedence.\nLists are separated by commas. Flags marked (not built) ",
     );
     text.push_str("are refused.\n");
     for group in Group::SHOWN {

@@ -8,7 +8,7 @@ use super::flag::{Flag, Status, row};
 
 const GONE: Status = Ignored("etcd ignores it too");
 const PROXY: Status = Ignored("kvd has no v2 proxy");
-const V2: Status = Ignored("API version 2 always uses the store of version 3");
+const V2: Status = Ignored("the v2 API always uses the v3 store");
 const DISCOVERY: Status = NotYet(
     "v2 discovery is not supported; list the members in --initial-cluster, or use \
             --discovery-endpoints.",
@@ -61,7 +61,7 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Legacy, "proxy-read-timeout", Uint, "0", PROXY,
         "The v2 proxy of etcd 3.5 and before."),
     row(Legacy, "experimental-enable-v2v3", Text, "", V2,
-        "Serve API version 2 from the store of version 3."),
+        "Serve the v2 API from the v3 store."),
     row(Legacy, "discovery", Text, "", DISCOVERY,
         "V2 discovery URL."),
     row(Legacy, "discovery-proxy", Text, "", DISCOVERY,
@@ -71,7 +71,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "Log at debug level."),
     row(Legacy, "log-package-levels", Text, "",
         Ignored("use --log-level"),
-        "Log level of single packages."),
+        "Per-package log levels."),
     row(Legacy, "log-output", List, "default", Alias("log-outputs"),
         "Old name."),
     row(Legacy, "experimental-corrupt-check-time", Duration, "0s", Alias("corrupt-check-time"),
@@ -144,7 +144,7 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Legacy, "experimental-set-member-localaddr", Bool, "false", Gate("SetMemberLocalAddr"),
         "Old name of a feature gate."),
     row(Legacy, "experimental-wait-cluster-ready-timeout", Duration, "5s",
-        Ignored("kvd waits for the cluster as long as it takes"),
+        Ignored("kvd waits for the cluster indefinitely"),
         "Time to wait for the cluster."),
     row(Legacy, "experimental-defrag-unhealthy", Bool, "false",
         Ignored("kvd continues to serve while it defragments"),
