@@ -8,14 +8,16 @@ pub use crate::pb::kvdpb::condition::State;
 use kvd_base::escape::{self, shell_word};
 
 /// The steps that end a difference between members without a majority.
-pub const TIE_REMEDY: &str = "Start all members, so that a majority decides. Otherwise replace the members that \
-                              are wrong. Then run `kvctl alarm disarm`.";
+pub const TIE_REMEDY: &str = "Start all members, so that a majority can determine the correct data. \
+                              Otherwise replace the members whose data is wrong. Then run `kvctl \
+                              alarm disarm`.";
 /// The first step after a quorum loss.
-pub const START_MISSING: &str = "Start the missing members, or repair the network to them: they may be serving clients behind it.";
+pub const START_MISSING: &str = "Start the missing members, or repair the network to them: they may \
+    still be serving clients on the other side of a partition.";
 /// The remedy for a backup that cannot be written or read.
-pub const CHECK_DESTINATION: &str = "`kvctl backup status` tells the last failure. Check credentials, space \
-                                     and network of the destination in --backup-to. Mount or create a folder \
-                                     that is missing.";
+pub const CHECK_DESTINATION: &str = "`kvctl backup status` shows the last failure. Check the \
+                                     credentials, free space and network access for the --backup-to \
+                                     destination. If it is a missing directory, mount or create it.";
 /// The steps that make a store smaller.
 pub const FREE_SPACE: &str = "`kvctl tree --by=size` shows what fills the store. Delete the keys that you do not \
     need, and drop the history with `kvctl compaction now`";
@@ -105,8 +107,8 @@ pub fn member_name(member: &Member) -> String {
 /// Returns the steps that end the alarm NOSPACE.
 pub fn no_space_remedy() -> String {
     format!(
-        "{FREE_SPACE}. The alarm then clears itself. If it stays, as one that an operator has raised \
-         does, run `kvctl defrag --cluster` and `kvctl alarm disarm`."
+        "{FREE_SPACE}. The alarm then clears itself. If it remains, for example because it was \
+         raised manually, run `kvctl defrag --cluster` and `kvctl alarm disarm`."
     )
 }
 

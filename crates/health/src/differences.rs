@@ -40,8 +40,8 @@ fn of_clocks(members: &[MemberView]) -> Option<Finding> {
     let ahead = least - most;
     (ahead > CLOCKS_MAX).then(|| {
         Finding::new(
-            format!("the clock of {fast} is {ahead:.0} s ahead of that of {slow}"),
-            "Let a time service such as chrony set the clocks.",
+            format!("the clock on {fast} is {ahead:.0} s ahead of the clock on {slow}"),
+            "Synchronize the clocks with a time service such as chrony.",
         )
     })
 }
@@ -57,7 +57,7 @@ fn of_timer(members: &[MemberView], flag: &str, value: fn(Timing) -> u64) -> Opt
     (least != most).then(|| {
         Finding::new(
             format!("{flag} differs: {least} ms on {quick}, {most} ms on {slow}"),
-            format!("Give all members the same {flag}, and restart one after the other."),
+            format!("Set the same {flag} on all members, and restart them one at a time."),
         )
     })
 }
@@ -95,7 +95,7 @@ fn of_versions(
                 "the members have different versions: {}",
                 versions.join(", ")
             ),
-            "Finish the upgrade, one member after the other.",
+            "Finish the rolling upgrade, one member at a time.",
         )
     })
 }
@@ -114,7 +114,7 @@ fn of_logs(members: &[MemberView]) -> impl Iterator<Item = Finding> {
     applied
         .filter(move |(index, _)| newest - index > BEHIND_MAX)
         .map(move |(index, name)| {
-            let remedy = "It may be catching up. If the number does not fall, check its disk, \
+            let remedy = "It may be catching up. If the lag does not shrink, check its disk, \
                       CPU and network.";
             Finding::new(
                 format!("member {name} is {} log entries behind", newest - index),
@@ -158,7 +158,7 @@ mod tests {
         );
         assert_eq!(
             problems([(1_000_100, ""), (0, ""), (1_005_200, "")]),
-            ["the clock of m2 is 5 s ahead of that of m0"]
+            ["the clock on m2 is 5 s ahead of the clock on m0"]
         );
     }
 

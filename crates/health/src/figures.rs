@@ -81,7 +81,7 @@ impl Figures<'_> {
 
     fn watchers(&self) -> Condition {
         let Some(lagging) = self.lagging_watchers else {
-            return Condition::unknown("watchers", "the member does not count slow watchers");
+            return Condition::unknown("watchers", "the member does not report slow watchers");
         };
         let name = self.name;
         let watchers = counted(lagging, "watcher");
@@ -89,7 +89,8 @@ impl Figures<'_> {
             "watchers",
             (lagging > 0)
                 .then(|| format!("{watchers} of {name} lag by {WATCH_LAG} revisions or more")),
-            "A client reads too slowly: find it with `kvctl top`, or let it watch fewer keys.",
+            "A client is reading events too slowly. Find it with `kvctl top`, or have it watch fewer \
+             keys.",
         )
     }
 
@@ -110,8 +111,9 @@ impl Figures<'_> {
         });
         let remedy = match &self.slow_reader {
             Some(address) => format!(
-                "A compaction waits for a slow client at {address}, which reads a list, a watch or a snapshot. \
-                 Stop that client, or let it finish: the space of the history then returns."
+                "A compaction is waiting for a slow client at {address}, which is reading a list, a \
+                 watch or a snapshot. The space is reclaimed once that client finishes or you stop \
+                 it."
             ),
             None => format!("{FREE_SPACE}. Or raise --quota-backend-bytes."),
         };
@@ -125,7 +127,8 @@ impl Figures<'_> {
             let unused = size(unused.unsigned_abs());
             format!("{unused} of the store of {} are unused", self.name)
         });
-        let remedy = "Free them with `kvctl defrag --cluster`, which takes one member at a time.";
+        let remedy = "Reclaim the space with `kvctl defrag --cluster`, which defragments one member \
+            at a time.";
         Condition::checked("fragmentation", cause, remedy)
     }
 
@@ -141,9 +144,9 @@ impl Figures<'_> {
         Condition::checked(
             "disk_latency",
             (took > SYNC_MAX).then(|| {
-                format!("the disk of {name} is slow: 1 of 100 syncs takes {ms:.0} ms or more")
+                format!("the disk of {name} is slow: p99 sync latency is {ms:.0} ms or more")
             }),
-            "Use a faster disk, or one that the member does not share.",
+            "Use a faster disk, or give the member a dedicated disk.",
         )
     }
 
@@ -157,9 +160,10 @@ impl Figures<'_> {
         Condition::checked(
             "network_latency",
             (took > ROUND_TRIP_MAX).then(|| {
-                format!("the network of {name} is slow: 1 of 100 answers takes {ms:.0} ms or more")
+                format!("the network of {name} is slow: p99 round-trip time is {ms:.0} ms or more")
             }),
-            "Set --heartbeat-interval to the round trip, and --election-timeout to ten times as much.",
+            "Set --heartbeat-interval to the round-trip time, and --election-timeout to ten times \
+             that value.",
         )
     }
 
@@ -171,11 +175,11 @@ impl Figures<'_> {
         };
         let cause = format!("a certificate on the {port} port of {} {when}", self.name);
         let mut remedy =
-            "Write the new one over its file. The member reads it without a restart.".to_owned();
+            "Replace the certificate file. The member reloads it without a restart.".to_owned();
         if port == "peer" && seconds_left <= 0 {
             remedy.push_str(
-                " Restart no member until all are renewed: established peer connections continue, but new \
-                 ones are refused.",
+                " Do not restart any member until all certificates are renewed: established peer \
+                 connections keep working, but new ones are refused.",
             );
         }
         Condition::checked(
@@ -217,12 +221,12 @@ impl Figures<'_> {
             AlarmType::None => None,
             AlarmType::Nospace => Some(Condition::bad(
                 "alarms",
-                format!("{name} is out of space: the cluster takes no writes"),
+                format!("{name} is out of space: the cluster rejects writes"),
                 no_space_remedy(),
             )),
             AlarmType::Corrupt if alarm.member_id == 0 => Some(Condition::bad(
                 "alarms",
-                "the data of the members differs, and none has a majority",
+                "the members' data differs, and no majority agrees",
                 TIE_REMEDY,
             )),
             AlarmType::Corrupt => Some(Condition::bad(
@@ -230,7 +234,8 @@ impl Figures<'_> {
                 format!("the data of {name} differs from that of the others"),
                 match member {
                     Some(member) => format!("Stop it, and replace it: {}.", replacement(member)),
-                    None => "Disarm the alarm of a member that is gone: `kvctl alarm disarm`."
+                    None => "The alarm belongs to a member that is no longer in the cluster. Run \
+                        `kvctl alarm disarm`."
                         .to_owned(),
                 },
             )),
@@ -251,9 +256,10 @@ pub fn fence(alarms: &[AlarmMember], members: &[Member]) -> Option<Condition> {
     is_fenced.then(|| {
         Condition::bad(
             "alarms",
-            "the alarm CORRUPT is the fence of a cutover: another cluster has taken over from this one",
-            "Point the clients to that cluster, and stop these members. Leave the alarm, or both clusters \
-             take writes.",
+            "the CORRUPT alarm was raised to fence this cluster during a cutover: another cluster \
+             has taken over from this one",
+            "Point the clients to that cluster, and stop these members. Leave the alarm in place, or \
+             both clusters will accept writes.",
         )
     })
 }
@@ -311,7 +317,7 @@ mod tests {
         ]);
         assert_eq!(
             slow.cause,
-            "the disk of m0 is slow: 1 of 100 syncs takes 200 ms or more"
+            "the disk of m0 is slow: p99 sync latency is 200 ms or more"
         );
         assert_eq!(
             with(&[(0.01, 995.0), (f64::INFINITY, 1000.0)]).state(),

@@ -30,7 +30,7 @@ pub fn operator_caveat(user: &str, address: &str) -> Option<&'static str> {
     }
     let address: IpAddr = address.parse().ok()?;
     address.to_canonical().is_loopback().then_some(
-        "The limit also applies to you on a member's machine, and through a forwarded port.",
+        "The limit also applies to you when you connect from a member's machine or through a forwarded port.",
     )
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn of_load(load: &Load, limits: &[RateLimit], judgement: &mut Judgeme
         (_, None) => return,
     };
     let caveat = caveat.map_or_else(String::new, |it| {
-        format!(" {it} So stop the client itself if you can.")
+        format!(" {it} If possible, stop the client instead.")
     });
     let (client, row) = match (user, address) {
         (Some(user), Some(address)) => {
@@ -102,7 +102,7 @@ pub(crate) fn of_load(load: &Load, limits: &[RateLimit], judgement: &mut Judgeme
     let prefix =
         find_dominant(&load.prefixes).map(|prefix| format!(", mostly for {}", prefix.name));
     let problem = format!(
-        "{client} takes {:.0} % of the load: {:.0} calls and {} a second{}",
+        "{client} causes {:.0} % of the load: {:.0} calls and {} per second{}",
         row.share * 100.0,
         row.calls(),
         size(row.bytes as u64),

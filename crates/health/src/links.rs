@@ -4,8 +4,8 @@
 
 use crate::{ClusterView, Finding, MemberView};
 
-const REMEDY: &str = "Check the network between these members. Their logs name the reason. Until then, the \
-    failure of another member may stop all writes.";
+const REMEDY: &str = "Check the network between these members. Their logs show the reason. Until \
+    this is fixed, the failure of another member may stop all writes.";
 
 /// Returns one finding for all broken links, or `None` if there is none.
 pub(crate) fn broken(view: &ClusterView) -> Option<Finding> {

@@ -14,9 +14,9 @@ use crate::{ClusterView, Finding, MemberView, Presence};
 /// The runbook of [`ClusterView::recovery`].
 pub const RECOVERY_RUNBOOK: &str = "docs/incidents.md#two-of-three-members-are-lost";
 /// The remedy for a member that repairs its store.
-const LET_IT_REPAIR: &str = "It copies the store of a healthy member by itself. Start the other \
-    members, and check that it reaches their peer URLs. Its log shows the progress. Then run `kvctl doctor` \
-    again.";
+const LET_IT_REPAIR: &str = "The member automatically copies the store from a healthy member. Start \
+    the other members, and check that it can reach their peer URLs. Follow the progress in its log, \
+    then run `kvctl doctor` again.";
 
 /// Returns the finding of a cluster without a quorum, or `None` if it has one.
 pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
@@ -26,20 +26,23 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
     let voters = Voters::of(view);
     let answering = voters.describe();
     let quorum = voters.quorum();
-    let mut problem = format!("{answering}, {quorum} are needed: nothing can be written");
+    let mut problem = format!("{answering}, but {quorum} are needed: nothing can be written");
     let mut runbook = "docs/runbooks.md#etcdinsufficientmembers";
     let mut remedy = if voters.running < quorum && voters.running + voters.repairing >= quorum {
-        "Writes resume when the repair has ended, or when you start the missing members.".to_owned()
+        "Writes resume when the repair finishes, or when you start the missing members.".to_owned()
     } else if voters.running >= quorum || !voters.is_certain {
         problem = format!("{answering}, but no majority has confirmed a read: writes may fail");
-        "An election may be under way, so ask again. If this lasts, check that the members run and \
-         reach each other's peer URLs."
+        "An election may be in progress, so try again. If the problem persists, check that the \
+         members are running and can reach each other's peer URLs."
             .to_owned()
     } else if let Some(recovery) = &view.recovery {
         runbook = RECOVERY_RUNBOOK;
         recovery.clone()
     } else {
-        format!("{START_MISSING} If their disks are lost for good, `kvctl doctor` names the steps.")
+        format!(
+            "{START_MISSING} If their disks are permanently lost, `kvctl doctor` shows the \
+            recovery steps."
+        )
     };
     let mut peer_urls = Vec::new();
     for viewed in view.members.iter().filter(|it| is_part_of_outage(view, it)) {
@@ -122,7 +125,7 @@ impl Voters {
     }
 
     fn describe(&self) -> String {
-        format!("{} of {} voting members answer", self.running, self.all)
+        format!("{} of {} voting members reachable", self.running, self.all)
     }
 }
 
@@ -142,7 +145,7 @@ pub fn initial_cluster(members: &[Member], added: u64, name: &str) -> String {
 /// Returns the remedy for a member that answers with this `refusal` during its repair.
 pub fn repair_remedy(refusal: NotServing) -> &'static str {
     if refusal == NotServing::LacksRoom {
-        "Free some space on its disk, or enlarge it. The repair then goes on by itself."
+        "Free some space on its disk, or enlarge it. The repair then resumes automatically."
     } else {
         LET_IT_REPAIR
     }
@@ -162,34 +165,38 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
         Presence::Unstarted => (
             format!("member {name} ({peer_urls}) was added but never started"),
             format!(
-                "Start it with --initial-cluster-state=existing and --initial-cluster={}, with its name for \
-                 NAME.",
+                "Start it with --initial-cluster-state=existing and --initial-cluster={}, replacing \
+                 NAME with the member's name.",
                 shell_word(initial_cluster(members, member.id, "NAME"))
             ),
             format!(
-                " If it is not wanted, run `kvctl member remove {:x}`.",
+                " If you no longer need it, run `kvctl member remove {:x}`.",
                 member.id
             ),
         ),
         Presence::Refuses(NotServing::NotJoined, _) => (
-            format!("member {name} at {urls} runs, but has not joined the cluster"),
-            "Its log tells what it waits for. With an empty disk, it can join only a cluster that has a quorum."
+            format!("member {name} at {urls} is running, but has not joined the cluster"),
+            "Its log shows what it is waiting for. With an empty disk, it can join only a cluster \
+             that has a quorum."
                 .to_owned(),
             String::new(),
         ),
         Presence::Refuses(refusal, message) => (
-            format!("member {name} at {urls} serves no clients: {message}"),
+            format!("member {name} at {urls} is not serving clients: {message}"),
             repair_remedy(*refusal).to_owned(),
             String::new(),
         ),
         Presence::Down(reason) => (
             format!("member {name} at {urls} does not answer: {reason}"),
-            format!("Start it again. If it runs, check the network to {peer_urls}. If it exits, its log says why."),
+            format!(
+                "Start it again. If it is already running, check the network to {peer_urls}. If \
+                it exits, its log says why."
+            ),
             format!(" If its disk is lost, replace it: {}.", replacement(member)),
         ),
         Presence::Unknown(reason) => (
             format!("member {name} at {urls} is not reachable from here: {reason}"),
-            "It may be running. Ask again from a machine that reaches this URL.".to_owned(),
+            "It may be running. Try again from a machine that can reach this URL.".to_owned(),
             String::new(),
         ),
     };
@@ -216,15 +223,15 @@ fn parity(view: &ClusterView) -> Option<Finding> {
             && it.inspection.received_percent.is_none()
     });
     let remedy = if !have_all_joined {
-        "Wait until all members run and have joined. Only then make the number odd."
+        "Wait until all members are running and have joined before you change to an odd number."
     } else if voters == 2 {
-        "Add a third member, so that one may fail."
+        "Add a third member, so that the cluster can survive a failure."
     } else {
-        "Add or remove one, so that the number is odd."
+        "Add or remove one member to get an odd number."
     };
     Some(Finding {
         problem: format!(
-            "{voters} members vote: as many may fail as with {}",
+            "{voters} voting members tolerate no more failures than {}",
             voters - 1
         ),
         remedy: remedy.to_owned(),
@@ -309,7 +316,7 @@ mod tests {
 
     #[test]
     fn a_member_that_waits_for_its_vote_is_not_counted() {
-        assert!(advice("aadp", true).contains("2 of 3 voting members answer"));
+        assert!(advice("aadp", true).contains("2 of 3 voting members reachable"));
     }
 
     #[test]

@@ -29,12 +29,12 @@ pub(crate) fn of_quota(quota: &QuotaUsage) -> Option<Finding> {
     }
     let effect = if quota.is_warn_only() {
         raise.push_str(" --warn-only");
-        "it only warns"
+        "the quota is warn-only"
     } else {
         "writes are refused at the limit"
     };
     let free = match tight.resource {
-        Resource::History => "Run `kvctl compaction now` and compact by time (kvd \
+        Resource::History => "Run `kvctl compaction now` and enable periodic compaction (kvd \
             --auto-compaction-mode=periodic --auto-compaction-retention=5m)"
             .to_owned(),
         Resource::Bytes | Resource::Keys => {

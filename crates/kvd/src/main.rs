@@ -71,7 +71,7 @@ fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
     match run::run(settings) {
         Ok(run::Exit::Stop) => ExitCode::SUCCESS,
         Ok(run::Exit::Restart) => {
-            info!("starting again to repair the damage");
+            info!("restarting to repair the damage");
             drop(guard);
             eprintln!(
                 "kvd cannot start itself again: {}; start it to repair the damage",

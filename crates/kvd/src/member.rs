@@ -416,7 +416,7 @@ fn events(watch: Watch) -> impl Stream<Item = V2Event> {
         match watch.next().await {
             Ok(event) => event.map(|event| (event, watch)),
             Err(error) => {
-                tracing::error!(%error, "a watch of the v2 API failed");
+                tracing::error!(%error, "a v2 API watch failed");
                 None
             }
         }

@@ -22,7 +22,7 @@ pub fn ready() {
         tracing::error!(
             socket = %name.display(),
             %error,
-            "failed to notify systemd for readiness; serving without. Under systemd, the unit needs \
+            "failed to notify systemd for readiness; serving anyway. Under systemd, the unit needs \
              Type=notify and NotifyAccess=main or all; elsewhere, unset NOTIFY_SOCKET"
         );
     }

@@ -395,7 +395,7 @@ async fn stop(
 /// Turns the member's end into the process's. As in etcd, a removed member ends with success.
 fn outcome(ending: Option<Ending>, stopped: anyhow::Result<()>) -> anyhow::Result<Exit> {
     if let (Some(Ending::Damaged(_) | Ending::Failed(_)), Err(error)) = (&ending, &stopped) {
-        warn!(%error, "the member did not stop in order");
+        warn!(%error, "the member did not stop cleanly");
     }
     match ending {
         Some(Ending::Damaged(_)) => return Ok(Exit::Restart),
@@ -404,7 +404,7 @@ fn outcome(ending: Option<Ending>, stopped: anyhow::Result<()>) -> anyhow::Resul
             remedy = "save a snapshot first if the cluster may lack some of its writes. To join again, move \
                       its data directory away, and use the flags that `kvctl member replace` or \
                       `kvctl member add` has printed",
-            "the member was removed from the cluster and ends"
+            "the member was removed from the cluster and is exiting"
         ),
         None => {}
     }

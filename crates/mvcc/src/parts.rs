@@ -50,7 +50,7 @@ impl OpenStore {
         for thread in std::mem::take(&mut *self.threads.lock()) {
             let name = thread.thread().name().unwrap_or_default().to_owned();
             if thread.join().is_err() {
-                tracing::error!(name, "a thread of the store panicked");
+                tracing::error!(name, "a store thread panicked");
             }
         }
         self.parts.records.close();

@@ -89,7 +89,7 @@ impl Opening {
             if timeout(LEADER_WAIT, led).await.is_err() && !self.awaits_root(member) {
                 warn!(
                     "no leader for {LEADER_WAIT:?}: serving only serializable reads and status; check \
-                     that a majority of the members runs and can be reached"
+                     that a majority of the members is running and reachable"
                 );
                 let _again = self.open.set(());
             }

@@ -146,8 +146,9 @@ impl Server {
                     tracing::warn!(
                         %error,
                         leader = format!("{:x}", self.member.raft.leader()),
-                        "cannot publish this member yet: no quorum of the members answers, or it has not \
-                         caught up; check that the others run and that --initial-cluster names them"
+                        "cannot publish this member yet: no quorum is reachable, or it has not \
+                         caught up; check that the other members are running and that \
+                         --initial-cluster lists them"
                     );
                 }
                 Err(error) => {

@@ -24,7 +24,7 @@ pub fn choose(config: &mut Config) {
         Ok(bytes) => bytes,
         Err(error) => {
             let dir = config.data_dir.display();
-            tracing::warn!(%error, %dir, "cannot measure the disk: the quota is the default");
+            tracing::warn!(%error, %dir, "cannot measure the disk: using the default quota");
             return;
         }
     };

@@ -47,7 +47,10 @@ impl LogContext {
     /// Stores and reports the failure that ends all writing.
     pub(crate) fn fail(&self, why: &str) {
         if self.failed.set(why.to_owned()).is_ok() {
-            tracing::error!(why, "the write-ahead log has failed: this member stops");
+            tracing::error!(
+                why,
+                "the write-ahead log has failed: this member is stopping"
+            );
         }
     }
 }

@@ -306,7 +306,7 @@ async fn an_unread_json_watch_gives_its_memory_back() -> Result<()> {
         kv.put(put(LONG.0, vec![7; LONG.1])).await?;
     }
     wait::until("the memory", Duration::from_secs(60), || async {
-        ensure!(member.log().contains("ended the stream of a slow client"));
+        ensure!(member.log().contains("closed a slow client's stream"));
         ensure!(member.metric("kvd_client_memory_bytes")? == 0.0);
         Ok(())
     })
@@ -334,7 +334,7 @@ async fn a_trickling_upload_gives_its_memory_back() -> Result<()> {
         socket.write_all(&start).await?;
         wait::until("the memory", Duration::from_secs(60), || async {
             let _may_be_ended = socket.try_write(&drip);
-            ensure!(member.log().matches("stream of a slow client").count() >= ended);
+            ensure!(member.log().matches("a slow client's stream").count() >= ended);
             ensure!(member.metric("kvd_client_memory_bytes")? == 0.0);
             Ok(())
         })

@@ -442,7 +442,7 @@ async fn the_doctor_finds_what_is_wrong() -> Result<()> {
         let findings = shell.run("doctor", "")?;
         ensure!(
             findings.starts_with("$ kvctl doctor\nnot checked: ")
-                && findings.ends_with("scrub (--all tells why)\n3 members: nothing was found\n"),
+                && findings.ends_with("scrub (--all shows why)\n3 members: nothing was found\n"),
             "{findings}"
         );
         Ok(())
@@ -472,12 +472,12 @@ async fn the_doctor_finds_what_is_wrong() -> Result<()> {
     let findings = shell.run("doctor", "")?;
     for problem in [
         " is nearly full",
-        "is out of space: the cluster takes no writes",
+        "is out of space: the cluster rejects writes",
         "was added but never started",
-        "the name no-such-host.invalid:2380 is not found",
+        "the name no-such-host.invalid:2380 cannot be resolved",
         "member m2 at",
-        "4 members vote: as many may fail as with 3",
-        "2 of 3 voting members answer: one more failure",
+        "4 voting members tolerate no more failures than 3",
+        "2 of 3 voting members reachable: one more failure",
     ] {
         ensure!(
             findings.contains(problem),
@@ -534,7 +534,7 @@ async fn the_doctor_finds_old_certificates_corruption_and_a_lost_majority() -> R
         member.kill()?;
     }
     wait::until("a member without a leader", LONG, || async {
-        find(&["1 of 3 voting members answer, 2 are needed: nothing can be written"])
+        find(&["1 of 3 voting members reachable, but 2 are needed: nothing can be written"])
     })
     .await
 }

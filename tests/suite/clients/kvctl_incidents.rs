@@ -248,7 +248,7 @@ async fn the_doctor_is_never_green_about_a_backup_that_cannot_begin() -> Result<
     ensure!(!is_ok && !text.contains("nothing was found"), "{text}");
     diagnosis(member, "No such file or directory").await?;
     let (is_ok, text) = run(member, "backup now")?;
-    let has_remedy = text.contains("create a folder") && !text.contains("rpc error");
+    let has_remedy = text.contains("mount or create it") && !text.contains("rpc error");
     ensure!(!is_ok && has_remedy, "{text}");
     std::fs::create_dir(&backup)?;
     diagnosis(member, "nothing was found").await.map(drop)
@@ -373,7 +373,11 @@ async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<(
             }
         }
     });
-    let text = diagnosis(member, "the user root at 127.0.0.1 takes 100 % of the load").await?;
+    let text = diagnosis(
+        member,
+        "the user root at 127.0.0.1 causes 100 % of the load",
+    )
+    .await?;
     ensure!(!text.contains("limit set"), "the only client: {text}");
     ensure!(text.contains("mostly for flood/"), "{text}");
     let overview: serde_json::Value =
@@ -460,7 +464,7 @@ async fn recover_quorum(cluster: &mut Cluster) -> Result<()> {
         unused.number()
     );
     succeed(&cluster.members[0], &mistake)?;
-    let text = diagnosis(&cluster.members[0], "If it is not wanted").await?;
+    let text = diagnosis(&cluster.members[0], "If you no longer need it").await?;
     follow(&cluster.members[0], &text, "never started")?;
 
     for (index, line) in [(1, first), (2, second)] {
@@ -503,7 +507,9 @@ async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explain
     cluster.restart(0).await?;
     let warning = wait::until("the warning", LONG, || async {
         let log = cluster.members[0].log();
-        let line = log.lines().find(|line| line.contains("To close it"));
+        let line = log
+            .lines()
+            .find(|line| line.contains("To turn authentication on"));
         line.map(str::to_owned).context("no warning")
     })
     .await?;
@@ -519,7 +525,7 @@ async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explain
             &cluster.members[0],
             "doctor --user=root:pw --command-timeout=500ms",
         )?;
-        ensure!(text.contains("1 of 3 members run"), "{text}");
+        ensure!(text.contains("1 of 3 members are running"), "{text}");
         ensure!(text.contains(&format!("{:x}", lost.member_id)), "{text}");
         ensure!(text.contains("--force-new-cluster"), "{text}");
         Ok(())

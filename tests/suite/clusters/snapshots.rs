@@ -184,7 +184,7 @@ async fn a_stalled_transfer_gives_way_before_the_store_is_full() -> Result<()> {
         let log = sender.log();
         let size = sender.status().await?.db_size_in_use;
         ensure!(
-            log.contains("cancelled the transfer") && size < QUOTA,
+            log.contains("cancelled a snapshot transfer") && size < QUOTA,
             "{size} bytes: {log}"
         );
         Ok(())
@@ -219,7 +219,7 @@ async fn a_receiver_whose_disk_is_full_says_so_and_gets_it_when_there_is_room() 
         Ok(())
     })
     .await?;
-    for (asked, cause) in [(leader, "m0 cannot catch up"), (0, "its disk lacks room")] {
+    for (asked, cause) in [(leader, "m0 cannot catch up"), (0, "its disk is too full")] {
         wait::until("doctor finds the disk", AGREE, || async {
             let doctor = cluster.members[asked].kvctl(&["doctor"])?;
             let findings = String::from_utf8(doctor.stdout)?;

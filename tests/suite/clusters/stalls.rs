@@ -76,13 +76,20 @@ async fn writes_resume_elsewhere_when_the_leaders_disk_stalls() -> Result<()> {
         "writes resumed only after {took:?}"
     );
     let log = cluster.members[leader].log();
-    ensure!(log.contains("leads only if no other can"), "{log}");
+    ensure!(
+        log.contains("will be leader only if no other member can"),
+        "{log}"
+    );
     let kept = cluster.members[others[0]].status().await?.leader;
     ensure!(kept == new, "the member whose disk stalls asks for nothing");
     std::fs::remove_file(switch)?;
     writers.finish().await?;
     wait::until("it is trusted again", AGREE, || async {
-        ensure!(cluster.members[leader].log().contains("log has recovered"));
+        ensure!(
+            cluster.members[leader]
+                .log()
+                .contains("log's disk has recovered")
+        );
         Ok(())
     })
     .await?;
@@ -109,7 +116,7 @@ async fn when_all_disks_stall_writes_resume_as_soon_as_they_are_well() -> Result
     }
     wait::until("the stall is noticed", AGREE, || async {
         let log = cluster.members[leader].log();
-        ensure!(log.contains("leads only if no other can"));
+        ensure!(log.contains("will be leader only if no other member can"));
         Ok(())
     })
     .await?;

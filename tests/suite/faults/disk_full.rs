@@ -224,7 +224,7 @@ async fn a_member_on_a_full_disk_starts_says_so_and_comes_out_of_it() -> Result<
     cluster.start_all().await?;
     let log = cluster.members[0].log();
     ensure!(
-        log.contains("the disk is nearly full: the member starts"),
+        log.contains("the disk is nearly full: the member will start"),
         "{log}"
     );
     for number in 0..20 {

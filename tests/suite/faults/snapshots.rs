@@ -138,7 +138,7 @@ async fn history_that_a_slow_client_has_held_raises_no_alarm_after_a_restart() -
     }
     wait::until("the advice", SOON, || async {
         let advice = String::from_utf8(member.kvctl(&["doctor"])?.stdout)?;
-        ensure!(advice.contains("waits for a slow client"), "{advice}");
+        ensure!(advice.contains("is waiting for a slow client"), "{advice}");
         ensure!(!advice.contains("Delete"), "{advice}");
         Ok(())
     })
@@ -208,7 +208,7 @@ async fn a_full_member_sends_snapshots_but_lets_none_hold_back_a_compaction() ->
     let slow = open(member).await?;
     compact(member, put_mebibyte(member, 0).await?).await?;
     wait::until("the end of the stream", SOON, || async {
-        ensure!(member.log().contains("ended the stream of a slow client"));
+        ensure!(member.log().contains("closed a slow client's stream"));
         Ok(())
     })
     .await?;

@@ -108,7 +108,7 @@ impl Drop for Guarded {
         if self.damage.get().is_some() {
             mem::forget(engine);
         } else if catch_unwind(AssertUnwindSafe(|| drop(engine))).is_err() {
-            tracing::error!("the engine panicked while it was closed");
+            tracing::error!("the engine panicked while closing");
         }
     }
 }

@@ -307,7 +307,7 @@ impl KeyIndex {
     /// Adds a tombstone from a record, like [`tombstone`](KeyIndex::tombstone).
     pub(crate) fn restore_tombstone(&mut self, revision: Revision) -> Option<(KeyState, i64)> {
         self.tombstone(revision).or_else(|| {
-            tracing::warn!(%revision, "a tombstone of a key that does not exist");
+            tracing::warn!(%revision, "found a tombstone for a key that does not exist");
             None
         })
     }

@@ -234,7 +234,7 @@ impl WriteBack {
         if self.failed.swap(true, Ordering::AcqRel) {
             return;
         }
-        tracing::error!(%error, "the store has failed: it writes nothing more");
+        tracing::error!(%error, "the store has failed and accepts no more writes");
         // First, so that the owner learns the cause before its consequences.
         if let Some(on_fault) = &self.options.on_fault {
             on_fault(error);
@@ -318,7 +318,7 @@ impl WriteBack {
         let threads = std::mem::take(&mut *self.threads.lock());
         for thread in threads {
             if thread.thread().id() != thread::current().id() && thread.join().is_err() {
-                tracing::error!("a thread of the records panicked");
+                tracing::error!("a record storage thread panicked");
             }
         }
         let Some(directory) = self.directory.lock().take() else {

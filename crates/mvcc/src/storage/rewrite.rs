@@ -148,7 +148,7 @@ impl WriteBack {
                 Err(error @ Error::Failed { .. }) => return self.fail(&error),
                 Err(Error::Superseded) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "cannot return the space of compacted records")
+                    tracing::warn!(%error, "cannot reclaim the space of compacted records")
                 }
             }
             self.pause(RETRY);

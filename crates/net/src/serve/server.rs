@@ -77,7 +77,7 @@ impl Serving {
         if timeout(CUT, self.connections.wait()).await.is_err() {
             warn!(
                 connections = self.connections.len(),
-                "connections did not end in time"
+                "connections did not close in time"
             );
         }
         cut

@@ -81,7 +81,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
             tracing::debug!(%error, "the doubt about the log was not resolved");
             return;
         }
-        tracing::info!("the log lacks no committed entry: this member votes again");
+        tracing::info!("the log contains all committed entries: this member votes again");
         context.status.send_modify(|status| status.doubt = None);
         context.allow_elections();
     }
@@ -142,7 +142,7 @@ fn publish(context: &NodeContext, doubt: String) {
         tracing::warn!(
             doubt,
             "this member does not vote for a log that may lack its entries. Start the other \
-             members. If they are lost for good, or a majority has lost entries, restore a backup, \
+             members. If they are permanently lost, or a majority has lost entries, restore a backup, \
              or start the member with the newest log once with --force-new-cluster"
         );
     }

@@ -46,10 +46,11 @@ impl Quorum {
         }
         if is_silent {
             tracing::warn!(
-                "this leader hears nothing from a quorum: it stops its heartbeats so that others can lead"
+                "this leader has lost contact with a quorum: stopping heartbeats so that another \
+                 member can be elected"
             );
         } else {
-            tracing::info!("a quorum answers again, or another member leads");
+            tracing::info!("a quorum is reachable again, or another member is the leader");
         }
     }
 }

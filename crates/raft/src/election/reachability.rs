@@ -41,8 +41,8 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
         since = None;
         tracing::warn!(
             successor = format!("{successor:x}"),
-            "other members cannot connect to this leader, so it hands over: check its peer URLs, its \
-             certificate and the firewall"
+            "other members cannot connect to this leader, so it is handing over leadership: check \
+             its peer URLs, its certificate and the firewall"
         );
         // The successor may be unable to tell this member that it leads.
         if let Err(error) = transfer::transfer_leadership(&context, Some(successor)).await {

@@ -28,13 +28,13 @@ pub(crate) async fn run(context: Arc<NodeContext>, mut stalled: watch::Receiver<
         if is_stalled {
             tracing::error!(
                 limit = ?after,
-                "the disk under the write-ahead log stalls: this member leads only if no other \
-                 can; check the disk, or raise --storage-stall-timeout if it is always so \
+                "the write-ahead log's disk is stalling: this member will be leader only if no other \
+                 member can; check the disk, or raise --storage-stall-timeout if it is always this \
                  slow"
             );
             hand_over(&context, &stalled).await;
         } else {
-            tracing::info!("the disk under the write-ahead log has recovered");
+            tracing::info!("the write-ahead log's disk has recovered");
         }
     }
     // The log's thread has ended, and the node with it.
@@ -49,14 +49,17 @@ async fn hand_over(context: &NodeContext, stalled: &watch::Receiver<bool>) {
             match transfer::transfer_leadership(context, Some(successor)).await {
                 Ok(leader) => {
                     let new_leader = format!("{leader:x}");
-                    tracing::info!(new_leader, "leadership handed over because the disk stalls");
+                    tracing::info!(
+                        new_leader,
+                        "leadership handed over because the disk is stalling"
+                    );
                 }
                 Err(Error::NotLeader { .. }) => {}
                 Err(Error::Stopped { .. }) => return,
                 Err(error) => {
                     tracing::warn!(
                         %error,
-                        "cannot hand over leadership although the disk stalls"
+                        "cannot hand over leadership although the disk is stalling"
                     );
                 }
             }

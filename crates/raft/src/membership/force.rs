@@ -53,9 +53,9 @@ pub(crate) async fn alone(
     tracing::warn!(
         member = format!("{:x}", member.id),
         removed = ?others,
-        "--force-new-cluster: this member is now the only one; never start the removed members \
-         again with their old data. It may hold writes that this member lacks, so save a snapshot of each \
-         with `kvutl snapshot save` before you replace it"
+        "--force-new-cluster: this member is now the only one; never start the removed members again \
+         with their old data. That data may contain writes that this member lacks, so save a \
+         snapshot of each with `kvutl snapshot save` before you replace it"
     );
     Ok(())
 }

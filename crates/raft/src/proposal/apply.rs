@@ -249,7 +249,7 @@ impl Applier {
 
     /// Publishes a fault. openraft stops when it gets the error.
     fn fault(&self, fault: &Fault) -> io::Error {
-        tracing::error!(%fault, "the state machine has failed: this member stops");
+        tracing::error!(%fault, "the state machine has failed: this member is stopping");
         self.status
             .send_modify(|status| status.fail(fault.to_string()));
         io::Error::other(fault.to_string())

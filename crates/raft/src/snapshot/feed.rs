@@ -87,8 +87,9 @@ pub(crate) async fn cancellation<T>(peer: &Peer, reading: &tasks::Task<T>) -> St
         if !reading.is_finished() {
             tracing::warn!(
                 peer = format!("{:x}", peer.id),
-                "cancelled the transfer of a snapshot, because the store is full and a compaction waits for \
-                 it. It begins again. If that repeats, raise --quota-backend-bytes or remove the member"
+                "cancelled a snapshot transfer, because the store is full and the transfer was \
+                 blocking a compaction. The transfer will restart. If this keeps happening, raise \
+                 --quota-backend-bytes or remove the member"
             );
             return internal("snapshot: the sender has cancelled it");
         }

@@ -88,7 +88,7 @@ impl Receiver {
             free,
             wanted,
             "cannot receive a snapshot because the disk is too full: free some space; nothing is lost, \
-             and the leader tries again"
+             and the leader will retry"
         );
         Err(format!(
             "snapshot: the disk needs {wanted} free bytes and has {free}"
@@ -227,8 +227,8 @@ impl Partial {
         self.intake.finish().await.map_err(failed)?.map_err(|error| {
             tracing::error!(
                 %error,
-                "cannot receive a snapshot: free some space if the disk is full, or check the network if the data is \
-                 corrupt; nothing is lost, and the leader sends it again"
+                "cannot receive a snapshot: free some space if the disk is full, or check the \
+                 network if the data is corrupt; nothing is lost, and the leader will send it again"
             );
             failed(error)
         })

@@ -338,7 +338,7 @@ impl Peer {
                 sender = sender.map(tracing::field::display),
                 lost = what,
                 "the disk of a member was replaced by an older copy, or loses synced data. If the \
-                 sender is another host, it is a clone: only stop that. Otherwise replace the \
+                 sender is another host, it is a clone: just stop the clone. Otherwise replace the \
                  member: `kvctl member replace {peer}` does that, and prints the flags for its next start"
             );
         }
@@ -363,7 +363,10 @@ impl Peer {
             return;
         }
         if self.log_limit.clear("failed") {
-            tracing::info!(peer = format!("{:x}", self.id), "a member answers again");
+            tracing::info!(
+                peer = format!("{:x}", self.id),
+                "a member is reachable again"
+            );
         }
         if !self.gone.load(Ordering::Relaxed) {
             *self.last_answer.lock() = Some(Instant::now());
@@ -520,7 +523,7 @@ impl Peer {
                     peer,
                     ?round_trip,
                     "the network is too slow for --heartbeat-interval and --election-timeout: \
-                     requests wait longer than necessary, and leadership may change without need; \
+                     requests wait longer than necessary, and leadership may change unnecessarily; \
                      start every member with --heartbeat-interval={heartbeat} \
                      --election-timeout={election}"
                 );
@@ -529,7 +532,7 @@ impl Peer {
                 tracing::info!(
                     peer,
                     ?round_trip,
-                    "the network is fast enough for the flags again"
+                    "the network is fast enough for the configured timeouts again"
                 );
             }
             None => {}

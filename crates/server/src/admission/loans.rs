@@ -119,7 +119,7 @@ impl Claim {
                 .idle_since
                 .map(|it| tracing::field::debug(it.elapsed())),
             error = self.resource.error().message(),
-            "ended the stream of a slow client"
+            "closed a slow client's stream"
         );
     }
 }

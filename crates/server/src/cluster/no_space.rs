@@ -100,7 +100,7 @@ impl Monitor {
                 disk = %room.path.display(),
                 free = room.free,
                 reserve = room.reserve,
-                "the disk is nearly full: this member will stop, and the others go on without it. \
+                "the disk is nearly full: this member will stop, and the others will continue without it. \
                  Free some space or enlarge the disk"
             );
         }
@@ -186,7 +186,11 @@ impl Monitor {
         member.propose(Request::Alarm(alarm)).await?;
         let member_id = format!("{member_id:x}");
         let size = member.store.size();
-        tracing::info!(member_id, size, "there is room again: disarmed NOSPACE");
+        tracing::info!(
+            member_id,
+            size,
+            "space is available again: disarmed NOSPACE"
+        );
         Ok(())
     }
 

@@ -51,7 +51,7 @@ pub fn set_up<'a>(member: &'a MemberContext, password: &'a Secret) -> BoxFuture<
                 }
                 Err(error) => tracing::warn!(
                     %error,
-                    "cannot set up the user root; check that a quorum of the members runs"
+                    "cannot set up the root user; check that a quorum of the members is running"
                 ),
             }
             tokio::time::sleep(RETRY).await;
@@ -84,7 +84,7 @@ async fn take_step(member: &MemberContext, password: &Secret) -> Result<bool> {
     };
     member.propose(request).await?;
     if step == Step::Enable {
-        tracing::info!("authentication is on: root has the password of ETCD_ROOT_PASSWORD");
+        tracing::info!("authentication is on: the root password was set from ETCD_ROOT_PASSWORD");
     }
     Ok(true)
 }
@@ -122,8 +122,8 @@ pub fn warn_if_open(auth: &Auth, upstream: &UpstreamLink) {
         None => "kvctl user add root",
     };
     tracing::warn!(
-        "authentication is off, so this cluster is open to everyone who reaches it: ETCD_ROOT_PASSWORD \
-         acts only on a new cluster. To close it, run `{user}`, `kvctl user grant-role root root` and \
-         `kvctl auth enable`"
+        "authentication is off, so this cluster is open to everyone who reaches it: \
+         ETCD_ROOT_PASSWORD applies only to a new cluster. To turn authentication on, run `{user}`, \
+         `kvctl user grant-role root root` and `kvctl auth enable`"
     );
 }

@@ -131,14 +131,14 @@ fn disk_space(name: &str, node: &Node, space: &Space) -> Condition {
         return Condition::bad(
             "disk_space",
             format!("{name} cannot catch up: its disk needs {wanted} free to receive the store"),
-            "Free some space on it, or enlarge it.",
+            "Free some space on the disk, or enlarge it.",
         );
     }
     match space.is_nearly_full() {
         Ok(is_full) => Condition::checked(
             "disk_space",
             is_full.then(|| format!("a disk of {name} is nearly full")),
-            "Free some space on it, or enlarge it. The member's log names the disk.",
+            "Free some space on the disk, or enlarge it. The member's log shows which disk is affected.",
         ),
         Err(error) => {
             Condition::unknown("disk_space", format!("the free space is unknown: {error}"))
@@ -153,7 +153,7 @@ fn certificate_files(name: &str, metrics: &Metrics) -> impl Iterator<Item = Cond
         Condition::bad(
             &format!("{port}_certificates"),
             format!("{name} cannot use the changed TLS files of its {port} port, and keeps the old ones"),
-            "Correct the files. The member's log has the reason.",
+            "Correct the files. The member's log shows the reason.",
         )
     })
 }
@@ -163,7 +163,7 @@ fn log(name: &str, node: &Node) -> Condition {
     Condition::checked(
         "log",
         doubt.map(|doubt| format!("{name} is in doubt: {doubt}")),
-        "Start the other members. If they are lost for good, or a majority has lost entries, restore a \
+        "Start the other members. If they are permanently lost, or a majority has lost entries, restore a \
          backup, or start the member with the newest log once with --force-new-cluster.",
     )
 }
@@ -174,10 +174,10 @@ fn panics(name: &str) -> Condition {
         "panics",
         (panics > 0).then(|| {
             format!(
-                "{name} has had {} since its start",
+                "{name} has had {} since it started",
                 counted(panics, "panic")
             )
         }),
-        "This is a bug in kvd. Report it with the lines \"panic:\" of the member's log.",
+        "This is a bug in kvd. Report it with the \"panic:\" lines from the member's log.",
     )
 }

@@ -78,7 +78,7 @@ async fn send(call: Call, export: Export, sender: mpsc::Sender<Bytes>) -> Result
         error = recalled => return Err(Error::Peer(Box::new(error))),
     };
     if let Err(error) = sent {
-        tracing::warn!(total_bytes, %error, "a snapshot was cut off");
+        tracing::warn!(total_bytes, %error, "a snapshot download was interrupted");
         return Err(Error::Backup(format!("the snapshot was cut off: {error}")));
     }
     let took = started.elapsed();

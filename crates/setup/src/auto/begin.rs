@@ -365,7 +365,7 @@ impl<'a> Bootstrapper<'a> {
                     tracing::info!(
                         cluster_id = format!("{cluster_id:x}"),
                         local_member_id = format!("{member_id:x}"),
-                        "joins the running cluster"
+                        "joining the running cluster"
                     );
                     return Ok(Some(Bootstrapped::Joined {
                         cluster_id,
@@ -384,7 +384,9 @@ impl<'a> Bootstrapper<'a> {
                     .set_phase(Phase::Refused, &format!("{to}, which refuses: {reason}"));
             }
             Ok(JoinReply::Renew) => {
-                tracing::info!("this disk was a member before: it joins with a new identity");
+                tracing::info!(
+                    "this disk belonged to a former member: joining with a new identity"
+                );
                 self.disk.renew()?;
                 let nonce = self.disk.nonce();
                 self.board.set_answer(|answer| {

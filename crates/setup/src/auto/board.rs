@@ -82,7 +82,7 @@ impl StatusBoard {
     fn json(value: &impl serde::Serialize) -> String {
         serde_json::to_string(value).unwrap_or_else(|error| {
             // Texts and numbers always become JSON, so this does not happen.
-            tracing::error!(%error, "an answer cannot be encoded");
+            tracing::error!(%error, "a response cannot be encoded");
             "{}".to_owned()
         })
     }

@@ -22,7 +22,7 @@ impl MemberPeer {
 
 fn json(value: &impl serde::Serialize) -> String {
     serde_json::to_string(value).unwrap_or_else(|error| {
-        tracing::error!(%error, "an answer cannot be encoded");
+        tracing::error!(%error, "a response cannot be encoded");
         "{}".to_owned()
     })
 }

@@ -84,7 +84,7 @@ pub async fn members(
             }
             Err(error) => {
                 let error = format!("error querying DNS SRV records for _{service} {error}");
-                warn!(service, error, "found no records of the first members");
+                warn!(service, error, "found no records for the initial members");
                 failures.push(error);
             }
         }

@@ -59,7 +59,7 @@ pub(super) async fn compare(
             VersionMatch::Incompatible
         }
         Err(failures) => {
-            warn!(failures, "no member told the cluster's version");
+            warn!(failures, "no member reported the cluster's version");
             VersionMatch::Unknown
         }
     }

@@ -180,7 +180,7 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
     }
     if (Reader { given }).bool("unsafe-no-fsync") {
         given.note(|| {
-            warn!("--unsafe-no-fsync: a power cut may lose acknowledged writes, or this member");
+            warn!("--unsafe-no-fsync: a power cut may lose acknowledged writes or leave this member unusable");
         });
     }
     let limit = settings.member.request_bytes_max;
@@ -188,7 +188,7 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
         given.note(move || {
             warn!(
                 limit,
-                "--max-request-bytes is too large and is cut to the limit"
+                "--max-request-bytes is too large and was reduced to the maximum"
             )
         });
     }

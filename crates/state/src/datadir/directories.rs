@@ -65,8 +65,8 @@ pub fn create(dirs: &[&Path], durable: bool) -> Result<()> {
                 directory = %dir.display(),
                 permission = format!("{mode:03o}"),
                 recommended = format!("{MODE:03o}"),
-                "the directory exists with another permission than recommended to prevent \
-                 possible unprivileged access to the data"
+                "the directory's permissions differ from the recommended ones, which may allow \
+                 unprivileged access to the data"
             );
         }
         if durable {

@@ -53,8 +53,8 @@ pub fn resolve(config: &mut Config) -> Result<()> {
     }
     config.force_new_cluster = false;
     tracing::warn!(
-        "--force-new-cluster is ignored, because it has acted at an earlier start: remove it. To force \
-         another new cluster, start once without it"
+        "--force-new-cluster is ignored, because it already took effect at an earlier start: remove \
+         it. To force another new cluster, start once without it"
     );
     Ok(())
 }

@@ -108,7 +108,7 @@ pub fn check(config: &Config, applied: Option<u64>, has_peers: bool) -> Result<(
 /// prevent a start.
 pub fn record_start(config: &Config) {
     if let Err(error) = record(&config.member_dir(), config.wal_dir.as_deref()) {
-        tracing::warn!(%error, "the directory of the write-ahead log cannot be written down");
+        tracing::warn!(%error, "cannot record the location of the write-ahead log");
     }
 }
 

@@ -149,7 +149,7 @@ impl Space {
                 disk = %room.path.display(),
                 free = room.free,
                 reserve = room.reserve,
-                "the disk is nearly full: the member starts, and refuses puts. Free some space, or \
+                "the disk is nearly full: the member will start, but will reject puts. Free some space, or \
                  delete keys and run `kvctl compaction now`"
             );
         }

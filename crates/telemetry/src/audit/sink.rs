@@ -177,7 +177,7 @@ impl Writer {
         if self.reported.is_none_or(|at| at.elapsed() >= REPORT) {
             self.reported = Some(Instant::now());
             let lost = self.lost;
-            tracing::error!(lost, "lines of the audit log were lost, because {reason}");
+            tracing::error!(lost, "audit log lines were lost, because {reason}");
         }
     }
 
@@ -200,7 +200,7 @@ impl Writer {
                 self.is_cut = false;
             }
             Err(error) => {
-                tracing::error!(%error, "the audit log cannot be opened again after a rotation")
+                tracing::error!(%error, "the audit log cannot be reopened after a rotation")
             }
         }
     }

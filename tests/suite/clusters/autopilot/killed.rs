@@ -41,7 +41,7 @@ async fn a_member_killed_at_each_step_of_joining_gets_there() -> Result<()> {
     set.show(&[0, 1, 2, 3])?;
     for line in [
         // The member was added and knows its ID.
-        "joins the running cluster",
+        "joining the running cluster",
         // The ID is on its disk, and its log begins.
         "starting a member",
         " elected leader ",
@@ -69,14 +69,17 @@ async fn a_member_killed_at_each_step_of_joining_gets_there() -> Result<()> {
 /// The steps of leaving. Two members leave at once, and each is killed at one of the steps.
 const LEAVING: [[&str; 2]; 3] = [
     [
-        "this member leaves the cluster for good",
+        "this member is leaving the cluster permanently",
         "\"action\":\"leave\"",
     ],
     [
         "received signal; shutting down...",
         "leadership handed over",
     ],
-    ["the member has stopped", "this member leaves the cluster"],
+    [
+        "the member has stopped",
+        "this member is leaving the cluster",
+    ],
 ];
 
 #[tokio::test]

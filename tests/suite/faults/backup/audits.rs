@@ -202,7 +202,7 @@ async fn a_member_that_stops_uploads_its_last_changes_or_warns() -> Result<()> {
     ensure!(
         cluster.members[0]
             .log()
-            .contains("the backup lacks its last changes")
+            .contains("before its last changes were backed up")
     );
     Ok(())
 }

@@ -47,7 +47,11 @@ async fn reads_and_entries_get_damaged_records_from_peers_without_a_restart() ->
     for member in &cluster.members {
         wait::until("all keys", SOON, || read_all(member)).await?;
         until_repaired(member, 1).await?;
-        ensure!(!member.log().contains("starting again"), "{}", member.log());
+        ensure!(
+            !member.log().contains("restarting to repair"),
+            "{}",
+            member.log()
+        );
     }
     stop_all(&mut cluster).await?;
     for member in &cluster.members {

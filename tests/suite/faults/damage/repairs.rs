@@ -178,7 +178,7 @@ async fn the_doctor_names_a_member_in_repair_and_its_remedy_ends_the_repair() ->
         })
         .await?;
         ensure!(!findings.contains("--force-new-cluster"), "{findings}");
-        let steps = "Start the other members, and check that it reaches their peer URLs.";
+        let steps = "Start the other members, and check that it can reach their peer URLs.";
         let (_, rest) = findings.split_once(steps).context("the remedy")?;
         again = format!("! {}", printed::command(rest, "kvctl")?);
     }

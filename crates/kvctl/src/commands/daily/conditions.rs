@@ -116,7 +116,7 @@ fn of_features(name: &str, metrics: &Metrics) -> impl Iterator<Item = Condition>
         Condition::bad(
             "backup",
             cause,
-            "`kvctl backup status` on each member tells the last failure.",
+            "`kvctl backup status` on each member shows the last failure.",
         )
     });
     let migration = (metrics.sum("kvd_follow_trouble") > 0.0).then(|| {
@@ -124,7 +124,7 @@ fn of_features(name: &str, metrics: &Metrics) -> impl Iterator<Item = Condition>
         Condition::bad(
             "migration",
             cause,
-            "`kvctl follow status` tells the reason.",
+            "`kvctl follow status` shows the reason.",
         )
     });
     backup.into_iter().chain(migration)

@@ -283,12 +283,12 @@ fn notes(contacts: &[Contact], reports: &[MemberReport], findings: &[Finding]) -
     for contact in contacts {
         let name = contact.name();
         let urls = contact.member.client_ur_ls.join(", ");
-        let unreachable = format!("{name} runs, but {urls} is not reachable from here");
+        let unreachable = format!("{name} is running, but {urls} is not reachable from here");
         notes.extend(match (&contact.presence, receiving(contact)) {
             (_, Some(receiving)) => Some(receiving.to_string()),
             (Presence::Connected, _) => Some(format!("{unreachable}: it is not checked")),
             (Presence::Answers(_), _) if contact.url.is_none() && !urls.is_empty() => Some(
-                format!("{unreachable}: it was asked through another member"),
+                format!("{unreachable}: it was checked through another member"),
             ),
             _ => None,
         });
@@ -296,7 +296,7 @@ fn notes(contacts: &[Contact], reports: &[MemberReport], findings: &[Finding]) -
     let without_metrics = reports.iter().filter(|it| it.metrics.0.is_empty());
     notes.extend(without_metrics.map(|report| {
         let name = report.view.name();
-        format!("{name} shows no metrics: its disks, network and certificates are not checked")
+        format!("{name} exposes no metrics: its disks, network and certificates are not checked")
     }));
     let unchecked: BTreeSet<&str> = unknown(reports)
         .filter(|condition| {
@@ -308,7 +308,7 @@ fn notes(contacts: &[Contact], reports: &[MemberReport], findings: &[Finding]) -
         .collect();
     if !unchecked.is_empty() {
         let names = Vec::from_iter(unchecked).join(", ");
-        notes.push(format!("not checked: {names} (--all tells why)"));
+        notes.push(format!("not checked: {names} (--all shows why)"));
     }
     notes
 }

@@ -61,7 +61,7 @@ pub async fn periodic(member: Arc<MemberContext>) {
             continue;
         }
         if let Err(error) = check_all(&member).await {
-            tracing::warn!(%error, "the check for corruption failed");
+            tracing::warn!(%error, "the corruption check failed");
         }
     }
 }
@@ -102,7 +102,7 @@ pub async fn compaction(member: Arc<MemberContext>) {
             continue;
         }
         if let Err(error) = check_compactions(&member, &mut checked).await {
-            tracing::warn!(%error, "the check of compactions failed");
+            tracing::warn!(%error, "the compaction hash check failed");
         }
     }
 }
@@ -168,7 +168,7 @@ pub(crate) async fn alarm(member: &MemberContext, id: u64, what: &str) -> Result
     tracing::error!(
         member = format!("{id:x}"),
         what,
-        "the data of members differs: raising CORRUPT, which stops writes; find out which member is \
+        "the members' data differs: raising CORRUPT, which stops writes; find out which member is \
          right, replace the others, and disarm the alarm"
     );
     let request = AlarmRequest {

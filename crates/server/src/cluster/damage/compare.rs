@@ -119,7 +119,7 @@ pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
                     match finding(&error) {
                         Some(damage) => return damage,
                         None => {
-                            tracing::warn!(%error, "members differ, and no data has a majority")
+                            tracing::warn!(%error, "the members' data differs, and no majority agrees")
                         }
                     }
                 }
@@ -139,7 +139,7 @@ async fn handle_tie(monitor: &Arc<Monitor>, ties: u32) -> Result<()> {
     let member = &monitor.member;
     if !member.tie.is_checked.load(Ordering::Relaxed) {
         tracing::warn!(
-            "the data of members differs, and none has a majority: checking the own files"
+            "the members' data differs, and no majority agrees: checking this member's files"
         );
         scrub(monitor, Speed::Full).await?;
         member.tie.is_checked.store(true, Ordering::Relaxed);

@@ -86,7 +86,7 @@ fn record(monitor: &Monitor, store: &Store) {
         for damage in &findings.problems {
             tracing::error!(
                 damage,
-                "found damage: this member goes on, and rewrites the segment"
+                "found damage: this member keeps serving and rewrites the segment"
             );
             checks.findings += 1;
             checks.last_finding = Some((now, DamageKind::Store));

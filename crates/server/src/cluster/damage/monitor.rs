@@ -69,7 +69,7 @@ impl Monitor {
         let confirming =
             blocking(move || Ok(monitor.update(|checks, _| checks.unconfirmed_repairs = 0)));
         if let Err(error) = confirming.await {
-            tracing::warn!(%error, "cannot record that the repair has helped");
+            tracing::warn!(%error, "cannot record that the repair succeeded");
         }
     }
 
@@ -80,8 +80,8 @@ impl Monitor {
             self.member.config.name,
             date(time)
         );
-        let remedy = "Restart the clients that have seen later revisions. If you have not put a copy back, the \
-                      disk has lost writes: replace it.";
+        let remedy = "Restart the clients that have seen later revisions. If you did not restore \
+                      these files from a copy, the disk has lost writes: replace it.";
         Some(if (0..RECENT).contains(&(unix_seconds() - time)) {
             Condition::bad("damage", text, remedy)
         } else {
@@ -95,7 +95,7 @@ impl Monitor {
             return Condition::bad(
                 "scrub",
                 format!("the scrub of {name} is overdue"),
-                "See the lines \"scrub\" in its log.",
+                "Search the member's log for \"scrub\".",
             );
         }
         match self.checks.lock().last_scrub {
@@ -145,8 +145,8 @@ impl Monitor {
             Condition::bad(
                 "damage",
                 text,
-                "The member needs no command. Check its disk and memory, and replace them if this happens \
-                 again. The line \"found damage\" in its log has the details.",
+                "No manual repair is needed. Check the member's disk and memory, and replace them if \
+                 this happens again. The line \"found damage\" in its log has the details.",
             )
         } else {
             Condition::noted("damage", text)

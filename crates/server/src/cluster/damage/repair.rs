@@ -201,7 +201,7 @@ impl<'a> Repair<'a> {
             if tries_own_files && self.marker.damage.is_of_read && self.mend_own_files().await? {
                 tracing::warn!(
                     fetched_records = self.patches.len(),
-                    "the member's own files pass their check: it goes on with them"
+                    "the member's own files passed verification: continuing with them"
                 );
                 return Ok(self.patches);
             }

@@ -62,7 +62,7 @@ pub(crate) async fn send(
         let reader = off_thread(&member.store, |store| Ok(store.snapshot()?)).await?;
         tracing::info!(
             to = format!("{to:x}"),
-            "sending the store to a member that repairs its own"
+            "sending the store to a member that is being repaired"
         );
         member
             .node

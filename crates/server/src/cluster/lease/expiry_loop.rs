@@ -136,7 +136,7 @@ async fn revoke_expired(member: &MemberContext, term: u64) {
         _ => {
             tracing::warn!(
                 leases = expired.len(),
-                "not revoking expired leases: this member cannot confirm that it leads"
+                "not revoking expired leases: this member cannot confirm that it is the leader"
             );
             return;
         }
@@ -183,7 +183,7 @@ async fn checkpoint(member: &MemberContext, term: u64) {
         if let Err(error) = proposed.await {
             // The next checkpoint follows after one interval. A new leader grants more time until
             // then.
-            tracing::warn!(%error, "the remaining times of leases could not be replicated");
+            tracing::warn!(%error, "the remaining lease TTLs could not be replicated");
             return;
         }
         drop(gate);

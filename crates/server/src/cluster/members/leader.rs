@@ -129,7 +129,7 @@ pub(super) fn check_quorum(
         tracing::warn!(
             ?change,
             %error,
-            "refused a change of the members that would endanger the quorum"
+            "refused a membership change that would endanger the quorum"
         );
     }
     Ok(checked?)
@@ -176,7 +176,7 @@ async fn leave(node: &Node) -> Result<Done> {
             let new_leader = format!("{leader:x}");
             tracing::info!(
                 new_leader,
-                "leadership handed over: this member is to be removed"
+                "leadership handed over: this member is being removed"
             );
             Err(WireError::NotLeader.into())
         }
@@ -198,7 +198,7 @@ async fn wait_for_vote(member: &MemberContext, id: u64) {
     if timeout(VOTE_PATIENCE, is_voter).await.is_err() {
         tracing::warn!(
             member = format!("{id:x}"),
-            "a promoted member has not caught up; it gets its vote when it has"
+            "a promoted member has not caught up; it will become a voter once it does"
         );
     }
 }

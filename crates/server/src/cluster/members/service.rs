@@ -35,7 +35,7 @@ pub(super) async fn ask(node: &Node, leader: u64, change: &Change) -> Result<Don
         Err(status) => Err(match WireError::of(&status) {
             Some(error) => error.into(),
             None if std::error::Error::source(&status).is_some() => {
-                tracing::warn!(error = %status, "lost the leader's answer to a change of members");
+                tracing::warn!(error = %status, "lost the leader's response to a membership change");
                 WireError::TimeoutDueToConnectionLost.into()
             }
             None => Error::Peer(Box::new(status)),

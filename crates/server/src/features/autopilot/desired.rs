@@ -70,7 +70,7 @@ impl Desired {
                     tracing::info!(
                         desired_replicas = count,
                         source = source.name(),
-                        "the wanted number of members has changed"
+                        "the desired number of members has changed"
                     );
                 }
                 *last = DesiredReading {
@@ -84,7 +84,7 @@ impl Desired {
                         source = source.name(),
                         error,
                         last_known = last.count,
-                        "the wanted number of members cannot be read"
+                        "the desired number of members cannot be read"
                     );
                 }
                 last.error = Some(error);

@@ -42,7 +42,7 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
         tracing::info!(
             desired_replicas = desired,
             name,
-            "this member stops and stays in the cluster"
+            "this member is stopping but remains in the cluster"
         );
         return false;
     }
@@ -50,7 +50,7 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
     tracing::info!(
         reason = why,
         name,
-        "this member leaves the cluster for good"
+        "this member is leaving the cluster permanently"
     );
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -71,7 +71,8 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
                 if !goes_for_good(autopilot, name, desired, first) {
                     tracing::info!(
                         name,
-                        "this member stops and stays in the cluster, because another one has left"
+                        "this member is stopping but remains in the cluster, because another member \
+                         has left"
                     );
                     return false;
                 }

@@ -29,7 +29,7 @@ impl Backup {
                 return Condition::unknown(NAME, "the destination is being checked");
             }
             (Restorability::Unknown, None) => {
-                return Condition::unknown(NAME, "the destination was not checked so far");
+                return Condition::unknown(NAME, "the destination has not been checked yet");
             }
             (Restorability::Broken { cause, since }, None) if since.elapsed() < GRACE => {
                 return Condition::unknown(NAME, cause);
@@ -43,7 +43,7 @@ impl Backup {
         Condition::bad(
             NAME,
             format!("the newest state cannot be restored from the backup: {cause}"),
-            format!("This lasts until a new full backup is uploaded. {CHECK_DESTINATION}"),
+            format!("This persists until a new full backup is uploaded. {CHECK_DESTINATION}"),
         )
     }
 
@@ -59,7 +59,7 @@ impl Backup {
                 Condition::bad(NAME, "the verification of the backup is overdue", remedy)
             }
             "" if state.proved == 0 => {
-                Condition::unknown(NAME, "the backup was not verified so far")
+                Condition::unknown(NAME, "the backup has not been verified yet")
             }
             "" => Condition::good(NAME),
             failure => Condition::bad(
@@ -90,7 +90,7 @@ impl Backup {
             state.full_uploaded > 0 && age(state.full_uploaded) > 2 * FULL_AGE + OVERDUE;
         let overdue = is_overdue.then(|| {
             format!(
-                "the last full backup is of {}",
+                "the last full backup dates from {}",
                 kvd_backup::time(state.full_uploaded)
             )
         });
@@ -106,9 +106,10 @@ impl Backup {
             Condition::checked("backup_full", overdue, CHECK_DESTINATION),
             Condition::checked(
                 "backup_writers",
-                (branches > 0).then(|| "a clone of this cluster writes to its backup".to_owned()),
-                "Give the clone another --backup-to. A restore asks for --branch: `kvctl backup status` tells \
-                 that of this cluster.",
+                (branches > 0)
+                    .then(|| "a clone of this cluster is writing to the same backup".to_owned()),
+                "Give the clone a different --backup-to. A restore will require --branch: `kvctl \
+                 backup status` shows this cluster's branch.",
             ),
         ];
         conditions.extend(
@@ -129,7 +130,7 @@ impl Reporter for Backup {
             }
             Some(_) => vec![Condition::unknown(
                 "backup_age",
-                "the backup waits for the copy of the source cluster",
+                "the backup is waiting for the source cluster to be copied",
             )],
         }
     }

@@ -78,7 +78,7 @@ impl Backup {
         tracing::info!(to = %settings.to, interval = ?settings.interval, "this member takes part in backups");
         let threads = match Threads::start(running) {
             Ok(threads) => threads,
-            Err(error) => return tracing::error!(%error, "cannot start the threads of the backup"),
+            Err(error) => return tracing::error!(%error, "cannot start the backup threads"),
         };
         self.status.note_start();
         let uploader = Arc::new(Uploader::new(Arc::clone(&self), settings, &threads));

@@ -162,7 +162,7 @@ impl<'a> Monitor<'a> {
                 .is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL)
         {
             // This is no failure of the backup: a bucket may keep objects for a time.
-            tracing::warn!(%error, "expired objects of the backup cannot be removed; trying again");
+            tracing::warn!(%error, "expired backup objects cannot be removed; trying again");
             self.warned = Some(Instant::now());
         }
     }
@@ -181,7 +181,7 @@ impl<'a> Monitor<'a> {
         if !self.has_set_owner {
             match self.uploader.set_owner(self.auditor.history()).await {
                 Ok(()) => self.has_set_owner = true,
-                Err(error) => tracing::warn!(%error, "cannot note --backup-owner; trying again"),
+                Err(error) => tracing::warn!(%error, "cannot record --backup-owner; trying again"),
             }
         }
     }

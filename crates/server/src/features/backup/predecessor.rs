@@ -116,10 +116,11 @@ impl Backup {
                  backup history {history}"
             ),
             format!(
-                "That history may be the last copy of these writes, so it does not expire, and a restore \
-                 asks which one to take. Save it with `kvutl restore {choice} --to-file=lost.db`, and put \
-                 back what you need. Once that file is safe, `kvutl backup delete {choice}` ends this \
-                 finding. If the old cluster still runs, give this one another --backup-to instead."
+                "That history may be the last copy of these writes, so it does not expire, and a \
+                 restore asks which history to use. Save it with `kvutl restore {choice} \
+                 --to-file=lost.db`, and put back what you need. Once that file is safe, `kvutl \
+                 backup delete {choice}` clears this finding. If the old cluster is still running, \
+                 give this cluster a different --backup-to instead."
             ),
         )
     }
@@ -143,13 +144,13 @@ impl Backup {
             NAME,
             cause,
             format!(
-                "If that cluster was lost, stop all members and move their data directories away: they have \
-                 the writes since this start. Start a single member, or \
-                 all with autopilot, with `--restore-from={url} --restore-history={history}`. Otherwise run \
-                 `kvutl restore {url} --history={history} {flags}` for each member, with its own name, URLs \
-                 and directories. On Kubernetes, run \
-                 `deploy/k8s/restore-cluster.sh {url} --history={history}`. If it was not lost, give this \
-                 cluster another --backup-to. If its backup is not needed, remove that with \
+                "If that cluster was lost, stop all members and move their data directories away: \
+                 they contain the writes made since this start. Then start a single member (with \
+                 autopilot, all members) with `--restore-from={url} --restore-history={history}`. \
+                 Otherwise run `kvutl restore {url} --history={history} {flags}` for each member, \
+                 with its own name, URLs and directories. On Kubernetes, run \
+                 `deploy/k8s/restore-cluster.sh {url} --history={history}`. If it was not lost, give \
+                 this cluster a different --backup-to. If its backup is not needed, remove it with \
                  `kvutl backup delete {url} --history={history}`."
             ),
         )

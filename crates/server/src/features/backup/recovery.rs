@@ -201,8 +201,8 @@ impl Recovery {
                 tracing::warn!(
                     chosen = history.name,
                     passed_over = %older,
-                    "the chosen history has replaced another one. If it is that of a drill, restore again \
-                     with --restore-history"
+                    "the chosen history has replaced another one. If it comes from a restore drill, \
+                     restore again with --restore-history"
                 );
             }
         }

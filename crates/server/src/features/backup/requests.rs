@@ -65,7 +65,7 @@ impl Backup {
         };
         tracing::warn!(
             error,
-            "the member stops, and the backup lacks its last changes"
+            "the member is stopping before its last changes were backed up"
         );
     }
 

@@ -231,7 +231,7 @@ impl Status {
             let cause = finding
                 .problem()
                 .unwrap_or_else(|| "the key has changed".to_owned());
-            tracing::warn!(cause, "the backup needs a new full backup");
+            tracing::warn!(cause, "a new full backup is needed");
         }
         let same = last
             .take()

@@ -148,8 +148,9 @@ impl Uploader {
             tracing::warn!(
                 history = state.history,
                 member = format!("{:x}", state.member),
-                "the destination of this member lacks the history that the other one uploads to, so a new one \
-                 begins. Name a destination that all members share with --backup-to"
+                "starting a new history, because this member's destination does not contain the \
+                 history that another member uploads to. Set --backup-to to a destination that all \
+                 members share"
             );
             return self.begin_chain(state, true).await;
         }
@@ -335,7 +336,7 @@ impl Uploader {
         tracing::info!(
             history,
             revision = segment.revision,
-            "a backup begins with a full backup"
+            "starting the backup with a full backup"
         );
         self.finish_full(full, &history).await
     }

@@ -42,8 +42,10 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
             continue;
         }
         match compare(migration, source).await {
-            Err(error) => tracing::warn!(%error, "the copy of the other cluster is not confirmed"),
-            Ok(()) => tracing::info!("the copy equals the other cluster"),
+            Err(error) => {
+                tracing::warn!(%error, "the copy could not be verified against the source");
+            }
+            Ok(()) => tracing::info!("the copy matches the source cluster"),
         }
         pause = INTERVAL_MIN.max(Duration::from_secs(migration.member.store.size() / RATE));
     }

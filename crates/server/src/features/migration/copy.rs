@@ -156,7 +156,7 @@ async fn run_tasks(migration: &Migration, source: &SourceCluster) {
             let reason = error.to_string();
             let before = std::mem::replace(&mut *migration.notes.obstacle.lock(), reason.clone());
             if reason != before {
-                tracing::warn!(reason, "the other cluster cannot be followed; trying again");
+                tracing::warn!(reason, "cannot follow the source cluster; trying again");
             }
             // After the first failure, another member of the source cluster probably answers.
             if !before.is_empty() {
@@ -225,10 +225,7 @@ async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> 
         users::sync(migration, source).await?;
         lease_copy::sync(migration, client).await?;
         let revision = migration.member.store.current_revision();
-        tracing::info!(
-            revision,
-            "the other cluster is copied, and followed from here on"
-        );
+        tracing::info!(revision, "copied the source cluster; following its changes");
         migration.notes.obstacle.lock().clear();
         return advance_phase(migration, state, Phase::Following)
             .await

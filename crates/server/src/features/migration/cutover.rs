@@ -147,7 +147,7 @@ async fn fence_and_open(
     let failure = error.to_string();
     // If this fails, the leader does it later.
     if let Err(error) = give_up(migration, fencing, &failure).await {
-        tracing::warn!(%error, "the cutover is not given up yet");
+        tracing::warn!(%error, "the cutover has not been aborted yet");
     }
     migration.member.read_barrier().await?;
     match migration.following.state() {

@@ -161,7 +161,8 @@ pub(crate) async fn record(migration: &Migration, proof: &str) -> Error {
         tracing::error!("{divergence}");
         divergence.clone_into(&mut migration.notes.divergence.lock());
         if let Err(error) = replicate(migration).await {
-            tracing::warn!(%error, "the log does not have the divergence; only this member refuses clients");
+            tracing::warn!(%error, "the divergence could not be recorded in the log; only this \
+                member refuses clients");
         }
     }
     failed(divergence)

@@ -34,7 +34,7 @@ use crate::replica::upstream::{ChangedBy, Freshness, Routed, Upstream};
 /// Name of the health condition.
 const CONDITION: &str = "migration";
 /// Remedy of the health condition.
-const REMEDY: &str = "`kvctl follow status` tells the reason.";
+const REMEDY: &str = "`kvctl follow status` shows the reason.";
 /// The trouble of a member that has lost `--follow` too early.
 const GUARD_MISSING: &str = "a member runs without --follow and cannot check the fence of the source cluster: \
                              stop the old members, and run kvctl follow finish";
@@ -143,7 +143,7 @@ impl Migration {
             CONDITION,
             format!("the source cluster has the alarm {alarm}, so puts fail"),
             format!(
-                "Commands for alarms and defragmentation do not reach it through this cluster: run `kvctl \
+                "Alarm and defragmentation commands are not forwarded to the source cluster: run `kvctl \
                  --endpoints={endpoints} doctor`, and follow its advice there."
             ),
         ))
@@ -309,7 +309,7 @@ impl Reporter for Migration {
             let cause = if self.owns_data() || guard::lost_writes(self).is_some() {
                 format!("{name} cannot copy the cluster in --follow, or the two differ")
             } else {
-                format!("{name} cannot make sure that only this cluster takes writes")
+                format!("{name} cannot make sure that only this cluster accepts writes")
             };
             Condition::bad(CONDITION, cause, REMEDY)
         } else if !self.owns_data() {
@@ -329,7 +329,7 @@ impl Reporter for Migration {
             Condition::bad(
                 CONDITION,
                 cause,
-                "Start it with the flags --follow… of the other members.",
+                "Start it with the same --follow… flags as the other members.",
             )
         } else if self.check_has_copy().is_err() {
             Condition::unknown(CONDITION, "the copy of the source cluster is incomplete")

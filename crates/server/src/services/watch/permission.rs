@@ -65,7 +65,7 @@ pub(super) fn interrupt(call: &Call, held: &Held, refusal: WireError) -> Status 
             user = user.as_deref(),
             address = call.peer.address.map(tracing::field::display),
             error = refusal.message(),
-            "ended a watch stream because {cause}"
+            "closed a watch stream because {cause}"
         );
     }
     // A copy without the users of its source cluster refuses new streams as Unavailable until an operator

@@ -82,7 +82,7 @@ pub(in crate::apply) fn admit(
     for (prefix, reason) in warnings {
         metrics.quota_warnings.inc();
         if LINES.allows(&prefix) {
-            tracing::warn!(reason, "a write exceeds a quota that only warns");
+            tracing::warn!(reason, "a write exceeds a warn-only quota");
         }
     }
     Ok(())

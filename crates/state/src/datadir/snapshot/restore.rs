@@ -221,8 +221,9 @@ impl Import {
         } = source.copy(&mut builder, &mut entries)?;
         if !unlock_tables(&mut entries) {
             tracing::warn!(
-                "the data is that of a locked standby that knew no root, so authentication is off in the \
-                 restored store: add root and run `kvctl auth enable` before clients reach it"
+                "the data comes from a locked standby that had no root user, so authentication is \
+                 off in the restored store: add root and run `kvctl auth enable` before clients \
+                 reach it"
             );
             entries.retain(|(table, key, _)| *table != Table::Auth || key != ENABLED);
         }

@@ -21,8 +21,8 @@ use super::super::metrics::Metrics;
 
 const END_REVISION: &str = "kvd_backup_end_revision";
 const LAST_INDEX: &str = "kvd_log_last_index";
-const NO_CHOICE: &str =
-    "No copy is known to have the writes of all others, so keep them all, and choose one yourself.";
+const NO_CHOICE: &str = "No copy is known to contain all the writes in the other copies. Keep them all, and choose one \
+     yourself.";
 
 /// A member that runs.
 pub(super) struct Survivor {
@@ -61,7 +61,7 @@ impl Survivor {
         let measured = self.number("etcd_debugging_mvcc_current_revision");
         let revision = header.map_or(measured, |header| header.revision.unsigned_abs());
         match self.last_index() {
-            0 => format!("member {name} is unreadable from here"),
+            0 => format!("member {name} cannot be queried from here"),
             last => format!("member {name} has revision {revision} and a log up to index {last}"),
         }
     }
@@ -72,14 +72,15 @@ impl Survivor {
         let steps = format!(
             "The newest copy is member {name}. Stop all members, start {name} once with --force-new-cluster"
         );
-        let end = "and add new members to it. Writes that it lacks are then lost.";
+        let end = "and add new members to it. Any writes missing from this copy will be lost.";
         if self.is_etcd() {
             return format!("{steps}, {end}");
         }
         format!(
-            "{steps} --force-bump-revision=1000000000, {end} If its last start had the first flag, start it \
-             once without it first. A member with a config file ignores flags: write \
-             `force-new-cluster: true` and `force-bump-revision: 1000000000` into the file for that start.{}",
+            "{steps} --force-bump-revision=1000000000, {end} If it was last started with \
+             --force-new-cluster, first start it once without that flag. A member with a config file \
+             ignores flags: write `force-new-cluster: true` and `force-bump-revision: 1000000000` \
+             into the file for that start.{}",
             script(name)
         )
     }
@@ -167,15 +168,15 @@ pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
     let steps = match newest(survivors) {
         Some(Newest::Survivor(survivor)) => survivor.recovery_steps(),
         Some(Newest::Backup) => format!(
-            "The newest copy is the backup: it is ahead of every survivor. Stop all members, and keep their \
-             data directories. Start a single member, or all with autopilot, on an empty one with \
-             `--restore-from={url}`, the destination in --backup-to."
+            "The newest copy is the backup: it is ahead of every survivor. Stop all members, and \
+             keep their data directories. Then start a single member (with autopilot, all members) \
+             with an empty data directory and `--restore-from={url}`, the destination in --backup-to."
         ),
         None if has_backup => format!("{NO_CHOICE} `kvutl backup list {url}` lists the histories."),
         None => NO_CHOICE.to_owned(),
     };
     format!(
-        "{START_MISSING} Only if their disks are lost for good, recover from a copy: {}. {steps}",
+        "{START_MISSING} Recover from a copy only if their disks are permanently lost: {}. {steps}",
         copies.join("; ")
     )
 }
@@ -186,7 +187,9 @@ fn script(survivor: &str) -> String {
     let survivor = host.split(['.', ':']).next().unwrap_or_default();
     match survivor.strip_prefix("etcd-").map(str::parse::<u32>) {
         Some(Ok(_)) => {
-            format!(" On Kubernetes, `deploy/k8s/recover-quorum.sh {survivor}` does these steps.")
+            format!(
+                " On Kubernetes, `deploy/k8s/recover-quorum.sh {survivor}` performs these steps."
+            )
         }
         _ => String::new(),
     }

@@ -55,14 +55,14 @@ pub(super) async fn fix(
     }
     stores.sort_by_key(|contact| contact.is_leader());
     let names: Vec<String> = stores.iter().map(|contact| contact.name()).collect();
-    let mut plan = format!("Defragment {}, one after the other", names.join(", "));
+    let mut plan = format!("Defragment {}, one at a time", names.join(", "));
     if !alarms.is_empty() {
         plan.push_str(", and disarm NOSPACE if that makes room");
     }
-    notify(to, &format!("{plan}. Keys and history stay."))?;
+    notify(to, &format!("{plan}. Keys and history are preserved."))?;
     if !is_agreed && !confirm(&globals.with_profile("Go on?"), to)? {
         return Err(Failure::error(
-            "nothing was changed; --yes answers the question",
+            "nothing was changed; use --yes to skip the confirmation",
         ));
     }
     let patient = session.without_default_timeout(globals);

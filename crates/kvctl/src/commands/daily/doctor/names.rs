@@ -16,7 +16,12 @@ pub(super) async fn find_unresolved(contacts: &[Contact]) -> Vec<String> {
     }
     missing
         .iter()
-        .map(|host| format!("the name {host} is not found from here: check it and the name server"))
+        .map(|host| {
+            format!(
+                "the name {host} cannot be resolved from here: check the name and your \
+            DNS server"
+            )
+        })
         .collect()
 }
 

@@ -17,7 +17,8 @@ use super::{BACKUP_POLL, BACKUP_WAIT};
 use crate::commands::cluster::roster::{ACTIVE_PEERS, KNOWN_PEERS};
 use crate::failure::{Diagnosis, Failure};
 
-const ASK_ANOTHER: &str = "For the state of the cluster, name another member with --endpoints.";
+const ASK_ANOTHER: &str =
+    "To see the state of the cluster, specify another member with --endpoints.";
 
 /// Explains the `failure` to list the members. Returns nothing if no endpoint waits.
 pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Finding> {
@@ -53,7 +54,7 @@ async fn of_locked_copy(client: &Client) -> Option<Finding> {
     let status: kvd_api::follow::Status = serde_json::from_str(&report).ok()?;
     (!status.trouble.is_empty()).then(|| Finding {
         problem: format!(
-            "this copy serves no clients: {}",
+            "this copy is not serving clients: {}",
             escape::line(&status.trouble)
         ),
         remedy: "Keep it, because it may be the last copy. `kvctl follow status` shows its state."
@@ -84,25 +85,27 @@ async fn of_quorum_loss(client: &Client) -> Option<Finding> {
     if running > all / 2 {
         return Some(Finding::new(
             format!(
-                "{running} of {all} members are connected, but have no leader: without a quorum no write or login works"
+                "{running} of {all} members are connected, but have no leader: writes and logins \
+                 fail without a quorum"
             ),
             format!(
-                "An election may be under way, so ask again. If this lasts, read the members' logs. In \
-                 /metrics, {ACTIVE_PEERS} is 1 for each member that is connected."
+                "An election may be in progress, so try again. If the problem persists, read the \
+                 members' logs. In /metrics, {ACTIVE_PEERS} is 1 for each member that is connected."
             ),
         ));
     }
     Some(Finding {
         runbook: Some(RECOVERY_RUNBOOK.to_owned()),
         problem: format!(
-            "{running} of {all} members run and are connected: the quorum is lost there, so nothing can be \
-             written, and no login works. The members {} are down or cut off, and the log of a survivor has \
-             their URLs",
+            "{running} of {all} members are running and connected: they have no quorum, so nothing \
+             can be written, and logins fail. The members {} are down or unreachable; a surviving \
+             member's log shows their URLs",
             escape::line(&down)
         ),
         remedy: if survivors.len() < running {
             format!(
-                "{START_MISSING} If they are lost for good, ask again with all survivors in --endpoints."
+                "{START_MISSING} If they are permanently lost, run this command again with all \
+                 surviving members in --endpoints."
             )
         } else {
             copies::remedy(&survivors, None)
@@ -160,12 +163,12 @@ async fn of_process(client: &Client, endpoint: &str) -> Option<Finding> {
     let steps = if let Some(refusal) = NotServing::decode(&reason).filter(|it| it.is_repair()) {
         repair_remedy(refusal)
     } else {
-        "It joins by itself when it finds a cluster with a quorum, or enough members for a new one. \
-             `kvctl autopilot status` lists those that it finds."
+        "It joins automatically when it finds a cluster with a quorum, or enough members to form a \
+             new cluster. `kvctl autopilot status` lists the members it has found."
     };
     Some(Finding {
         runbook: None,
-        problem: format!("{endpoint} runs, but serves no clients: {reason}"),
+        problem: format!("{endpoint} is running, but is not serving clients: {reason}"),
         remedy: format!("{steps} {ASK_ANOTHER}"),
     })
 }
@@ -175,24 +178,24 @@ async fn of_new_member(client: &Client, endpoint: &str) -> Option<Finding> {
     let metrics = Metrics(client.metrics(endpoint).await.ok()?);
     let (cause, steps) = if metrics.sum("etcd_server_has_leader") == 0.0 {
         (
-            "it waits for a majority of the members",
-            "Start the other members of its --initial-cluster, and check that all reach each other's peer \
-             URLs. Its log names those that it cannot reach.",
+            "it is waiting for a majority of the members",
+            "Start the other members in its --initial-cluster, and check that they can reach each \
+             other's peer URLs. Its log lists the members that it cannot reach.",
         )
     } else if metrics.is_bad("disk_space") {
         (
-            "its disk lacks room",
-            "Free some space on it, or enlarge it. Its log names the disk.",
+            "its disk is too full",
+            "Free some space on the disk, or enlarge it. The member's log shows which disk is affected.",
         )
     } else {
         (
-            "it catches up with the leader",
-            "It needs no command. Its log shows the progress.",
+            "it is catching up with the leader",
+            "No action is needed. Its log shows the progress.",
         )
     };
     Some(Finding {
         runbook: None,
-        problem: format!("{endpoint} runs, but has not joined the cluster: {cause}"),
+        problem: format!("{endpoint} is running, but has not joined the cluster: {cause}"),
         remedy: format!("{steps} {ASK_ANOTHER}"),
     })
 }

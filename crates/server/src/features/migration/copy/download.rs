@@ -41,7 +41,7 @@ pub(crate) async fn read<T: Send + 'static>(
         )));
     }
     let _copying = migration.member.space.copying(bytes);
-    tracing::info!(bytes, "copying a snapshot of the other cluster");
+    tracing::info!(bytes, "copying a snapshot of the source cluster");
     let folder = migration.member.config.member_dir();
     let in_folder = |source| Error::Io {
         path: folder.clone(),

@@ -123,7 +123,7 @@ pub(crate) async fn sync(migration: &Migration, source: &SourceCluster) -> Resul
         };
         if must_lock {
             tracing::warn!(
-                "the users of the other cluster are unknown: refusing clients until they are copied"
+                "the source cluster's users are unknown: refusing clients until they are copied"
             );
             let locked = auth.view().locked();
             propose_step(migration, Step::Users(locked)).await?;

@@ -53,7 +53,7 @@ pub(crate) fn change_users<'a>(
             Ok(true) => Ok(ChangedBy::Upstream(header.revision)),
             Ok(false) => Ok(ChangedBy::Both),
             Err(error) => {
-                tracing::warn!(%error, "a change of users or roles is not copied yet");
+                tracing::warn!(%error, "a user or role change has not been copied yet");
                 Err(WireError::Timeout.into())
             }
         }
