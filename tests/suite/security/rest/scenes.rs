@@ -205,7 +205,7 @@ fn a_wait_ends_at_a_change_or_its_timeout(cluster: &Cluster, curl: &Curl) -> Res
 }
 
 async fn the_loop_of_the_manual_prints_each_change(cluster: &Cluster, curl: &Curl) -> Result<()> {
-    let mut blocks = include_str!("../../../../docs/clients.md").split("```");
+    let mut blocks = include_str!("../../../../docs/http-api.md").split("```");
     let block = blocks.find(|block| block.contains("while true"));
     let mut shell = printed::shell(block.context("the loop")?.trim_start_matches("sh"))?;
     shell.env("URL", &curl.url).env("no_proxy", "*");
