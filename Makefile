@@ -78,6 +78,7 @@ foreign:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test foreign -- --ignored $(TEST_ARGS)
 	tests/foreign/quickstart "$(or $(CARGO_TARGET_DIR),target)/debug/kvd"
+	tests/foreign/guides "$(or $(CARGO_TARGET_DIR),target)/debug"
 
 # The OpenAPI document against a member, with generated clients and random requests: make openapi EXAMPLES=100 SEED=42.
 # Requires Go and `pip install jsonschema schemathesis openapi-python-client`.
