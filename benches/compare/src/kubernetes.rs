@@ -48,12 +48,10 @@ pub async fn open_watch(
     number: usize,
     prefix: &str,
 ) -> Result<Streaming<WatchResponse>> {
-    let mut range_end = prefix.as_bytes().to_vec();
-    *range_end.last_mut().context("a prefix")? += 1;
     let create = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
             key: Bytes::copy_from_slice(prefix.as_bytes()),
-            range_end: Bytes::from(range_end),
+            range_end: prefix_end(prefix)?,
             prev_kv: true,
             ..WatchCreateRequest::default()
         })),
@@ -64,6 +62,16 @@ pub async fn open_watch(
     let mut responses = client.watch(requests).await?.into_inner();
     responses.message().await?.context("the stream ended")?;
     Ok(responses)
+}
+
+/// Returns the end of the range of keys that start with `prefix`.
+///
+/// # Errors
+/// When the prefix is empty.
+pub fn prefix_end(prefix: &str) -> Result<Bytes> {
+    let mut end = prefix.as_bytes().to_vec();
+    *end.last_mut().context("a prefix")? += 1;
+    Ok(end.into())
 }
 
 /// Watches all objects until the result is dropped.

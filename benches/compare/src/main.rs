@@ -8,14 +8,17 @@
 mod cloud;
 mod control_plane;
 mod disk;
+mod disk_speed;
 mod failover;
 mod follow;
 mod growth;
 mod kubernetes;
+mod limits;
 mod load;
 mod neighbours;
 mod nodes;
 mod noop;
+mod relist;
 mod report;
 mod scale;
 mod secure;
@@ -26,10 +29,11 @@ mod watch;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Parser, Subcommand};
 use rustix::process::Signal;
 
+use crate::limits::Limits;
 use crate::load::Workload;
 use crate::report::{Measurement, Report};
 use crate::secure::{Auth, Security};
@@ -94,9 +98,6 @@ struct Arguments {
     /// Sizes of the Kubernetes cluster in the workload `nodes`, ascending and comma-separated.
     #[arg(long, value_delimiter = ',', default_values_t = [1000, 2500, 5000, 7500, 10_000, 15_000, 20_000])]
     nodes: Vec<usize>,
-    /// Keeps the clients of the workload `nodes` off the leader, to measure its thread of consensus alone.
-    #[arg(long)]
-    followers_only: bool,
     /// Adds 2 ms to each sync and 1 ms to each round trip between members. Needs strace.
     #[arg(long)]
     cloud: bool,
@@ -128,6 +129,8 @@ struct Arguments {
     /// File for the raw results, as JSON.
     #[arg(long)]
     json: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "Options of the workload `nodes`")]
+    scenario: nodes::Scenario,
 }
 
 #[derive(Debug, Subcommand)]
@@ -163,9 +166,17 @@ fn main() -> Result<()> {
             .with_context(|| format!("--json: cannot write {}", path.display()))
     });
     let json = json.transpose()?;
-    let mut report = Report::new(arguments.kvd.clone(), arguments.etcd.clone())?;
-    // The results before a failure are kept.
-    let outcome = runtime.block_on(run(&arguments, &mut report));
+    let dir = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);
+    let disk_speed = disk_speed::measure(&dir)
+        .with_context(|| format!("cannot measure the disk in {}", dir.display()))?;
+    let mut report = Report::new(arguments.kvd.clone(), arguments.etcd.clone(), disk_speed)?;
+    // The results before a failure are kept. Dropping the run removes its members, data and cgroups.
+    let outcome = runtime.block_on(async {
+        tokio::select! {
+            outcome = run(&arguments, &mut report) => outcome,
+            Ok(()) = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
+        }
+    });
     print!("{}", report.markdown());
     if let Some(file) = json {
         serde_json::to_writer_pretty(file, &report)?;
@@ -182,6 +193,7 @@ async fn run(arguments: &Arguments, report: &mut Report) -> Result<()> {
                 dir: arguments.dir.as_deref(),
                 pin: arguments.pin,
                 cloud: arguments.cloud,
+                limits: Limits::default(),
                 security: Security { auth, tls },
             };
             for workload in &arguments.workloads {
@@ -285,12 +297,13 @@ async fn failovers(arguments: &Arguments, start: Start<'_>, report: &mut Report)
 /// Raises the number of nodes for each server, until it does not carry them.
 async fn node_loads(arguments: &Arguments, start: Start<'_>, report: &mut Report) -> Result<()> {
     let length = Duration::from_secs(arguments.seconds);
+    let limits = arguments.scenario.limits;
+    let start = Start { limits, ..start };
     let mut kinds = kinds(arguments, false);
     for &count in &arguments.nodes {
         for _ in 0..arguments.rounds {
             for kind in &kinds {
-                let load =
-                    nodes::measure(kind, start, count, length, arguments.followers_only).await?;
+                let load = nodes::measure(kind, start, count, length, &arguments.scenario).await?;
                 eprintln!("{load:?}");
                 report.nodes.push(load);
             }

@@ -3,8 +3,13 @@
 //! Three API servers use one member each, with a connection and a `prev_kv` watch for each resource. The loop
 //! is open: writes are due at random times, whether or not earlier ones have ended. The latency of a write
 //! and of its events counts from that time, which the value carries in its first bytes.
+//!
+//! Those latencies include the generator's own delays, so a run also reports the generator's CPU share and
+//! its lag: the time from when a write is due until its task runs. Timer resolution causes up to 2 ms of lag.
 
 use std::collections::BTreeSet;
+use std::num::{NonZeroU32, NonZeroUsize};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +19,9 @@ use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
-use kvd_api::pb::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::{
+    CompactionRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use kvd_api::pb::mvccpb::Event;
 use kvd_api::wire::WatchResponse;
 use prost::Message;
@@ -27,29 +34,104 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::Streaming;
 
 use crate::kubernetes::{open_watch, replace};
+use crate::limits::Limits;
+use crate::relist::{Lister, Relist};
 use crate::secure::Connection;
-use crate::servers::{Cluster, Kind, Start};
+use crate::servers::{Cluster, Kind, Start, consensus_seconds, process_cpu_seconds};
+use crate::usage::percentile_ms;
 
 const API_SERVERS: usize = 3;
-/// Writes of one node in a second.
-const WRITES_PER_NODE: f64 = 0.25;
-const COMPACTION_INTERVAL: Duration = Duration::from_secs(10);
-/// Time after the last write was due. Answers and events that come later are errors.
+const RESOURCES: [&str; 4] = ["leases", "pods", "events", "others"];
+/// Most puts and bytes per transaction while filling. etcd accepts 128 operations.
+const BATCH_PUTS: usize = 128;
+const BATCH_BYTES: usize = 256 << 10;
+/// Time after the last write was due. Answers, events, lists and restarts that come later are errors.
 const GRACE: Duration = Duration::from_secs(30);
 /// The p99 below which a server carries a load.
 const P99_MS_MAX: f64 = 100.0;
+
+/// The contents of the store, and what happens beside the writes.
+#[derive(Clone, Debug, Serialize, clap::Args)]
+pub struct Scenario {
+    /// Keeps the clients off the leader, to measure its consensus thread alone.
+    #[arg(long)]
+    followers_only: bool,
+    /// Pods in the store, 10 kB each.
+    #[arg(long, default_value = "10000")]
+    pods: NonZeroUsize,
+    /// Keys that never change, 500 bytes each.
+    #[arg(long, default_value_t = 0)]
+    other_keys: usize,
+    /// Compaction interval; Kubernetes uses 300. The store starts with the history of one interval.
+    #[arg(long, value_name = "SECONDS", default_value = "10")]
+    compact_every: NonZeroU32,
+    /// Lists everything from a follower at this interval, as a restarting API server does. A list that
+    /// takes longer than --compact-every may fail.
+    #[arg(long, value_name = "SECONDS")]
+    list_every: Option<NonZeroU32>,
+    /// Resources to list, comma-separated.
+    #[arg(long, requires = "list_every", value_delimiter = ',')]
+    #[arg(value_parser = RESOURCES, default_values = RESOURCES)]
+    list_resources: Vec<String>,
+    /// Keys per page of a list.
+    #[arg(long, requires = "list_every", default_value = "10000")]
+    page_size: NonZeroU32,
+    /// Restarts a follower halfway through the run. The API servers use the other members.
+    #[arg(long)]
+    restart_member: bool,
+    /// The limits of each member.
+    #[command(flatten)]
+    pub limits: Limits,
+}
+
+impl Scenario {
+    /// Returns the member of each API server. The leader is the last member, and the first may restart.
+    fn members(&self) -> [usize; API_SERVERS] {
+        match (self.restart_member, self.followers_only) {
+            (false, false) => [0, 1, 2],
+            (false, true) => [0, 1, 0],
+            (true, false) => [1, 1, 2],
+            (true, true) => [1, 1, 1],
+        }
+    }
+
+    /// Connects the API server that lists. Returns `None` if there are no lists.
+    async fn connect_lister(&self, cluster: &Cluster) -> Result<Option<Lister>> {
+        let Some(seconds) = self.list_every else {
+            return Ok(None);
+        };
+        let mut resources = Vec::new();
+        for name in &self.list_resources {
+            resources.push((prefix(name), cluster.connect(self.members()[0]).await?));
+        }
+        Ok(Some(Lister {
+            resources,
+            page_size: self.page_size.get().into(),
+            interval: Duration::from_secs(seconds.get().into()),
+        }))
+    }
+}
 
 /// The result of one run.
 #[derive(Clone, Debug, Serialize)]
 pub struct NodeLoad {
     server: String,
     nodes: usize,
+    scenario: Scenario,
+    /// The members' CPU time per write, including lists and the restart.
     cpu_us: f64,
     /// The part of the leader's thread of consensus. `None` for etcd, and if the leader has clients.
     consensus_us: Option<f64>,
+    write_p50_ms: f64,
     write_p99_ms: f64,
     event_p99_ms: f64,
-    /// Failed writes and compactions, and missing events.
+    /// The generator's CPU time while it writes. One core is 100.
+    generator_cpu_percent: f64,
+    generator_lag_p99_ms: f64,
+    relists: Vec<Relist>,
+    /// Time from SIGTERM until the member serves again. `None` without a successful restart.
+    restart_seconds: Option<f64>,
+    /// Failed writes, compactions, lists and restarts, missing events, and a member's exit.
     errors: usize,
 }
 
@@ -63,8 +145,14 @@ impl NodeLoad {
 /// Returns the name of a server with the settings of its runs.
 pub fn label(kind: &Kind, start: Start<'_>) -> String {
     let cloud = if start.cloud { " +cloud" } else { "" };
+    let memory = start
+        .limits
+        .memory_mib
+        .map_or(String::new(), |mib| format!(" {mib} MiB"));
+    let is_cold = start.limits.cold_reads && !matches!(kind, Kind::Etcd(_));
+    let cold = if is_cold { " +cold" } else { "" };
     format!(
-        "{} x{}{}{cloud}",
+        "{} x{}{}{cloud}{memory}{cold}",
         kind.name(),
         start.members,
         start.security.suffix()
@@ -79,12 +167,23 @@ pub fn carries(loads: &[NodeLoad], server: &str, nodes: usize) -> bool {
     2 * runs.clone().filter(|it| it.is_carried()).count() > runs.count()
 }
 
+fn prefix(resource: &str) -> String {
+    format!("key/registry/{resource}/")
+}
+
+/// The delays of one write, from the time when it was due.
+struct WriteTiming {
+    lag: Duration,
+    /// `None` if the write failed.
+    latency: Option<Duration>,
+}
+
 /// The objects of one kind, and the connections of the API servers to them.
 struct Resource {
     prefix: String,
     value: Vec<u8>,
     writes: usize,
-    /// The revision of each object, or 0 before it is created.
+    /// The revision of each object, or 0 before it is created. Empty for a resource without writes.
     revisions: Vec<Mutex<i64>>,
     clients: Vec<KvClient<Connection>>,
 }
@@ -102,16 +201,48 @@ impl Resource {
         let mut value = vec![0; bytes];
         SmallRng::seed_from_u64(1).fill_bytes(&mut value);
         let connections = try_join_all(members.map(|it| cluster.connect(it))).await?;
-        let objects = if existing == 0 { writes } else { existing };
+        let objects = if existing == 0 || writes == 0 {
+            writes
+        } else {
+            existing
+        };
         let resource = Resource {
-            prefix: format!("key/registry/{name}/"),
+            prefix: prefix(name),
             value,
             writes,
             revisions: (0..objects).map(|_| Mutex::new(0)).collect(),
             clients: connections.into_iter().map(KvClient::new).collect(),
         };
-        resource.fill(existing).await?;
+        let batch = BATCH_PUTS.min(BATCH_BYTES / bytes);
+        stream::iter((0..existing).step_by(batch))
+            .map(Ok)
+            .try_for_each_concurrent(4, |first| {
+                resource.insert(first..existing.min(first + batch))
+            })
+            .await?;
         Ok(Arc::new(resource))
+    }
+
+    /// Creates `objects` in one transaction.
+    async fn insert(&self, objects: Range<usize>) -> Result<()> {
+        let puts = objects.clone().map(|object| RequestOp {
+            request: Some(Op::RequestPut(self.put(object, Duration::ZERO))),
+        });
+        let request = TxnRequest {
+            success: puts.collect(),
+            ..TxnRequest::default()
+        };
+        let mut kv = self.clients[objects.start % API_SERVERS].clone();
+        let header = kv
+            .txn(request)
+            .await?
+            .into_inner()
+            .header
+            .context("a header")?;
+        for revision in self.revisions.get(objects).unwrap_or_default() {
+            *revision.lock().await = header.revision;
+        }
+        Ok(())
     }
 
     /// Makes `count` writes that are not measured.
@@ -122,16 +253,23 @@ impl Resource {
             .await
     }
 
-    async fn write(&self, object: usize, due: Duration) -> Result<()> {
-        let mut revision = self.revisions[object].lock().await;
-        let key = Bytes::from(format!("{}default/{object:032}", self.prefix));
+    fn put(&self, object: usize, due: Duration) -> PutRequest {
+        // Key order differs from creation order, as in a real store. Otherwise a list would read the disk
+        // sequentially. An odd factor keeps the names distinct.
+        let name = (object as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut value = self.value.clone();
         value[..8].copy_from_slice(&due.as_secs_f64().to_be_bytes());
-        let put = PutRequest {
-            key: key.clone(),
+        PutRequest {
+            key: format!("{}default/{name:032}", self.prefix).into(),
             value: value.into(),
             ..PutRequest::default()
-        };
+        }
+    }
+
+    async fn write(&self, object: usize, due: Duration) -> Result<()> {
+        let mut revision = self.revisions[object].lock().await;
+        let put = self.put(object, due);
+        let key = put.key.clone();
         let request = replace(&key, *revision, Op::RequestPut(put));
         let mut kv = self.clients[object % API_SERVERS].clone();
         let reply = kv.txn(request).await?.into_inner();
@@ -140,8 +278,8 @@ impl Resource {
         Ok(())
     }
 
-    /// Makes all writes. Returns the latencies of those that succeeded.
-    async fn play(self: Arc<Self>, begin: Instant, length: Duration) -> Vec<Duration> {
+    /// Makes all writes.
+    async fn play(self: Arc<Self>, begin: Instant, length: Duration) -> Vec<WriteTiming> {
         let mut random = SmallRng::seed_from_u64(self.value.len() as u64);
         let mut times: Vec<Duration> = (0..self.writes)
             .map(|_| length.mul_f64(random.random()))
@@ -153,11 +291,13 @@ impl Resource {
             let object = random.random_range(0..self.revisions.len());
             let resource = Arc::clone(&self);
             writes.spawn(async move {
+                let lag = (begin + due).elapsed();
                 let written = timeout_at(begin + length + GRACE, resource.write(object, due)).await;
-                matches!(written, Ok(Ok(()))).then(|| (begin + due).elapsed())
+                let latency = matches!(written, Ok(Ok(()))).then(|| (begin + due).elapsed());
+                WriteTiming { lag, latency }
             });
         }
-        writes.join_all().await.into_iter().flatten().collect()
+        writes.join_all().await
     }
 }
 
@@ -189,7 +329,10 @@ async fn receive(
 }
 
 /// Compacts at the revision of one interval ago, as an API server does. Ends only with an error.
-async fn compact(mut kv: KvClient<Connection>) -> Result<std::convert::Infallible> {
+async fn compact(
+    mut kv: KvClient<Connection>,
+    interval: Duration,
+) -> Result<std::convert::Infallible> {
     let mut compacted = 0;
     loop {
         let read = RangeRequest {
@@ -198,7 +341,7 @@ async fn compact(mut kv: KvClient<Connection>) -> Result<std::convert::Infallibl
         };
         let header = kv.range(read).await?.into_inner().header;
         let revision = header.context("a header")?.revision;
-        sleep(COMPACTION_INTERVAL).await;
+        sleep(interval).await;
         if revision > compacted {
             kv.compact(CompactionRequest {
                 revision,
@@ -210,119 +353,182 @@ async fn compact(mut kv: KvClient<Connection>) -> Result<std::convert::Infallibl
     }
 }
 
-/// Runs `work`, and returns the CPU seconds of the leader's consensus with its result. Looks each second,
-/// because consensus may move to another thread, and the earlier one then ends.
-async fn with_consensus_seconds<T>(
-    cluster: &Cluster,
-    work: impl Future<Output = T>,
-) -> Result<(T, f64)> {
-    let mut threads = cluster.consensus_seconds()?;
+/// The CPU usage during the writes.
+struct CpuUsage {
+    consensus_seconds: f64,
+    generator_percent: f64,
+}
+
+/// Runs `work` and measures the generator and the process `leader`. Samples every second, because consensus
+/// may move to another thread, and the earlier thread then exits.
+async fn with_cpu_usage<T>(leader: u32, work: impl Future<Output = T>) -> Result<(T, CpuUsage)> {
+    let start = Instant::now();
+    let generator_before = process_cpu_seconds(std::process::id())?;
+    let mut threads = consensus_seconds(leader)?;
     let before: f64 = threads.values().sum();
     let mut work = std::pin::pin!(work);
     loop {
         let outcome = timeout(Duration::from_secs(1), &mut work).await;
-        threads.extend(cluster.consensus_seconds()?);
+        // The caller reports a leader that has exited.
+        threads.extend(consensus_seconds(leader).unwrap_or_default());
         if let Ok(output) = outcome {
-            return Ok((output, threads.values().sum::<f64>() - before));
+            let generator_seconds = process_cpu_seconds(std::process::id())? - generator_before;
+            let usage = CpuUsage {
+                consensus_seconds: threads.values().sum::<f64>() - before,
+                generator_percent: 100.0 * generator_seconds / start.elapsed().as_secs_f64(),
+            };
+            return Ok((output, usage));
         }
     }
 }
 
-fn p99_ms(mut latencies: Vec<Duration>) -> f64 {
-    latencies.sort();
-    let p99 = latencies.get(latencies.len() * 99 / 100);
-    p99.map_or(f64::INFINITY, |it| it.as_secs_f64() * 1e3)
+/// Fills the store, and returns the resources that change.
+async fn populate(
+    cluster: &Cluster,
+    nodes: usize,
+    length: Duration,
+    scenario: &Scenario,
+) -> Result<[Arc<Resource>; 3]> {
+    let members = scenario.members();
+    let pods = scenario.pods.get();
+    let node_seconds = nodes * usize::try_from(length.as_secs())?;
+    Resource::create(cluster, members, "others", 500, scenario.other_keys, 0).await?;
+    let resources = [
+        Resource::create(cluster, members, "leases", 500, nodes, node_seconds / 10).await?,
+        Resource::create(cluster, members, "pods", 10_000, pods, node_seconds / 10).await?,
+        Resource::create(cluster, members, "events", 600, 0, node_seconds / 20).await?,
+    ];
+    // The first compaction removes the updates of one interval, as all later ones do.
+    let updates = nodes * usize::try_from(scenario.compact_every.get())? / 10;
+    for resource in &resources[..2] {
+        resource.fill(updates).await?;
+    }
+    Ok(resources)
+}
+
+/// Restarts the first member halfway through the run, and returns the seconds that it was unavailable.
+/// Returns `None` if the scenario has no restart.
+async fn restart(
+    cluster: &mut Cluster,
+    length: Duration,
+    scenario: &Scenario,
+) -> Result<Option<f64>> {
+    if !scenario.restart_member {
+        return Ok(None);
+    }
+    sleep(length / 2).await;
+    let downtime = timeout(length / 2 + GRACE, cluster.restart_member(0)).await??;
+    Ok(Some(downtime.as_secs_f64()))
+}
+
+/// Prints the error of a step, if any, and returns the number of errors.
+fn count_failure<T>(step: &str, outcome: &Result<T>) -> usize {
+    if let Err(error) = outcome {
+        eprintln!("{step} failed: {error:#}");
+    }
+    usize::from(outcome.is_err())
 }
 
 /// Measures the load of `nodes` nodes on a new cluster.
 ///
 /// # Errors
-/// When the cluster cannot be started and filled, or a member exits.
+/// When the cluster cannot be started and filled.
 pub async fn measure(
     kind: &Kind,
     start: Start<'_>,
     nodes: usize,
     length: Duration,
-    followers_only: bool,
+    scenario: &Scenario,
 ) -> Result<NodeLoad> {
-    let cluster = Cluster::start(kind, start).await?;
-    // The leader is the last member.
-    let members = if followers_only { [0, 1, 0] } else { [0, 1, 2] };
-    let node_seconds = nodes * usize::try_from(length.as_secs())?;
-    let resources = [
-        Resource::create(&cluster, members, "leases", 500, nodes, node_seconds / 10).await?,
-        Resource::create(&cluster, members, "pods", 10_000, 10_000, node_seconds / 10).await?,
-        Resource::create(&cluster, members, "events", 600, 0, node_seconds / 20).await?,
-    ];
-    // The first compaction removes the updates of one interval, as all later ones do.
-    for resource in &resources[..2] {
-        resource
-            .fill(nodes * usize::try_from(COMPACTION_INTERVAL.as_secs())? / 10)
-            .await?;
-    }
+    let mut cluster = Cluster::start(kind, start).await?;
+    let resources = populate(&cluster, nodes, length, scenario).await;
+    // A member that ran out of memory explains more than the request that failed.
+    cluster.check_running()?;
+    let resources = resources.context("filling the store")?;
     let mut watches = Vec::new();
     for resource in &resources {
-        for number in members {
-            watches.push((
-                open_watch(&cluster, number, &resource.prefix).await?,
-                resource.writes,
-            ));
+        for number in scenario.members() {
+            let responses = open_watch(&cluster, number, &resource.prefix).await?;
+            watches.push((responses, resource.writes));
         }
     }
+    let lister = scenario.connect_lister(&cluster).await?;
+    let interval = Duration::from_secs(scenario.compact_every.get().into());
     let mut compactor = JoinSet::new();
-    compactor.spawn(compact(resources[0].clients[0].clone()));
+    compactor.spawn(compact(resources[0].clients[0].clone(), interval));
     // The members finish the work of the filling.
     sleep(Duration::from_secs(3)).await;
+    let leader = cluster.process_ids().pop().context("a leader")?;
     let cpu_before = cluster.cpu_seconds()?;
     let begin = Instant::now();
     let watchers: JoinSet<_> = watches
         .into_iter()
         .map(|(responses, count)| receive(responses, count, begin, length))
         .collect();
-    let due: usize = resources.iter().map(|it| it.writes).sum();
-    let playing = join_all(resources.map(|it| it.play(begin, length)));
-    let (writes, consensus_seconds) = with_consensus_seconds(&cluster, playing).await?;
-    let writes = writes.concat();
-    let events = watchers.join_all().await.concat();
-    let missing = (due * (1 + API_SERVERS)).abs_diff(writes.len() + events.len());
-    let failure = compactor.try_join_next();
-    if let Some(Ok(Err(error))) = &failure {
-        eprintln!("a compaction failed: {error:#}");
-    }
+    let lists = JoinSet::from_iter(lister.map(|it| it.run(begin + length, begin + length + GRACE)));
+    let playing = with_cpu_usage(leader, join_all(resources.map(|it| it.play(begin, length))));
+    let (outcome, downtime) = tokio::join!(playing, restart(&mut cluster, length, scenario));
+    let (timings, usage) = outcome?;
+    let mut events = watchers.join_all().await.concat();
+    let relists = lists.join_all().await.concat();
+    // A member that has exited may have no CPU time. It is counted as an error below.
+    let cpu_seconds = cluster.cpu_seconds().unwrap_or(f64::NAN) - cpu_before;
+    let mut lags = Vec::from_iter(timings.iter().flatten().map(|it| it.lag));
+    let mut writes = Vec::from_iter(timings.iter().flatten().filter_map(|it| it.latency));
+    let compaction = compactor.try_join_next().transpose()?.transpose();
+    let due = lags.len();
     Ok(NodeLoad {
         server: label(kind, start),
         nodes,
-        cpu_us: (cluster.cpu_seconds()? - cpu_before) * 1e6 / writes.len() as f64,
-        consensus_us: (followers_only && consensus_seconds > 0.0)
-            .then(|| consensus_seconds * 1e6 / due as f64),
-        errors: missing + usize::from(failure.is_some()),
-        write_p99_ms: p99_ms(writes),
-        event_p99_ms: p99_ms(events),
+        scenario: scenario.clone(),
+        cpu_us: cpu_seconds * 1e6 / writes.len() as f64,
+        consensus_us: (scenario.followers_only && usage.consensus_seconds > 0.0)
+            .then(|| usage.consensus_seconds * 1e6 / due as f64),
+        errors: (due * (1 + API_SERVERS)).abs_diff(writes.len() + events.len())
+            + relists.iter().filter(|it| it.error.is_some()).count()
+            + count_failure("a compaction", &compaction)
+            + count_failure("the restart", &downtime)
+            + count_failure("a member", &cluster.check_running()),
+        write_p50_ms: percentile_ms(&mut writes, 50),
+        write_p99_ms: percentile_ms(&mut writes, 99),
+        event_p99_ms: percentile_ms(&mut events, 99),
+        generator_cpu_percent: usage.generator_percent,
+        generator_lag_p99_ms: percentile_ms(&mut lags, 99),
+        relists,
+        restart_seconds: downtime.unwrap_or_default(),
     })
 }
 
-/// Returns a table with a row for each run.
+/// Returns a table with a row for each run, and another for lists and restarts.
 pub fn markdown(loads: &[NodeLoad]) -> String {
-    if loads.is_empty() {
+    let Some(NodeLoad { scenario, .. }) = loads.first() else {
         return String::new();
-    }
-    let mut text =
-        "\n| nodes | server | CPU us/write | p99 ms of writes | of events | errors | carried |\n"
-            .to_owned();
-    text.push_str("|---|---|---|---|---|---|---|\n");
+    };
+    let mut text = format!(
+        "\n{} pods, {} other keys, a compaction every {} s\n\n\
+         | nodes | server | CPU us/write | write p50 ms | write p99 ms | event p99 ms \
+         | generator % of a core | generator lag p99 ms | errors | carried |\n\
+         |---|---|---|---|---|---|---|---|---|---|\n",
+        scenario.pods, scenario.other_keys, scenario.compact_every
+    );
     for load in loads {
-        let NodeLoad {
-            server,
-            nodes,
-            cpu_us,
-            write_p99_ms,
-            event_p99_ms,
-            errors,
-            ..
-        } = load;
-        let carried = if load.is_carried() { "yes" } else { "no" };
         text.push_str(&format!(
-            "| {nodes} | {server} | {cpu_us:.0} | {write_p99_ms:.1} | {event_p99_ms:.1} | {errors} | {carried} |\n"));
+            "| {} | {} | {:.0} | {:.1} | {:.1} | {:.1} | {:.0} | {:.1} | {} | {} |\n",
+            load.nodes,
+            load.server,
+            load.cpu_us,
+            load.write_p50_ms,
+            load.write_p99_ms,
+            load.event_p99_ms,
+            load.generator_cpu_percent,
+            load.generator_lag_p99_ms,
+            load.errors,
+            if load.is_carried() { "yes" } else { "no" },
+        ));
+    }
+    if scenario.list_every.is_some() || scenario.restart_member {
+        text.push_str("\n| nodes | server | operation | seconds |\n|---|---|---|---|\n");
+        text.extend(loads.iter().map(operation_rows));
     }
     for server in BTreeSet::from_iter(loads.iter().map(|it| &it.server)) {
         text.push_str(&summary(loads, server));
@@ -330,7 +536,26 @@ pub fn markdown(loads: &[NodeLoad]) -> String {
     text
 }
 
-/// Names the most nodes that `server` carries, and the limit of its consensus that follows from those runs.
+/// Returns a row for each list and restart of a run.
+fn operation_rows(load: &NodeLoad) -> String {
+    let run = format!("| {} | {}", load.nodes, load.server);
+    let mut text = String::new();
+    for relist in &load.relists {
+        let operation = match &relist.error {
+            Some(error) => format!("list failed: {error}"),
+            None => format!("list of {} keys", relist.keys),
+        };
+        text.push_str(&format!("{run} | {operation} | {:.2} |\n", relist.seconds));
+    }
+    if let Some(seconds) = load.restart_seconds {
+        text.push_str(&format!("{run} | member restart | {seconds:.2} |\n"));
+    } else if load.scenario.restart_member {
+        text.push_str(&format!("{run} | member restart failed | |\n"));
+    }
+    text
+}
+
+/// Reports the most nodes that `server` carries, and the cost of its consensus in those runs.
 fn summary(loads: &[NodeLoad], server: &str) -> String {
     let sizes = loads.iter().map(|it| it.nodes);
     let Some(most) = sizes.filter(|&nodes| carries(loads, server, nodes)).max() else {
@@ -341,9 +566,8 @@ fn summary(loads: &[NodeLoad], server: &str) -> String {
         .iter()
         .filter(|it| it.server == server && it.nodes == most);
     for micros in runs.filter_map(|it| it.consensus_us) {
-        let limit = 1e6 / micros / WRITES_PER_NODE;
         text.push_str(&format!(
-            "Its leader's consensus takes {micros:.0} us a write. Computed: {limit:.0} nodes fill a core.\n"
+            "Its leader's consensus takes {micros:.0} us per write.\n"
         ));
     }
     text

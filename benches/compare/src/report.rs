@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use serde::Serialize;
 
 use crate::disk::Disk;
+use crate::disk_speed::DiskSpeed;
 use crate::failover::Failover;
 use crate::follow::TakeOver;
 use crate::growth::Growth;
@@ -48,6 +49,7 @@ pub struct StoreMeasurement {
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     machine: String,
+    disk_speed: DiskSpeed,
     versions: Vec<String>,
     measurements: Vec<Measurement>,
     stores: Vec<StoreMeasurement>,
@@ -79,7 +81,7 @@ impl Report {
     /// Returns an empty report that names the machine and the versions.
     ///
     /// Errors: when a binary cannot be run.
-    pub fn new(kvd: PathBuf, etcd: Option<PathBuf>) -> Result<Report> {
+    pub fn new(kvd: PathBuf, etcd: Option<PathBuf>, disk_speed: DiskSpeed) -> Result<Report> {
         let cpu = std::fs::read_to_string("/proc/cpuinfo")?;
         let model = cpu
             .lines()
@@ -96,6 +98,7 @@ impl Report {
         let machine = format!("{cores} cores, {model}");
         Ok(Report {
             machine,
+            disk_speed,
             versions,
             measurements: Vec::new(),
             stores: Vec::new(),
@@ -141,7 +144,12 @@ impl Report {
 
     /// Returns the tables, with medians over the rounds.
     pub fn markdown(&self) -> String {
-        let mut text = format!("{}\n{}\n\n", self.machine, self.versions.join("\n"));
+        let mut text = format!(
+            "{}\n{}\n{}\n\n",
+            self.machine,
+            self.disk_speed,
+            self.versions.join("\n")
+        );
         if !self.measurements.is_empty() {
             text.push_str(
             "| workload | members | clients | server | CPU us/op | switches/op | system calls/op | op/s | \

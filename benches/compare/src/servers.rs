@@ -21,6 +21,7 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 
 use crate::cloud;
+use crate::limits::{self, Cgroup, Limits};
 use crate::secure::{Auth, Connection, Security, Setup};
 
 /// Clock ticks in a second, as Linux reports CPU times to programs.
@@ -71,6 +72,8 @@ pub struct Start<'a> {
     pub pin: bool,
     /// Slows the syncs and the network between members.
     pub cloud: bool,
+    /// Memory limit and cold reads.
+    pub limits: Limits,
     /// TLS and users.
     pub security: Security,
 }
@@ -86,6 +89,12 @@ pub struct Cluster {
     setup: Setup,
     /// The relays of a [`cloud`], or none.
     relays: JoinSet<std::io::Result<()>>,
+    /// The members' cgroups by client port, if their memory is limited.
+    cgroups: HashMap<u16, Cgroup>,
+    /// The library for `LD_PRELOAD`.
+    preload: Option<PathBuf>,
+    /// CPU time of the processes that [`Cluster::restart_member`] has replaced.
+    exited_cpu_seconds: f64,
 }
 
 /// Returns a free port below those that the kernel gives to connections, so that it stays free.
@@ -155,7 +164,11 @@ impl Cluster {
             pin: start.pin,
             relays,
             setup,
+            cgroups: HashMap::new(),
+            preload: None,
+            exited_cpu_seconds: 0.0,
         };
+        cluster.prepare_limits(start.limits)?;
         cluster.spawn()?;
         cluster.wait_ready().await?;
         cluster.put_leader_last().await?;
@@ -166,30 +179,53 @@ impl Cluster {
         Ok(cluster)
     }
 
+    fn prepare_limits(&mut self, limits: Limits) -> Result<()> {
+        if let Some(memory_mib) = limits.memory_mib {
+            for &(port, _) in &self.ports {
+                self.cgroups.insert(port, Cgroup::create(port, memory_mib)?);
+            }
+        }
+        if limits.cold_reads {
+            self.preload = Some(limits::build_cold_reads(self.folder.path())?);
+        }
+        Ok(())
+    }
+
     fn spawn(&mut self) -> Result<()> {
+        for number in 0..self.commands.len() {
+            self.processes.push(self.spawn_member(number)?);
+        }
+        Ok(())
+    }
+
+    fn spawn_member(&self, number: usize) -> Result<Child> {
         if self.pin {
             pin_this_process(0)?;
         }
-        for (index, arguments) in self.commands.iter().enumerate() {
-            let log = File::create(self.folder.path().join(format!("log.{index}")))?;
-            let mut command = if self.relays.is_empty() {
-                Command::new(&self.program)
-            } else {
-                cloud::with_slow_syncs(&self.program)
-            };
-            let child = command
-                .args(arguments)
-                .stdin(Stdio::null())
-                .stdout(log.try_clone()?)
-                .stderr(log)
-                .spawn()
-                .with_context(|| format!("starting {}", command.get_program().display()))?;
-            self.processes.push(child);
+        let (port, _) = self.ports[number];
+        let log = File::create(self.folder.path().join(format!("log.{port}")))?;
+        let mut command = if self.relays.is_empty() {
+            Command::new(&self.program)
+        } else {
+            cloud::with_slow_syncs(&self.program)
+        };
+        if let Some(cgroup) = self.cgroups.get(&port) {
+            command = cgroup.wrap(&command);
         }
+        if let Some(library) = &self.preload {
+            command.env("LD_PRELOAD", library);
+        }
+        let child = command
+            .args(&self.commands[number])
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .spawn()
+            .with_context(|| format!("starting {}", command.get_program().display()))?;
         if self.pin {
             pin_this_process(1)?;
         }
-        Ok(())
+        Ok(child)
     }
 
     async fn wait_ready(&mut self) -> Result<()> {
@@ -223,10 +259,10 @@ impl Cluster {
     }
 
     /// Errors: a member has exited. The error has the end of its log.
-    fn check_running(&mut self) -> Result<()> {
-        for (index, process) in self.processes.iter_mut().enumerate() {
+    pub fn check_running(&mut self) -> Result<()> {
+        for (process, (port, _)) in self.processes.iter_mut().zip(&self.ports) {
             if let Some(status) = process.try_wait()? {
-                let log = std::fs::read_to_string(self.folder.path().join(format!("log.{index}")))?;
+                let log = std::fs::read_to_string(self.folder.path().join(format!("log.{port}")))?;
                 let lines: Vec<&str> = log.lines().collect();
                 let end = lines[lines.len().saturating_sub(30)..].join("\n");
                 bail!("{} has ended ({status}):\n{end}", self.program.display());
@@ -277,26 +313,7 @@ impl Cluster {
     /// Errors: when a process has ended.
     pub fn cpu_seconds(&self) -> Result<f64> {
         let ids = self.process_ids().into_iter();
-        ids.map(|id| cpu_seconds(&std::fs::read_to_string(format!("/proc/{id}/stat"))?))
-            .sum()
-    }
-
-    /// Returns the CPU seconds of each thread of the first leader that is named `consensus`, by its ID.
-    ///
-    /// Errors: when the process has ended.
-    pub fn consensus_seconds(&self) -> Result<HashMap<OsString, f64>> {
-        let leader = self.processes.last().context("a leader")?.id();
-        let mut threads = HashMap::new();
-        for thread in std::fs::read_dir(format!("/proc/{leader}/task"))? {
-            let thread = thread?;
-            // A thread may have ended since the listing.
-            if let Ok(stat) = std::fs::read_to_string(thread.path().join("stat"))
-                && stat.contains("(consensus)")
-            {
-                threads.insert(thread.file_name(), cpu_seconds(&stat)?);
-            }
-        }
-        Ok(threads)
+        Ok(self.exited_cpu_seconds + ids.map(process_cpu_seconds).sum::<Result<f64>>()?)
     }
 
     /// Returns the processes' IDs, in the order of [`Cluster::urls`].
@@ -374,6 +391,9 @@ impl Cluster {
             pin: self.pin,
             relays: JoinSet::new(),
             setup,
+            cgroups: HashMap::new(),
+            preload: None,
+            exited_cpu_seconds: 0.0,
         };
         member.spawn()?;
         Ok(member)
@@ -395,6 +415,27 @@ impl Cluster {
         self.wait_ready().await?;
         Ok(start.elapsed())
     }
+
+    /// Stops one member with SIGTERM and starts it again. Returns the time from the signal until all members
+    /// answer linearizable reads.
+    ///
+    /// Errors: when the member does not come back.
+    pub async fn restart_member(&mut self, number: usize) -> Result<Duration> {
+        self.check_running()?;
+        let start = Instant::now();
+        let process = &mut self.processes[number];
+        kill_process(Pid::from_child(process), Signal::TERM)?;
+        self.exited_cpu_seconds += loop {
+            let seconds = process_cpu_seconds(process.id())?;
+            if process.try_wait()?.is_some() {
+                break seconds;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        };
+        self.processes[number] = self.spawn_member(number)?;
+        self.wait_ready().await?;
+        Ok(start.elapsed())
+    }
 }
 
 impl Drop for Cluster {
@@ -404,6 +445,30 @@ impl Drop for Cluster {
             drop(process.wait());
         }
     }
+}
+
+/// Returns the CPU seconds of each thread of the process `leader` that is named `consensus`, by its ID.
+///
+/// Errors: when the process has ended.
+pub fn consensus_seconds(leader: u32) -> Result<HashMap<OsString, f64>> {
+    let mut threads = HashMap::new();
+    for thread in std::fs::read_dir(format!("/proc/{leader}/task"))? {
+        let thread = thread?;
+        // A thread may have ended since the listing.
+        if let Ok(stat) = std::fs::read_to_string(thread.path().join("stat"))
+            && stat.contains("(consensus)")
+        {
+            threads.insert(thread.file_name(), cpu_seconds(&stat)?);
+        }
+    }
+    Ok(threads)
+}
+
+/// Returns the CPU seconds, user and system, of a process.
+///
+/// Errors: when the process has ended.
+pub fn process_cpu_seconds(id: u32) -> Result<f64> {
+    cpu_seconds(&std::fs::read_to_string(format!("/proc/{id}/stat"))?)
 }
 
 /// Reads the CPU seconds, user and system, from the file `stat` of a process or thread.

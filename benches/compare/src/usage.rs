@@ -152,6 +152,13 @@ impl Usage {
     }
 }
 
+/// Returns a percentile below 100 in milliseconds, or infinity if there are no latencies.
+pub fn percentile_ms(latencies: &mut [Duration], percent: usize) -> f64 {
+    latencies.sort_unstable();
+    let latency = latencies.get(latencies.len() * percent / 100);
+    latency.map_or(f64::INFINITY, |it| it.as_secs_f64() * 1e3)
+}
+
 /// Counts the system calls of `processes` for a second.
 async fn trace(processes: &[u32], tally: &Tally) -> Result<Traced> {
     let summary = tempfile::NamedTempFile::new()?;
