@@ -6,8 +6,9 @@ SEED ?=
 TEST_ARGS ?=
 # Long runs take a fresh seed, unless SEED replays one.
 RUN_SEED := $(or $(SEED),$(shell date +%s))
+RUNNER := --config 'target."cfg(all())".runner="$(CURDIR)/.ci/test-program"'
 
-.PHONY: build programs dist chart package test verify fix tidy manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs parity fuzz nightly soak cluster clean-cluster
+.PHONY: build programs dist chart package test suite verify fix tidy manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs parity fuzz nightly soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -38,8 +39,14 @@ package:
 
 # With the tests that need more than Rust, if this machine has it.
 test:
-	$(CARGO) test --workspace --config 'target."cfg(all())".runner="$(CURDIR)/.ci/test-program"' \
-		--no-fail-fast $(TEST_ARGS)
+	$(CARGO) test --workspace $(RUNNER) --no-fail-fast $(TEST_ARGS)
+
+# Rebuilds the programs and runs one suite, or a part of it: make suite SUITE=clients TEST=watch::
+# Built together with the suite, the dependencies keep the features that they have in `make test`.
+suite:
+	@test -n "$(SUITE)" || { echo "specify a suite from tests/README.md: make suite SUITE=clusters"; exit 1; }
+	$(CARGO) build --workspace --bin kvd --bin kvctl --bin kvutl --test $(SUITE)
+	$(CARGO) test --workspace $(RUNNER) --test $(SUITE) -- $(TEST) $(TEST_ARGS)
 
 # What `.ci/run` checks first.
 verify: tidy

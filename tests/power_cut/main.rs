@@ -122,7 +122,7 @@ impl Recorded {
                     let folder = self.folder.keep();
                     bail!(
                         "{cut:?} of {} events: {error:#}\nreplay it: KVD_POWER_CUT_TRACE={} \
-                         KVD_SEED={seed} cargo test -p kvd-tests --test power_cut {}",
+                         KVD_SEED={seed} make suite SUITE=power_cut TEST={}",
                         self.trace.events.len(),
                         folder.display(),
                         self.engine

@@ -20,11 +20,13 @@
 //! - [`linearizable`]: Porcupine's algorithm over a history.
 //! - [`workload`]: concurrent clients that record a history.
 //!
-//! A suite takes its binaries from its own build folder. `KVD_BIN` and `KVCTL_BIN` name others.
+//! A suite takes its binaries from its own build folder, and fails if they are older than their sources.
+//! `KVD_BIN`, `KVCTL_BIN` and `KVUTL_BIN` select other binaries, which are not checked.
 
 pub mod browser;
 pub mod cluster;
 pub mod damage;
+mod freshness;
 pub mod history;
 pub mod hosts;
 pub mod http;

@@ -1,8 +1,10 @@
 //! One `kvd` process.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -16,6 +18,7 @@ use kvd_api::pb::etcdserverpb::{
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::transport::{Channel, Endpoint};
 
+use crate::freshness;
 use crate::http;
 use crate::ports::Port;
 use crate::secure::Identity;
@@ -30,8 +33,11 @@ const TURN_MS_MAX: u64 = 500;
 
 /// Finds the binary `name`: by its environment variable, or in the build folder of this test.
 ///
-/// Errors: when there is no such binary.
+/// Errors: the binary in the build folder is missing, or older than its sources.
 pub fn binary(name: &str) -> Result<PathBuf> {
+    // Each binary is checked once, so that an edit does not fail a suite halfway.
+    static UP_TO_DATE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
     let variable = format!("{}_BIN", name.to_uppercase());
     if let Some(path) = std::env::var_os(&variable) {
         return Ok(path.into());
@@ -41,14 +47,34 @@ pub fn binary(name: &str) -> Result<PathBuf> {
         .ancestors()
         .nth(2)
         .context("a test lies in target/PROFILE/deps")?;
+    let mut up_to_date = UP_TO_DATE.lock().unwrap_or_else(PoisonError::into_inner);
+    if !up_to_date.contains(name) {
+        check_built(folder, name)?;
+        up_to_date.insert(name.to_owned());
+    }
+    Ok(folder.join(name))
+}
+
+fn check_built(folder: &Path, name: &str) -> Result<()> {
     let path = folder.join(name);
-    ensure!(
-        path.exists(),
-        "{} is not built: run `cargo test --workspace`, or `cargo build -p {name}` first, or set \
-         {variable}",
-        path.display()
-    );
-    Ok(path)
+    let profile = folder.file_name().context("a build folder has a name")?;
+    let advice = if profile == "debug" {
+        "run `cargo test --workspace --no-run` first, or use `make suite SUITE=NAME`".to_owned()
+    } else {
+        format!("run `cargo build --profile {}` first", profile.display())
+    };
+    ensure!(path.exists(), "{} is not built: {advice}", path.display());
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("");
+    if let Some(sources) = freshness::changed_crate(&workspace, folder, name)
+        .with_context(|| format!("comparing {} with its sources", path.display()))?
+    {
+        bail!(
+            "{} is older than the sources of {}: {advice}",
+            path.display(),
+            sources.display()
+        );
+    }
+    Ok(())
 }
 
 /// Copies a directory with its whole content, as a backup of a disk does.

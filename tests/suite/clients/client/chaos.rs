@@ -56,9 +56,7 @@ fn owner(endpoint: &str, seed: u64, folder: &std::path::Path) -> Result<Process>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn owners_that_give_up_stand_still_and_die_never_write_at_once() -> Result<()> {
     let seed = kvd_base::seed::seed();
-    println!(
-        "seed {seed}: replay with KVD_SEED={seed} cargo test -p kvd-tests --test clients chaos"
-    );
+    println!("seed {seed}: replay with KVD_SEED={seed} make suite SUITE=clients TEST=chaos");
     let length = Duration::from_secs(number("KVD_LOCK_SECONDS").unwrap_or(8));
     let mut random = StdRng::seed_from_u64(seed);
     let (cluster, client) = start().await?;
