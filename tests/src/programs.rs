@@ -25,18 +25,32 @@ pub fn installed(names: &[&str]) -> Option<PathBuf> {
 ///
 /// Errors: there is none.
 pub fn etcd() -> Result<PathBuf> {
-    any_etcd()?.context("etcd is not installed (etcd-server)")
-}
-
-/// Returns the same as [`etcd`], or `None`. It is for tests that take kvd in its place if there is none.
-///
-/// Errors: `KVD_ETCD_BIN` names a folder without etcd.
-pub fn any_etcd() -> Result<Option<PathBuf>> {
     let Ok(folder) = folder("KVD_ETCD_BIN") else {
-        return Ok(installed(&["etcd"]));
+        return installed(&["etcd"]).context("etcd is not installed (etcd-server)");
     };
     let etcd = folder.join("etcd").canonicalize();
-    etcd.map(Some).context("etcd in KVD_ETCD_BIN")
+    etcd.context("etcd in KVD_ETCD_BIN")
+}
+
+/// Defines the tests `NAME::on_kvd` and `NAME::on_etcd` for `async fn NAME(program: Option<&Path>)`.
+///
+/// The function passes `program` to [`crate::cluster::Cluster::start_program`].
+#[macro_export]
+macro_rules! test_on_kvd_and_etcd {
+    ($name:ident) => {
+        mod $name {
+            #[tokio::test(flavor = "multi_thread")]
+            async fn on_kvd() -> anyhow::Result<()> {
+                super::$name(None).await
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "needs etcd"]
+            async fn on_etcd() -> anyhow::Result<()> {
+                super::$name(Some(&$crate::programs::etcd()?)).await
+            }
+        }
+    };
 }
 
 /// Returns the folder with the programs and the chart of an earlier version. `.ci/released` makes one.

@@ -1,11 +1,12 @@
 //! Undoing changes with `kvctl`: leases, times, long values, and keys that only a backup has.
 
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::programs::any_etcd;
+use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait;
 
 use super::kvctl_incidents::{run, succeed};
@@ -208,9 +209,9 @@ async fn a_prefix_that_was_compacted_away_comes_back_from_the_backup() -> Result
     Ok(())
 }
 
-#[tokio::test]
-async fn the_history_on_an_etcd_has_all_changes() -> Result<()> {
-    let cluster = Cluster::start_program(any_etcd()?.as_deref(), 1, &[]).await?;
+test_on_kvd_and_etcd!(the_history_has_all_changes);
+async fn the_history_has_all_changes(program: Option<&Path>) -> Result<()> {
+    let cluster = Cluster::start_program(program, 1, &[]).await?;
     let member = &cluster.members[0];
     all(
         member,

@@ -3,6 +3,7 @@
 //! The etcd is the one in `KVD_ETCD_BIN`, or else the installed one, such as Debian's.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::process::Output as ProcessOutput;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +14,8 @@ use kvd_client::{
     Client, DeleteOptions, EventType, GetOptions, Op, PutOptions, Txn, WatchOptions, WireError,
 };
 use kvd_tests::cluster::Cluster;
-use kvd_tests::programs::{any_etcd, etcd};
+use kvd_tests::programs::etcd;
+use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait;
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use serde_json::Value;
@@ -464,10 +466,12 @@ async fn a_difference_is_named_and_blocks_the_take_over() -> Result<()> {
     Ok(client(&old)?.set("key", "not fenced").await?)
 }
 
+test_on_kvd_and_etcd!(deletions_that_were_compacted_before_they_were_copied_keep_their_place);
 /// A watch that begins at the compacted revision must get the deletions of that revision, and no others.
-#[tokio::test(flavor = "multi_thread")]
-async fn deletions_that_were_compacted_before_they_were_copied_keep_their_place() -> Result<()> {
-    let old_cluster = Cluster::start_program(any_etcd()?.as_deref(), 1, &[]).await?;
+async fn deletions_that_were_compacted_before_they_were_copied_keep_their_place(
+    program: Option<&Path>,
+) -> Result<()> {
+    let old_cluster = Cluster::start_program(program, 1, &[]).await?;
     let old = client(&old_cluster)?;
     old.set("a", "1").await?;
     old.set("b", "1").await?;

@@ -1,6 +1,7 @@
 //! The checked workload runs through a copy while its source cluster changes.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -9,7 +10,7 @@ use kvd_api::pb::etcdserverpb::auth_client::AuthClient;
 use kvd_client::{Op, PutOptions, Txn, WatchOptions, WireError};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
-use kvd_tests::programs::any_etcd;
+use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait;
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use tokio::sync::watch;
@@ -38,9 +39,11 @@ async fn until_refused(cluster: &Cluster, cause: &str) -> Result<()> {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed() -> Result<()> {
-    let mut source = Cluster::start_program(any_etcd()?.as_deref(), 1, &[]).await?;
+test_on_kvd_and_etcd!(one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed);
+async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed(
+    program: Option<&Path>,
+) -> Result<()> {
+    let mut source = Cluster::start_program(program, 1, &[]).await?;
     let mut cluster = follower(&source.members[0].client_url(), &[]).await?;
     let running = Workload::start(&cluster.client_urls(), &slow())?;
     running.progress(20).await?;
@@ -99,9 +102,9 @@ async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed() -
     workload::verify(&histories)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_answer_of_a_restored_source_reaches_a_client() -> Result<()> {
-    let mut source = Cluster::start_program(any_etcd()?.as_deref(), 1, &[]).await?;
+test_on_kvd_and_etcd!(no_answer_of_a_restored_source_reaches_a_client);
+async fn no_answer_of_a_restored_source_reaches_a_client(program: Option<&Path>) -> Result<()> {
+    let mut source = Cluster::start_program(program, 1, &[]).await?;
     let data = source.members[0].data_dir();
     let saved = source.folder().join("saved");
     source.members[0].terminate(SOON).await?;

@@ -1,6 +1,7 @@
 //! The checks before a cutover, and the endpoints of a source cluster that lead elsewhere.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use anyhow::{Result, ensure};
 use kvd_client::{Client, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::ports::Port;
-use kvd_tests::programs::any_etcd;
+use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use kvd_tests::{http, wait};
 use tokio::net::{TcpListener, TcpStream};
@@ -49,9 +50,11 @@ fn repeat<F: Future<Output: Send> + Send>(
     tasks
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn clients_that_stay_behind_are_named_until_they_have_moved() -> Result<()> {
-    let source = Cluster::start_program(any_etcd()?.as_deref(), 1, &[]).await?;
+test_on_kvd_and_etcd!(clients_that_stay_behind_are_named_until_they_have_moved);
+async fn clients_that_stay_behind_are_named_until_they_have_moved(
+    program: Option<&Path>,
+) -> Result<()> {
+    let source = Cluster::start_program(program, 1, &[]).await?;
     let cluster = follower(&source.members[0].client_url(), &[]).await?;
     let old = client(&source)?;
     let new = client(&cluster)?;
@@ -214,9 +217,9 @@ async fn a_foreign_endpoint_is_skipped_and_reported_without_a_login_there() -> R
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_standby_of_a_fenced_cluster_is_not_ready() -> Result<()> {
-    let source = Cluster::start_program(any_etcd()?.as_deref(), 1, &[]).await?;
+test_on_kvd_and_etcd!(a_standby_of_a_fenced_cluster_is_not_ready);
+async fn a_standby_of_a_fenced_cluster_is_not_ready(program: Option<&Path>) -> Result<()> {
+    let source = Cluster::start_program(program, 1, &[]).await?;
     let url = source.members[0].client_url();
     let (cluster, standby) =
         tokio::try_join!(follower(&url, &[]), follower(&url, &["--follow-read-only"]))?;

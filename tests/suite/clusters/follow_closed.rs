@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_client::{Client, GetOptions, PermissionType, WatchOptions, WireError};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::programs::any_etcd;
+use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::{http, wait};
 
 use super::follow::{SOON, client, follow, kvctl, said, wait_phase};
@@ -110,7 +110,8 @@ async fn only_probes_and_the_status_answer_during_the_first_copy() -> Result<()>
     Ok(())
 }
 
-async fn closes_without_an_account(program: Option<&Path>) -> Result<()> {
+test_on_kvd_and_etcd!(a_copy_closes_until_it_gets_an_account);
+async fn a_copy_closes_until_it_gets_an_account(program: Option<&Path>) -> Result<()> {
     let mut source = Cluster::start_program(program, 1, &["--bcrypt-cost=4"]).await?;
     client(&source)?.set("secret", "1").await?;
     let mut cluster = follow(&source.members[0].client_url(), &[]).await?;
@@ -144,20 +145,12 @@ async fn closes_without_an_account(program: Option<&Path>) -> Result<()> {
     wait_closed(&cluster).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_copy_of_kvd_closes_until_it_gets_an_account() -> Result<()> {
-    closes_without_an_account(None).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_copy_of_etcd_closes_until_it_gets_an_account() -> Result<()> {
-    closes_without_an_account(any_etcd()?.as_deref()).await
-}
-
+test_on_kvd_and_etcd!(a_copy_with_an_account_learns_that_authentication_was_turned_on);
 /// etcd 3.4 has no AuthStatus.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_copy_with_an_account_learns_that_etcd_turned_authentication_on() -> Result<()> {
-    let source = Cluster::start_program(any_etcd()?.as_deref(), 1, &["--bcrypt-cost=4"]).await?;
+async fn a_copy_with_an_account_learns_that_authentication_was_turned_on(
+    program: Option<&Path>,
+) -> Result<()> {
+    let source = Cluster::start_program(program, 1, &["--bcrypt-cost=4"]).await?;
     client(&source)?.set("secret", "1").await?;
     let [user, password] = account(&source)?;
     let cluster = follow(&source.members[0].client_url(), &[&user, &password]).await?;
@@ -218,9 +211,11 @@ async fn a_copy_whose_account_is_refused_closes_until_the_password_file_is_right
     wait_for_alice(&cluster, true).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_password_of_the_account_changes_through_the_copy_once_the_file_has_it() -> Result<()> {
-    let (source, cluster) = with_users(any_etcd()?.as_deref()).await?;
+test_on_kvd_and_etcd!(the_password_of_the_account_changes_through_the_copy_once_the_file_has_it);
+async fn the_password_of_the_account_changes_through_the_copy_once_the_file_has_it(
+    program: Option<&Path>,
+) -> Result<()> {
+    let (source, cluster) = with_users(program).await?;
     let admin = root(&cluster)?.with_timeout(SOON);
     let refused = admin.user_change_password("root", "rotated").await;
     ensure!(refused.is_err_and(|error| error.to_string().contains("--follow-password-file")));
@@ -236,10 +231,12 @@ async fn the_password_of_the_account_changes_through_the_copy_once_the_file_has_
     wait_for_alice(&cluster, true).await
 }
 
+test_on_kvd_and_etcd!(a_right_that_is_revoked_at_the_source_ends_in_the_copy);
 /// etcd 3.4 has no revision of users and roles.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_right_that_is_revoked_at_etcd_ends_in_the_copy() -> Result<()> {
-    let (source, cluster) = with_users(any_etcd()?.as_deref()).await?;
+async fn a_right_that_is_revoked_at_the_source_ends_in_the_copy(
+    program: Option<&Path>,
+) -> Result<()> {
+    let (source, cluster) = with_users(program).await?;
     root(&source)?
         .role_revoke_permission("reader", "secret".into(), "".into())
         .await?;

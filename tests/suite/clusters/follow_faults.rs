@@ -4,6 +4,7 @@
 //! The old cluster has three members of etcd, or of kvd if there is none.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use kvd_api::pb::v3lockpb::{LockRequest, UnlockRequest};
 use kvd_client::{Client, PutOptions, Session};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::ports::Port;
-use kvd_tests::programs::any_etcd;
+use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait;
 use kvd_tests::workload::{self, Histories, Workload};
 use rustix::process::Signal;
@@ -204,9 +205,11 @@ async fn interrupt(cluster: &Cluster, gate: &Gate, old: &Client) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn clients_notice_no_take_over_after_faults_and_interruptions() -> Result<()> {
-    let mut old_cluster = Cluster::start_program(any_etcd()?.as_deref(), 3, &[]).await?;
+test_on_kvd_and_etcd!(clients_notice_no_take_over_after_faults_and_interruptions);
+async fn clients_notice_no_take_over_after_faults_and_interruptions(
+    program: Option<&Path>,
+) -> Result<()> {
+    let mut old_cluster = Cluster::start_program(program, 3, &[]).await?;
     let old = client(&old_cluster)?;
     fill(&old, 7).await?;
     let gate = Gate::to(&old_cluster).await?;

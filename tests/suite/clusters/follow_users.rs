@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Result, ensure};
 use kvd_client::{Client, PermissionType, PutOptions, WatchOptions, WireError};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::programs::any_etcd;
+use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait;
 
 use super::follow::{SOON, client, kvctl, said};
@@ -119,9 +119,11 @@ async fn users_keep_their_passwords_and_rights() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn one_token_is_valid_in_both_clusters_and_after_the_take_over() -> Result<()> {
-    let mut pair = Pair::start(any_etcd()?.as_deref(), "--auth-token=simple").await?;
+test_on_kvd_and_etcd!(one_token_is_valid_in_both_clusters_and_after_the_take_over);
+async fn one_token_is_valid_in_both_clusters_and_after_the_take_over(
+    program: Option<&Path>,
+) -> Result<()> {
+    let mut pair = Pair::start(program, "--auth-token=simple").await?;
     let (at_old, at_new) = pair.with_one_token().await?;
     let mut watch = at_new.watch("app/1", WatchOptions::new()).await?;
     at_old.set("app/1", "1").await?;
@@ -142,79 +144,75 @@ async fn one_token_is_valid_in_both_clusters_and_after_the_take_over() -> Result
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn users_and_roles_are_changed_through_the_new_cluster() -> Result<()> {
-    for program in [None, any_etcd()?] {
-        let pair = Pair::start(program.as_deref(), "--auth-token=simple").await?;
-        let root = user(&pair.new, "root", "secret")?;
-        root.user_add("bob", "first").await?;
-        root.user_change_password("bob", "second").await?;
-        root.role_add("reader").await?;
-        root.role_grant_permission("reader", PermissionType::Read, "secret".into(), "".into())
-            .await?;
-        root.user_grant_role("bob", "reader").await?;
-        for cluster in [&pair.old, &pair.new] {
-            ensure!(
-                user(cluster, "bob", "second")?
-                    .value("secret")
-                    .await?
-                    .is_some()
-            );
-        }
-        let bob = user(&pair.new, "bob", "second")?;
-        ensure!(is_denied(bob.user_grant_role("bob", "root").await));
-        let twice = root.role_add("reader").await.expect_err("it exists");
+test_on_kvd_and_etcd!(users_and_roles_are_changed_through_the_new_cluster);
+async fn users_and_roles_are_changed_through_the_new_cluster(program: Option<&Path>) -> Result<()> {
+    let pair = Pair::start(program, "--auth-token=simple").await?;
+    let root = user(&pair.new, "root", "secret")?;
+    root.user_add("bob", "first").await?;
+    root.user_change_password("bob", "second").await?;
+    root.role_add("reader").await?;
+    root.role_grant_permission("reader", PermissionType::Read, "secret".into(), "".into())
+        .await?;
+    root.user_grant_role("bob", "reader").await?;
+    for cluster in [&pair.old, &pair.new] {
         ensure!(
-            twice.wire() == Some(WireError::RoleNameAlreadyExists),
-            "{twice}"
+            user(cluster, "bob", "second")?
+                .value("secret")
+                .await?
+                .is_some()
         );
-        let refused = root.auth_disable().await.expect_err("not through it");
-        ensure!(
-            refused.wire() == Some(WireError::NotWhileFollowing),
-            "{refused}"
-        );
+    }
+    let bob = user(&pair.new, "bob", "second")?;
+    ensure!(is_denied(bob.user_grant_role("bob", "root").await));
+    let twice = root.role_add("reader").await.expect_err("it exists");
+    ensure!(
+        twice.wire() == Some(WireError::RoleNameAlreadyExists),
+        "{twice}"
+    );
+    let refused = root.auth_disable().await.expect_err("not through it");
+    ensure!(
+        refused.wire() == Some(WireError::NotWhileFollowing),
+        "{refused}"
+    );
 
-        root.role_revoke_permission("reader", "secret".into(), "".into())
-            .await?;
-        ensure!(is_denied(bob.value("secret").await));
-        root.user_revoke_role("bob", "reader").await?;
-        root.role_delete("reader").await?;
-        root.user_delete("alice").await?;
-        for root in [&root, &pair.root] {
-            ensure!(root.user_list().await?.users == ["bob", "root"]);
-            ensure!(root.role_list().await?.roles == ["app"]);
-        }
+    root.role_revoke_permission("reader", "secret".into(), "".into())
+        .await?;
+    ensure!(is_denied(bob.value("secret").await));
+    root.user_revoke_role("bob", "reader").await?;
+    root.role_delete("reader").await?;
+    root.user_delete("alice").await?;
+    for root in [&root, &pair.root] {
+        ensure!(root.user_list().await?.users == ["bob", "root"]);
+        ensure!(root.role_list().await?.roles == ["app"]);
     }
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_change_of_roles_is_lost_in_a_take_over() -> Result<()> {
-    for program in [None, any_etcd()?] {
-        let pair = Pair::start(program.as_deref(), "--auth-token=simple").await?;
-        let root = user(&pair.new, "root", "secret")?;
-        let has_taken_over = AtomicBool::new(false);
-        let adding = async {
-            let mut roles = vec!["app".to_owned()];
-            while !has_taken_over.load(Ordering::Relaxed) {
-                let role = format!("r{:05}", roles.len());
-                root.role_add(&role).await?;
-                roles.push(role);
-            }
-            Ok(roles)
-        };
-        // An attempt is given up if it finds a change that is not copied yet.
-        let taking_over = async {
-            wait::until("the take-over", SOON, || async {
-                Ok(root.take_over(true, false).await?)
-            })
-            .await?;
-            has_taken_over.store(true, Ordering::Relaxed);
-            anyhow::Ok(())
-        };
-        let (roles, ()) = tokio::try_join!(adding, taking_over)?;
-        ensure!(root.role_list().await?.roles == roles);
-    }
+test_on_kvd_and_etcd!(no_change_of_roles_is_lost_in_a_take_over);
+async fn no_change_of_roles_is_lost_in_a_take_over(program: Option<&Path>) -> Result<()> {
+    let pair = Pair::start(program, "--auth-token=simple").await?;
+    let root = user(&pair.new, "root", "secret")?;
+    let has_taken_over = AtomicBool::new(false);
+    let adding = async {
+        let mut roles = vec!["app".to_owned()];
+        while !has_taken_over.load(Ordering::Relaxed) {
+            let role = format!("r{:05}", roles.len());
+            root.role_add(&role).await?;
+            roles.push(role);
+        }
+        Ok(roles)
+    };
+    // An attempt is given up if it finds a change that is not copied yet.
+    let taking_over = async {
+        wait::until("the take-over", SOON, || async {
+            Ok(root.take_over(true, false).await?)
+        })
+        .await?;
+        has_taken_over.store(true, Ordering::Relaxed);
+        anyhow::Ok(())
+    };
+    let (roles, ()) = tokio::try_join!(adding, taking_over)?;
+    ensure!(root.role_list().await?.roles == roles);
     Ok(())
 }
 

@@ -15,7 +15,7 @@ async fn renewals_and_events_pass_the_proxy() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let port = Port::reserve()?;
     let address = format!("127.0.0.1:{}", port.number());
-    let mut proxy = Command::new("etcd");
+    let mut proxy = Command::new(kvd_tests::programs::etcd()?);
     proxy.args(["grpc-proxy", "start", "--listen-addr", &address]);
     proxy.args(["--endpoints", &cluster.members[0].client_address()]);
     proxy.arg("--data-dir").arg(cluster.folder().join("proxy"));
