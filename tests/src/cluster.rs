@@ -99,7 +99,7 @@ impl Cluster {
     pub async fn start_all(&mut self) -> Result<()> {
         for index in 0..self.members.len() {
             if self.members[index].pid().is_none() {
-                self.members[index].start(&self.initial_cluster)?;
+                self.spawn(index)?;
             }
         }
         for member in &mut self.members {
@@ -108,11 +108,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// Starts a member without waiting until it serves.
+    ///
+    /// Errors: when the member runs already or cannot be started.
+    pub fn spawn(&mut self, index: usize) -> Result<()> {
+        self.members[index].start(&self.initial_cluster)
+    }
+
     /// Starts a member again and waits until it serves.
     ///
     /// Errors: when the member does not serve.
     pub async fn restart(&mut self, index: usize) -> Result<()> {
-        self.members[index].start(&self.initial_cluster)?;
+        self.spawn(index)?;
         self.members[index].wait_ready(READY_DEADLINE).await
     }
 

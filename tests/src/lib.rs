@@ -5,6 +5,7 @@
 //! - [`member`]: one `kvd` process: start, kill, pause, logs.
 //! - [`process`]: any other program with its log: `kvd` with unusual arguments, scripts.
 //! - [`printed`]: the commands that errors and the manual print.
+//! - [`requests`]: requests that many suites send.
 //! - [`relay`]: a slow or partly broken network between members.
 //! - [`shim`]: C libraries that are preloaded into a program.
 //! - [`tmpfs`]: a small disk to fill.
@@ -39,6 +40,7 @@ pub mod process;
 pub mod production;
 pub mod programs;
 pub mod relay;
+pub mod requests;
 pub mod secure;
 pub mod shim;
 pub mod tmpfs;

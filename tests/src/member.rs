@@ -8,7 +8,6 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::cluster_client::ClusterClient;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -21,6 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::freshness;
 use crate::http;
 use crate::ports::Port;
+use crate::requests;
 use crate::secure::Identity;
 use crate::wait;
 
@@ -399,6 +399,30 @@ impl Member {
         Ok(KvClient::new(self.channel().await?).max_decoding_message_size(usize::MAX))
     }
 
+    /// Writes a key over a new connection, and returns the revision of the write.
+    ///
+    /// Errors: when the connection or the put is refused. The put is not retried.
+    pub async fn put(&self, key: &str, value: impl AsRef<[u8]>) -> Result<i64> {
+        self.put_with_lease(key, value, 0).await
+    }
+
+    /// As [`Member::put`], and attaches the key to `lease`.
+    ///
+    /// Errors: as [`Member::put`].
+    pub async fn put_with_lease(
+        &self,
+        key: &str,
+        value: impl AsRef<[u8]>,
+        lease: i64,
+    ) -> Result<i64> {
+        let request = PutRequest {
+            lease,
+            ..requests::put(key, value)
+        };
+        let response = self.kv().await?.put(request).await?.into_inner();
+        Ok(response.header.context("a header")?.revision)
+    }
+
     /// Returns a client of the Maintenance service.
     ///
     /// Errors: when the connection is refused.
@@ -491,11 +515,7 @@ impl Member {
         for _ in 0..4 {
             let before = flushes()?;
             wait::until("the store is made durable", deadline, || async {
-                let request = PutRequest {
-                    key: Bytes::from_static(b"tick"),
-                    ..PutRequest::default()
-                };
-                self.kv().await?.put(request).await?;
+                self.put("tick", "").await?;
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 ensure!(flushes()? > before);
                 Ok(())

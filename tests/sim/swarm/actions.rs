@@ -5,16 +5,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::cluster_client::ClusterClient;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvd_api::pb::etcdserverpb::request_op::Request;
 use kvd_api::pb::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, MemberAddRequest,
-    MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest, PutRequest, RequestOp,
-    SnapshotRequest, TxnRequest,
+    MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest, RequestOp, SnapshotRequest,
+    TxnRequest,
 };
+use kvd_tests::requests::put;
 use kvd_tests::workload::Way;
 use rand::Rng;
 use tokio::time::{sleep, timeout};
@@ -253,14 +253,6 @@ impl Operator {
 /// Reports whether a change of the members has certainly not happened.
 fn is_refusal(status: &Status) -> bool {
     status.code() == Code::FailedPrecondition || status.message().contains("unhealthy cluster")
-}
-
-pub fn put(key: &str, value: impl Into<Bytes>) -> PutRequest {
-    PutRequest {
-        key: key.to_owned().into(),
-        value: value.into(),
-        ..PutRequest::default()
-    }
 }
 
 pub fn delete(key: &'static str) -> DeleteRangeRequest {

@@ -9,11 +9,12 @@ use anyhow::{Context, Result};
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::request_op::Request;
 use kvd_tests::damage;
+use kvd_tests::requests::put;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::time::sleep;
 
-use super::actions::{LARGE, LAST_KEY, commit, compact, put};
+use super::actions::{LARGE, LAST_KEY, commit, compact};
 use super::plan::Event;
 use super::run::{MACHINES, Run, place};
 use crate::checks::connect;

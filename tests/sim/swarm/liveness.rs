@@ -8,12 +8,13 @@ use anyhow::{Result, ensure};
 use futures_util::future::select_all;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_tests::requests::put;
 use kvd_tests::workload::Way;
 use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use tokio::time::{sleep, timeout};
 
-use super::actions::{FILLER, delete, put};
+use super::actions::{FILLER, delete};
 use super::harm::Harm;
 use super::plan::Event;
 use super::run::{FOR_GOOD, Run, TICK, place};

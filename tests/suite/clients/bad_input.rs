@@ -452,8 +452,7 @@ async fn a_flipped_bit_in_the_middle_of_the_log_is_refused_by_file_and_offset() 
     let mut bad = good.clone();
     bad[at] ^= 1;
     fs::write(segment, &bad)?;
-    let initial = cluster.initial_cluster().to_owned();
-    cluster.members[0].start(&initial)?;
+    cluster.spawn(0)?;
     let status = cluster.members[0]
         .wait_exit(Duration::from_secs(20))
         .await?;

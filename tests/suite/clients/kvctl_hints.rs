@@ -74,8 +74,7 @@ async fn the_port_for_members_and_a_member_that_waits_are_named() -> Result<()> 
     ensure!(text.contains(&hint), "{text}");
 
     let mut half = Cluster::prepare(2, &[])?;
-    let initial_cluster = half.initial_cluster().to_owned();
-    half.members[0].start(&initial_cluster)?;
+    half.spawn(0)?;
     let url = half.members[0].client_url();
     wait::until("a member that waits", Duration::from_secs(30), || async {
         let text = error_text(&kvctl(&url, &["get", "a", "--command-timeout=1s"])?);

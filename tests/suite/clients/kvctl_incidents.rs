@@ -273,8 +273,7 @@ async fn the_doctor_is_not_green_after_a_backup_command_has_failed() -> Result<(
 #[tokio::test]
 async fn the_doctor_tells_what_a_member_that_has_not_joined_waits_for() -> Result<()> {
     let mut half = Cluster::prepare(2, &[])?;
-    let initial_cluster = half.initial_cluster().to_owned();
-    half.members[0].start(&initial_cluster)?;
+    half.spawn(0)?;
     wait::until("the finding", LONG, || async {
         let (is_ok, text) = run(&half.members[0], "doctor --command-timeout=500ms")?;
         let problem =

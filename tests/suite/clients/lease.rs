@@ -33,16 +33,6 @@ async fn grant(member: &Member, ttl: i64, id: i64) -> Result<()> {
     Ok(())
 }
 
-async fn put(member: &Member, key: &str, lease: i64) -> Result<()> {
-    let request = PutRequest {
-        key: Bytes::from(key.to_owned()),
-        lease,
-        ..PutRequest::default()
-    };
-    member.kv().await?.put(request).await?;
-    Ok(())
-}
-
 /// Returns the number of keys and the current revision.
 async fn keys(member: &Member) -> Result<(i64, i64)> {
     let request = RangeRequest {
@@ -82,7 +72,7 @@ async fn every_member_grants_renews_tells_and_revokes() -> Result<()> {
     for (id, member) in (1_i64..).zip(&cluster.members) {
         grant(member, 60, id).await?;
         for key in ["b", "a", "c"] {
-            put(member, key, id).await?;
+            member.put_with_lease(key, "", id).await?;
         }
         for other in &cluster.members {
             assert_eq!(keep_alive(other, id).await?, 60);
@@ -126,7 +116,7 @@ async fn a_revoke_tells_the_revision_at_which_its_keys_went() -> Result<()> {
         client
             .lease_grant(LeaseGrantRequest { ttl: 60, id })
             .await?;
-        put(member, "k", id).await?;
+        member.put_with_lease("k", "", id).await?;
         let revoked = client
             .lease_revoke(LeaseRevokeRequest { id })
             .await?
@@ -191,7 +181,7 @@ async fn who_hears_of_the_end_of_a_leases_key_finds_no_lease() -> Result<()> {
     let mut asking = leases(member).await?;
     for id in 1..=100 {
         grant(member, 60, id).await?;
-        put(member, "k", id).await?;
+        member.put_with_lease("k", "", id).await?;
         let mut revoking = leases(member).await?;
         let revoke = LeaseRevokeRequest { id };
         let revoked = tokio::spawn(async move { revoking.lease_revoke(revoke).await });
@@ -210,10 +200,10 @@ async fn a_lease_expires_on_time_and_lives_while_a_follower_renews_it() -> Resul
     let leader = cluster.leader().await?;
     let follower = &cluster.members[(leader + 1) % 3];
     grant(follower, 3, 1).await?;
-    put(follower, "kept", 1).await?;
+    follower.put_with_lease("kept", "", 1).await?;
     grant(follower, 3, 2).await?;
     let granted = Instant::now();
-    put(follower, "lost", 2).await?;
+    follower.put_with_lease("lost", "", 2).await?;
     while granted.elapsed() < 6 * SECOND {
         assert_eq!(keep_alive(follower, 1).await?, 3);
         let (count, _) = keys(follower).await?;
@@ -241,7 +231,7 @@ async fn a_leaders_death_neither_shortens_a_lease_nor_makes_it_last() -> Result<
     let other = (leader + 1) % 3;
     grant(&cluster.members[other], 4, 1).await?;
     let granted = Instant::now();
-    put(&cluster.members[other], "a", 1).await?;
+    cluster.members[other].put_with_lease("a", "", 1).await?;
     tokio::time::sleep(2 * SECOND).await;
     cluster.members[leader].kill()?;
     let killed = Instant::now();
@@ -335,7 +325,7 @@ async fn a_short_loss_of_the_quorum_does_not_prolong_a_lease() -> Result<()> {
 async fn leases_and_their_keys_survive_a_restart_of_all() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     grant(&cluster.members[0], 100, 7).await?;
-    put(&cluster.members[0], "a", 7).await?;
+    cluster.members[0].put_with_lease("a", "", 7).await?;
     for member in &mut cluster.members {
         member.kill()?;
     }
@@ -369,7 +359,9 @@ async fn a_leader_that_slept_ends_no_lease_that_was_renewed_meanwhile() -> Resul
     let leader = cluster.leader().await?;
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     grant(&cluster.members[others[0]], 3, 1).await?;
-    put(&cluster.members[others[0]], "a", 1).await?;
+    cluster.members[others[0]]
+        .put_with_lease("a", "", 1)
+        .await?;
     cluster.members[leader].signal(Signal::STOP)?;
     let stopped = Instant::now();
     let mut renewed = Instant::now();

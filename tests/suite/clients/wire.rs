@@ -20,19 +20,12 @@ use kvd_api::pb::otlppb::{ExportTraceServiceRequest, ExportTraceServiceResponse,
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
 use kvd_tests::member::Member;
+use kvd_tests::requests::put;
 use tokio_tungstenite::tungstenite::Message;
 use tonic::codec::CompressionEncoding;
 use tonic::{Code, Request, Response, Status};
 
 const PATIENCE: Duration = Duration::from_secs(20);
-
-fn put(key: &'static str, value: Vec<u8>) -> PutRequest {
-    PutRequest {
-        key: Bytes::from_static(key.as_bytes()),
-        value: value.into(),
-        ..PutRequest::default()
-    }
-}
 
 fn get(key: &'static str) -> RangeRequest {
     RangeRequest {
@@ -85,10 +78,10 @@ async fn keys_come_with_their_lease(member: &Member) -> Result<()> {
         .await?;
     let leased = PutRequest {
         lease: 5,
-        ..put("leased", b"1".to_vec())
+        ..put("leased", "1")
     };
     let first = kv.put(leased).await?.into_inner();
-    kv.put(put("leased", b"2".to_vec())).await?;
+    kv.put(put("leased", "2")).await?;
     let revision = first.header.context("a header")?.revision;
     for (revision, lease) in [(revision, 5), (0, 0)] {
         let request = RangeRequest {
@@ -262,7 +255,7 @@ async fn the_parts_of_a_call_are_told_to_a_collector() -> Result<()> {
     let collector = tokio::spawn(server);
     let cluster = Cluster::start(1, &["--enable-distributed-tracing", &address]).await?;
     let mut kv = cluster.members[0].kv().await?;
-    kv.put(put("a", b"untold".to_vec())).await?;
+    kv.put(put("a", "untold")).await?;
     let trace = "0af7651916cd43dd8448eb211c80319c";
     let parent = "b7ad6b7169203331";
     let mut request = Request::new(get("a"));

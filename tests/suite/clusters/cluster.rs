@@ -4,19 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::requests::put;
 use kvd_tests::wait;
 
 const AGREE: Duration = Duration::from_secs(20);
-
-fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest {
-        key: Bytes::from(key.to_owned()),
-        value: Bytes::from(value.to_owned()),
-        ..PutRequest::default()
-    }
-}
 
 fn get(key: &str) -> RangeRequest {
     RangeRequest {

@@ -427,8 +427,7 @@ async fn a_cluster_with_data_of_its_own_follows_nobody() -> Result<()> {
     cluster.members[0].terminate(SOON).await?;
     let follow = format!("--follow={}", cluster.members[0].client_url());
     cluster.members[0].add_arguments(&[&follow]);
-    let initial_cluster = cluster.initial_cluster().to_owned();
-    cluster.members[0].start(&initial_cluster)?;
+    cluster.spawn(0)?;
     let status = cluster.members[0].wait_exit(SOON).await?;
     let log = cluster.members[0].log();
     ensure!(

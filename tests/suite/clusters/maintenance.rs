@@ -7,7 +7,6 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, LeaseGrantRequest,
@@ -23,17 +22,6 @@ use rand::{RngCore, SeedableRng};
 use tonic::Code;
 
 const DEADLINE: Duration = Duration::from_secs(30);
-
-async fn put(member: &Member, key: &str, value: impl Into<Bytes>, lease: i64) -> Result<i64> {
-    let request = PutRequest {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        value: value.into(),
-        lease,
-        ..PutRequest::default()
-    };
-    let response = member.kv().await?.put(request).await?.into_inner();
-    Ok(response.header.context("a header")?.revision)
-}
 
 async fn compact(member: &Member, revision: i64) -> Result<()> {
     let request = CompactionRequest {
@@ -108,13 +96,9 @@ async fn a_snapshot_starts_a_new_cluster_of_three() -> Result<()> {
     let mut revision = 0;
     for number in 0..200 {
         let lease = if number % 10 == 0 { 77 } else { 0 };
-        revision = put(
-            member,
-            &format!("k{}", number % 60),
-            vec![b'v'; number],
-            lease,
-        )
-        .await?;
+        revision = member
+            .put_with_lease(&format!("k{}", number % 60), vec![b'v'; number], lease)
+            .await?;
     }
     compact(member, revision - 50).await?;
     let file = old.folder().join("snapshot.db");
@@ -135,13 +119,13 @@ async fn a_snapshot_starts_a_new_cluster_of_three() -> Result<()> {
             ensure!(hash.compact_revision == revision - 50);
         }
     }
-    ensure!(put(&new.members[1], "after", "x", 77).await? == revision + 1);
+    ensure!(new.members[1].put_with_lease("after", "x", 77).await? == revision + 1);
     new.equal_hashes(DEADLINE).await?;
     // A restored member can restart as usual.
     let leader = new.leader().await?;
     new.members[leader].terminate(DEADLINE).await?;
     new.restart(leader).await?;
-    put(&new.members[leader], "again", "x", 0).await?;
+    new.members[leader].put("again", "x").await?;
     for member in &mut new.members {
         member.terminate(DEADLINE).await?;
         let data = member.data_dir().display().to_string();
@@ -160,14 +144,14 @@ async fn space_comes_back_while_clients_write() -> Result<()> {
     for number in 0..200 {
         let mut value = vec![0; 100_000];
         random.fill_bytes(&mut value);
-        revision = put(member, &format!("k{}", number % 4), value, 0).await?;
+        revision = member.put(&format!("k{}", number % 4), value).await?;
     }
     compact(member, revision).await?;
     let before = member.status().await?.db_size;
     let hash = member.hash_kv(revision).await?.hash;
     let writing = async {
         for number in 0..50 {
-            put(member, &format!("new{number}"), "x", 0).await?;
+            member.put(&format!("new{number}"), "x").await?;
         }
         anyhow::Ok(())
     };
@@ -192,7 +176,9 @@ async fn a_defragmentation_that_nobody_waits_for_is_counted_to_its_end() -> Resu
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     for number in 0..200 {
-        put(member, &format!("k{number}"), vec![b'v'; 100_000], 0).await?;
+        member
+            .put(&format!("k{number}"), vec![b'v'; 100_000])
+            .await?;
     }
     let has = |line: &str| {
         let metrics = http::get(&member.client_address(), "/metrics")?.body;
@@ -230,7 +216,9 @@ async fn with_a_corrupt_member(arguments: &[&str]) -> Result<(Cluster, usize, u6
     // Otherwise the member would repair itself.
     let mut cluster = Cluster::start(3, &[arguments, &["--scrub-interval=0"]].concat()).await?;
     for number in 0..20 {
-        put(&cluster.members[0], &format!("k{number}"), "value", 0).await?;
+        cluster.members[0]
+            .put(&format!("k{number}"), "value")
+            .await?;
     }
     cluster.equal_hashes(DEADLINE).await?;
     let victim = (cluster.leader().await? + 1) % 3;
@@ -288,7 +276,7 @@ async fn a_compaction_finds_the_member_that_differs() -> Result<()> {
     let (mut cluster, victim, id) = with_a_corrupt_member(&arguments).await?;
     cluster.restart(victim).await?;
     let member = &cluster.members[(victim + 1) % 3];
-    let revision = put(member, "more", "x", 0).await?;
+    let revision = member.put("more", "x").await?;
     compact(member, revision).await?;
     let alarms = wait::until("the CORRUPT alarm", DEADLINE, || async {
         let alarms = corrupt_alarms(member).await?;
@@ -319,7 +307,7 @@ async fn a_start_gives_space_back_when_enough_would_be_free() -> Result<()> {
         let mut value = vec![0; 100_000];
         random.fill_bytes(&mut value);
         let key = if number % 6 == 0 { 0 } else { number };
-        revision = put(&cluster.members[0], &format!("k{key}"), value, 0).await?;
+        revision = cluster.members[0].put(&format!("k{key}"), value).await?;
     }
     compact(&cluster.members[0], revision).await?;
     cluster.members[0].terminate(DEADLINE).await?;

@@ -14,12 +14,13 @@ use kvd_tests::http;
 use kvd_tests::member::Member;
 use kvd_tests::printed;
 use kvd_tests::relay::Network;
+use kvd_tests::requests::put;
 use kvd_tests::wait;
 use kvd_tests::workload::{Histories, Options, SHORT_PATIENCE, Workload, read_back, verify};
 use rustix::process::Signal;
 use tonic::{Code, Status};
 
-use crate::writers::{Writers, put};
+use crate::writers::Writers;
 
 const AGREE: Duration = Duration::from_secs(30);
 /// Turns off the check that a member has been reachable for five seconds.

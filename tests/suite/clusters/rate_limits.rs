@@ -177,8 +177,7 @@ async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> 
     }
     kvctl(member, "limit set --address=127.0.0.1 --requests=0")?;
     cluster.members[0].kill()?;
-    let initial_cluster = cluster.initial_cluster().to_owned();
-    cluster.members[0].start(&initial_cluster)?;
+    cluster.spawn(0)?;
     let member = &cluster.members[0];
     let address = member.client_address();
     wait::until("a health check, which is free", SOON, || async {

@@ -4,16 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_tests::cluster::Cluster;
-
-fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest {
-        key: Bytes::from(key.to_owned()),
-        value: Bytes::from(value.to_owned()),
-        ..PutRequest::default()
-    }
-}
+use kvd_tests::requests::put;
 
 fn all() -> RangeRequest {
     RangeRequest {
@@ -101,7 +94,7 @@ async fn compaction_survives_sigkill() -> Result<()> {
     let member = &cluster.members[0];
     let mut kv = member.kv().await?;
     for number in 0..100 {
-        kv.put(put("one", &number.to_string())).await?;
+        kv.put(put("one", number.to_string())).await?;
     }
     let request = kvd_api::pb::etcdserverpb::CompactionRequest {
         revision: 60,
@@ -180,7 +173,7 @@ async fn a_member_that_was_idle_for_many_election_timeouts_still_leads() -> Resu
     for number in 0..3 {
         // The test is about an idle member, so this sleep waits for no condition.
         tokio::time::sleep(Duration::from_millis(300)).await;
-        kv.put(put("idle", &number.to_string())).await?;
+        kv.put(put("idle", number.to_string())).await?;
         assert_eq!(kv.range(all()).await?.into_inner().count, 1);
     }
     let status = cluster.members[0].status().await?;

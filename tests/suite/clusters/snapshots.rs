@@ -79,8 +79,7 @@ async fn a_sender_that_dies_in_the_middle_is_replaced_and_leaves_nothing_behind(
     cluster.members[away].kill()?;
     fall_behind(&cluster, leader, 60).await?;
 
-    let initial = cluster.initial_cluster().to_owned();
-    cluster.members[away].start(&initial)?;
+    cluster.spawn(away)?;
     let end = Instant::now() + AGREE;
     let sender = loop {
         // Pause the receiver as soon as it has received some data.
@@ -210,8 +209,7 @@ async fn a_receiver_whose_disk_is_full_says_so_and_gets_it_when_there_is_room() 
     cluster.members[0].kill()?;
     let leader = cluster.leader().await?;
     fall_behind(&cluster, leader, 40).await?;
-    let initial = cluster.initial_cluster().to_owned();
-    cluster.members[0].start(&initial)?;
+    cluster.spawn(0)?;
     wait::until("it says that its disk is full", AGREE, || async {
         let log = cluster.members[0].log();
         ensure!(log.contains("cannot receive a snapshot"), "{log}");
@@ -268,9 +266,8 @@ async fn a_learner_begins_with_a_snapshot_and_its_progress_is_told() -> Result<(
         .await?
         .member_add(request)
         .await?;
-    let both = cluster.initial_cluster().to_owned();
     cluster.members[1].add_arguments(&["--initial-cluster-state", "existing"]);
-    cluster.members[1].start(&both)?;
+    cluster.spawn(1)?;
     cluster.members[1].wait_ready(AGREE).await?;
     wait::until("it has everything", AGREE, || has(&cluster.members[1], 19)).await?;
     has(&cluster.members[1], 0).await?;
@@ -380,10 +377,9 @@ async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
         .member_add(request)
         .await?;
     let id = reply.into_inner().member.context("a member")?.id;
-    let both = cluster.initial_cluster().to_owned();
     cluster.members[1].add_arguments(&["--initial-cluster-state", "existing"]);
     let started = Instant::now();
-    cluster.members[1].start(&both)?;
+    cluster.spawn(1)?;
     let mut longest = Duration::ZERO;
     let mut writes = 0_u64;
     let mut kv = cluster.members[0].kv().await?;

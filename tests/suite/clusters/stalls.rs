@@ -9,12 +9,13 @@ use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::requests::put;
 use kvd_tests::{http, shim, wait};
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::IntervalStream;
 
-use crate::writers::{Writers, put};
+use crate::writers::Writers;
 
 const AGREE: Duration = Duration::from_secs(30);
 

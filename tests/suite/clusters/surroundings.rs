@@ -35,8 +35,7 @@ async fn a_member_without_a_quorum_answers_probes_then_what_needs_no_leader() ->
     for member in &mut cluster.members {
         member.kill()?;
     }
-    let initial = cluster.initial_cluster().to_owned();
-    cluster.members[0].start(&initial)?;
+    cluster.spawn(0)?;
     let clients = cluster.members[0].client_address();
     for port in [&monitored, &clients] {
         let probe = || async { http::get(port, "/livez") };
@@ -179,11 +178,10 @@ async fn members_whose_log_is_not_mounted_lose_nothing_and_come_back() -> Result
         let put = cluster.members[0].kvctl(&["put", "a", "b"])?;
         ensure!(put.status.success(), "{put:?}");
         cluster.members[0].kill()?;
-        let initial = cluster.initial_cluster().to_owned();
         // The mount point stays, empty.
         fs::rename(&wal, &unmounted)?;
         fs::create_dir(&wal)?;
-        cluster.members[0].start(&initial)?;
+        cluster.spawn(0)?;
         let status = cluster.members[0].wait_exit(SOON).await?;
         let log = cluster.members[0].log();
         ensure!(

@@ -5,19 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_tests::requests::put;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
-
-pub fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest {
-        key: Bytes::from(key.to_owned()),
-        value: Bytes::from(value.to_owned()),
-        ..PutRequest::default()
-    }
-}
 
 /// Clients that write one key each. They repeat each value until it is acknowledged, which does no
 /// harm. No value may take longer than `patience`.
@@ -85,7 +76,7 @@ async fn write_on(
                 tokio::time::sleep(Duration::from_millis(5)).await;
                 continue;
             };
-            let answer = kv.put(put(&key, &value.to_string()));
+            let answer = kv.put(put(&key, value.to_string()));
             match tokio::time::timeout(Duration::from_secs(3), answer).await {
                 Ok(Ok(_)) => break,
                 Ok(Err(status)) if is_passing(&status) => last = status.to_string(),

@@ -6,23 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, copy_dir};
 use kvd_tests::{printed, shim, wait};
 use rand::RngCore;
 
 const SOON: Duration = Duration::from_secs(30);
-
-async fn put(cluster: &Cluster, member: usize, key: &str, value: Bytes) -> Result<()> {
-    let request = PutRequest {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        value,
-        ..PutRequest::default()
-    };
-    cluster.members[member].kv().await?.put(request).await?;
-    Ok(())
-}
 
 async fn get(cluster: &Cluster, member: usize, key: &str) -> Result<Option<Bytes>> {
     let request = RangeRequest {
@@ -69,21 +59,21 @@ async fn what_is_acknowledged_after_a_failed_sync_survives_a_power_cut() -> Resu
     cluster.members[0].set_variable("LD_PRELOAD", library.display());
     cluster.members[0].set_variable("KVD_TEST_FAIL_SYNC", flag.display());
     cluster.start_all().await?;
-    put(&cluster, 0, "first", "1".into()).await?;
+    cluster.members[0].put("first", "1").await?;
     let mut large = vec![0; 100_000];
     rand::rng().fill_bytes(&mut large);
     let wal = cluster.members[0].data_dir().join("member/wal");
     // The sync of an entry of the member's own may fail before.
     while find(&wal, &large)?.is_none() {
         fs::write(&flag, "")?;
-        let refused = put(&cluster, 0, "large", large.clone().into()).await;
+        let refused = cluster.members[0].put("large", &large).await;
         refused.err().context("acknowledged without a sync")?;
         let status = cluster.members[0].wait_exit(SOON).await?;
         ensure!(!status.success() && !flag.exists(), "{status}");
         cluster.start_all().await?;
     }
 
-    put(&cluster, 0, "second", "2".into()).await?;
+    cluster.members[0].put("second", "2").await?;
     cluster.members[0].kill()?;
     lose_pages(&wal, &large)?;
     cluster.start_all().await?;
@@ -97,13 +87,13 @@ async fn a_follower_with_an_older_copy_of_its_disk_stops_and_is_replaced() -> Re
     let mut cluster = Cluster::start(3, &[]).await?;
     let leader = cluster.leader().await?;
     let away = (leader + 1) % 3;
-    put(&cluster, leader, "before", "1".into()).await?;
+    cluster.members[leader].put("before", "1").await?;
     cluster.members[away].kill()?;
     let data = cluster.members[away].data_dir();
     let copy = cluster.folder().join("copy");
     copy_dir(&data, &copy)?;
     cluster.restart(away).await?;
-    put(&cluster, away, "since", "1".into()).await?;
+    cluster.members[away].put("since", "1").await?;
     let header = cluster.members[away].status().await?.header;
     let id = format!("{:x}", header.context("a header")?.member_id);
     cluster.members[away].kill()?;
@@ -114,8 +104,7 @@ async fn a_follower_with_an_older_copy_of_its_disk_stops_and_is_replaced() -> Re
     let remedy = format!("`kvctl member replace {name}`");
     // The first start finds the error, and the second must refuse at once.
     for _ in 0..2 {
-        let initial_cluster = cluster.initial_cluster().to_owned();
-        cluster.members[away].start(&initial_cluster)?;
+        cluster.spawn(away)?;
         let status = cluster.members[away].wait_exit(SOON).await?;
         let log = cluster.members[away].log();
         ensure!(status.code() == Some(1), "{status}: {log}");
@@ -182,7 +171,7 @@ async fn an_old_clone_is_named_by_its_address_and_the_original_is_left_alone() -
     cluster.members[original].kill()?;
     copy_dir(&cluster.members[original].data_dir(), &clone.data_dir())?;
     cluster.restart(original).await?;
-    put(&cluster, original, "since", "1".into()).await?;
+    cluster.members[original].put("since", "1").await?;
 
     clone.start(cluster.initial_cluster())?;
     ensure!(!clone.wait_exit(SOON).await?.success());

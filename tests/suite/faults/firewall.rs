@@ -38,8 +38,7 @@ async fn doctor_reports_a_link_that_lacks_one_of_its_four_connections() -> Resul
     printed::at(&cluster.members[0], &update)?;
     // The restart closes the established connections.
     cluster.members[0].terminate(SOON).await?;
-    let initial_cluster = cluster.initial_cluster().to_owned();
-    cluster.members[0].start(&initial_cluster)?;
+    cluster.spawn(0)?;
     for is_blocked in [true, false] {
         wait::until("the verdict of doctor", SOON, || async {
             ensure!(slots.available_permits() == 0);

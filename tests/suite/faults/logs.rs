@@ -76,11 +76,6 @@ fn assert_check(member: &Member, problem: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-fn start(cluster: &mut Cluster, index: usize) -> Result<()> {
-    let initial = cluster.initial_cluster().to_owned();
-    cluster.members[index].start(&initial)
-}
-
 async fn wait_for_page(member: &Member, path: &str, text: &str) -> Result<()> {
     wait::until(text, SOON, || async {
         let page = http::get(&member.client_address(), path)?.body;
@@ -101,8 +96,8 @@ async fn a_member_in_doubt_says_so_and_waits_for_the_one_that_has_the_write() ->
         &cluster.members[1],
         Some("the log had been synced up to frame"),
     )?;
-    start(&mut cluster, 1)?;
-    start(&mut cluster, 2)?;
+    cluster.spawn(1)?;
+    cluster.spawn(2)?;
     let damaged = &cluster.members[1];
     wait_for_page(damaged, "/readyz", "the log may have lost").await?;
     wait_for_page(damaged, "/v1/conditions", "or for an answer of").await?;
@@ -136,7 +131,7 @@ async fn a_single_member_that_has_lost_a_write_starts_only_by_force() -> Result<
     put(&cluster.members[0], "k", "old").await?;
     log_value_and_kill(&mut cluster, 0).await?;
     damage(&cluster.members[0], |bytes, at| bytes[at] ^= 1)?;
-    start(&mut cluster, 0)?;
+    cluster.spawn(0)?;
     let status = cluster.members[0].wait_exit(SOON).await?;
     let log = cluster.members[0].log();
     ensure!(

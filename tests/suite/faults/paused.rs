@@ -10,17 +10,10 @@ use kvd_api::pb::etcdserverpb::{
     LeaseTimeToLiveRequest, MoveLeaderRequest, PutRequest, RangeRequest,
 };
 use kvd_tests::cluster::Cluster;
+use kvd_tests::requests::put;
 use kvd_tests::wait;
 use rustix::process::Signal;
 use tonic::Code;
-
-fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest {
-        key: Bytes::from(key.to_owned()),
-        value: Bytes::from(value.to_owned()),
-        ..PutRequest::default()
-    }
-}
 
 fn get(key: &str) -> RangeRequest {
     RangeRequest {

@@ -127,8 +127,7 @@ async fn the_protocol_level_rises_when_it_is_needed_and_all_members_have_confirm
 {
     let level = |member: &Member| member.metric("kvd_protocol_level");
     let mut cluster = Cluster::prepare(3, &[])?;
-    let initial_cluster = cluster.initial_cluster().to_owned();
-    cluster.members[0].start(&initial_cluster)?;
+    cluster.spawn(0)?;
     cluster.restart(1).await?;
     // The third founder starts after the first has gone, so none hears from all.
     cluster.members[0].kill()?;
@@ -141,7 +140,7 @@ async fn the_protocol_level_rises_when_it_is_needed_and_all_members_have_confirm
     for member in &mut cluster.members {
         member.add_arguments(&[&to, "--backup-interval=100ms"]);
     }
-    cluster.members[0].start(&initial_cluster)?;
+    cluster.spawn(0)?;
     cluster.restart(1).await?;
     // The silent member could be of any version.
     for _ in 0..3 {
@@ -201,8 +200,7 @@ async fn an_older_member_keeps_the_level_down_and_is_refused_once_it_has_risen()
     // The release cannot open format 3, so it makes its own store from the log.
     std::fs::remove_dir_all(cluster.members[2].data_dir().join("member/store"))?;
     cluster.members[2].set_program(Some(&released));
-    let initial_cluster = cluster.initial_cluster().to_owned();
-    cluster.members[2].start(&initial_cluster)?;
+    cluster.spawn(2)?;
     let status = cluster.members[2].wait_exit(SOON).await?;
     let log = cluster.members[2].log();
     ensure!(

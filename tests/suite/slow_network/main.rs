@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::relay::Network;
 use kvd_tests::wait;
@@ -39,16 +39,6 @@ async fn start_program(
         member.wait_ready(DEADLINE).await?;
     }
     Ok((cluster, network))
-}
-
-async fn put(cluster: &Cluster, member: usize, key: &str) -> Result<()> {
-    let request = PutRequest {
-        key: Bytes::from(key.to_owned()),
-        value: Bytes::from_static(b"value"),
-        ..PutRequest::default()
-    };
-    cluster.members[member].kv().await?.put(request).await?;
-    Ok(())
 }
 
 /// Does a linearizable read of `key`, which an acknowledged write has put.
@@ -80,7 +70,10 @@ async fn works_at(round_trip: Duration, rounds: usize) -> Result<Cluster> {
             let key = format!("{round}/{member}");
             let started = Instant::now();
             let context = || format!("member {member} at {round_trip:?}");
-            put(&cluster, member, &key).await.with_context(context)?;
+            cluster.members[member]
+                .put(&key, "value")
+                .await
+                .with_context(context)?;
             get(&cluster, (member + 1) % 3, &key)
                 .await
                 .with_context(context)?;
@@ -125,13 +118,16 @@ async fn members_300_ms_apart_serve_through_each_and_advise_other_flags() -> Res
 /// Cuts pairs of members, given as distances from the leader. Then writes through `through`.
 async fn survives(size: usize, cut: &[(usize, usize)], through: usize) -> Result<()> {
     let (cluster, network) = start(size, Duration::ZERO).await?;
-    put(&cluster, 0, "before").await.context("before")?;
+    cluster.members[0]
+        .put("before", "value")
+        .await
+        .context("before")?;
     let leader = cluster.leader().await?;
     let place = |number: usize| (leader + number) % size;
     network.cut(cut.iter().map(|(a, b)| (place(*a), place(*b))));
     let started = Instant::now();
     wait::until("a write", DEADLINE, || async {
-        let write = put(&cluster, place(through), "during");
+        let write = cluster.members[place(through)].put("during", "value");
         tokio::time::timeout(Duration::from_secs(10), write).await?
     })
     .await?;

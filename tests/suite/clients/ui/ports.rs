@@ -154,8 +154,7 @@ async fn a_quorum_loss_is_told_without_a_login() -> Result<()> {
         member.kill()?;
     }
     // The survivor has not seen the others since its start.
-    let initial_cluster = cluster.initial_cluster().to_owned();
-    cluster.members[0].start(&initial_cluster)?;
+    cluster.spawn(0)?;
     let address = cluster.members[0].client_address();
     wait::until("the refusal", PATIENCE, || async {
         ensure!(http::get(&address, "/v1/members")?.status == 400);

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::bucket::{Behavior, Bucket};
 use super::outages::put_random;
-use super::{SOON, URL, kvctl, kvutl, put, read, restore, status, wait_fresh, wait_status};
+use super::{SOON, URL, kvctl, kvutl, read, restore, status, wait_fresh, wait_status};
 
 /// Starts one member with a backup in `bucket`.
 pub async fn start(bucket: &Bucket, arguments: &[&str]) -> Result<Cluster> {
@@ -65,7 +65,7 @@ async fn an_emptied_bucket_is_red_until_a_full_backup_gets_through() -> Result<(
     wait_fresh(member).await?;
     bucket.set(Behavior::RefusesAbove(50_000));
     bucket.change(|objects| objects.clear());
-    put(member, "a", "small", 0).await?;
+    member.put("a", "small").await?;
     wait_red(member, "no usable full backup").await?;
     bucket.set(Behavior::Works);
     wait_fresh(member).await?;
@@ -92,7 +92,7 @@ async fn a_full_backup_ahead_of_the_deltas_leaves_no_gap() -> Result<()> {
     let member = &cluster.members[0];
     wait_fresh(member).await?;
     for number in 0..5 {
-        put(member, "a", &number.to_string(), 0).await?;
+        member.put("a", number.to_string()).await?;
     }
     kvctl(member, &["backup", "now"])?;
     let status = wait_status(member, |status| status["is_checked"] == true).await?;
@@ -108,7 +108,7 @@ async fn a_lost_delta_is_a_gap_and_fails_a_verification_once() -> Result<()> {
     let mut revisions = Vec::new();
     for number in 0..5 {
         wait_fresh(member).await?;
-        revisions.push(put(member, "a", &number.to_string(), 0).await?);
+        revisions.push(member.put("a", number.to_string()).await?);
     }
     kvctl(member, &["backup", "now"])?;
     kvctl(member, &["user", "add", "alice:secret"])?;
@@ -140,9 +140,9 @@ async fn a_restore_falls_back_from_a_damaged_full_backup() -> Result<()> {
     let bucket = Bucket::start().await?;
     let mut cluster = start(&bucket, &["--backup-verify-interval=0"]).await?;
     wait_fresh(&cluster.members[0]).await?;
-    put(&cluster.members[0], "a", "1", 0).await?;
+    cluster.members[0].put("a", "1").await?;
     kvctl(&cluster.members[0], &["backup", "now"])?;
-    let revision = put(&cluster.members[0], "a", "2", 0).await?;
+    let revision = cluster.members[0].put("a", "2").await?;
     wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].kill()?;
     bucket.change(|objects| {
@@ -167,7 +167,7 @@ async fn a_cleanup_runs_while_every_upload_fails() -> Result<()> {
     let member = &cluster.members[0];
     wait_fresh(member).await?;
     let first = bucket.names();
-    put(member, "a", "1", 0).await?;
+    member.put("a", "1").await?;
     kvctl(member, &["backup", "now"])?;
     bucket.set(Behavior::RefusesAbove(0));
     wait::until("a cleanup", SOON, || async {
@@ -185,14 +185,14 @@ async fn a_member_that_stops_uploads_its_last_changes_or_warns() -> Result<()> {
     let mut cluster = start(&bucket, &["--backup-interval=1h"]).await?;
     wait_fresh(&cluster.members[0]).await?;
     // The first change is uploaded at once, and the next one waits for the interval.
-    put(&cluster.members[0], "a", "first", 0).await?;
+    cluster.members[0].put("a", "first").await?;
     wait_fresh(&cluster.members[0]).await?;
-    put(&cluster.members[0], "a", "last", 0).await?;
+    cluster.members[0].put("a", "last").await?;
     ensure!(cluster.members[0].terminate(SOON).await?.success());
     ensure!(newest_value(&cluster, &bucket)? == "last");
     bucket.set(Behavior::Silent);
     cluster.start_all().await?;
-    put(&cluster.members[0], "a", "lost", 0).await?;
+    cluster.members[0].put("a", "lost").await?;
     ensure!(
         cluster.members[0]
             .terminate(Duration::from_secs(25))
@@ -213,7 +213,7 @@ async fn a_cluster_expires_only_the_history_that_it_was_restored_from() -> Resul
     let mut histories = Vec::new();
     for _ in 0..2 {
         let mut cluster = start(&bucket, &[]).await?;
-        put(&cluster.members[0], "a", "1", 0).await?;
+        cluster.members[0].put("a", "1").await?;
         let status = wait_fresh(&cluster.members[0]).await?;
         histories.push(status["history"].as_str().context("a history")?.to_owned());
         cluster.members[0].kill()?;
@@ -266,7 +266,7 @@ async fn a_bucket_with_object_lock_gets_checksums() -> Result<()> {
     let bucket = Bucket::start().await?;
     bucket.set(Behavior::Retains);
     let cluster = start(&bucket, &[]).await?;
-    put(&cluster.members[0], "a", "1", 0).await?;
+    cluster.members[0].put("a", "1").await?;
     wait_fresh(&cluster.members[0]).await?;
     ensure!(newest_value(&cluster, &bucket)? == "1");
     Ok(())

@@ -11,7 +11,7 @@ use kvd_tests::{shim, wait};
 
 use super::bucket::{Behavior, Bucket};
 use super::restores::quiet_moment;
-use super::{SOON, URL, put, read, refused, restore, status, wait_fresh, wait_verification};
+use super::{SOON, URL, read, refused, restore, status, wait_fresh, wait_verification};
 
 const DAY: i64 = 24 * 3600;
 
@@ -51,7 +51,7 @@ async fn put_after(
 ) -> Result<i64> {
     let _pause = bucket.pause().await;
     jump()?;
-    put(member, "a", value, 0).await
+    member.put("a", value).await
 }
 
 /// Waits for a full backup that has a revision.
@@ -96,7 +96,7 @@ async fn a_clock_that_jumps_removes_nothing_and_holds_nothing_up() -> Result<()>
     let member = &cluster.members[0];
     let mut revisions = Vec::new();
     // Each jump is longer than the time between two full backups, so one follows, and old objects would go.
-    revisions.push(put(member, "a", "0", 0).await?);
+    revisions.push(member.put("a", "0").await?);
     wait_fresh(member).await?;
     for days in [400, 0, -400, 0] {
         let jump = || clock.set_ahead(days * DAY);
@@ -106,7 +106,7 @@ async fn a_clock_that_jumps_removes_nothing_and_holds_nothing_up() -> Result<()>
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
     tokio::time::sleep(Duration::from_millis(1_100)).await;
-    put(member, "a", "later", 0).await?;
+    member.put("a", "later").await?;
     wait_fresh(member).await?;
     cluster.members[0].kill()?;
     let variables = bucket.variables();
@@ -206,7 +206,7 @@ async fn a_verification_finds_damage_from_before_the_newest_full_backup() -> Res
     let (cluster, clock) = start(&bucket).await?;
     let member = &cluster.members[0];
     wait_verification(member, true).await?;
-    put(member, "a", "1", 0).await?;
+    member.put("a", "1").await?;
     wait_fresh(member).await?;
     bucket.change(|objects| {
         let deltas = objects
@@ -229,18 +229,18 @@ async fn one_write_with_a_wrong_clock_spoils_no_later_time_and_is_reported() -> 
     let bucket = Bucket::start().await?;
     let (cluster, clock) = start(&bucket).await?;
     let member = &cluster.members[0];
-    put(member, "a", "first", 0).await?;
+    member.put("a", "first").await?;
     wait_fresh(member).await?;
     for error in [1800, -1800] {
         let before = quiet_moment().await?;
         clock.set_ahead(error)?;
-        put(member, "a", "wrong", 0).await?;
+        member.put("a", "wrong").await?;
         wait_fresh(member).await?;
         clock.set_ahead(0)?;
         quiet_moment().await?;
-        let revision = put(member, "a", "right", 0).await?;
+        let revision = member.put("a", "right").await?;
         let after = quiet_moment().await?;
-        put(member, "a", "later", 0).await?;
+        member.put("a", "later").await?;
         wait_fresh(member).await?;
         let dir = cluster.folder().join(error.to_string());
         let said = refused(URL, &[&before], &dir, &bucket.variables())?;
@@ -258,7 +258,7 @@ async fn a_quiet_moment_in_the_window_is_found_after_a_cleanup() -> Result<()> {
     let member = &cluster.members[0];
     wait_fresh(member).await?;
     let first = bucket.names();
-    let revision = put(member, "a", "quiet", 0).await?;
+    let revision = member.put("a", "quiet").await?;
     wait_fresh(member).await?;
     super::kvctl(member, &["backup", "now"])?;
     let at = format!(
@@ -268,7 +268,7 @@ async fn a_quiet_moment_in_the_window_is_found_after_a_cleanup() -> Result<()> {
     // A member stamps one write a second.
     quiet_moment().await?;
     set_both_ahead(&bucket, &clock, 2)?;
-    put(member, "a", "later", 0).await?;
+    member.put("a", "later").await?;
     wait_until(|| !first.iter().any(|name| bucket.names().contains(name))).await?;
     let dir = cluster.folder().join("restored");
     restore(URL, &[&at], &dir, &bucket.variables())?;

@@ -12,13 +12,13 @@ use tokio_rustls::TlsAcceptor;
 
 use super::audits::start;
 use super::bucket::Bucket;
-use super::{URL, put, read, refused, restore, wait_fresh};
+use super::{URL, read, refused, restore, wait_fresh};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_private_ca_and_a_proxy_come_from_their_variables() -> Result<()> {
     let bucket = Bucket::start().await?;
     let cluster = start(&bucket, &[]).await?;
-    put(&cluster.members[0], "a", "1", 0).await?;
+    cluster.members[0].put("a", "1").await?;
     wait_fresh(&cluster.members[0]).await?;
     let files = Authority::new("private")?.member_files(cluster.folder())?;
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());

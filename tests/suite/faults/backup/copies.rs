@@ -9,15 +9,13 @@ use kvd_tests::wait;
 
 use super::audits::start;
 use super::bucket::Bucket;
-use super::{
-    SOON, URL, kvctl, put, read, refused, restore, restore_member, wait_fresh, wait_status,
-};
+use super::{SOON, URL, kvctl, read, refused, restore, restore_member, wait_fresh, wait_status};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clone_that_alone_takes_writes_is_reported_and_gets_a_branch() -> Result<()> {
     let bucket = Bucket::start().await?;
     let mut production = start(&bucket, &[]).await?;
-    put(&production.members[0], "a", "production", 0).await?;
+    production.members[0].put("a", "production").await?;
     wait_fresh(&production.members[0]).await?;
     production.members[0].terminate(SOON).await?;
     let mut clone = Cluster::prepare(1, &["--backup-to", URL, "--backup-interval=200ms"])?;
@@ -28,7 +26,7 @@ async fn a_clone_that_alone_takes_writes_is_reported_and_gets_a_branch() -> Resu
     bucket.give_to(&mut clone.members[0]);
     clone.start_all().await?;
     for _ in 0..3 {
-        put(&clone.members[0], "a", "clone", 0).await?;
+        clone.members[0].put("a", "clone").await?;
         wait_fresh(&clone.members[0]).await?;
     }
     production.start_all().await?;
@@ -58,7 +56,7 @@ async fn a_clone_that_alone_takes_writes_is_reported_and_gets_a_branch() -> Resu
 async fn a_restored_copy_leaves_the_history_of_a_quiet_cluster() -> Result<()> {
     let bucket = Bucket::start().await?;
     let live = start(&bucket, &[]).await?;
-    put(&live.members[0], "a", "1", 0).await?;
+    live.members[0].put("a", "1").await?;
     let status = wait_fresh(&live.members[0]).await?;
     let history = format!("/{}/", status["history"].as_str().context("a history")?);
     let objects = || {

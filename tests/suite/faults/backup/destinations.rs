@@ -13,7 +13,7 @@ use kvd_tests::wait;
 
 use super::bucket::{Behavior, Bucket, SECRET};
 use super::{
-    SOON, URL, kvutl, open, put, read, refused, restore, status, wait_fresh, wait_verification,
+    SOON, URL, kvutl, open, read, refused, restore, status, wait_fresh, wait_verification,
 };
 
 /// Waits until the member reports a failure that contains `text`.
@@ -35,7 +35,7 @@ async fn a_bucket_that_fails_for_a_while_loses_nothing() -> Result<()> {
     bucket.give_to(&mut cluster.members[0]);
     cluster.start_all().await?;
     let member = &cluster.members[0];
-    put(member, "a", "0", 0).await?;
+    member.put("a", "0").await?;
     wait_fresh(member).await?;
     let mut revisions = Vec::new();
     for (status, code) in [
@@ -46,7 +46,7 @@ async fn a_bucket_that_fails_for_a_while_loses_nothing() -> Result<()> {
         bucket.set(Behavior::Fails(status, code));
         for _ in 0..20 {
             let begin = Instant::now();
-            revisions.push(put(member, "a", code, 0).await?);
+            revisions.push(member.put("a", code).await?);
             ensure!(
                 begin.elapsed() < Duration::from_secs(5),
                 "a put waited for the backup"
@@ -64,7 +64,7 @@ async fn a_bucket_that_fails_for_a_while_loses_nothing() -> Result<()> {
     }
     bucket.set(Behavior::Slow(Duration::from_millis(300)));
     let begin = Instant::now();
-    revisions.push(put(member, "a", "slow", 0).await?);
+    revisions.push(member.put("a", "slow").await?);
     ensure!(
         begin.elapsed() < Duration::from_secs(5),
         "a put waited for the backup"
@@ -91,7 +91,7 @@ async fn a_missing_delta_is_told_and_what_is_there_comes_back() -> Result<()> {
     cluster.start_all().await?;
     let mut revisions = Vec::new();
     for number in 0..5 {
-        revisions.push(put(&cluster.members[0], "a", &number.to_string(), 0).await?);
+        revisions.push(cluster.members[0].put("a", number.to_string()).await?);
         wait_fresh(&cluster.members[0]).await?;
     }
     cluster.members[0].kill()?;
@@ -145,7 +145,7 @@ async fn a_verification_finds_planted_damage_and_a_new_full_backup_heals_it() ->
         ],
     )
     .await?;
-    put(&cluster.members[0], "a", "1", 0).await?;
+    cluster.members[0].put("a", "1").await?;
     wait_verification(&cluster.members[0], true).await?;
     ensure!(cluster.members[0].metric("kvd_backup_last_proof_ok")? == 1.0);
     let copy = newest(destination.path(), "full")?;
@@ -200,7 +200,7 @@ async fn an_encrypted_backup_needs_its_key() -> Result<()> {
         &key,
     ];
     let mut cluster = Cluster::start(1, &arguments).await?;
-    put(&cluster.members[0], "a", "visible", 0).await?;
+    cluster.members[0].put("a", "visible").await?;
     wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].kill()?;
     let dir = cluster.folder().join("restored");
@@ -237,11 +237,11 @@ async fn a_compaction_that_overtakes_the_upload_leaves_a_gap_with_a_name() -> Re
     bucket.give_to(&mut cluster.members[0]);
     cluster.start_all().await?;
     let member = &cluster.members[0];
-    let before = put(member, "a", "before", 0).await?;
+    let before = member.put("a", "before").await?;
     wait_fresh(member).await?;
     bucket.set(Behavior::Fails(503, "SlowDown"));
-    let lost = put(member, "a", "lost", 0).await?;
-    let kept = put(member, "a", "kept", 0).await?;
+    let lost = member.put("a", "lost").await?;
+    let kept = member.put("a", "kept").await?;
     let request = CompactionRequest {
         revision: kept,
         physical: true,
@@ -285,7 +285,7 @@ async fn backups_restored_files_and_the_log_are_closed_to_other_accounts() -> Re
     let arguments = ["--backup-to", &url, "--backup-interval=200ms", &wal_flag];
     let cluster = Cluster::start(1, &arguments).await?;
     wait_fresh(&cluster.members[0]).await?;
-    put(&cluster.members[0], "a", "secret", 0).await?;
+    cluster.members[0].put("a", "secret").await?;
     wait_fresh(&cluster.members[0]).await?;
     // An interrupted run has left this one.
     fs::write(restored.join("file.db.part"), "")?;

@@ -9,7 +9,7 @@ use kvd_tests::production::{Production, ROOT_PASSWORD};
 use kvd_tests::{printed, wait};
 use serde_json::Value;
 
-use super::{SOON, put};
+use super::SOON;
 
 const BACKUP: &str = include_str!("../../../../docs/backup.md");
 const INCIDENTS: &str = include_str!("../../../../docs/incidents.md");
@@ -61,7 +61,7 @@ async fn overwrite(production: &Production) -> Result<()> {
     write_to_backup(production, 0, "old").await?;
     for _ in 0..30 {
         wait::until("an overwrite", SOON, || async {
-            let revision = put(member, "large", &"x".repeat(20_000), 0).await?;
+            let revision = member.put("large", "x".repeat(20_000)).await?;
             let compaction = CompactionRequest {
                 revision,
                 physical: false,
@@ -76,7 +76,7 @@ async fn overwrite(production: &Production) -> Result<()> {
 /// Sets the key `last` through a member, and waits until the backup has it.
 async fn write_to_backup(production: &Production, index: usize, value: &str) -> Result<()> {
     let member = &production.cluster.members[index];
-    let revision = wait::until("a put", SOON, || put(member, "last", value, 0)).await?;
+    let revision = wait::until("a put", SOON, || member.put("last", value)).await?;
     wait::until("the upload", SOON, || async {
         let status: Value =
             serde_json::from_str(&run(production, member, "kvctl backup status -w json")?)?;
@@ -122,7 +122,7 @@ async fn check_recovered(production: &Production, member: &Member, value: &str) 
     let get = format!("kvctl get last --print-value-only --user=root:{ROOT_PASSWORD}");
     ensure!(run(production, member, &get)?.trim() == value);
     ensure!(run(production, member, "kvctl auth status")?.contains("true"));
-    ensure!(wait::until("a put", SOON, || put(member, "after", "1", 0)).await? > BUMP);
+    ensure!(wait::until("a put", SOON, || member.put("after", "1")).await? > BUMP);
     wait_for(production, member, "kvctl doctor 2>&1", "nothing was found")
         .await
         .map(drop)
@@ -185,8 +185,7 @@ async fn two_members_are_lost_and_the_backup_is_ahead_of_the_survivor() -> Resul
     production.cluster.members[0].kill()?;
     write_to_backup(&production, 1, "backup").await?;
     lose(&mut production.cluster.members[1..])?;
-    let initial_cluster = production.cluster.initial_cluster().to_owned();
-    production.cluster.members[0].start(&initial_cluster)?;
+    production.cluster.spawn(0)?;
     let survivor = &production.cluster.members[0];
     let verdict = "The newest copy is the backup";
     // A login needs a quorum.

@@ -6,11 +6,11 @@ use kvd_tests::{printed, wait};
 
 use super::audits::start;
 use super::bucket::Bucket;
-use super::{SOON, URL, open, put, read, refused, restore, wait_fresh};
+use super::{SOON, URL, open, read, refused, restore, wait_fresh};
 
 /// Writes a key, and stops the member once the backup has it. Returns the name of the history.
 async fn write_and_stop(cluster: &mut Cluster, value: &str) -> Result<String> {
-    put(&cluster.members[0], "a", value, 0).await?;
+    cluster.members[0].put("a", value).await?;
     let status = wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].terminate(SOON).await?;
     Ok(status["history"].as_str().context("a history")?.to_owned())
@@ -110,15 +110,14 @@ async fn the_writes_that_a_survivor_lacked_are_reported_and_not_passed_over() ->
 async fn a_member_that_returns_after_a_mistaken_force_tells_how_to_save_its_writes() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     cluster.members[0].terminate(SOON).await?;
-    put(&cluster.members[1], "a", "only copy", 0).await?;
+    cluster.members[1].put("a", "only copy").await?;
     cluster.members[1].terminate(SOON).await?;
     cluster.members[2].kill()?;
     cluster.members[0].add_arguments(&["--force-new-cluster"]);
     cluster.restart(0).await?;
-    let initial = cluster.initial_cluster().to_owned();
     // It learns of its removal at the first start, and refuses the second.
     for start in ["first", "second"] {
-        cluster.members[1].start(&initial)?;
+        cluster.spawn(1)?;
         cluster.members[1].wait_exit(SOON).await?;
         let log = cluster.members[1].log();
         let save = printed::command(&log, "kvutl snapshot save")?;

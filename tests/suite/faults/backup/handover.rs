@@ -7,7 +7,7 @@ use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_tests::cluster::Cluster;
 
 use super::bucket::{Behavior, Bucket};
-use super::{URL, put, read, restore, wait_fresh};
+use super::{URL, read, restore, wait_fresh};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -16,7 +16,7 @@ async fn the_loss_of_the_uploading_member_and_then_of_all_costs_one_interval() -
     let destination = tempfile::tempdir()?;
     let url = format!("file://{}", destination.path().display());
     let mut cluster = Cluster::start(3, &["--backup-to", &url, "--backup-interval", "2s"]).await?;
-    put(&cluster.members[0], "a", "0", 0).await?;
+    cluster.members[0].put("a", "0").await?;
     wait_fresh(&cluster.members[0]).await?;
     let uploader = super::uploader(&cluster).await?;
     let left = (uploader + 1) % 3;
@@ -27,7 +27,7 @@ async fn the_loss_of_the_uploading_member_and_then_of_all_costs_one_interval() -
     while begin.elapsed() < INTERVAL * 5 / 2 {
         // There may be no leader for a moment.
         let value = format!("{:?}", begin.elapsed());
-        if let Ok(revision) = put(&cluster.members[left], "a", &value, 0).await {
+        if let Ok(revision) = cluster.members[left].put("a", &value).await {
             written.push((revision, Instant::now(), value));
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -66,15 +66,15 @@ async fn a_compaction_waits_for_the_backup_also_after_a_restart_of_all() -> Resu
         bucket.give_to(member);
     }
     cluster.start_all().await?;
-    put(&cluster.members[0], "a", "0", 0).await?;
+    cluster.members[0].put("a", "0").await?;
     wait_fresh(&cluster.members[0]).await?;
     let mut revisions = Vec::new();
     for is_killed in [false, true] {
         bucket.set(Behavior::Fails(403, "AccessDenied"));
         let value = format!("compacted, killed: {is_killed}");
-        revisions.push((put(&cluster.members[0], "a", &value, 0).await?, value));
+        revisions.push((cluster.members[0].put("a", &value).await?, value));
         let request = CompactionRequest {
-            revision: put(&cluster.members[0], "a", "kept", 0).await?,
+            revision: cluster.members[0].put("a", "kept").await?,
             physical: false,
         };
         cluster.members[0].kv().await?.compact(request).await?;

@@ -11,7 +11,7 @@ use kvd_tests::{printed, shim, wait};
 
 use super::destinations::wait_failure;
 use super::outages::{compare, put_random};
-use super::{SOON, kvctl, put, wait_fresh};
+use super::{SOON, kvctl, wait_fresh};
 
 /// Prepares a member with the library in `hang.c`. Returns the URL of its backup, too.
 fn prepare(arguments: &[&str]) -> Result<(Cluster, String)> {
@@ -42,7 +42,7 @@ async fn put_megabytes(member: &Member, count: usize) -> Result<()> {
 
 /// Compacts all history. Returns the time until its records were removed.
 async fn compact(member: &Member) -> Result<Duration> {
-    let revision = put(member, "a", "1", 0).await?.to_string();
+    let revision = member.put("a", "1").await?.to_string();
     let count = || member.log().matches("finished compaction").count();
     let before = count();
     let start = Instant::now();
@@ -95,10 +95,10 @@ async fn uploads_that_end_after_their_timeout_damage_nothing() -> Result<()> {
     wait_fresh(member).await?;
     let trigger = cluster.folder().join("last");
     fs::write(&trigger, "")?;
-    put(member, "a", "late", 0).await?;
+    member.put("a", "late").await?;
     let error = String::from_utf8(member.kvctl(&["backup", "now"])?.stderr)?;
     ensure!(error.contains("no answer within"), "{error}");
-    put(member, "a", "newest", 0).await?;
+    member.put("a", "newest").await?;
     fs::remove_file(trigger)?;
     wait_fresh(member).await?;
     kvctl(member, &["backup", "verify"])?;

@@ -6,14 +6,14 @@ use anyhow::{Result, ensure};
 
 use super::audits::start;
 use super::bucket::Bucket;
-use super::{SOON, URL, put, read, refused, restore, wait_fresh};
+use super::{SOON, URL, read, refused, restore, wait_fresh};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_complete() -> Result<()>
 {
     let bucket = Bucket::start().await?;
     let mut cluster = start(&bucket, &[]).await?;
-    let unencrypted = put(&cluster.members[0], "a", "plain", 0).await?;
+    let unencrypted = cluster.members[0].put("a", "plain").await?;
     wait_fresh(&cluster.members[0]).await?;
     let folder = tempfile::tempdir()?;
     let file = |digits: &str| {
@@ -33,12 +33,12 @@ async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_comp
     // A first key, a rotation that keeps the old key, and one that does not.
     for digits in ["a", "ba", "c"] {
         // A full backup would otherwise have the older revisions, too.
-        let revision = put(&cluster.members[0], "other", "", 0).await?;
+        let revision = cluster.members[0].put("other", "").await?;
         super::kvctl(&cluster.members[0], &["compaction", &revision.to_string()])?;
         cluster.members[0].terminate(SOON).await?;
         cluster.members[0].add_arguments(&[&file(digits)?]);
         cluster.start_all().await?;
-        revisions.push(put(&cluster.members[0], "a", digits, 0).await?);
+        revisions.push(cluster.members[0].put("a", digits).await?);
         wait_fresh(&cluster.members[0]).await?;
         let dir = folder.path().join(digits);
         restore(URL, &[&file(&digits[..1])?], &dir, &variables)?;

@@ -28,7 +28,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_mvcc::{Options, RangeOptions, Store, Table};
 use kvd_tests::cluster::Cluster;
@@ -125,17 +124,6 @@ fn read(data_dir: &Path, key: &str) -> Result<(i64, Option<String>)> {
 fn names(store: &Store, table: Table) -> Vec<Bytes> {
     let entries = store.table_scan(table).into_iter();
     entries.map(|(key, _)| key).collect()
-}
-
-async fn put(member: &Member, key: &str, value: &str, lease: i64) -> Result<i64> {
-    let request = PutRequest {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        value: Bytes::copy_from_slice(value.as_bytes()),
-        lease,
-        ..PutRequest::default()
-    };
-    let response = member.kv().await?.put(request).await?.into_inner();
-    Ok(response.header.context("a header")?.revision)
 }
 
 fn status(member: &Member) -> Result<Value> {

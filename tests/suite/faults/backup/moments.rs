@@ -17,7 +17,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use super::{names, open, put, restore, wait_fresh};
+use super::{names, open, restore, wait_fresh};
 
 /// The state that a client saw when nothing else was going on.
 #[derive(Clone, Debug)]
@@ -76,7 +76,7 @@ async fn change(member: &Member, random: &mut StdRng, step: usize) -> Result<()>
         }
         5 => {
             // The lease may not exist.
-            let _ = put(member, &key, "leased", id).await;
+            let _ = member.put_with_lease(&key, "leased", id).await;
         }
         1 => {
             let _ = leases.lease_revoke(LeaseRevokeRequest { id }).await;
@@ -107,7 +107,7 @@ async fn change(member: &Member, random: &mut StdRng, step: usize) -> Result<()>
             let _ = member.kv().await?.compact(request).await;
         }
         _ => {
-            put(member, &key, &format!("value {step}"), 0).await?;
+            member.put(&key, format!("value {step}")).await?;
         }
     }
     Ok(())
@@ -217,7 +217,7 @@ async fn a_restored_cluster_begins_a_history_of_its_own() -> Result<()> {
     let url = format!("file://{}", destination.path().display());
     let arguments = ["--backup-to", &url, "--backup-interval", "300ms"];
     let mut old = Cluster::start(1, &arguments).await?;
-    put(&old.members[0], "a", "1", 0).await?;
+    old.members[0].put("a", "1").await?;
     let status = wait_fresh(&old.members[0]).await?;
     let history = status["history"].as_str().context("a history")?;
     old.members[0].kill()?;
@@ -234,7 +234,7 @@ async fn a_restored_cluster_begins_a_history_of_its_own() -> Result<()> {
     let read = new.members[0].kvctl(&["get", "a", "--print-value-only"])?;
     ensure!(read.stdout == b"1\n", "{read:?}");
     ensure!(
-        put(&new.members[0], "a", "2", 0).await? > 1000,
+        new.members[0].put("a", "2").await? > 1000,
         "the revision was not raised"
     );
     let status = wait_fresh(&new.members[0]).await?;

@@ -14,7 +14,7 @@ use rand::RngCore;
 
 use super::bucket::{Behavior, Bucket};
 use super::destinations::wait_failure;
-use super::{SOON, URL, open, put, read, restore, status, wait_fresh};
+use super::{SOON, URL, open, read, restore, status, wait_fresh};
 
 /// Restores the newest state and compares it with the hash that a member had.
 pub async fn compare(cluster: &mut Cluster, url: &str, variables: &[(&str, String)]) -> Result<()> {
@@ -35,12 +35,12 @@ async fn a_destination_that_was_silent_or_gone_is_used_again_soon() -> Result<()
     let mut cluster = Cluster::prepare(1, &["--backup-to", URL, "--backup-interval", "300ms"])?;
     bucket.give_to(&mut cluster.members[0]);
     cluster.start_all().await?;
-    put(&cluster.members[0], "a", "0", 0).await?;
+    cluster.members[0].put("a", "0").await?;
     wait_fresh(&cluster.members[0]).await?;
     bucket.set(Behavior::Silent);
     for _ in 0..20 {
         let begin = Instant::now();
-        put(&cluster.members[0], "a", "silent", 0).await?;
+        cluster.members[0].put("a", "silent").await?;
         ensure!(begin.elapsed() < Duration::from_secs(5), "a put waited");
     }
     wait_failure(&cluster.members[0], "no answer within").await?;
@@ -51,7 +51,7 @@ async fn a_destination_that_was_silent_or_gone_is_used_again_soon() -> Result<()
     ensure!(ended.success(), "{ended}");
     bucket.refuse().await;
     cluster.start_all().await?;
-    put(&cluster.members[0], "a", "gone", 0).await?;
+    cluster.members[0].put("a", "gone").await?;
     wait_failure(&cluster.members[0], "error sending request").await?;
     bucket.set(Behavior::Works);
     bucket.accept().await?;
@@ -79,7 +79,7 @@ async fn a_full_folder_is_told_and_goes_on_when_there_is_room() -> Result<()> {
     let url = format!("file://{}", folder.path().join("small").display());
     let mut cluster =
         Cluster::start(1, &["--backup-to", &url, "--backup-interval", "200ms"]).await?;
-    put(&cluster.members[0], "a", "1", 0).await?;
+    cluster.members[0].put("a", "1").await?;
     wait_fresh(&cluster.members[0]).await?;
     put_random(&cluster.members[0], 1_200_000).await?;
     wait_failure(&cluster.members[0], "No space left").await?;
@@ -114,7 +114,7 @@ async fn a_bucket_that_lists_late_is_neither_damaged_nor_another_one() -> Result
     cluster.members[uploader].kill()?;
     let left = (uploader + 1) % 3;
     for number in 0..5 {
-        put(&cluster.members[left], "a", &number.to_string(), 0).await?;
+        cluster.members[left].put("a", number.to_string()).await?;
     }
     wait_fresh(&cluster.members[left]).await?;
     wait::until("a verification", SOON, || async {

@@ -9,12 +9,12 @@ use kvd_tests::{printed, wait};
 
 use super::audits::start;
 use super::bucket::Bucket;
-use super::{SOON, URL, kvctl, put, wait_fresh};
+use super::{SOON, URL, kvctl, wait_fresh};
 
 /// Backs up `a`, and loses the cluster. Returns the name of its history.
 async fn lose_cluster(bucket: &Bucket) -> Result<String> {
     let mut old = start(bucket, &[]).await?;
-    put(&old.members[0], "a", "saved", 0).await?;
+    old.members[0].put("a", "saved").await?;
     let status = wait_fresh(&old.members[0]).await?;
     old.members[0].kill()?;
     Ok(status["history"].as_str().context("a history")?.to_owned())
@@ -59,14 +59,14 @@ async fn an_empty_cluster_names_the_flags_that_restore_the_lost_one() -> Result<
         Ok(())
     })
     .await?;
-    put(&cluster.members[0], "a", "passed over", 0).await?;
+    cluster.members[0].put("a", "passed over").await?;
     wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].kill()?;
     fs::remove_dir_all(cluster.members[0].data_dir())?;
     cluster.members[0].add_arguments(&[&flags[0], &flags[1]]);
     cluster.start_all().await?;
     ensure!(value(&cluster, 0)? == "saved\n");
-    ensure!(put(&cluster.members[0], "a", "newer", 0).await? > 1_000_000_000);
+    ensure!(cluster.members[0].put("a", "newer").await? > 1_000_000_000);
     // The flags have no effect on a member with data.
     cluster.members[0].terminate(SOON).await?;
     cluster.start_all().await?;
@@ -150,7 +150,7 @@ async fn three_empty_members_are_restored_by_the_printed_command() -> Result<()>
         printed::succeed(restore.envs(bucket.variables()))?;
     }
     cluster.start_all().await?;
-    put(&cluster.members[0], "a", "newer", 0).await?;
+    cluster.members[0].put("a", "newer").await?;
     let first = kvctl(&cluster.members[2], &["get", "a", "--rev=2"])?;
     ensure!(first == "a\nsaved\n" && value(&cluster, 1)? == "newer\n");
     drop(cluster);
@@ -167,7 +167,7 @@ async fn flags_that_may_have_made_an_unreadable_history_are_refused() -> Result<
     let flags = ["--restore-from", URL, "--restore-history", &history];
     let mut cluster = start(&bucket, &flags).await?;
     let member = &mut cluster.members[0];
-    let seen = put(member, "a", "newer", 0).await?;
+    let seen = member.put("a", "newer").await?;
     wait_fresh(member).await?;
     lose_disk(member)?;
     bucket.change(|objects| {
@@ -183,7 +183,7 @@ async fn flags_that_may_have_made_an_unreadable_history_are_refused() -> Result<
     member.add_arguments(&[advice.context("a time")?]);
     cluster.start_all().await?;
     ensure!(value(&cluster, 0)? == "saved\n");
-    ensure!(put(&cluster.members[0], "a", "again", 0).await? > seen + 1_000_000_000);
+    ensure!(cluster.members[0].put("a", "again").await? > seen + 1_000_000_000);
     drop(cluster);
     delete_history(&bucket, &log)
 }
@@ -242,7 +242,7 @@ async fn a_member_of_several_that_keeps_the_flag_and_loses_its_disk_does_not_res
     second.add_arguments(&["--initial-cluster-state=existing"]);
     second.start(&both)?;
     second.wait_ready(SOON).await?;
-    put(first, "a", "newer", 0).await?;
+    first.put("a", "newer").await?;
     let status = wait_fresh(first).await?;
     lose_disk(first)?;
     fails_to_start(first, "a running cluster calls this member").await?;
@@ -279,7 +279,7 @@ async fn a_separate_log_is_restored_into_its_mount_point() -> Result<()> {
     fs::rename(data_dir.join("member"), data_dir.join("restoring/member"))?;
     cluster.start_all().await?;
     ensure!(value(&cluster, 0)? == "saved\n");
-    put(&cluster.members[0], "a", "newer", 0).await?;
+    cluster.members[0].put("a", "newer").await?;
     cluster.members[0].kill()?;
     cluster.start_all().await?;
     ensure!(value(&cluster, 0)? == "newer\n");

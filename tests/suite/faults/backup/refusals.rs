@@ -7,7 +7,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::{printed, wait};
 
 use super::bucket::{Behavior, Bucket};
-use super::{SOON, URL, put, wait_fresh};
+use super::{SOON, URL, wait_fresh};
 
 fn prepare() -> Result<Cluster> {
     Cluster::prepare(
@@ -34,7 +34,7 @@ async fn a_replaced_credentials_file_is_read() -> Result<()> {
     wait_fresh(&cluster.members[0]).await?;
     fs::write(&file, profile.replace("OLDKEY", "NEWKEY"))?;
     bucket.set(Behavior::NeedsKey("NEWKEY"));
-    put(&cluster.members[0], "key", "1", 0).await?;
+    cluster.members[0].put("key", "1").await?;
     wait_fresh(&cluster.members[0]).await.map(drop)
 }
 
@@ -45,7 +45,7 @@ async fn a_time_after_the_end_is_read_only_if_the_cluster_was_quiet() -> Result<
     bucket.give_to(&mut cluster.members[0]);
     cluster.start_all().await?;
     let member = &cluster.members[0];
-    put(member, "color", "red", 0).await?;
+    member.put("color", "red").await?;
     wait_fresh(member).await?;
     let mut get = printed::shell(&format!(
         "kvctl get color --at=@$(date +%s) --from-backup={URL}"
@@ -60,7 +60,7 @@ async fn a_time_after_the_end_is_read_only_if_the_cluster_was_quiet() -> Result<
     .await?;
     ensure!(printed::succeed(&mut get)? == "color\nred\n");
     bucket.set(Behavior::RefusesAbove(0));
-    put(member, "color", "green", 0).await?;
+    member.put("color", "green").await?;
     let refusal = format!("{:?}", printed::succeed(&mut get));
     ensure!(
         refusal.contains("the backup ends with revision 2 of 2"),

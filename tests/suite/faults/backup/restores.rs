@@ -10,9 +10,7 @@ use kvd_tests::wait;
 
 use super::audits::start;
 use super::bucket::{Behavior, Bucket};
-use super::{
-    SOON, URL, kvctl, names, open, put, read, refused, restore, restore_member, wait_fresh,
-};
+use super::{SOON, URL, kvctl, names, open, read, refused, restore, restore_member, wait_fresh};
 
 /// Returns `--at` for a second in which nothing is written.
 pub async fn quiet_moment() -> Result<String> {
@@ -38,7 +36,7 @@ async fn a_moment_before_the_end_of_a_lease_has_its_key() -> Result<()> {
     let member = &cluster.members[0];
     let lease = grant(&cluster)?;
     wait_fresh(member).await?;
-    let revision = put(member, "leader", "me", lease).await?;
+    let revision = member.put_with_lease("leader", "me", lease).await?;
     let at = quiet_moment().await?;
     kvctl(member, &["lease", "revoke", &format!("{lease:x}")])?;
     wait_fresh(member).await?;
@@ -55,7 +53,9 @@ async fn a_key_from_before_a_restart_has_its_lease() -> Result<()> {
     wait_fresh(&cluster.members[0]).await?;
     bucket.set(Behavior::Fails(403, "AccessDenied"));
     let lease = grant(&cluster)?;
-    let revision = put(&cluster.members[0], "lock", "held", lease).await?;
+    let revision = cluster.members[0]
+        .put_with_lease("lock", "held", lease)
+        .await?;
     kvctl(
         &cluster.members[0],
         &["lease", "revoke", &format!("{lease:x}")],
@@ -85,7 +85,7 @@ async fn a_key_from_before_a_restart_has_its_lease() -> Result<()> {
 async fn each_branch_of_a_cloned_member_has_its_own_data() -> Result<()> {
     let bucket = Bucket::start().await?;
     let mut cluster = start(&bucket, &[]).await?;
-    put(&cluster.members[0], "a", "common", 0).await?;
+    cluster.members[0].put("a", "common").await?;
     wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].terminate(SOON).await?;
     let data = cluster.members[0].data_dir();
@@ -98,7 +98,7 @@ async fn each_branch_of_a_cloned_member_has_its_own_data() -> Result<()> {
         cluster.start_all().await?;
         let mut revision = 0;
         for _ in 0..writes {
-            revision = put(&cluster.members[0], "a", value, 0).await?;
+            revision = cluster.members[0].put("a", value).await?;
             wait_fresh(&cluster.members[0]).await?;
         }
         ends.push((revision, value));
@@ -130,8 +130,8 @@ async fn members_that_were_restored_from_another_state_or_started_empty_stay_out
 {
     let bucket = Bucket::start().await?;
     let old = start(&bucket, &[]).await?;
-    let earlier = format!("--revision={}", put(&old.members[0], "a", "1", 0).await?);
-    put(&old.members[0], "a", "2", 0).await?;
+    let earlier = format!("--revision={}", old.members[0].put("a", "1").await?);
+    old.members[0].put("a", "2").await?;
     wait_fresh(&old.members[0]).await?;
     let mut cluster = Cluster::prepare(5, &[])?;
     let variables = bucket.variables();
@@ -187,8 +187,8 @@ async fn a_restore_has_the_quotas_and_rate_limits_of_its_revision() -> Result<()
     wait_fresh(member).await?;
     kvctl(member, &["quota", "set", "a/", "--keys=1"])?;
     kvctl(member, &["limit", "set", "--user=batch", "--requests=5"])?;
-    let revision = put(member, "a/1", "x", 0).await?;
-    put(member, "b", "x", 0).await?;
+    let revision = member.put("a/1", "x").await?;
+    member.put("b", "x").await?;
     kvctl(member, &["quota", "delete", "a/"])?;
     wait_fresh(member).await?;
     kvctl(member, &["backup", "verify"])?;
@@ -199,6 +199,6 @@ async fn a_restore_has_the_quotas_and_rate_limits_of_its_revision() -> Result<()
     let member = &restored.members[0];
     ensure!(kvctl(member, &["quota", "list"])? == "a/  1 of 1 keys\n");
     ensure!(kvctl(member, &["limit", "list"])? == "user batch: 5 requests a second\n");
-    ensure!(put(member, "a/2", "x", 0).await.is_err());
+    ensure!(member.put("a/2", "x").await.is_err());
     Ok(())
 }

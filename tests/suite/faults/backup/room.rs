@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::printed;
 
-use super::{kvctl, put, read, restore, wait_fresh, wait_verification};
+use super::{kvctl, read, restore, wait_fresh, wait_verification};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_writes_no_compacted_record() -> Result<()> {
@@ -17,8 +17,8 @@ async fn a_restore_writes_no_compacted_record() -> Result<()> {
     .await?;
     let member = &cluster.members[0];
     wait_fresh(member).await?;
-    put(member, "key", "compacted-value", 0).await?;
-    let revision = put(member, "key", "current-value", 0).await?;
+    member.put("key", "compacted-value").await?;
+    let revision = member.put("key", "current-value").await?;
     kvctl(member, &["compaction", &revision.to_string()])?;
     kvctl(member, &["backup", "verify"])?;
     let restored = cluster.folder().join("restored");

@@ -13,7 +13,7 @@ use kvd_tests::process::Process;
 use kvd_tests::{http, programs, wait};
 
 use super::bucket::SECRET;
-use super::{SOON, open, put, restore, wait_fresh};
+use super::{SOON, open, restore, wait_fresh};
 
 /// Returns the path of a server's program.
 fn program(name: &str) -> Result<PathBuf> {
@@ -50,7 +50,7 @@ async fn works(url: &str, variables: &[(&str, String)]) -> Result<()> {
     cluster.start_all().await?;
     let mut revisions = Vec::new();
     for number in 0..30 {
-        revisions.push(put(&cluster.members[0], "a", &number.to_string(), 0).await?);
+        revisions.push(cluster.members[0].put("a", number.to_string()).await?);
     }
     wait_fresh(&cluster.members[0]).await?;
     let member = &cluster.members[0];

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::programs;
 
-use super::{SOON, kvctl, put, read, restore, wait_fresh, wait_status};
+use super::{SOON, kvctl, read, restore, wait_fresh, wait_status};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
@@ -41,7 +41,7 @@ async fn old_and_new_members_continue_and_verify_one_encrypted_history() -> Resu
         )?;
         cluster.members[stopped].terminate(SOON).await?;
         let member = &cluster.members[uploader];
-        let revision = put(member, "a", &turn.to_string(), 0).await?;
+        let revision = member.put("a", turn.to_string()).await?;
         let status = wait_status(member, |status| status["proof"]["revision"] == revision).await?;
         ensure!(status["proof"]["ok"] == true, "{status}");
         revisions.push(revision);

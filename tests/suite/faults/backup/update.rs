@@ -9,7 +9,7 @@ use kvd_tests::workload::{self, Histories, Options, Workload};
 use kvd_tests::{programs, wait};
 use serde_json::json;
 
-use super::{SOON, kvctl, open, put, restore, wait_fresh};
+use super::{SOON, kvctl, open, restore, wait_fresh};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
@@ -92,9 +92,7 @@ async fn restart_with(cluster: &mut Cluster, index: usize, program: Option<&Path
     cluster.members[index].terminate(SOON).await?;
     cluster.members[index].set_program(program);
     cluster.restart(index).await?;
-    put(&cluster.members[index], "key", "value", 0)
-        .await
-        .map(drop)
+    cluster.members[index].put("key", "value").await.map(drop)
 }
 
 async fn wait_upgrade_status(cluster: &Cluster, text: &str) -> Result<()> {
@@ -158,7 +156,7 @@ async fn a_founder_that_starts_empty_during_an_upgrade_does_not_finalize_it() ->
         member.set_program(Some(&old));
         member.start(&founders)?;
     }
-    wait::until("a put", SOON, || put(&cluster.members[0], "key", "old", 0)).await?;
+    wait::until("a put", SOON, || cluster.members[0].put("key", "old")).await?;
     for index in 0..2 {
         cluster.members[index].terminate(SOON).await?;
         cluster.members[index].set_program(None);

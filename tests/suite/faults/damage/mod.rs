@@ -144,9 +144,3 @@ async fn until_logged(member: &Member, text: &str) -> Result<()> {
     })
     .await
 }
-
-/// Starts a member without waiting for it.
-fn start(cluster: &mut Cluster, index: usize) -> Result<()> {
-    let initial_cluster = cluster.initial_cluster().to_owned();
-    cluster.members[index].start(&initial_cluster)
-}

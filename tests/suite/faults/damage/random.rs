@@ -13,7 +13,7 @@ use kvd_tests::{damage, wait};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{SOON, decode, filled, read_all, start};
+use super::{SOON, decode, filled, read_all};
 
 const SCRUBBED: &str = "the scrub found no damage";
 
@@ -66,7 +66,7 @@ async fn round(cluster: &mut Cluster, seed: u64) -> Result<&'static str> {
     let what = tries.find_map(Result::ok).context("no file to damage")?;
     println!("KVD_SEED={seed}: {}, {state}: {what}", member.name());
     if state != "running" {
-        start(cluster, victim)?;
+        cluster.spawn(victim)?;
         logged = 0;
     }
     let member = &cluster.members[victim];

@@ -9,8 +9,8 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::{damage, printed, shim, wait};
 
 use super::{
-    NEEDLE, SOON, filled, key, pad, read_all, start, stop_all, store_dir, until_logged,
-    until_repaired, value,
+    NEEDLE, SOON, filled, key, pad, read_all, stop_all, store_dir, until_logged, until_repaired,
+    value,
 };
 
 /// Flips a bit in the value of key 100 on the first member, of key 200 on the second, and so on.
@@ -19,7 +19,7 @@ async fn restart_with_a_bit_each(cluster: &mut Cluster) -> Result<()> {
     for (number, member) in (1..).zip(&cluster.members) {
         damage::flip(&store_dir(member), value(100 * number).as_bytes())?;
     }
-    (0..3).try_for_each(|index| start(cluster, index))
+    (0..3).try_for_each(|index| cluster.spawn(index))
 }
 
 /// Returns a transaction that every member applies by reading the value `number`.

@@ -10,7 +10,7 @@ use kvd_tests::member::binary;
 use kvd_tests::{damage, printed, shim, wait};
 
 use super::{
-    NEEDLE, SOON, break_structure, filled, read_all, start, store_dir, transfers, until_repaired,
+    NEEDLE, SOON, break_structure, filled, read_all, store_dir, transfers, until_repaired,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -35,7 +35,7 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
         !output.status.success() && report.contains("store: DAMAGED"),
         "{output:?}"
     );
-    start(&mut cluster, 0)?;
+    cluster.spawn(0)?;
     let status = cluster.members[0].wait_exit(SOON).await?;
     let log = cluster.members[0].log();
     ensure!(status.code() == Some(1), "{status}");
@@ -46,7 +46,7 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
     // With its bit back, the store is whole.
     damage::flip(&store, &[&[NEEDLE[0] ^ 0x10], &NEEDLE[1..]].concat())?;
     ensure!(check()?.status.success());
-    start(&mut cluster, 0)?;
+    cluster.spawn(0)?;
     until_repaired(&cluster.members[0], 0).await?;
 
     let restore = printed::command(&log, "kvutl restore")?;
@@ -58,7 +58,7 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
         cluster.members[0].kill()?;
         fs::remove_dir_all(cluster.members[0].data_dir())?;
         printed::succeed(&mut printed::shell(&line)?)?;
-        start(&mut cluster, 0)?;
+        cluster.spawn(0)?;
         until_repaired(&cluster.members[0], 0).await?;
     }
     Ok(())
@@ -165,7 +165,7 @@ async fn a_member_gives_up_on_a_disk_that_spoils_three_repairs() -> Result<()> {
     // The second start does not try again.
     for tries in [3, 0] {
         let before = transfers(&cluster);
-        start(&mut cluster, 0)?;
+        cluster.spawn(0)?;
         let status = cluster.members[0].wait_exit(SOON).await?;
         let log = cluster.members[0].log();
         ensure!(
@@ -182,7 +182,7 @@ async fn a_member_gives_up_on_a_disk_that_spoils_three_repairs() -> Result<()> {
     }
     fs::remove_file(store.with_file_name("damaged"))?;
     cluster.members[0].set_variable("LD_PRELOAD", "");
-    start(&mut cluster, 0)?;
+    cluster.spawn(0)?;
     until_repaired(&cluster.members[0], 1).await
 }
 
@@ -211,7 +211,7 @@ async fn a_damaged_member_that_was_removed_exits_at_each_start() -> Result<()> {
     })
     .await?;
     for _ in 0..2 {
-        start(&mut cluster, 0)?;
+        cluster.spawn(0)?;
         cluster.members[0].wait_exit(SOON).await?;
         let log = cluster.members[0].log();
         ensure!(log.contains("member was removed from"), "{log}");

@@ -11,7 +11,7 @@ use kvd_tests::relay::Network;
 use kvd_tests::{damage, http, printed, programs, wait};
 
 use super::{
-    FLAGS, NEEDLE, SOON, break_structure, fill, filled, read_all, start, store_dir, until_logged,
+    FLAGS, NEEDLE, SOON, break_structure, fill, filled, read_all, store_dir, until_logged,
     until_repaired,
 };
 
@@ -44,7 +44,7 @@ async fn a_start_finds_damage_and_the_member_repairs_itself_as_the_same_member()
     for (count, damage) in (1..).zip(damages) {
         cluster.members[victim].terminate(SOON).await?;
         damage()?;
-        start(&mut cluster, victim)?;
+        cluster.spawn(victim)?;
         until_repaired(&cluster.members[victim], count).await?;
     }
     cluster.equal_hashes(SOON).await?;
@@ -90,7 +90,7 @@ async fn a_member_whose_data_differs_is_outvoted_and_repairs_itself() -> Result<
     let mut cluster = filled(3, &[]).await?;
     cluster.members[0].terminate(SOON).await?;
     damage::falsify(&cluster.members[0].data_dir())?;
-    start(&mut cluster, 0)?;
+    cluster.spawn(0)?;
     until_logged(&cluster.members[0], "differs from that of the majority").await?;
     until_logged(&cluster.members[0], "this member has repaired itself").await?;
     until_repaired(&cluster.members[0], 1).await?;
@@ -108,7 +108,7 @@ async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -
     }
     for index in [0, 1] {
         damage::flip(&store_dir(&cluster.members[index]), NEEDLE)?;
-        start(&mut cluster, index)?;
+        cluster.spawn(index)?;
     }
     for member in &cluster.members[..2] {
         until_logged(member, "the store is not repaired, and nothing was removed").await?;
@@ -136,7 +136,7 @@ async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -
     cluster.members[0].kill()?;
     ensure!(cluster.members[1].terminate(SOON).await?.success());
     for index in 0..3 {
-        start(&mut cluster, index)?;
+        cluster.spawn(index)?;
     }
     let get = format!(
         "kvctl get key00500 --endpoints={}",
@@ -155,7 +155,7 @@ async fn the_doctor_names_a_member_in_repair_and_its_remedy_ends_the_repair() ->
     let mut cluster = Cluster::prepare(3, &FLAGS)?;
     let network = Network::between(&mut cluster, Duration::ZERO).await?;
     for index in 0..3 {
-        start(&mut cluster, index)?;
+        cluster.spawn(index)?;
     }
     network.meet(&cluster);
     for member in &mut cluster.members {
@@ -167,7 +167,7 @@ async fn the_doctor_names_a_member_in_repair_and_its_remedy_ends_the_repair() ->
     cluster.members[2].kill()?;
     network.stop_relay(Some(1));
     damage::flip(&store_dir(&cluster.members[0]), NEEDLE)?;
-    start(&mut cluster, 0)?;
+    cluster.spawn(0)?;
     network.meet(&cluster);
     let mut again = String::new();
     for member in &cluster.members[..2] {
@@ -182,7 +182,7 @@ async fn the_doctor_names_a_member_in_repair_and_its_remedy_ends_the_repair() ->
         let (_, rest) = findings.split_once(steps).context("the remedy")?;
         again = format!("! {}", printed::command(rest, "kvctl")?);
     }
-    start(&mut cluster, 2)?;
+    cluster.spawn(2)?;
     network.meet(&cluster);
     network.stop_relay(None);
     until_repaired(&cluster.members[0], 1).await?;
@@ -203,7 +203,7 @@ async fn an_older_member_abstains_and_another_one_sends_its_store() -> Result<()
     fill(&cluster).await?;
     cluster.members[0].terminate(SOON).await?;
     break_structure(&cluster.members[0])?;
-    start(&mut cluster, 0)?;
+    cluster.spawn(0)?;
     until_repaired(&cluster.members[0], 1).await?;
     cluster.equal_hashes(SOON).await.map(drop)
 }

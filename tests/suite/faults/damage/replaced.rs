@@ -7,7 +7,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::{programs, wait};
 
-use super::{SOON, decode, start, until_logged};
+use super::{SOON, decode, until_logged};
 
 async fn replace_and_compact(cluster: &Cluster) -> Result<()> {
     let client = Client::builder(cluster.client_urls())
@@ -86,7 +86,7 @@ async fn released_members_that_lose_the_key_outvote_nobody_and_get_it_with_their
     for index in 0..2 {
         cluster.members[index].terminate(SOON).await?;
         cluster.members[index].set_program(None);
-        start(&mut cluster, index)?;
+        cluster.spawn(index)?;
         until_key_is_read(&cluster.members[index]).await?;
     }
     ensure!(cluster.members[2].metric("kvd_damage_findings_total")? == 0.0);

@@ -10,7 +10,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
 use kvd_tests::{damage, http, printed, wait};
 
-use super::{KEYS, SOON, fill, filled, pad, read_all, start, store_dir, until_logged};
+use super::{KEYS, SOON, fill, filled, pad, read_all, store_dir, until_logged};
 
 fn run(line: &str) -> Result<String> {
     printed::succeed(&mut printed::shell(line)?)
@@ -36,7 +36,7 @@ async fn the_error_names_the_key_and_its_ways_out_work() -> Result<()> {
     cluster.members[0].terminate(SOON).await?;
     let store = store_dir(&cluster.members[0]);
     damage::flip(&store, b"precious")?;
-    start(&mut cluster, 0)?;
+    cluster.spawn(0)?;
     cluster.members[0].wait_exit(SOON).await?;
     let log = cluster.members[0].log();
     ensure!(
@@ -97,7 +97,7 @@ async fn a_copy_of_a_running_member_starts_unless_its_backup_is_ahead() -> Resul
     )?;
     fs::remove_dir_all(&data_dir)?;
     fs::rename(&copy, &data_dir)?;
-    start(&mut cluster, 0)?;
+    cluster.spawn(0)?;
     cluster.members[0].wait_exit(SOON).await?;
     let log = cluster.members[0].log();
     ensure!(

@@ -11,7 +11,7 @@ use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::{damage, printed, programs, wait};
 
 use super::{
-    FLAGS, NEEDLE, SOON, break_structure, fill, filled, pad, start, stop_all, store_dir, transfers,
+    FLAGS, NEEDLE, SOON, break_structure, fill, filled, pad, stop_all, store_dir, transfers,
     until_logged, until_repaired,
 };
 
@@ -19,7 +19,7 @@ use super::{
 async fn a_repair_resumes_after_breaks_and_the_process_keeps_its_name() -> Result<()> {
     let mut cluster = Cluster::prepare(2, &FLAGS)?;
     let network = Network::between(&mut cluster, Duration::ZERO).await?;
-    (0..2).try_for_each(|index| start(&mut cluster, index))?;
+    (0..2).try_for_each(|index| cluster.spawn(index))?;
     network.meet(&cluster);
     fill(&cluster).await?;
     pad(&cluster, 12).await?;
@@ -29,7 +29,7 @@ async fn a_repair_resumes_after_breaks_and_the_process_keeps_its_name() -> Resul
     cluster.members[0].set_program(Some(&link));
     break_structure(&cluster.members[0])?;
     network.break_after(5 << 20);
-    start(&mut cluster, 0)?;
+    cluster.spawn(0)?;
     network.meet(&cluster);
     let member = &cluster.members[0];
     until_repaired(member, 1).await?;
@@ -48,7 +48,7 @@ async fn a_repair_without_room_fetches_nothing_and_the_doctor_names_the_disk() -
     let store = store_dir(&cluster.members[0]);
     let disk = Tmpfs::mount(&store, 2)?;
     fs::create_dir(store.join("db"))?;
-    start(&mut cluster, 0)?;
+    cluster.spawn(0)?;
     for member in &cluster.members[..2] {
         wait::until("the finding", SOON, || async {
             let findings = printed::at(member, "! kvctl doctor --command-timeout=2s")?;
@@ -79,7 +79,7 @@ async fn repairs_pause_longer_until_a_comparison_agrees() -> Result<()> {
         "2 repairs did not help",
     ] {
         break_structure(&cluster.members[0])?;
-        start(&mut cluster, 0)?;
+        cluster.spawn(0)?;
         until_logged(&cluster.members[0], text).await?;
         fs::write(&current, &whole)?;
         wait::until("the start", SOON, || async {
@@ -111,7 +111,7 @@ async fn a_released_member_sends_its_store_and_gets_one() -> Result<()> {
     for index in 0..2 {
         cluster.members[index].terminate(SOON).await?;
         damage::flip(&store_dir(&cluster.members[index]), NEEDLE)?;
-        start(&mut cluster, index)?;
+        cluster.spawn(index)?;
         until_repaired(&cluster.members[index], 1).await?;
     }
     Ok(())
