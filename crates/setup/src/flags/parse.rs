@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvd_base::secret::Secret;
 use tracing::warn;
 
-use super::table::{Flag, Kind, Status, default_of, find, most_similar};
+use super::table::{Flag, Kind, Status, debug_assert_is_flag, default_of, find, most_similar};
 use super::{secrets, value};
 use crate::error::{Error, Result, excerpt, unusable};
 use crate::misspelled::Misspelled;
@@ -96,11 +96,12 @@ impl Assignments {
 
     /// Reports whether `name` was given.
     pub fn is_set(&self, name: &str) -> bool {
-        self.values.contains_key(name)
+        self.given(name).is_some()
     }
 
     /// Reports whether the command line has `name`.
     pub fn is_on_command_line(&self, name: &str) -> bool {
+        debug_assert_is_flag(name);
         self.values
             .get(name)
             .is_some_and(|(_, source)| *source == Source::CommandLine)
@@ -113,6 +114,7 @@ impl Assignments {
 
     /// Returns the given text of `name`.
     pub fn given(&self, name: &str) -> Option<&str> {
+        debug_assert_is_flag(name);
         self.values.get(name).map(|(text, _)| text.as_str())
     }
 
@@ -126,6 +128,7 @@ impl Assignments {
 
     /// Returns the value of a flag with a secret kind, or `None` if it is empty.
     pub fn secret(&self, name: &str) -> Option<&Secret> {
+        debug_assert_is_flag(name);
         let secret = self.secrets.get(name);
         secret.filter(|secret| !secret.expose().is_empty())
     }

@@ -14,7 +14,13 @@ pub fn find(name: &str) -> Option<&'static Flag> {
 
 /// Returns the default of the flag `name`.
 pub fn default_of(name: &str) -> &'static str {
+    debug_assert_is_flag(name);
     find(name).map_or("", |flag| flag.default)
+}
+
+/// Fails the tests if the code asks for a misspelt flag, which would silently read as empty, 0 or false.
+pub(super) fn debug_assert_is_flag(name: &str) {
+    debug_assert!(find(name).is_some(), "there is no flag --{name}");
 }
 
 /// Returns every flag, the current ones first.

@@ -104,3 +104,14 @@ pub(super) fn not_positive(flag: &str, value: &str) -> Error {
 pub(super) fn initial_cluster(error: &urls::Error) -> Error {
     unusable(format!("error setting up initial cluster: {error}"))
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "there is no flag --follow-readonly")]
+    fn reading_a_misspelt_flag_fails() {
+        let given = &super::Assignments::default();
+        super::Reader { given }.bool("follow-readonly");
+    }
+}
