@@ -172,11 +172,13 @@ parity:
 	KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))" KVD_SEED=$(RUN_SEED) \
 		$(CARGO) test --workspace --test clients -- --nocapture --ignored --test-threads 1 parity::
 
-# Decoders with inputs that look for new ways through them; wants cargo-fuzz and a nightly compiler.
+# Runs each fuzz target, or those in FUZZ_TARGETS. Requires cargo-fuzz and a nightly compiler.
+FUZZ_TARGETS ?= $(basename $(notdir $(wildcard fuzz/fuzz_targets/*.rs)))
 fuzz:
-	for target in gateway_json v2_request protobuf_body peer_message wal_record \
-			http2_frames http2_headers bbolt_file bbolt_pages etcd_log; do \
-		$(CARGO) +nightly fuzz run $$target -- -max_total_time=$(or $(FUZZ_SECONDS),180) || exit 1; \
+	mkdir -p fuzz/corpus
+	cp -R fuzz/seeds/. fuzz/corpus
+	for target in $(FUZZ_TARGETS); do \
+		$(CARGO) +nightly fuzz run $$target -- -max_total_time=$(or $(FUZZ_SECONDS),300) || exit 1; \
 	done
 
 # The random tests, with seeds that CI has not tried: make nightly ETCD=….

@@ -15,6 +15,8 @@ mod chain;
 mod constraints;
 mod der;
 mod explain;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 mod identity;
 pub mod names;
 pub mod provider;
