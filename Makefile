@@ -8,7 +8,7 @@ TEST_ARGS ?=
 RUN_SEED := $(or $(SEED),$(shell date +%s))
 RUNNER := --config 'target."cfg(all())".runner="$(CURDIR)/.ci/test-program"'
 
-.PHONY: build programs dist chart package test suite verify fix tidy manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs parity fuzz nightly soak cluster clean-cluster
+.PHONY: build programs dist chart package test suite verify fix tidy lint advisories semver manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs parity fuzz nightly soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -49,17 +49,29 @@ suite:
 	$(CARGO) test --workspace $(RUNNER) --test $(SUITE) -- $(TEST) $(TEST_ARGS)
 
 # What `.ci/run` checks first.
-verify: tidy
+verify: tidy lint
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	$(MAKE) test
 	$(MAKE) doc
 
-# Rules of CONTRIBUTING.md that no other tool knows, licences, unused dependencies, spelling.
+# Rules of CONTRIBUTING.md that no other tool knows, unused dependencies, spelling.
 tidy:
 	.ci/tidy
 	.ci/client-api
 	@if command -v typos >/dev/null; then typos; else echo "typos is missing: pip install typos"; fi
+
+# The licences of dependencies, and shell, Python and JavaScript files. Requires micromamba.
+lint:
+	.ci/lint
+
+# Known vulnerabilities in dependencies. Requires cargo-deny and access to RustSec's database on GitHub.
+advisories:
+	$(CARGO) deny --workspace --locked check advisories
+
+# Breaking changes in kvd-client since the last release. Requires cargo-semver-checks and the full history.
+semver:
+	$(CARGO) semver-checks -p kvd-client --release-type patch --baseline-rev "$$(sed -n 's/^commit=//p' .ci/released)"
 
 # deploy/: requires helm, kubectl or kustomize, and the Python packages of .ci/manifests.txt.
 manifests:

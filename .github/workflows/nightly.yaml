@@ -1,4 +1,5 @@
 # Runs the random tests with fresh seeds. A failure prints the seed that replays it.
+# Also checks the advisories of dependencies, and the API of kvd-client against the last release.
 name: nightly
 
 on:
@@ -27,3 +28,24 @@ jobs:
           curl -fsSL https://github.com/etcd-io/etcd/releases/download/v3.7.1/etcd-v3.7.1-linux-amd64.tar.gz |
           tar -xz --strip-components=1 -C "$RUNNER_TEMP"
       - run: make nightly ETCD="$RUNNER_TEMP/etcd"
+
+  check:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { target: advisories, tool: cargo-deny@0.19.0 }
+          - { target: semver, tool: cargo-semver-checks@0.51.0 }
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # `make semver` takes the last release from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: ${{ matrix.tool }}
+      - run: make ${{ matrix.target }}
