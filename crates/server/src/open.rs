@@ -15,26 +15,17 @@ use kvd_state::datadir::{copied, directories, forced, log_location, origin, spar
 use kvd_state::leases::Leases;
 use kvd_state::rate_limits::RateLimits;
 use kvd_telemetry::audit::{self, Audit};
-use kvd_telemetry::metrics::{self, Metrics};
+use kvd_telemetry::metrics::Metrics;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::admission::budget::Budget;
-use crate::admission::rate_limiter::RateLimiter;
 use crate::cluster::damage::mend::{self, Fetcher};
 use crate::error::{Error, Result};
 use crate::features;
 use crate::features::migration::{self, Migration};
 use crate::limits;
-use crate::replica::context::{MemberContext, Requests};
-use crate::replica::health::Reporters;
-use crate::replica::leaderless::Leaderless;
-use crate::replica::lease_link::LeaseLink;
+use crate::replica::context::{MemberContext, MemberParts};
 use crate::replica::off_thread::off_thread;
-use crate::replica::protocol::LevelRequests;
-use crate::replica::raft_view::RaftView;
-use crate::replica::standings::Standings;
-use crate::replica::tie::Tie;
 use crate::replica::upstream::UpstreamLink;
 use crate::replica::waiters::Waiters;
 use crate::supervisor::{Ending, Supervisor};
@@ -155,22 +146,13 @@ async fn assemble(
     stop_mending.await;
     log_location::record_start(&config);
     Ok(Arc::new_cyclic(|migration: &Weak<Migration>| {
-        let member = MemberContext {
-            raft: RaftView::new(&node, applied),
-            rate_limiter: RateLimiter::new(rate_limits, &metrics),
-            requests: Requests::new(waiters, &metrics, config.auth.bcrypt_cost),
-            budget: budget(&config),
+        let member = MemberContext::new(MemberParts {
             upstream: UpstreamLink::new(following.may_be_upstream(), migration.clone()),
-            cluster_id: identity.cluster_id,
-            member_id: identity.member_id,
-            busiest: Arc::default(),
-            lease_link: LeaseLink::new(),
-            standings: Standings::default(),
-            reporters: Reporters::default(),
-            level_requests: LevelRequests::new(is_founder),
-            leaderless: Leaderless::new(),
-            changes: tokio::sync::Mutex::default(),
-            tie: Tie::default(),
+            identity,
+            is_founder,
+            applied,
+            rate_limits,
+            waiters,
             config,
             store,
             node,
@@ -180,7 +162,7 @@ async fn assemble(
             audit,
             space,
             metrics,
-        };
+        });
         Migration::new(Arc::new(member), following, settings.source.clone())
     }))
 }
@@ -193,14 +175,6 @@ fn open_audit(settings: &audit::Settings, space: &Space) -> Result<Audit> {
         path: path.clone(),
         source,
     })
-}
-
-fn budget(config: &Config) -> Arc<Budget> {
-    Budget::new(
-        config.memory_limit,
-        config.memory_available,
-        metrics::recent_private_bytes,
-    )
 }
 
 /// Logs which member this is. Returns that, and the first members if this start founds the cluster.

@@ -17,11 +17,13 @@ use kvd_state::apply::commands::{self, Durations, Row, Scope};
 use kvd_state::apply::{Alarms, Reply};
 use kvd_state::auth::{Auth, Caller, Credentials, Unidentified, Verdict, View};
 use kvd_state::config::Config;
+use kvd_state::datadir::identity::Identity;
 use kvd_state::datadir::space::Space;
 use kvd_state::leases::Leases;
+use kvd_state::rate_limits::RateLimits;
 use kvd_telemetry::audit::Audit;
 use kvd_telemetry::busiest::Busiest;
-use kvd_telemetry::metrics::Metrics;
+use kvd_telemetry::metrics::{Metrics, recent_private_bytes};
 use kvd_telemetry::traces;
 use prost::Message;
 use tokio::sync::watch;
@@ -95,6 +97,40 @@ pub struct MemberContext {
     pub(crate) requests: Requests,
 }
 
+/// The opened components that a [`MemberContext`] is built from.
+pub struct MemberParts {
+    /// The settings.
+    pub config: Config,
+    /// The IDs of the cluster and of this member.
+    pub identity: Identity,
+    /// True if this start founds the cluster.
+    pub is_founder: bool,
+    /// The store's read side.
+    pub store: Store,
+    /// Consensus.
+    pub node: Node,
+    /// The applied index, which the applier updates.
+    pub applied: watch::Receiver<u64>,
+    /// The pending requests, which the applier answers.
+    pub waiters: Arc<Waiters>,
+    /// The active alarms.
+    pub alarms: Arc<Alarms>,
+    /// The leases.
+    pub leases: Arc<Leases>,
+    /// Users, roles and tokens.
+    pub auth: Arc<Auth>,
+    /// The replicated rate limits.
+    pub rate_limits: Arc<RateLimits>,
+    /// The audit log.
+    pub audit: Audit,
+    /// The metrics.
+    pub metrics: Arc<Metrics>,
+    /// The disks.
+    pub space: Space,
+    /// The cluster that may own the data instead of this one.
+    pub upstream: UpstreamLink,
+}
+
 /// The way of requests through the log.
 pub(crate) struct Requests {
     /// True while writes are refused because the index takes more memory than it may.
@@ -120,7 +156,7 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    pub(crate) fn new(waiters: Arc<Waiters>, metrics: &Metrics, bcrypt_cost: u32) -> Requests {
+    fn new(waiters: Arc<Waiters>, metrics: &Metrics, bcrypt_cost: u32) -> Requests {
         Requests {
             index_is_full: AtomicBool::new(false),
             index_is_tight: AtomicBool::new(false),
@@ -139,6 +175,41 @@ impl Requests {
 }
 
 impl MemberContext {
+    /// Builds the context of a member whose store is open and whose consensus is running.
+    pub fn new(parts: MemberParts) -> MemberContext {
+        let config = parts.config;
+        MemberContext {
+            raft: RaftView::new(&parts.node, parts.applied),
+            rate_limiter: RateLimiter::new(parts.rate_limits, &parts.metrics),
+            requests: Requests::new(parts.waiters, &parts.metrics, config.auth.bcrypt_cost),
+            budget: Budget::new(
+                config.memory_limit,
+                config.memory_available,
+                recent_private_bytes,
+            ),
+            upstream: parts.upstream,
+            cluster_id: parts.identity.cluster_id,
+            member_id: parts.identity.member_id,
+            busiest: Arc::default(),
+            lease_link: LeaseLink::new(),
+            standings: Standings::default(),
+            reporters: Reporters::default(),
+            level_requests: LevelRequests::new(parts.is_founder),
+            leaderless: Leaderless::new(),
+            changes: tokio::sync::Mutex::default(),
+            tie: Tie::default(),
+            config,
+            store: parts.store,
+            node: parts.node,
+            alarms: parts.alarms,
+            leases: parts.leases,
+            auth: parts.auth,
+            audit: parts.audit,
+            space: parts.space,
+            metrics: parts.metrics,
+        }
+    }
+
     /// Resolves credentials to a user. Returns `None` if auth is disabled or the request carries no
     /// credentials.
     ///
