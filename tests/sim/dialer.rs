@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use kvd_client::Client;
+use kvd_migration::SourceCluster;
 use kvd_raft::{Connection, Dialer, Dialing};
-use kvd_server::features::migration::SourceCluster;
 
 use crate::net::{Card, Net, Place, Socket};
 

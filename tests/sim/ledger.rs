@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 
 use kvd_api::pb::etcdserverpb::Member;
+use kvd_member::replica::context::MemberContext;
 use kvd_raft::{Role, Status};
-use kvd_server::replica::context::MemberContext;
 use kvd_state::apply;
 
 use crate::dialer::peer_url;

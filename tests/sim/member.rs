@@ -11,14 +11,15 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use kvd_api::health::Condition;
+use kvd_archiver::Recovery;
+use kvd_member::cluster::damage::repair;
+use kvd_member::limits;
+use kvd_member::replica::context::MemberContext;
 use kvd_raft::disk::SimDisk;
 use kvd_raft::{Status, wal};
-use kvd_server::cluster::damage::repair;
-use kvd_server::features::backup::{self, Recovery};
 use kvd_server::peers::peer_routes;
-use kvd_server::replica::context::MemberContext;
 use kvd_server::serve::ClientPort;
-use kvd_server::{Server, features, limits};
+use kvd_server::{Server, features};
 use kvd_state::config::{AutoCompaction, Config, Join};
 use kvd_state::datadir::{damage, forced};
 use kvd_telemetry::metrics::{Level, Metrics};
@@ -55,7 +56,7 @@ pub struct Settings {
     pub quota_bytes: i64,
     pub corrupt_check_interval: Option<Duration>,
     pub store: kvd_mvcc::Options,
-    pub backup: Option<backup::Settings>,
+    pub backup: Option<kvd_archiver::Settings>,
     /// The members of the cluster that this one follows. Empty if there is none.
     pub followed: Vec<Place>,
     pub is_standby: bool,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use kvd_api::follow::millis;
 use kvd_api::pb::kvdpb::TakeOverRequest;
-use kvd_server::features::{Features, migration};
+use kvd_server::features::Features;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::net::{Listener, Socket};
@@ -63,7 +63,7 @@ pub async fn serve(listener: Arc<Listener>, features: Arc<Features>) {
 async fn carry_out(features: &Features, command: Command) -> Result<Standing> {
     match command {
         Command::Look => features.member.read_barrier().await?,
-        Command::GiveBack => migration::give_back(&features.migration).await?,
+        Command::GiveBack => kvd_migration::give_back(&features.migration).await?,
         Command::TakeOver | Command::Force => {
             let force = matches!(command, Command::Force);
             let request = TakeOverRequest {
@@ -71,7 +71,7 @@ async fn carry_out(features: &Features, command: Command) -> Result<Standing> {
                 is_old_lost: false,
                 quiet_for_ms: Some(millis(QUIET_FOR)),
             };
-            migration::take_over(Arc::clone(&features.migration), request).await?;
+            kvd_migration::take_over(Arc::clone(&features.migration), request).await?;
         }
     }
     let state = features.migration.following.state();

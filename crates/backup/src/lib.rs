@@ -53,7 +53,7 @@
 //! another one. A full backup has all revisions since the compacted one, so only those between the end of the
 //! chain and that revision are lost. [`Planner::plan`] names them.
 //!
-//! This crate does not know the store. `kvd_server::features::backup` fills and reads it.
+//! This crate does not know the store. `kvd_archiver` fills and reads it.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -6,11 +6,11 @@ use futures_util::future::BoxFuture;
 use http::{HeaderMap, Request};
 use kvd_api::call::PeerInfo;
 use kvd_gateway::{Messages, Reserved, Rpcs, Stage};
+use kvd_member::admission::budget::Use;
+use kvd_member::admission::loans::Resource;
+use kvd_member::admission::refusal::Overload;
 use kvd_net::opening::Opening;
 use kvd_net::serve::{ShortCall, ShortCalls};
-use kvd_server::admission::budget::Use;
-use kvd_server::admission::loans::Resource;
-use kvd_server::admission::refusal::Overload;
 use kvd_server::serve::ClientPort;
 use tonic::Status;
 

@@ -7,6 +7,7 @@ use anyhow::Context;
 use futures_util::FutureExt;
 use kvd_base::urls::texts;
 use kvd_gateway::V2;
+use kvd_member::limits as member_limits;
 use kvd_net::opening::Opening;
 use kvd_net::serve::announcement::ClientListener;
 use kvd_net::serve::{
@@ -15,7 +16,7 @@ use kvd_net::serve::{
 use kvd_server::features::autopilot;
 use kvd_server::peers::peer_routes;
 use kvd_server::serve::ClientPort;
-use kvd_server::{Ending, Server, limits as server_limits};
+use kvd_server::{Ending, Server};
 use kvd_setup::auto::early::Ports;
 use kvd_setup::auto::peer::MemberPeer;
 use kvd_setup::memory;
@@ -367,7 +368,7 @@ async fn stop(
     let has_led = server.member().raft.is_leader();
     server.hand_over().await;
     for serving in clients {
-        let cut = serving.stop(server_limits::DRAIN_DEADLINE).await;
+        let cut = serving.stop(member_limits::DRAIN_DEADLINE).await;
         if cut > 0 {
             warn!(
                 connections = cut,

@@ -11,9 +11,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use kvd_base::secret::Secret;
+use kvd_member::cluster::root_user;
+use kvd_member::replica::context::MemberContext;
 use kvd_server::Server;
-use kvd_server::cluster::root_user;
-use kvd_server::replica::context::MemberContext;
 use tokio::sync::SetOnce;
 use tokio::time::timeout;
 use tracing::warn;

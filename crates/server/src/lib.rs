@@ -1,15 +1,11 @@
-//! One member of a kvd cluster, without sockets and flags.
+//! The services of a member, wired to its features. Builds on [`kvd_member`], and has no sockets or flags.
 //!
 //! ```text
 //! server      starts and stops a member: opens it, wires its features, and supervises its tasks
 //! serve       the way of every call: finds the RPC, admits the caller, counts, encodes
 //! peers       the services of the peer port
 //! services    a function for each RPC: checks a request, acts on it and answers
-//! features    migration, backup, autopilot, API version 2
-//! cluster     members, leases, compaction, corruption, space, the protocol level
-//! replica     admission, proposals, the read barrier, health conditions
-//! admission   fair queues, the memory budget, taking back from slow clients
-//! limits
+//! features    autopilot, API version 2, and the handles of migration and archiver
 //! ```
 //!
 //! A module uses only what stands below it; `.ci/tidy` rejects other imports.
@@ -29,16 +25,12 @@
 //! state::apply::Applier (the only writer)
 //!   │  result, by request ID
 //!   ▼
-//! replica::waiters::Waiters ── wakes the waiting service
+//! Waiters ── wakes the waiting service
 //! ```
 
-pub mod admission;
-pub mod cluster;
 pub mod features;
-pub mod limits;
 mod open;
 pub mod peers;
-pub mod replica;
 pub mod serve;
 pub mod server;
 pub mod services;

@@ -4,6 +4,13 @@ use std::sync::{Arc, Weak};
 
 use kvd_base::clock::unix_seconds;
 use kvd_base::tasks;
+use kvd_member::cluster::damage::mend::{self, Fetcher};
+use kvd_member::limits;
+use kvd_member::replica::context::{MemberContext, MemberParts};
+use kvd_member::replica::off_thread::off_thread;
+use kvd_member::replica::upstream::UpstreamLink;
+use kvd_member::replica::waiters::Waiters;
+use kvd_migration::Migration;
 use kvd_raft::{Node, wal};
 use kvd_state::apply::{self, Alarms, Applier};
 use kvd_state::auth::Auth;
@@ -19,15 +26,8 @@ use kvd_telemetry::metrics::Metrics;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::damage::mend::{self, Fetcher};
 use crate::error::{Error, Result};
 use crate::features;
-use crate::features::migration::{self, Migration};
-use crate::limits;
-use crate::replica::context::{MemberContext, MemberParts};
-use crate::replica::off_thread::off_thread;
-use crate::replica::upstream::UpstreamLink;
-use crate::replica::waiters::Waiters;
 use crate::supervisor::{Ending, Supervisor};
 
 /// Opens the store and starts consensus. Returns the migration with the member in it, because each refers to
@@ -121,7 +121,7 @@ async fn assemble(
     let waiters = Arc::new(Waiters::default());
     let (applied_sender, applied) = watch::channel(0);
     let alarms = Arc::new(Alarms::restore(&store)?);
-    let following = migration::restore_state(settings.source.is_some(), &store)?;
+    let following = kvd_migration::restore_state(settings.source.is_some(), &store)?;
     let leases = Arc::new(Leases::restore(&store)?);
     let audit = open_audit(&config.audit, &space)?;
     let auth = Arc::new(Auth::restore(&store, &config.auth)?);

@@ -6,7 +6,11 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use kvd_api::pb::kvdcommandpb::PublishMember;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_archiver::Backup;
 use kvd_base::tasks::spawn_blocking;
+use kvd_member::cluster::corruption;
+use kvd_member::cluster::damage::Monitor;
+use kvd_member::replica::context::MemberContext;
 use kvd_raft::{Node, Role};
 use kvd_state::apply;
 use kvd_state::config::Config;
@@ -14,14 +18,10 @@ use kvd_state::datadir::damage::{self, Damage, DamageKind};
 use kvd_state::datadir::{copied, identity};
 use kvd_telemetry::metrics::Metrics;
 
-use crate::cluster::corruption;
-use crate::cluster::damage::Monitor;
 use crate::error::{Error, Result};
 use crate::features::autopilot::Autopilot;
-use crate::features::backup::Backup;
 use crate::features::{self, Features};
 use crate::open::open;
-use crate::replica::context::MemberContext;
 use crate::supervisor::{Ending, Supervisor};
 use crate::tasks;
 
@@ -46,7 +46,7 @@ impl Server {
     /// peers at once ([`Server::node`]), and clients after [`Server::ready`].
     ///
     /// Errors: everything that prevents a start, with the file or flag to check. After [`Error::Damaged`] the
-    /// caller must [repair](crate::cluster::damage::repair) the member in a new process.
+    /// caller must [repair](kvd_member::cluster::damage::repair) the member in a new process.
     pub fn start(
         config: Config,
         settings: features::Settings,

@@ -16,14 +16,13 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_api::health::Condition;
+use kvd_member::replica::health::Reporter;
 use kvd_state::datadir::damage::Damage;
 use kvd_telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-
-use crate::replica::health::Reporter;
 
 /// First pause before a restart. It doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -163,9 +162,9 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use kvd_api::health::State;
+    use kvd_telemetry::metrics::Level;
 
     use super::*;
-    use kvd_telemetry::metrics::Level;
 
     fn supervisor() -> Arc<Supervisor> {
         Supervisor::new("m0".to_owned(), Arc::new(Metrics::new(Level::Basic, "0")))

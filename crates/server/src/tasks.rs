@@ -8,6 +8,13 @@ use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::SetClusterVersion;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_member::cluster::damage::{self, Monitor};
+use kvd_member::cluster::lease::expiry_loop;
+use kvd_member::cluster::removal::{outdated, removed};
+use kvd_member::cluster::{compactor, corruption, no_space, protocol};
+use kvd_member::limits;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::shortage;
 use kvd_raft::Role;
 use kvd_state::apply::{self, STORAGE_VERSION};
 use kvd_state::auth::Auth;
@@ -15,15 +22,8 @@ use kvd_state::datadir::damage::{Damage, DamageKind};
 use kvd_telemetry::metrics::SAMPLE_INTERVAL;
 use tokio::task::JoinSet;
 
-use crate::cluster::damage::{self, Monitor};
-use crate::cluster::lease::expiry_loop;
-use crate::cluster::removal::{outdated, removed};
-use crate::cluster::{compactor, corruption, no_space, protocol};
 use crate::error::Error;
-use crate::features::{Features, autopilot, migration};
-use crate::limits;
-use crate::replica::context::MemberContext;
-use crate::replica::shortage;
+use crate::features::{Features, autopilot};
 use crate::supervisor::{Ending, Supervisor};
 
 /// Time between two tries.
@@ -75,7 +75,7 @@ pub(crate) fn start(
     });
     let migration = Arc::clone(&features.migration);
     supervisor.start_feature("migration", move || {
-        migration::run(Arc::clone(&migration)).boxed()
+        kvd_migration::run(Arc::clone(&migration)).boxed()
     });
     let features = Arc::clone(features);
     supervisor.start_feature("backup", move || {

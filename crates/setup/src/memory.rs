@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use kvd_server::limits::{MEMORY_PERCENT, MEMORY_WITHOUT_INDEX};
+use kvd_member::limits::{MEMORY_PERCENT, MEMORY_WITHOUT_INDEX};
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capabilities};

@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use axum::extract::State;
 use http::{HeaderMap, Response};
+use kvd_archiver::Recovery;
 use kvd_net::serve::{self, Options, Protocols, Services, limits};
 use kvd_server::Config;
-use kvd_server::features::backup::Recovery;
 use kvd_state::datadir::identity;
 use tokio::sync::mpsc;
 

@@ -17,8 +17,8 @@ use std::sync::Arc;
 use kvd_api::error::passed_on;
 use kvd_base::settings_file;
 use kvd_gateway::Waiting;
+use kvd_member::cluster::damage::repair;
 use kvd_server::Config;
-use kvd_server::cluster::damage::repair;
 use kvd_telemetry::metrics::Metrics;
 use rustix::fs::{MemfdFlags, memfd_create};
 

@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use anyhow::Result;
 use kvd_api::pb::mvccpb::KeyValue;
+use kvd_archiver::Recovery;
 use kvd_backup::{Keyring, Location, Repository, Target};
-use kvd_server::features::backup::{self, Recovery};
 
 use super::run::{RESTORED, Run, place};
 use crate::cluster::{self, Cluster};
 use crate::member::Settings;
 
 /// Errors: the folder cannot be made.
-pub fn backup_settings() -> Result<backup::Settings> {
+pub fn backup_settings() -> Result<kvd_archiver::Settings> {
     let folder = cluster::folder()?.join("backup");
     std::fs::create_dir(&folder)?;
     let to = Location::parse(&format!("file://{}", folder.display()))?;
-    Ok(backup::Settings {
+    Ok(kvd_archiver::Settings {
         repository: Repository::new(to.open()?, Keyring::read(None::<PathBuf>)?),
         to,
         owner: None,

@@ -48,7 +48,7 @@ pub fn init(settings: &LogSettings) -> Result<Guard, StartError> {
     // A second call, as in tests, keeps the first subscriber.
     let _already_set = tracing_subscriber::registry().with(layer).try_init();
     std::panic::set_hook(Box::new(|panic| {
-        kvd_server::replica::health::count_panic();
+        kvd_member::replica::health::count_panic();
         let (file, line) = panic
             .location()
             .map_or(("", 0), |at| (at.file(), at.line()));

@@ -15,8 +15,8 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kvd_api::call::PeerInfo;
 use kvd_gateway::HungUp;
+use kvd_member::admission::budget::Budget;
 use kvd_raft::Connection;
-use kvd_server::admission::budget::Budget;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
@@ -346,7 +346,7 @@ impl<S: Connection> SniffedConnection<S> {
             has_long_frames: options.has_long_frames,
             ping_interval: options.keepalive_interval,
             ping_timeout: options.keepalive_timeout,
-            quick_bytes_max: kvd_server::limits::SHORT_REQUEST_BYTES,
+            quick_bytes_max: kvd_member::limits::SHORT_REQUEST_BYTES,
             throttle: options.budget.is_some().then_some(THROTTLE),
         };
         let mut connection = kvd_http2::Connection::new(self.stream, handler, bounds);

@@ -12,9 +12,9 @@ use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use http_body_util::Either;
 use kvd_api::call::PeerInfo;
-use kvd_server::admission::budget::{Budget, Buffers};
-use kvd_server::admission::loans::Resource;
-use kvd_server::admission::refusal::Overload;
+use kvd_member::admission::budget::{Budget, Buffers};
+use kvd_member::admission::loans::Resource;
+use kvd_member::admission::refusal::Overload;
 use tonic::body::Body as GrpcBody;
 
 use super::body::RequestBody;

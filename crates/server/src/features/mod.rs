@@ -1,26 +1,24 @@
-//! Features on top of the core. No module below this folder imports them.
+//! Features on top of [`kvd_member`]. The two largest are crates: [`kvd_migration`] and [`kvd_archiver`].
 //!
 //! A feature holds the member and its own state. The core reaches it only through
-//! [`Upstream`](crate::replica::upstream::Upstream) and [`Reporter`](crate::replica::health::Reporter). The
-//! part of a feature that is applied from the log is in `state/apply`, because all members must apply it
-//! alike, whichever features their flags turn on.
+//! [`Upstream`](kvd_member::replica::upstream::Upstream) and
+//! [`Reporter`](kvd_member::replica::health::Reporter). The part of a feature that is applied from the log is
+//! in `state/apply`, because all members must apply it alike, whichever features their flags turn on.
 
 pub mod autopilot;
-pub mod backup;
-pub mod migration;
 pub mod v2;
 
 use std::sync::Arc;
 
-use crate::replica::context::MemberContext;
+use kvd_member::replica::context::MemberContext;
 
 /// The settings of the features.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
     /// The cluster that this one follows. `None` if there is none.
-    pub source: Option<migration::SourceCluster>,
+    pub source: Option<kvd_migration::SourceCluster>,
     /// The continuous backup. `None` if there is none.
-    pub backup: Option<backup::Settings>,
+    pub backup: Option<kvd_archiver::Settings>,
     /// Settings of autopilot.
     pub autopilot: autopilot::Settings,
 }
@@ -30,9 +28,9 @@ pub struct Features {
     /// The member.
     pub member: Arc<MemberContext>,
     /// Follows a source cluster.
-    pub migration: Arc<migration::Migration>,
+    pub migration: Arc<kvd_migration::Migration>,
     /// Uploads the continuous backup.
-    pub backup: Arc<backup::Backup>,
+    pub backup: Arc<kvd_archiver::Backup>,
     /// Adds and removes members.
     pub autopilot: Arc<autopilot::Autopilot>,
 }

@@ -4,11 +4,11 @@ use kvd_api::pb::kvdpeerpb::integrity_server::Integrity;
 use kvd_api::pb::kvdpeerpb::{
     DigestReply, DigestRequest, FetchStoreRequest, HashKvPeerReply, HashKvPeerRequest, HashOutcome,
 };
+use kvd_member::cluster::corruption::may_differ_from_older;
+use kvd_member::cluster::damage::{compare, supply};
 use tonic::{Request, Response, Status};
 
 use super::PeerPort;
-use crate::cluster::corruption::may_differ_from_older;
-use crate::cluster::damage::{compare, supply};
 use crate::error::Error;
 
 #[tonic::async_trait]

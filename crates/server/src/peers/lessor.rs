@@ -8,12 +8,12 @@ use kvd_api::pb::kvdpeerpb::{
     LeaseNoteReply, LeaseNoteRequest, LeaseOutcome, LeaseRecallReply, LeaseRecallRequest,
     LeaseRenewReply, LeaseRenewRequest, LeaseTtlReply, LeaseTtlRequest,
 };
+use kvd_member::cluster::lease::leader::Here;
+use kvd_member::cluster::lease::{renew, renewals};
 use kvd_state::leases::TimeToLive;
 use tonic::{Request, Response, Status};
 
 use super::PeerPort;
-use crate::cluster::lease::leader::Here;
-use crate::cluster::lease::{renew, renewals};
 
 impl PeerPort {
     async fn is_current(&self, term: u64) -> bool {

@@ -3,10 +3,10 @@
 use kvd_api::error::peer_malformed;
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::members_server::Members;
+use kvd_member::cluster::members::{as_leader, from_message};
 use tonic::{Request, Response, Status};
 
 use super::PeerPort;
-use crate::cluster::members::{as_leader, from_message};
 
 #[tonic::async_trait]
 impl Members for PeerPort {

@@ -13,10 +13,9 @@ use kvd_api::pb::kvdpeerpb::lessor_server::LessorServer;
 use kvd_api::pb::kvdpeerpb::members_server::MembersServer;
 use kvd_api::pb::kvdpeerpb::standing_server::StandingServer;
 use kvd_api::pb::kvdpeerpb::tasks_server::TasksServer;
+use kvd_member::cluster::damage::supply::{RecordSource, RecordsService};
+use kvd_member::replica::context::MemberContext;
 use tonic::service::Routes;
-
-use crate::cluster::damage::supply::{RecordSource, RecordsService};
-use crate::replica::context::MemberContext;
 
 /// Answers the calls of other members.
 #[derive(Clone)]

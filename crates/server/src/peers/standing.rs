@@ -1,10 +1,10 @@
 //! Tells other members the status of this one.
 
 use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest, standing_server};
+use kvd_member::cluster::members::own_reply;
 use tonic::{Request, Response, Status};
 
 use super::PeerPort;
-use crate::cluster::members::own_reply;
 
 #[tonic::async_trait]
 impl standing_server::Standing for PeerPort {

@@ -17,12 +17,12 @@ use std::sync::Arc;
 
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
+use kvd_member::limits;
 use kvd_state::auth::{Credentials, Rule};
 use tonic::Status;
 
 use super::count::Count;
 use super::head::{Head, Host, On, When};
-use crate::limits;
 use crate::services::call::Call;
 use crate::services::leader_check;
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::Either;
 use kvd_api::call::PeerInfo;
+use kvd_member::admission::rate_limiter::Bill;
 use kvd_state::auth::Caller;
 use kvd_telemetry::audit::{About, Describe, Pending};
 use kvd_telemetry::busiest::{Client, Visit};
@@ -15,7 +16,6 @@ use prost::Message;
 use tonic::Code;
 
 use super::head::{Head, Host};
-use crate::admission::rate_limiter::Bill;
 use crate::services::call::Call;
 
 /// The unary calls that wait for other clients.

@@ -6,6 +6,9 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue};
 use kvd_api::call::{PeerInfo, parse_timeout};
 use kvd_api::error::unsupported_encoding;
+use kvd_member::admission::ClientId;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::raft_view::RaftView;
 use kvd_state::auth::{Auth, Credentials, Rule};
 use kvd_telemetry::metrics::{Method, Metrics};
 use kvd_telemetry::traces::Tracer;
@@ -14,10 +17,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::codec::CompressionEncoding;
 
-use crate::admission::ClientId;
-use crate::features::{Features, migration};
-use crate::replica::context::MemberContext;
-use crate::replica::raft_view::RaftView;
+use crate::features::Features;
 use crate::services::leader_check;
 
 /// The member that answers the calls.
@@ -92,7 +92,7 @@ impl Head {
             token: Credentials::token(headers),
             timeout: timeout.and_then(|timeout| parse_timeout(timeout.as_bytes())),
             wants_leader: leader_check::is_wanted(headers),
-            migration_id: migration::id_in(headers),
+            migration_id: kvd_migration::id_in(headers),
             encoding,
             unsupported,
             traceparent: headers.get("traceparent").cloned(),

@@ -13,16 +13,16 @@ use http_body_util::BodyExt;
 use kvd_api::call::{PREFIX_BYTES, PeerInfo};
 use kvd_api::error::{internal, message_too_long};
 use kvd_api::unread::UPLOAD_STEPS;
+use kvd_member::admission::ClientId;
+use kvd_member::admission::budget::{Budget, Share, Use};
+use kvd_member::admission::loans::{Lender, Resource};
+use kvd_member::limits::SHORT_REQUEST_BYTES;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::off_thread::in_turn;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::head::Head;
-use crate::admission::ClientId;
-use crate::admission::budget::{Budget, Share, Use};
-use crate::admission::loans::{Lender, Resource};
-use crate::limits::SHORT_REQUEST_BYTES;
-use crate::replica::context::MemberContext;
-use crate::replica::off_thread::in_turn;
 use crate::services::call::Requests;
 
 /// Memory that a request takes relative to its size, because it is copied into a command.

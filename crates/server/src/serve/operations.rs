@@ -3,9 +3,8 @@
 //! Two bytes on the wire are an operation of a hundred times that size in memory.
 
 use kvd_api::error::WireError;
+use kvd_member::limits;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-
-use crate::limits;
 
 /// Number of the field `request_txn` in a `RequestOp`.
 const REQUEST_TXN: u32 = 4;

@@ -17,13 +17,13 @@ use http_body::Frame;
 use kvd_api::call::{PREFIX_BYTES, prefix};
 use kvd_api::error::{WireError, internal};
 use kvd_api::unread;
+use kvd_member::admission::ClientId;
+use kvd_member::admission::loans::Lender;
+use kvd_member::limits::SHORT_REQUEST_BYTES;
+use kvd_member::replica::off_thread::in_turn;
 use prost::Message;
 use tonic::Status;
 
-use crate::admission::ClientId;
-use crate::admission::loans::Lender;
-use crate::limits::SHORT_REQUEST_BYTES;
-use crate::replica::off_thread::in_turn;
 use crate::services::answers::long::Answer;
 
 /// Size from which a frame takes no more messages.

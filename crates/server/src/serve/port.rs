@@ -12,6 +12,10 @@ use http_body::Body as HttpBody;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::unimplemented;
 use kvd_api::{DESCRIPTORS, OTHER_DESCRIPTORS};
+use kvd_member::admission::ClientId;
+use kvd_member::admission::budget::{Share, Use};
+use kvd_member::admission::loans::Lender;
+use kvd_member::replica::off_thread::in_turn;
 use kvd_telemetry::audit::Pending;
 use kvd_telemetry::traces::Tracer;
 use tonic::body::Body;
@@ -23,12 +27,8 @@ use super::head::{Head, Host};
 use super::rpcs::Rpcs;
 use super::streams::{self, Opening};
 use super::unary::{self, BoxError, Route};
-use crate::admission::ClientId;
-use crate::admission::budget::{Share, Use};
-use crate::admission::loans::Lender;
 use crate::error::{Error, Result};
 use crate::features::Features;
-use crate::replica::off_thread::in_turn;
 use crate::services::call::Requests;
 use crate::services::leader_check::Replies;
 
@@ -95,7 +95,7 @@ impl ClientPort {
 
     /// Waits for memory for a request that the client at `peer` sends through the gateway.
     ///
-    /// Errors: those of [`Budget::share`](crate::admission::budget::Budget::share).
+    /// Errors: those of [`Budget::share`](kvd_member::admission::budget::Budget::share).
     pub fn reserve(
         &self,
         peer: &PeerInfo,

@@ -8,13 +8,13 @@
 use std::sync::Arc;
 
 use kvd_api::pb::etcdserverpb::AuthenticateRequest;
+use kvd_member::admission::rate_limiter::Bill;
 use kvd_state::auth::{Caller, Rule};
 use kvd_state::rate_limits::{Cost, Sender};
 use prost::Message;
 
 use super::count::Count;
 use super::head::Head;
-use crate::admission::rate_limiter::Bill;
 use crate::error::Result;
 use crate::services::call::Call;
 
@@ -23,7 +23,7 @@ const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 impl Head {
     /// Waits until a call with this message fits into the rates of its client. Has `count` charge the answer.
     ///
-    /// Errors: those of [`throttle`](crate::admission::rate_limiter::RateLimiter::throttle).
+    /// Errors: those of [`throttle`](kvd_member::admission::rate_limiter::RateLimiter::throttle).
     pub(super) async fn throttle(
         &self,
         call: &Call,

@@ -14,15 +14,15 @@ use kvd_api::pb::authpb::Permission;
 use kvd_api::pb::authpb::permission::Type;
 use kvd_api::pb::etcdserverpb::*;
 use kvd_api::pb::kvdcommandpb::{Authenticate, command};
+use kvd_member::admission::ClientId;
+use kvd_member::admission::passwords::Passwords;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::upstream::{ChangedBy, Routed};
 use kvd_state::apply::{Applied, Reply};
 use kvd_state::auth::{Caller, ROOT_ROLE, View, simple};
 
 use super::call::Call;
-use crate::admission::ClientId;
-use crate::admission::passwords::Passwords;
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
-use crate::replica::upstream::{ChangedBy, Routed};
 
 /// Returns the current users and roles, with the header of a revision at which they were current.
 ///

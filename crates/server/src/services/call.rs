@@ -9,17 +9,17 @@ use std::sync::Arc;
 use futures_util::stream::BoxStream;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
+use kvd_member::admission::ClientId;
+use kvd_member::admission::loans::Lender;
+use kvd_member::admission::rate_limiter::Bill;
+use kvd_member::replica::context::MemberContext;
 use kvd_state::auth::{Caller, Credentials, Rule};
 use kvd_state::rate_limits::Sender;
 use kvd_telemetry::audit::{About, Pending};
 use tonic::Status;
 
-use crate::admission::ClientId;
-use crate::admission::loans::Lender;
-use crate::admission::rate_limiter::Bill;
 use crate::error::Result;
 use crate::features::Features;
-use crate::replica::context::MemberContext;
 
 /// A call that was admitted.
 #[derive(Clone)]

@@ -1,4 +1,4 @@
-//! etcd's Cluster service. The work is in [`crate::cluster::members`].
+//! etcd's Cluster service. The work is in [`kvd_member::cluster::members`].
 
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{
@@ -6,11 +6,11 @@ use kvd_api::pb::etcdserverpb::{
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
+use kvd_member::cluster::members::change::{added, change};
 use kvd_raft::Change;
 use kvd_state::apply;
 
 use super::call::Call;
-use crate::cluster::members::change::{added, change};
 use crate::error::Result;
 use crate::urls;
 

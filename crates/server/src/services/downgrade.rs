@@ -7,12 +7,12 @@ use kvd_api::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use kvd_api::pb::etcdserverpb::{DowngradeRequest, DowngradeResponse};
 use kvd_api::pb::kvdcommandpb::DowngradeInfoSet;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_member::replica::context::MemberContext;
 use kvd_mvcc::Store;
 use kvd_state::apply;
 
 use super::call::Call;
 use crate::error::Result;
-use crate::replica::context::MemberContext;
 
 /// A version without its patch number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,8 +6,7 @@
 //! Source: etcd `server/etcdserver/api/v3rpc/header.go`.
 
 use kvd_api::pb::etcdserverpb::ResponseHeader;
-
-use crate::replica::context::MemberContext;
+use kvd_member::replica::context::MemberContext;
 
 /// Completes `header`. Without a revision it gets the current one.
 pub fn fill(header: &mut Option<ResponseHeader>, member: &MemberContext) {

@@ -19,6 +19,11 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_api::wire::RangeResponse;
+use kvd_member::admission::budget::Share;
+use kvd_member::limits;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::off_thread::{off_thread, read_off_thread};
+use kvd_member::replica::upstream::Freshness;
 use kvd_mvcc::RangeOptions;
 use kvd_state::apply::{self, Applied, Deferred, Work, commands, v2};
 use kvd_state::auth::Held;
@@ -33,12 +38,7 @@ use super::answers::reads::Effect;
 use super::call::Call;
 use super::leader_check::Replies;
 use super::{header, range_stream, rate_limit, validate};
-use crate::admission::budget::Share;
 use crate::error::{Error, Result};
-use crate::limits;
-use crate::replica::context::MemberContext;
-use crate::replica::off_thread::{off_thread, read_off_thread};
-use crate::replica::upstream::Freshness;
 
 /// Answers Range.
 pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Answer<RangeResponse>> {

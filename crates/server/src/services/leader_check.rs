@@ -16,12 +16,12 @@ use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use http::HeaderMap;
 use kvd_api::error::WireError;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::leaderless::NO_LEADER_MAX;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, timeout_at};
 use tonic::Status;
 
 use super::call::Call;
-use crate::replica::context::MemberContext;
-use crate::replica::leaderless::NO_LEADER_MAX;
 
 /// Returns true if the client wants an error while there is no leader.
 pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {

@@ -13,6 +13,10 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_base::tasks;
+use kvd_member::cluster::lease;
+use kvd_member::limits;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::upstream::Routed;
 use kvd_state::apply::{Applied, Reply};
 use kvd_state::auth::{Access, LeaseKeys};
 use kvd_state::leases::TimeToLive;
@@ -23,11 +27,7 @@ use super::answers::long::Answer;
 use super::answers::reads;
 use super::call::{Call, Requests};
 use super::leader_check::{self, LeaderCheck, Replies};
-use crate::cluster::lease;
 use crate::error::{Error, Result};
-use crate::limits;
-use crate::replica::context::MemberContext;
-use crate::replica::upstream::Routed;
 
 /// Answers LeaseGrant.
 pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {

@@ -12,14 +12,14 @@ use kvd_api::pb::etcdserverpb::{
     StatusRequest, StatusResponse,
 };
 use kvd_api::pb::kvdcommandpb::command;
+use kvd_member::admission::ClientId;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::off_thread::off_thread;
+use kvd_member::replica::status;
 use kvd_state::apply::{Applied, Reply};
 
 use super::call::Call;
-use crate::admission::ClientId;
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
-use crate::replica::off_thread::off_thread;
-use crate::replica::status;
 
 /// Answers Alarm.
 pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResponse> {

@@ -8,14 +8,13 @@ use kvd_api::pb::kvdpb::{
     CheckFollowRequest, CheckFollowResponse, Report, ReportRequest, TakeOverRequest,
     TakeOverResponse, UpgradeStatus,
 };
+use kvd_member::cluster::protocol;
 use kvd_telemetry::busiest::Busiest;
 use kvd_telemetry::busiest::Load;
 use serde_json::{Value, json};
 
 use super::call::Call;
-use crate::cluster::protocol;
 use crate::error::Result;
-use crate::features::migration;
 
 /// Answers Times with a line for each revision whose time is known: the revision, and the seconds since 1970.
 pub(crate) async fn times(call: Call, _: ReportRequest) -> Result<Report> {
@@ -89,7 +88,7 @@ pub(crate) async fn finalize_upgrade(call: Call, request: ReportRequest) -> Resu
 /// Answers Follow.
 pub(crate) async fn follow(call: Call, _: ReportRequest) -> Result<Report> {
     Ok(report(&json!(
-        migration::status(&call.features.migration).await?
+        kvd_migration::status(&call.features.migration).await?
     )))
 }
 
@@ -98,25 +97,25 @@ pub(crate) async fn check_follow(
     call: Call,
     request: CheckFollowRequest,
 ) -> Result<CheckFollowResponse> {
-    let conditions = migration::check(&call.features.migration, request.quiet_for_ms).await?;
+    let conditions = kvd_migration::check(&call.features.migration, request.quiet_for_ms).await?;
     Ok(CheckFollowResponse { conditions })
 }
 
 /// Answers TakeOver with the last revision of the old cluster.
 pub(crate) async fn take_over(call: Call, request: TakeOverRequest) -> Result<TakeOverResponse> {
-    let revision = migration::take_over(Arc::clone(&call.features.migration), request).await?;
+    let revision = kvd_migration::take_over(Arc::clone(&call.features.migration), request).await?;
     Ok(TakeOverResponse { revision })
 }
 
 /// Answers GiveBack.
 pub(crate) async fn give_back(call: Call, _: ReportRequest) -> Result<Report> {
-    migration::give_back(&call.features.migration).await?;
+    kvd_migration::give_back(&call.features.migration).await?;
     Ok(report(&json!({})))
 }
 
 /// Answers FinishFollow.
 pub(crate) async fn finish_follow(call: Call, _: ReportRequest) -> Result<Report> {
-    migration::finish(&call.features.migration).await?;
+    kvd_migration::finish(&call.features.migration).await?;
     Ok(report(&json!({})))
 }
 

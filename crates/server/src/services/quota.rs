@@ -2,14 +2,14 @@
 
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdpb::{Deletion, ListLimitsRequest, Prefix, Quota, QuotaUsage, Quotas};
+use kvd_member::admission::ClientId;
+use kvd_member::limits::LIMIT_NAME_BYTES_MAX;
 use kvd_mvcc::Usage;
 use kvd_state::apply::{self, Applied, v2};
 use kvd_state::config::AutoCompaction;
 
 use super::call::Call;
-use crate::admission::ClientId;
 use crate::error::{Error, Result};
-use crate::limits::LIMIT_NAME_BYTES_MAX;
 
 /// The default limit of history, as a multiple of the limit of bytes.
 const HISTORY_FACTOR: u64 = 4;

@@ -8,7 +8,7 @@
 //! All chunks show the store at one revision. The last chunk has the header, the count and `more`. The next
 //! chunk is read while the connection sends one, and none after it.
 //!
-//! That revision is a [loan](crate::admission::loans), so a compaction does not end the stream.
+//! That revision is a [loan](kvd_member::admission::loans), so a compaction does not end the stream.
 //!
 //! Source: etcd `server/etcdserver/v3_server.go`, `rangeStream`.
 
@@ -18,6 +18,12 @@ use futures_util::stream;
 use kvd_api::pb::etcdserverpb::{RangeRequest, RangeStreamResponse, ResponseHeader};
 use kvd_api::wire::RangeResponse;
 use kvd_base::tasks;
+use kvd_member::admission::ClientId;
+use kvd_member::admission::budget::{Share, Use};
+use kvd_member::admission::loans::{Lender, Loan, Resource};
+use kvd_member::limits;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::off_thread::read_off_thread;
 use kvd_mvcc::{Pin, RangeOptions, Store};
 use kvd_state::apply;
 use kvd_state::auth::Held;
@@ -26,13 +32,7 @@ use tonic::Status;
 
 use super::call::Call;
 use super::leader_check::Replies;
-use crate::admission::ClientId;
-use crate::admission::budget::{Share, Use};
-use crate::admission::loans::{Lender, Loan, Resource};
 use crate::error::{Error, Result};
-use crate::limits;
-use crate::replica::context::MemberContext;
-use crate::replica::off_thread::read_off_thread;
 
 /// Keys in the first chunk.
 const FIRST_CHUNK_KEYS: i64 = 10;

@@ -9,6 +9,9 @@ use kvd_api::pb::etcdserverpb::WatchRequest;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdpb::{Deletion, ListLimitsRequest, RateLimit, RateLimits};
+use kvd_member::admission::ClientId;
+use kvd_member::admission::rate_limiter::Bill;
+use kvd_member::limits::LIMIT_NAME_BYTES_MAX;
 use kvd_mvcc::Table;
 use kvd_state::apply::Applied;
 use kvd_state::rate_limits::{self, Cost};
@@ -16,10 +19,7 @@ use prost::Message;
 
 use super::call::{Call, Requests};
 use super::leader_check::Replies;
-use crate::admission::ClientId;
-use crate::admission::rate_limiter::Bill;
 use crate::error::{Error, Result};
-use crate::limits::LIMIT_NAME_BYTES_MAX;
 
 /// Answers SetRateLimit with the limit as it is stored.
 pub(crate) async fn set(call: Call, limit: RateLimit) -> Result<RateLimit> {

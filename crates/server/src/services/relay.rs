@@ -11,13 +11,13 @@ use kvd_api::error::{WireError, passed_on};
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{InspectRequest, Inspection, RelayRequest, Report};
 use kvd_api::pb::kvdpeerpb::tasks_client::TasksClient;
+use kvd_member::cluster::members;
+use kvd_member::replica::context::MemberContext;
 use tonic::Code;
 
 use super::call::Call;
 use super::{maintenance, operations};
-use crate::cluster::members;
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
 
 /// Answers Inspect.
 pub(crate) async fn inspect(call: Call, request: InspectRequest) -> Result<Inspection> {

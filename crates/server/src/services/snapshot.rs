@@ -4,7 +4,7 @@
 //!   wait for memory ─► compute the layout ─► a task reads a chunk ─► the client, as it has room
 //! ```
 //!
-//! A compaction removes no records during a download, so that is a [loan](crate::admission::loans).
+//! A compaction removes no records during a download, so that is a [loan](kvd_member::admission::loans).
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/maintenance.go`.
 
@@ -14,6 +14,9 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use kvd_api::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use kvd_base::tasks;
+use kvd_member::admission::budget::{PAGE_MAX, Use};
+use kvd_member::admission::loans::{Resource, slices};
+use kvd_member::replica::off_thread::{in_turn, unfinished};
 use kvd_state::apply::storage_version;
 use kvd_state::datadir::snapshot::Export;
 use tokio::sync::mpsc;
@@ -22,10 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::call::Call;
 use super::leader_check::Replies;
 use super::rate_limit::throttle_replies;
-use crate::admission::budget::{PAGE_MAX, Use};
-use crate::admission::loans::{Resource, slices};
 use crate::error::{Error, Result};
-use crate::replica::off_thread::{in_turn, unfinished};
 
 /// Bytes of the database in a message.
 const PIECE_BYTES: usize = 32 << 10;

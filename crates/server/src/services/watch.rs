@@ -31,6 +31,10 @@ use kvd_api::pb::etcdserverpb::watch_create_request::FilterType;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kvd_api::wire::WatchResponse;
+use kvd_member::admission::ClientId;
+use kvd_member::admission::loans::Loan;
+use kvd_member::limits;
+use kvd_member::replica::upstream::Freshness;
 use kvd_mvcc::Store;
 use kvd_mvcc::{Delivery, Event, Hold, WatchOptions, WatchStream};
 use kvd_state::apply::v2;
@@ -48,11 +52,7 @@ use super::answers::long::Answer;
 use super::call::{Call, Requests};
 use super::leader_check::{LeaderCheck, Replies, every};
 use super::rate_limit;
-use crate::admission::ClientId;
-use crate::admission::loans::Loan;
 use crate::error::Result;
-use crate::limits;
-use crate::replica::upstream::Freshness;
 
 /// The watch ID of a response that is for no single watcher.
 const NO_WATCHER: i64 = -1;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvd_archiver::Recovery;
 use kvd_autopilot::bootstrap::Promise;
 use kvd_autopilot::plan::Policy;
 use kvd_server::Config;
 use kvd_server::features::autopilot::{self, Desired};
-use kvd_server::features::backup::Recovery;
 use kvd_state::config::Join;
 use kvd_state::datadir::{forced, identity};
 

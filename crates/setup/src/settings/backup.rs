@@ -2,9 +2,9 @@
 
 use std::time::SystemTime;
 
+use kvd_archiver::{Recovery, Settings};
 use kvd_backup::{Keyring, Location, Repository, TIME_FORMS, Target, read_time};
 use kvd_server::Config;
-use kvd_server::features::backup::{Recovery, Settings};
 
 use super::reader::Reader;
 use crate::error::{Error, Result, unusable};

@@ -1,7 +1,7 @@
 //! The flags for following another cluster.
 
 use kvd_client::{Builder, Client, TlsOptions};
-use kvd_server::features::migration::{Account, SourceCluster};
+use kvd_migration::{Account, SourceCluster};
 
 use super::reader::Reader;
 use crate::error::{Result, unusable};

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvd_member::limits;
 use kvd_mvcc::EngineKind;
 use kvd_raft::PlainDialer;
 use kvd_raft::disk::RealDisk;
 use kvd_raft::wal::StallLimits;
 use kvd_server::features;
-use kvd_server::limits;
 use kvd_state::auth;
 use kvd_state::config::{AutoCompaction, Config};
 use kvd_telemetry::audit;

@@ -10,11 +10,10 @@ use kvd_base::urls::{Members, Url};
 use kvd_net::tls;
 use serde::Deserialize;
 
+use super::autopilot::Autopilot;
 use super::discovery::Discovery;
 use crate::gates::FeatureGates;
 use crate::misspelled::Misspelled;
-
-use super::autopilot::Autopilot;
 
 /// All settings of the process.
 #[derive(Clone, Debug)]
@@ -27,7 +26,7 @@ pub struct Settings {
     /// `ETCD_ROOT_PASSWORD`.
     pub root_password: Option<Secret>,
     /// The backup that a new cluster restores.
-    pub recovery: Option<kvd_server::features::backup::Recovery>,
+    pub recovery: Option<kvd_archiver::Recovery>,
     /// `--restore-dry-run`.
     pub restore_dry_run: bool,
     /// The settings of the features. Those of autopilot are filled in when the member starts.

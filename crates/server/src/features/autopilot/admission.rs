@@ -2,6 +2,7 @@
 
 use kvd_autopilot::bootstrap::{JoinReply, JoinRequest, KnownMember, PeerIdentity, Started};
 use kvd_autopilot::plan::{self, Admission, Applicant, Kind};
+use kvd_member::cluster::members;
 use kvd_raft::Change;
 use kvd_state::apply;
 use kvd_state::datadir::identity;
@@ -9,7 +10,6 @@ use parking_lot::Mutex;
 
 use super::Autopilot;
 use super::view::view;
-use crate::cluster::members;
 use crate::error::Result;
 
 /// Returns the identity of this member, for members that look for a cluster.

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvd_autopilot::plan::{self, Action, Kind, Plan};
+use kvd_member::cluster::members;
 use kvd_raft::{Change, Role};
 use tokio::time::Instant;
 
 use super::Autopilot;
 use super::state::called;
 use super::view::view;
-use crate::cluster::members;
 
 /// Time between two looks at the members.
 const TICK: Duration = Duration::from_millis(500);

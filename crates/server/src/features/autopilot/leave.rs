@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kvd_autopilot::plan::{self, Kind};
+use kvd_member::cluster::members;
+use kvd_member::cluster::removal::note_removal;
 use kvd_raft::Change;
 use tokio::time::{Instant, sleep};
 
 use super::Autopilot;
 use super::view::view;
-use crate::cluster::members;
-use crate::cluster::removal::note_removal;
 
 /// Time limit for leaving. After it, the leader removes this member later.
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -9,12 +9,12 @@ use kvd_api::pb::etcdserverpb::Member;
 use kvd_autopilot::bootstrap::Promise;
 use kvd_autopilot::plan::{self, Action, Kind, Plan, Policy, View};
 use kvd_autopilot::status;
+use kvd_member::replica::context::MemberContext;
 use kvd_raft::{Node, Role, Status};
 use kvd_telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 
 use super::desired::{Desired, DesiredSource};
-use crate::replica::context::MemberContext;
 
 /// Number of actions that the status shows.
 const ACTIONS_MAX: usize = 20;

@@ -7,6 +7,9 @@ use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::v2_reply::Outcome;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Reply, V2Request, command};
 use kvd_base::clock::unix_time;
+use kvd_member::admission::ClientId;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::off_thread::read_off_thread;
 use kvd_mvcc::Store;
 use kvd_state::apply::v2::{self, Refusal};
 use kvd_state::apply::{Applied, Pinned, Reply};
@@ -14,10 +17,7 @@ use kvd_state::auth::Caller;
 use kvd_telemetry::metrics::v2::Kind;
 
 use super::watch::{self, Watch, Wish};
-use crate::admission::ClientId;
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
-use crate::replica::off_thread::read_off_thread;
 
 /// Most revisions that a read tries, because a compaction may overtake it.
 const PINS_MAX: usize = 8;

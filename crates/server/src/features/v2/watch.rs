@@ -7,14 +7,14 @@ use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Event};
 use kvd_api::pb::mvccpb;
 use kvd_api::pb::mvccpb::KeyValue;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::off_thread::off_thread;
 use kvd_mvcc::{Delivery, RangeOptions, Store, WatchOptions, WatchStream};
 use kvd_state::apply::v2::{self, History};
 use kvd_state::auth::{Caller, Held, ROOT_USER};
 use prost::Message;
 
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
-use crate::replica::off_thread::off_thread;
 
 /// Error code of a watch whose first events are gone.
 const EVENT_INDEX_CLEARED: u32 = 401;

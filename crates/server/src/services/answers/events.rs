@@ -9,17 +9,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use kvd_api::wire::WatchResponse;
+use kvd_member::admission::ClientId;
+use kvd_member::admission::budget::Use;
+use kvd_member::admission::loans::Loan;
+use kvd_member::limits;
+use kvd_member::replica::off_thread::in_turn;
 use kvd_mvcc::{Event, Hold, LongRange};
 use prost::Message;
 
 use super::fragments::fragments;
 use super::long::{Answer, Pieces, begin_field, cuts, field_length, read_lent};
-use crate::admission::ClientId;
-use crate::admission::budget::Use;
-use crate::admission::loans::Loan;
 use crate::error::Result;
-use crate::limits;
-use crate::replica::off_thread::in_turn;
 use crate::services::call::Call;
 
 /// Number of the field `events` in a `WatchResponse`.

@@ -17,15 +17,15 @@ use futures_util::stream::{self, StreamExt};
 use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::etcdserverpb::{DeleteRangeResponse, RangeRequest, ResponseHeader, TxnResponse};
 use kvd_api::wire::RangeResponse;
+use kvd_member::admission::budget::Share;
+use kvd_member::limits;
+use kvd_member::replica::off_thread::in_turn;
 use kvd_mvcc::{Hold, ListOptions, Listing, LongRange, Store};
 use kvd_state::apply::{self, Deferred};
 use prost::Message;
 
 use super::long::{Pieces, begin_field, cuts, field_length, read_lent};
-use crate::admission::budget::Share;
 use crate::error::Result;
-use crate::limits;
-use crate::replica::off_thread::in_turn;
 use crate::services::call::Call;
 
 /// Number of pieces that are encoded before the connection needs them.

@@ -19,14 +19,14 @@ use futures_util::{Stream, StreamExt, TryStreamExt};
 use kvd_api::call::prefix;
 use kvd_api::error::WireError;
 use kvd_api::unread::{Items, keeping};
+use kvd_member::admission::budget::Share;
+use kvd_member::admission::loans::{Lender, Loan};
+use kvd_member::limits;
 use kvd_mvcc::Hold;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
-use crate::admission::budget::Share;
-use crate::admission::loans::{Lender, Loan};
 use crate::error::{Error, Result};
-use crate::limits;
 
 /// An answer of any length.
 pub(crate) enum Answer<M> {

@@ -6,6 +6,10 @@
 use kvd_api::call::prefix;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
+use kvd_member::admission::budget::{Share, Use};
+use kvd_member::admission::refusal::Overload;
+use kvd_member::limits;
+use kvd_member::replica::off_thread::read_off_thread;
 use kvd_mvcc::{RangeOptions, RangeSize, Store};
 use kvd_state::apply::{self, Deferred, Work};
 use prost::Message;
@@ -13,11 +17,7 @@ use tokio::time::timeout;
 
 use super::layout::{AHEAD, Layout};
 use super::long::Answer;
-use crate::admission::budget::{Share, Use};
-use crate::admission::refusal::Overload;
 use crate::error::{Error, Result};
-use crate::limits;
-use crate::replica::off_thread::read_off_thread;
 use crate::services::call::Call;
 
 /// Most bytes of an answer that are encoded and not sent.

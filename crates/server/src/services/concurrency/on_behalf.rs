@@ -17,11 +17,11 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
+use kvd_member::replica::context::MemberContext;
 use kvd_state::auth::Rule;
 use tonic::{Code, Status};
 
 use crate::error::Result;
-use crate::replica::context::MemberContext;
 use crate::services::call::Call;
 use crate::services::{kv, lease};
 

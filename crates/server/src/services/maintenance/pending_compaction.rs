@@ -12,12 +12,12 @@
 use std::time::{Duration, Instant};
 
 use kvd_api::error::passed_on;
+use kvd_member::admission::loans::{Claim, Loans, Resource};
+use kvd_member::replica::context::MemberContext;
 use kvd_mvcc::Store;
 use tonic::Code;
 
-use crate::admission::loans::{Claim, Loans, Resource};
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
 
 /// Longest wait for the leader's commit index.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(1);

@@ -1,9 +1,9 @@
 use kvd_api::call::PeerInfo;
+use kvd_member::admission::loans::Loans;
 use kvd_mvcc::{EngineKind, Options, Writer};
 use tempfile::TempDir;
 
 use super::*;
-use crate::admission::loans::Loans;
 
 const CHUNK_BYTES: usize = 1000;
 

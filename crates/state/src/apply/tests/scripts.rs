@@ -1,4 +1,4 @@
-//! Runs `testscripts/*`: `UPDATE_GOLDENFILES=1 cargo test -p kvd-server` writes their outputs.
+//! Runs `testscripts/*`: `UPDATE_GOLDENFILES=1 cargo test -p kvd-state` writes their outputs.
 
 use std::error::Error;
 use std::fmt::Write as _;

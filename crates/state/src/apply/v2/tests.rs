@@ -1,4 +1,4 @@
-//! Runs `testscripts/*`: `UPDATE_GOLDENFILES=1 cargo test -p kvd-server` writes their outputs.
+//! Runs `testscripts/*`: `UPDATE_GOLDENFILES=1 cargo test -p kvd-state` writes their outputs.
 //!
 //! `PUT`, `POST`, `DELETE` and `GET` take a path and etcd's parameters, and `lease=ID` with a TTL;
 //! `now=SECONDS` sets the proposers' clock. `expire` ends a lease, `ring` shows the last events,

@@ -1,0 +1,149 @@
+//! The backup's part in the member's reports.
+
+use std::time::Duration;
+
+use kvd_api::health::{CHECK_DESTINATION, Condition};
+use kvd_api::pb::kvdcommandpb::BackupState;
+use kvd_api::pb::kvdpeerpb::StandingReply;
+use kvd_member::replica::health::Reporter;
+
+use crate::feature::{Backup, Settings};
+use crate::schedule::{FULL_AGE, age};
+use crate::status::Restorability;
+
+/// Age in seconds of a change that is not in the backup, above which the backup does not work.
+const AGE_MAX: u64 = 300;
+/// Time for which a backup may be unrestorable before that is a fault. Its first full backup needs a moment.
+const GRACE: Duration = Duration::from_secs(10);
+/// Seconds that a full backup or a verification may take beyond twice its interval.
+const OVERDUE: u64 = 3600;
+
+impl Backup {
+    fn restorable(&self, state: &BackupState) -> Condition {
+        const NAME: &str = "backup_restorable";
+        // A failure ends the doubt of the first seconds.
+        let failure = self.status.failure().map(|it| it.to_string());
+        let cause = match (self.status.verdict(state), failure) {
+            (Restorability::Restorable, _) => return Condition::good(NAME),
+            (Restorability::Unknown, _) if self.status.is_audit_due() => {
+                return Condition::unknown(NAME, "the destination is being checked");
+            }
+            (Restorability::Unknown, None) => {
+                return Condition::unknown(NAME, "the destination has not been checked yet");
+            }
+            (Restorability::Broken { cause, since }, None) if since.elapsed() < GRACE => {
+                return Condition::unknown(NAME, cause);
+            }
+            (Restorability::Unknown, Some(failure)) => failure,
+            (Restorability::Broken { cause, .. }, Some(failure)) if state.number == 0 => {
+                format!("{cause}: {failure}")
+            }
+            (Restorability::Broken { cause, .. }, _) => cause,
+        };
+        Condition::bad(
+            NAME,
+            format!("the newest state cannot be restored from the backup: {cause}"),
+            format!("This persists until a new full backup is uploaded. {CHECK_DESTINATION}"),
+        )
+    }
+
+    fn verified(&self, state: &BackupState, interval: Duration) -> Condition {
+        const NAME: &str = "backup_verification";
+        let remedy = "`kvctl backup verify` tries again, and `kvctl backup status` lists what can be restored.";
+        let waited = match state.proved {
+            0 => self.status.started().elapsed().as_secs(),
+            verified => age(verified).saturating_sub(interval.as_secs().saturating_mul(2)),
+        };
+        match state.proof_failure.as_str() {
+            "" if waited > OVERDUE => {
+                Condition::bad(NAME, "the verification of the backup is overdue", remedy)
+            }
+            "" if state.proved == 0 => {
+                Condition::unknown(NAME, "the backup has not been verified yet")
+            }
+            "" => Condition::good(NAME),
+            failure => Condition::bad(
+                NAME,
+                format!("the last verification of the backup failed: {failure}"),
+                remedy,
+            ),
+        }
+    }
+
+    fn running_conditions(&self, settings: &Settings) -> Vec<Condition> {
+        let state = self.state();
+        let lag = self.lag(&state).unsigned_abs();
+        let is_behind = lag > AGE_MAX.max(settings.interval.as_secs().saturating_mul(2));
+        // In whole minutes, so that all members report the same cause.
+        let behind = is_behind.then(|| {
+            format!(
+                "the backup lacks the changes of the last {} s",
+                lag - lag % 60
+            )
+        });
+        let failure = (self.status.failure()).filter(|_| self.status.is_stuck(&state));
+        let behind =
+            behind.or(failure.map(|it| format!("the backup lacks the last changes: {it}")));
+        let revision = self.member.store.current_revision();
+        let behind = behind.filter(|_| !self.status.has_unnoted(revision));
+        let is_overdue =
+            state.full_uploaded > 0 && age(state.full_uploaded) > 2 * FULL_AGE + OVERDUE;
+        let overdue = is_overdue.then(|| {
+            format!(
+                "the last full backup dates from {}",
+                kvd_backup::time(state.full_uploaded)
+            )
+        });
+        let branches = self
+            .status
+            .current_audit(&state)
+            .map_or(0, |audit| audit.branches);
+        let mut conditions = vec![
+            self.restorable(&state),
+            self.predecessor(settings),
+            self.lost_writes(settings),
+            Condition::checked("backup_age", behind, CHECK_DESTINATION),
+            Condition::checked("backup_full", overdue, CHECK_DESTINATION),
+            Condition::checked(
+                "backup_writers",
+                (branches > 0)
+                    .then(|| "a clone of this cluster is writing to the same backup".to_owned()),
+                "Give the clone a different --backup-to. A restore will require --branch: `kvctl \
+                 backup status` shows this cluster's branch.",
+            ),
+        ];
+        conditions.extend(
+            settings
+                .verify_interval
+                .map(|interval| self.verified(&state, interval)),
+        );
+        conditions
+    }
+}
+
+impl Reporter for Backup {
+    fn conditions(&self) -> Vec<Condition> {
+        match &self.settings {
+            None => Vec::new(),
+            Some(settings) if self.member.upstream.has_complete_data() => {
+                self.running_conditions(settings)
+            }
+            Some(_) => vec![Condition::unknown(
+                "backup_age",
+                "the backup is waiting for the source cluster to be copied",
+            )],
+        }
+    }
+
+    fn collect_metrics(&self) {
+        self.set_gauges();
+    }
+
+    fn add_standing(&self, reply: &mut StandingReply) {
+        if self.settings.is_some() {
+            let state = self.state();
+            reply.backup_is_stuck = self.status.is_stuck(&state);
+            reply.backup = Some(state);
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! The continuous backup as the server sees it: its settings, its status and its task.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use kvd_backup::{Location, Repository};
+use kvd_member::replica::context::MemberContext;
+use parking_lot::Mutex;
+
+use crate::status::Status;
+use crate::threads::Threads;
+use crate::uploader::Uploader;
+
+/// The settings of the continuous backup.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The URL, for logs and the status.
+    pub to: Location,
+    /// The objects at that URL, with the keys.
+    pub repository: Repository,
+    /// The name of the installation, which marks its histories.
+    pub owner: Option<String>,
+    /// Longest time until a change is in the backup.
+    pub interval: Duration,
+    /// Time for which every moment can be restored. `None` keeps everything.
+    pub keep: Option<Duration>,
+    /// Time between two verifications. `None` disables them.
+    pub verify_interval: Option<Duration>,
+    /// Maximum number of bytes uploaded a second. 0 means no limit.
+    pub rate: u64,
+}
+
+/// The continuous backup of a member.
+pub struct Backup {
+    pub(crate) member: Arc<MemberContext>,
+    /// `None` if the member takes no part in a backup.
+    pub(crate) settings: Option<Settings>,
+    pub(crate) status: Status,
+    /// True if the store was empty when the member started.
+    pub(crate) started_empty: bool,
+    /// The uploader of the running task.
+    uploader: Mutex<Weak<Uploader>>,
+    /// Locked from the start of [`Backup::run`] until its last thread has ended.
+    running: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Backup {
+    /// Makes the backup of a member. Nothing is uploaded before [`Backup::run`].
+    pub fn new(member: Arc<MemberContext>, settings: Option<Settings>) -> Arc<Backup> {
+        Arc::new(Backup {
+            started_empty: member.store.current_revision() <= 1,
+            member,
+            settings,
+            status: Status::default(),
+            uploader: Mutex::default(),
+            running: Arc::default(),
+        })
+    }
+
+    /// Returns the uploader, or `None` if the task does not run.
+    pub(crate) fn uploader(&self) -> Option<Arc<Uploader>> {
+        self.uploader
+            .lock()
+            .upgrade()
+            .filter(|uploader| !uploader.stop.is_cancelled())
+    }
+
+    /// Uploads until the task is aborted. Waits for ever without settings, and returns only if no thread can
+    /// be started.
+    ///
+    /// After an abort no request reaches the destination and nothing is proposed. The next run waits until
+    /// the threads of this one have ended.
+    pub async fn run(self: Arc<Self>) {
+        let Some(settings) = self.settings.clone() else {
+            return std::future::pending().await;
+        };
+        let running = Arc::clone(&self.running).lock_owned().await;
+        tracing::info!(to = %settings.to, interval = ?settings.interval, "this member takes part in backups");
+        let threads = match Threads::start(running) {
+            Ok(threads) => threads,
+            Err(error) => return tracing::error!(%error, "cannot start the backup threads"),
+        };
+        self.status.note_start();
+        let uploader = Arc::new(Uploader::new(Arc::clone(&self), settings, &threads));
+        *self.uploader.lock() = Arc::downgrade(&uploader);
+        threads.run(async move { uploader.run().await }).await;
+    }
+}

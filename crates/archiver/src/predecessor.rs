@@ -1,0 +1,158 @@
+//! Notices a cluster that has started empty beside the backup of another one. After the loss of all volumes
+//! that is a mistake, and clients would silently see no keys. Also notices a cluster that was forced from a
+//! survivor which was behind the backup.
+
+use kvd_api::health::Condition;
+use kvd_backup::Catalog;
+use kvd_base::clock::unix_seconds;
+use kvd_base::escape::shell_word;
+use kvd_state::apply;
+use kvd_state::backup::succession::{self, Summary};
+use kvd_state::datadir::remedies;
+use kvd_state::error::Result;
+
+use crate::feature::{Backup, Settings};
+use crate::uploader::Uploader;
+
+/// Seconds for which a cluster with keys counts as new.
+const NEW: i64 = 24 * 3600;
+/// The log index below which a history has begun together with its cluster.
+const FIRST_ENTRIES: u64 = 10_000;
+
+impl Uploader {
+    /// Returns true if the cluster has begun without data, and is empty or has begun within a day.
+    fn is_new(&self, catalog: &Catalog) -> bool {
+        let store = &self.member.store;
+        let Some(first) = catalog.segments().first() else {
+            return false;
+        };
+        // Clients may have written before the first full backup.
+        let began_empty = first.segment.revision <= 1
+            || self.backup.started_empty && first.segment.index < FIRST_ENTRIES;
+        began_empty
+            && (store.current_revision() <= 1 || unix_seconds() - first.written < NEW)
+            && apply::ancestors(store).is_empty()
+    }
+
+    /// Looks for the earlier histories with data that no other one has replaced, if this cluster is new.
+    /// `catalog` is that of `own`.
+    pub(crate) async fn find_predecessor(&self, own: &str, catalog: &Catalog) -> Result<()> {
+        let names = if self.is_new(catalog) && !apply::has_followed(&self.member.store)? {
+            self.repository.histories().await?
+        } else {
+            Vec::new()
+        };
+        let known = self.backup.status.predecessors.lock().clone();
+        if !known.is_empty() && known.iter().all(|(name, _)| names.contains(name)) {
+            return Ok(());
+        }
+        // A name is a time and a random number.
+        let mut names = Vec::from_iter(
+            names
+                .into_iter()
+                .filter(|name| name != own && name.split('Z').next() <= own.split('Z').next()),
+        );
+        if let Some(owner) = self.settings.owner.as_ref().filter(|_| !names.is_empty()) {
+            let owners = self.repository.owners().await?;
+            names.retain(|name| owners.get(name).is_none_or(|other| other == owner));
+        }
+        let mut earlier = Vec::new();
+        for name in names {
+            earlier.push(Summary::read(&self.settings.to, &self.repository, name).await?);
+        }
+        earlier.retain(|history| history.has_full);
+        *self.backup.status.predecessors.lock() = succession::current(&earlier)
+            .map(|history| (history.name.clone(), history.to_string()))
+            .collect();
+        let Condition { cause, remedy, .. } = self.backup.predecessor(&self.settings);
+        if !cause.is_empty() {
+            tracing::warn!(remedy, "{cause}");
+        }
+        Ok(())
+    }
+
+    /// Looks for the histories that go beyond the revision at which this cluster left them by force.
+    pub(crate) async fn find_lost_writes(&self) -> Result<()> {
+        let mut lost_writes = Vec::new();
+        for (name, fork) in apply::ancestors(&self.member.store) {
+            let Some(fork) = fork else { continue };
+            let last = Catalog::read(&self.repository, &name)
+                .await?
+                .last_revision();
+            if last > fork.revision {
+                lost_writes.push((name, fork.revision + 1, last));
+            }
+        }
+        *self.backup.status.lost_writes.lock() = lost_writes;
+        let Condition { cause, remedy, .. } = self.backup.lost_writes(&self.settings);
+        if !cause.is_empty() {
+            tracing::warn!(remedy, "{cause}");
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn forget_deleted_parents(&self) -> Result<()> {
+        let lost_writes = &self.backup.status.lost_writes;
+        if !lost_writes.lock().is_empty() {
+            let names = self.repository.histories().await?;
+            lost_writes.lock().retain(|(name, ..)| names.contains(name));
+        }
+        Ok(())
+    }
+}
+
+impl Backup {
+    pub(crate) fn lost_writes(&self, settings: &Settings) -> Condition {
+        const NAME: &str = "backup_lost_writes";
+        let Some((history, first, last)) = self.status.lost_writes.lock().last().cloned() else {
+            return Condition::good(NAME);
+        };
+        let url = shell_word(settings.to.to_string());
+        let choice = format!("{url} --history={}", shell_word(&history));
+        Condition::bad(
+            NAME,
+            format!(
+                "this cluster was forced from a member that lacked the revisions {first} to {last} of the \
+                 backup history {history}"
+            ),
+            format!(
+                "That history may be the last copy of these writes, so it does not expire, and a \
+                 restore asks which history to use. Save it with `kvutl restore {choice} \
+                 --to-file=lost.db`, and put back what you need. Once that file is safe, `kvutl \
+                 backup delete {choice}` clears this finding. If the old cluster is still running, \
+                 give this cluster a different --backup-to instead."
+            ),
+        )
+    }
+
+    pub(crate) fn predecessor(&self, settings: &Settings) -> Condition {
+        const NAME: &str = "backup_predecessor";
+        let (names, texts): (Vec<_>, Vec<_>) =
+            self.status.predecessors.lock().iter().cloned().unzip();
+        let (history, owner) = match &names[..] {
+            [] => return Condition::good(NAME),
+            [only] => (only.as_str(), "the history of another cluster"),
+            _ => ("HISTORY", "histories of other clusters to choose from"),
+        };
+        let url = &settings.to;
+        let texts = texts.join("; ");
+        let cause = format!("this cluster has started empty, but {url} has {owner}: {texts}");
+        let url = shell_word(url.to_string());
+        let history = shell_word(history);
+        let flags = remedies::restore_flags(&self.member.config, false);
+        Condition::bad(
+            NAME,
+            cause,
+            format!(
+                "If that cluster was lost, stop all members and move their data directories away: \
+                 they contain the writes made since this start. Then start a single member (with \
+                 autopilot, all members) with `--restore-from={url} --restore-history={history}`. \
+                 Otherwise run `kvutl restore {url} --history={history} {flags}` for each member, \
+                 with its own name, URLs and directories. On Kubernetes, run \
+                 `deploy/k8s/restore-cluster.sh {url} --history={history}`. If it was not lost, give \
+                 this cluster a different --backup-to. If its backup is not needed, remove it with \
+                 `kvutl backup delete {url} --history={history}`."
+            ),
+        )
+    }
+}

@@ -1,0 +1,169 @@
+//! The state of the continuous backup, for `/v1/backup` and the metrics.
+
+use std::time::Instant;
+
+use kvd_api::pb::kvdcommandpb::BackupState;
+use kvd_backup::{KeyId, RestorableRange};
+use kvd_base::clock::unix_seconds;
+use kvd_state::apply;
+use serde_json::{Value, json};
+
+use crate::feature::Backup;
+use crate::status::{EndState, Restorability};
+
+fn seconds_since(since: Instant) -> i64 {
+    i64::try_from(since.elapsed().as_secs()).unwrap_or(i64::MAX)
+}
+
+fn span(range: &RestorableRange) -> Value {
+    json!({ "first_revision": range.first, "last_revision": range.last, "from": range.from, "until": range.until })
+}
+
+/// Returns the revisions between two ranges.
+fn gap(pair: &[RestorableRange]) -> RestorableRange {
+    RestorableRange {
+        first: pair[0].last + 1,
+        last: pair[1].first - 1,
+        from: pair[0].until,
+        until: pair[1].from,
+    }
+}
+
+impl Backup {
+    /// Returns the replicated state. An unreadable one counts as missing, and uploads report the error.
+    pub(crate) fn state(&self) -> BackupState {
+        apply::backup(&self.member.store).unwrap_or_default()
+    }
+
+    /// Returns the age in seconds of the oldest change that is not uploaded.
+    pub(crate) fn lag(&self, state: &BackupState) -> i64 {
+        let store = &self.member.store;
+        if state.number == 0 || !store.has_changed(state.revision, state.index) {
+            return 0;
+        }
+        // A change of leases or users has no revision, and so no time. Other times are wrong if a clock was.
+        let lacking = self.status.lacking_since().map_or(0, seconds_since);
+        let times = store.times_after(state.revision);
+        lacking.max(
+            times
+                .first()
+                .map_or(0, |(_, written)| unix_seconds().saturating_sub(*written)),
+        )
+    }
+
+    /// Returns the age in seconds of the oldest change that may be missing in a restore.
+    fn age(&self, state: &BackupState) -> i64 {
+        match self.status.verdict(state) {
+            Restorability::Broken { since, .. } => self.lag(state).max(seconds_since(since)),
+            _ => self.lag(state),
+        }
+    }
+
+    /// Returns the JSON of `/v1/backup`. Times are seconds since 1970.
+    pub fn report(&self) -> Value {
+        let Some(settings) = &self.settings else {
+            return json!({ "enabled": false });
+        };
+        let state = self.state();
+        let failure = self.status.failure().map(|failure| {
+            json!({ "action": failure.action, "error": failure.text, "time": failure.seconds })
+        });
+        let audit = self.status.current_audit(&state);
+        let has_forked = audit.as_ref().is_some_and(|audit| audit.has_forked);
+        let is_checked = audit.is_some_and(|audit| audit.problem.is_none() && !audit.needs_old_key);
+        let problem = match self.status.verdict(&state) {
+            Restorability::Broken { cause, .. } => Some(cause),
+            _ => None,
+        };
+        let ranges = self.status.ranges(&state);
+        let key = settings.repository.keys().current();
+        json!({
+            "enabled": true,
+            "to": settings.to.to_string(),
+            "history": Some(&state.history).filter(|name| !name.is_empty()),
+            "branch": has_forked.then(|| format!("{:016x}", state.link)),
+            "key": (key != KeyId::NONE).then(|| key.to_string()),
+            "waits_for_take_over": !self.member.upstream.has_complete_data(),
+            "age_seconds": self.age(&state),
+            "is_checked": is_checked,
+            "is_complete": is_checked && !self.member.store.has_changed(state.revision, state.index),
+            "newest": omit_zero(state.uploaded).map(|time| json!({
+                "time": time,
+                "revision": state.revision,
+                "member": format!("{:x}", state.member),
+            })),
+            "full_copy": omit_zero(state.full_uploaded).map(|time| json!({
+                "time": time,
+                "revision": state.full_revision,
+                "bytes": state.full_bytes,
+            })),
+            "restorable_since": ranges.last().filter(|_| problem.is_none()).map(|range| range.from),
+            "ranges": Value::from_iter(ranges.iter().map(span)),
+            "gaps": Value::from_iter(ranges.windows(2).map(|pair| span(&gap(pair)))),
+            "problem": problem,
+            "proof": omit_zero(state.proved).map(|time| json!({
+                "time": time,
+                "revision": state.proved_revision,
+                "ok": state.proof_failure.is_empty(),
+                "error": Some(&state.proof_failure).filter(|text| !text.is_empty()),
+            })),
+            "failure": failure,
+        })
+    }
+
+    fn set_end_gauges(&self) {
+        let metrics = &self.member.metrics;
+        let ends = self.status.ends.lock();
+        let mut own_index = 0;
+        metrics.backup_end_revision.reset();
+        for end in ends.iter() {
+            let state = match end.state {
+                EndState::Restorable { index } => {
+                    own_index = index.cast_signed();
+                    "restorable"
+                }
+                EndState::Unreadable => "unreadable",
+                EndState::Diverged => "diverged",
+            };
+            let labels = [end.history.as_str(), state];
+            metrics
+                .backup_end_revision
+                .with_label_values(&labels)
+                .set(end.revision);
+        }
+        metrics.backup_end_index.set(own_index);
+    }
+
+    /// Sets the metrics of the backup.
+    pub(crate) fn set_gauges(&self) {
+        let Some(settings) = &self.settings else {
+            return;
+        };
+        let metrics = &self.member.metrics;
+        let state = self.state();
+        metrics.backup_enabled.set(1);
+        self.set_end_gauges();
+        metrics.backup_age.set(self.age(&state));
+        metrics
+            .backup_restorable
+            .set((self.status.verdict(&state) == Restorability::Restorable).into());
+        metrics
+            .backup_gaps
+            .set(self.status.ranges(&state).windows(2).len() as i64);
+        metrics.backup_full.set(state.full_uploaded);
+        let interval = settings
+            .verify_interval
+            .map_or(0, |interval| interval.as_secs());
+        metrics
+            .backup_verify_interval
+            .set(i64::try_from(interval).unwrap_or(i64::MAX));
+        metrics.backup_proved.set(state.proved);
+        metrics
+            .backup_proof_ok
+            .set((state.proved > 0 && state.proof_failure.is_empty()).into());
+    }
+}
+
+fn omit_zero(seconds: i64) -> Option<i64> {
+    Some(seconds).filter(|seconds| *seconds > 0)
+}

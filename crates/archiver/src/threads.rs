@@ -1,0 +1,72 @@
+//! The threads of the backup.
+//!
+//! They have a priority of their own, so that puts do not wait for compression and encryption.
+
+use std::io;
+
+use tokio::runtime::{Handle, Runtime};
+use tokio::sync::OwnedMutexGuard;
+use tokio_util::sync::CancellationToken;
+
+/// Niceness of the threads, as for long reads.
+const NICENESS: i32 = 5;
+
+/// The threads of the backup. Dropping this stops them without waiting.
+pub(crate) struct Threads {
+    runtime: Option<Runtime>,
+    /// Cancelled by the drop. Work that blocks must watch it.
+    pub(crate) stop: CancellationToken,
+}
+
+impl Threads {
+    /// Starts the threads. `running` is released when the last one has ended.
+    pub(crate) fn start(running: OwnedMutexGuard<()>) -> io::Result<Threads> {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("backup")
+            .on_thread_start(move || {
+                // Each thread keeps this closure, and so the lock.
+                let _running = &running;
+                // On Linux this is for the calling thread alone.
+                if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
+                    tracing::debug!(%error, "the backup has the priority of other threads");
+                }
+            })
+            .enable_all()
+            .build()?;
+        Ok(Threads {
+            runtime: Some(runtime),
+            stop: CancellationToken::new(),
+        })
+    }
+
+    pub(crate) fn handle(&self) -> &Handle {
+        self.runtime
+            .as_ref()
+            .expect("it is there until the drop")
+            .handle()
+    }
+
+    /// Runs `work` on the threads. Its panic continues in the caller.
+    pub(crate) async fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let runtime = self.handle();
+        let work = self.stop.clone().run_until_cancelled_owned(work);
+        if let Err(Ok(panic)) = runtime
+            .spawn(work)
+            .await
+            .map_err(|error| error.try_into_panic())
+        {
+            std::panic::resume_unwind(panic);
+        }
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        // Requests end first, because their timers must not outlive the runtime.
+        self.stop.cancel();
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Limits the rate of uploads, and ends all requests when the backup stops.
+
+use std::fmt;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use kvd_backup::{Error, ListedObject, Objects, Result};
+use kvd_base::token_bucket::TokenBucket;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+/// Objects whose requests end when the member stops, and whose uploads keep to a rate.
+pub(crate) struct ThrottledStore {
+    objects: Arc<dyn Objects>,
+    /// The rate of bytes. `None` means no limit.
+    bucket: Option<Mutex<TokenBucket>>,
+    stop: CancellationToken,
+}
+
+impl ThrottledStore {
+    pub(crate) fn new(
+        objects: Arc<dyn Objects>,
+        rate: u64,
+        stop: CancellationToken,
+    ) -> ThrottledStore {
+        ThrottledStore {
+            objects,
+            bucket: (rate > 0).then(|| Mutex::new(TokenBucket::new(rate, Duration::ZERO))),
+            stop,
+        }
+    }
+
+    /// Returns the time to wait before an upload of so many bytes.
+    fn pause(&self, bytes: usize) -> Duration {
+        let Some(bucket) = &self.bucket else {
+            return Duration::ZERO;
+        };
+        let mut bucket = bucket.lock();
+        let now = Instant::now();
+        bucket.charge(bytes as u64, now);
+        bucket.delay(now)
+    }
+
+    fn until_stopped<'a, T: Send + 'a>(
+        &'a self,
+        request: impl Future<Output = Result<T>> + Send + 'a,
+    ) -> BoxFuture<'a, Result<T>> {
+        async move {
+            tokio::select! {
+                biased;
+                () = self.stop.cancelled() => Err(Error::Store {
+                    destination: "the backup".to_owned(),
+                    action: "continue".to_owned(),
+                    problem: "its task has stopped".to_owned(),
+                }),
+                done = request => done,
+            }
+        }
+        .boxed()
+    }
+}
+
+impl fmt::Debug for ThrottledStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.objects.fmt(f)
+    }
+}
+
+impl Objects for ThrottledStore {
+    fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>> {
+        self.until_stopped(async move {
+            tokio::time::sleep(self.pause(body.len())).await;
+            self.objects.put(name, body).await
+        })
+    }
+
+    fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
+        self.until_stopped(self.objects.get(name))
+    }
+
+    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
+        self.until_stopped(self.objects.list(folder))
+    }
+
+    fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>> {
+        self.until_stopped(self.objects.folders())
+    }
+
+    fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
+        self.until_stopped(self.objects.delete(names))
+    }
+}

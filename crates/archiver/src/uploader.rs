@@ -1,0 +1,438 @@
+//! Uploads deltas and full backups, and notes them in the log.
+//!
+//! Every member knows the state of the backup, because each upload ends with a log entry
+//! ([`BackupState`]). So every member can go on where another one has stopped.
+//!
+//! Two members that upload at once harm nothing; see [`kvd_backup`].
+//!
+//! A member that ran an older release, or that was restored from a snapshot of one, does not know the state.
+//! It asks the others before it begins a history.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdcommandpb::{BackupState, SetClusterVersion};
+use kvd_backup::{Head, Repository, Segment};
+use kvd_base::clock::unix_seconds;
+use kvd_member::cluster::members;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::off_thread::blocking;
+use kvd_state::apply::{self, Applied, commands};
+use kvd_state::error::{Error, Result};
+use tokio::runtime::Handle;
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use crate::feature::{Backup, Settings};
+use crate::threads::Threads;
+use crate::upload::{self, FullBackup, Sink};
+use crate::upload_rate::ThrottledStore;
+
+/// Number of tries to change the state while other members do so, too.
+const ATTEMPTS: usize = 5;
+/// Largest store whose full backup waits in a file for its upload.
+const SPOOL_BYTES_MAX: u64 = 256 << 20;
+/// Time for which a stopping member tries to note its last delta. The others may have stopped.
+const LAST_NOTE: Duration = Duration::from_millis(500);
+/// Longest wait for a compaction after a failed upload.
+const COMPACTION_WAIT: Duration = Duration::from_secs(30);
+/// Pauses between looks for an object that the destination may list late.
+pub(crate) const LISTED_LATE: [Duration; 4] = [
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+    Duration::from_secs(4),
+    Duration::from_secs(8),
+];
+
+/// The member, the settings and the destination, which the tasks of a backup share.
+pub(crate) struct Uploader {
+    pub(crate) backup: Arc<Backup>,
+    pub(crate) member: Arc<MemberContext>,
+    pub(crate) settings: Settings,
+    /// The destination, with the limits of [`ThrottledStore`].
+    pub(crate) repository: Repository,
+    pub(crate) runtime: Handle,
+    pub(crate) stop: CancellationToken,
+    /// Locked while this member uploads a delta, uploads a full backup, or verifies.
+    delta_upload: Mutex<()>,
+    pub(crate) full_upload: Mutex<()>,
+    pub(crate) verification: Mutex<()>,
+}
+
+/// Returns the last segment of `state`.
+pub(crate) fn head(state: &BackupState) -> Head {
+    Head {
+        id: state.link,
+        index: state.index,
+    }
+}
+
+/// Returns the state after `member` has added `segment`.
+fn continued(state: &BackupState, segment: &Segment, member: u64) -> BackupState {
+    BackupState {
+        link: segment.id,
+        index: segment.index,
+        revision: segment.revision,
+        seconds: segment.seconds,
+        uploaded: unix_seconds(),
+        member,
+        ..state.clone()
+    }
+}
+
+impl Uploader {
+    /// Makes an uploader whose requests end with `threads`.
+    pub(crate) fn new(backup: Arc<Backup>, settings: Settings, threads: &Threads) -> Uploader {
+        let stop = threads.stop.clone();
+        let repository = &settings.repository;
+        let rate = settings.rate;
+        Uploader {
+            repository: repository
+                .through(|objects| Arc::new(ThrottledStore::new(objects, rate, stop.clone()))),
+            member: Arc::clone(&backup.member),
+            backup,
+            settings,
+            stop,
+            runtime: threads.handle().clone(),
+            delta_upload: Mutex::new(()),
+            full_upload: Mutex::new(()),
+            verification: Mutex::new(()),
+        }
+    }
+
+    /// The state that all members know.
+    pub(crate) fn state(&self) -> Result<BackupState> {
+        apply::backup(&self.member.store)
+    }
+
+    /// Returns true if `state` is about this cluster's history in this member's destination.
+    pub(crate) fn has_begun(&self, state: &BackupState) -> bool {
+        state.number > 0 && state.place == self.settings.to.to_string()
+    }
+
+    /// The length of the window in seconds. `None` keeps everything.
+    pub(crate) fn keep(&self) -> Option<i64> {
+        self.settings
+            .keep
+            .map(|keep| i64::try_from(keep.as_secs()).unwrap_or(i64::MAX))
+    }
+
+    /// Marks a history with the name of the installation, if it has one.
+    pub(crate) async fn set_owner(&self, history: &str) -> Result<()> {
+        if let Some(owner) = &self.settings.owner {
+            self.repository.set_owner(history, owner).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn sink(&self, history: &str) -> Sink {
+        Sink {
+            member: Arc::clone(&self.member),
+            repository: self.repository.clone(),
+            history: history.to_owned(),
+            runtime: self.runtime.clone(),
+            stop: self.stop.clone(),
+        }
+    }
+
+    /// Uploads the changes since `state`. If a compaction has removed some of them here, another member may
+    /// still have them, because its compaction began later. So only the last one leaves a gap.
+    pub(crate) async fn upload_delta(&self, state: &BackupState, is_last: bool) -> Result<()> {
+        let _only = self.delta_upload.lock().await;
+        if self.state()?.link != state.link {
+            return Ok(()); // another upload was faster
+        }
+        // A folder may be a disk of each member. Then the deltas would go to different ones.
+        if state.member != self.member.member_id && !self.has_history(&state.history).await? {
+            tracing::warn!(
+                history = state.history,
+                member = format!("{:x}", state.member),
+                "starting a new history, because this member's destination does not contain the \
+                 history that another member uploads to. Set --backup-to to a destination that all \
+                 members share"
+            );
+            return self.begin_chain(state, true).await;
+        }
+        // No member has the revisions that a cutover has skipped.
+        let is_last = is_last || apply::has_skipped_after(&self.member.store, state.revision)?;
+        let (segment, bytes) = match self.write_delta(state).await {
+            Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. })) if !is_last => {
+                tracing::debug!(after = state.revision, compacted, "another member uploads");
+                self.backup.status.note_stuck(state);
+                // Success would clear the report of an outage that continues.
+                self.repository.histories().await?;
+                return Ok(());
+            }
+            Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. })) => {
+                tracing::warn!(
+                    after = state.revision,
+                    compacted,
+                    "a compaction removed changes before they were in the backup: revisions between \
+                     these two cannot be restored; a new full backup follows"
+                );
+                return self.begin_chain(state, false).await;
+            }
+            written => written?,
+        };
+        self.note_delta(&segment, bytes).await
+    }
+
+    /// Uploads deltas until the backup has every change up to a log index. Returns that state.
+    pub(crate) async fn upload_through(&self, index: u64) -> Result<BackupState> {
+        for _ in 0..ATTEMPTS {
+            let state = self.state()?;
+            if state.index >= index || !self.member.store.has_changed(state.revision, state.index) {
+                return Ok(state);
+            }
+            self.upload_delta(&state, false).await?;
+        }
+        Err(Error::Unverified(
+            "this member cannot upload its last changes".to_owned(),
+        ))
+    }
+
+    /// Uploads the changes that the backup lacks. A restore finds them even if the log does not note them.
+    pub(crate) async fn upload_last_delta(&self) -> Result<()> {
+        let _only = self.delta_upload.lock().await;
+        let state = self.state()?;
+        if !self.has_begun(&state) {
+            return Err(Error::Backup(
+                "the first full backup has not begun".to_owned(),
+            ));
+        }
+        if !self.member.store.has_changed(state.revision, state.index) {
+            return Ok(());
+        }
+        if state.member != self.member.member_id
+            && !self.repository.histories().await?.contains(&state.history)
+        {
+            return Err(Error::Backup(format!(
+                "the destination of this member lacks the history {}",
+                state.history
+            )));
+        }
+        let (segment, bytes) = self.write_delta(&state).await?;
+        let noted = tokio::time::timeout(LAST_NOTE, self.note_delta(&segment, bytes)).await;
+        let is_noted = matches!(noted, Ok(Ok(())));
+        tracing::info!(
+            revision = segment.revision,
+            is_noted,
+            "uploaded the last changes to the backup"
+        );
+        Ok(())
+    }
+
+    /// Runs an upload. If the destination fails, lets a running compaction finish, which one attempt after
+    /// the other could otherwise hold back for the whole outage.
+    async fn run_upload<T: Send + 'static>(
+        &self,
+        upload: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let outcome = blocking(upload).await;
+        if matches!(outcome, Err(Error::Repository(_))) {
+            let deadline = Instant::now() + COMPACTION_WAIT;
+            while self.member.store.is_removing_records() && Instant::now() < deadline {
+                tokio::time::sleep(self.poll()).await;
+            }
+        }
+        outcome
+    }
+
+    async fn write_delta(&self, state: &BackupState) -> Result<(Segment, u64)> {
+        let store = self.member.store.clone();
+        let before = state.clone();
+        let sink = self.sink(&state.history);
+        let (segment, bytes) = self
+            .run_upload(move || upload::delta(&store, &before, &sink))
+            .await?;
+        self.member.metrics.backup_uploaded.inc_by(bytes);
+        Ok((segment, bytes))
+    }
+
+    async fn note_delta(&self, segment: &Segment, bytes: u64) -> Result<()> {
+        let own_id = self.member.member_id;
+        self.change(|state| {
+            // Another member may have uploaded the same changes first.
+            (state.link == segment.parent).then(|| BackupState {
+                part_bytes: state.part_bytes + bytes,
+                ..continued(state, segment, own_id)
+            })
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Returns true if the destination has a history. Some destinations list it a while after it was begun.
+    async fn has_history(&self, name: &String) -> Result<bool> {
+        for pause in LISTED_LATE {
+            if self.repository.histories().await?.contains(name) {
+                return Ok(true);
+            }
+            tokio::time::sleep(pause).await;
+        }
+        Ok(self.repository.histories().await?.contains(name))
+    }
+
+    /// Begins a history, unless another member knows the one of this cluster.
+    pub(crate) async fn begin(&self, state: &BackupState) -> Result<()> {
+        if state.number > 0 {
+            return self.begin_chain(state, true).await;
+        }
+        let standings = members::standings(&self.member).await?;
+        let answers = standings
+            .iter()
+            .filter_map(|other| other.answer.as_ref().ok());
+        let states = answers.filter_map(|answer| answer.backup.as_ref());
+        match states.max_by_key(|state| state.number) {
+            Some(newest) if newest.number > 0 => {
+                let adopting = self.change(|state| (state.number == 0).then(|| newest.clone()));
+                adopting.await.map(drop)
+            }
+            _ => self.begin_chain(state, true).await,
+        }
+    }
+
+    /// Begins a history (`is_new`), or another chain after a gap, with a full backup. The changes after it
+    /// can be uploaded at once.
+    async fn begin_chain(&self, before: &BackupState, is_new: bool) -> Result<()> {
+        let _turn = self.full_upload.lock().await;
+        if self.state()?.link != before.link {
+            return Ok(()); // another upload was faster
+        }
+        // The others of a cluster that was split may go on with the old history.
+        let (history, parent) = if is_new {
+            (Repository::new_history(), 0)
+        } else {
+            (before.history.clone(), before.link)
+        };
+        self.set_owner(&history).await?;
+        let full = self.begin_full(before, parent).await?;
+        let segment = full.segment;
+        let own_id = self.member.member_id;
+        let begun = history.clone();
+        let begins = self.change(|state| {
+            let mut next = continued(state, &segment, own_id);
+            // The last verification was that of another destination, or of a forced cluster's parent.
+            if !self.has_begun(state) {
+                next.proved = 0;
+                next.proved_revision = 0;
+                next.proof_failure.clear();
+            }
+            (state.link == before.link).then(|| BackupState {
+                history: begun.clone(),
+                place: self.settings.to.to_string(),
+                part_bytes: 0,
+                full_revision: 0,
+                full_uploaded: 0,
+                full_bytes: 0,
+                oldest: if is_new { 0 } else { state.oldest },
+                ..next
+            })
+        });
+        if !begins.await? {
+            return Ok(()); // another member was faster
+        }
+        tracing::info!(
+            history,
+            revision = segment.revision,
+            "starting the backup with a full backup"
+        );
+        self.finish_full(full, &history).await
+    }
+
+    /// Uploads a full backup beside the chain, unless one has come since the state `unless_after`.
+    pub(crate) async fn upload_full(&self, unless_after: Option<&BackupState>) -> Result<()> {
+        let _turn = self.full_upload.lock().await;
+        let state = self.state()?;
+        if unless_after.is_some_and(|before| state.full_uploaded != before.full_uploaded) {
+            return Ok(());
+        }
+        let full = self.begin_full(&state, state.link).await?;
+        self.finish_full(full, &state.history).await
+    }
+
+    async fn begin_full(&self, before: &BackupState, parent: u64) -> Result<FullBackup> {
+        // Asks first, because reading the whole store is expensive.
+        self.repository.histories().await?;
+        self.member.store.set_backup_paused(false);
+        let store = self.member.store.clone();
+        let before = before.clone();
+        let key = self.repository.keys().current();
+        blocking(move || FullBackup::begin(&store, &before, parent, key)).await
+    }
+
+    async fn finish_full(&self, full: FullBackup, history: &str) -> Result<()> {
+        let segment = full.segment;
+        let sink = self.sink(history);
+        let space = &self.member.space;
+        let size = self.member.store.size_in_use();
+        let folder = self.member.config.member_dir();
+        // Without the file, the backup is uploaded while it is read, and compactions wait.
+        // A large store goes without it only if its quota has room for much history.
+        let is_roomy = u64::try_from(self.member.config.quota()).map_or(true, |it| size < it / 2);
+        let has_file = (size <= SPOOL_BYTES_MAX || !is_roomy)
+            && space.lacks_for_copy(size).is_none()
+            && !space.is_near_reserve(size + self.member.store.waiting_bytes());
+        let file = has_file
+            .then(|| tempfile::tempfile_in(folder).ok())
+            .flatten();
+        let _room = file.as_ref().map(|_| space.copying(size));
+        let bytes = self.run_upload(move || full.upload(&sink, file)).await?;
+        self.member.metrics.backup_uploaded.inc_by(bytes);
+        tracing::info!(revision = segment.revision, bytes, "uploaded a full backup");
+        let noted = self.change(|state| {
+            let ranges = self.backup.status.ranges(state);
+            let now = unix_seconds();
+            (state.history == history).then(|| BackupState {
+                full_revision: segment.revision,
+                // Two full backups within a second are two epochs.
+                full_uploaded: now + i64::from(now == state.full_uploaded),
+                full_bytes: bytes,
+                part_bytes: 0,
+                // Members of earlier versions report this time.
+                oldest: ranges.last().map_or(segment.seconds, |range| range.from),
+                ..state.clone()
+            })
+        });
+        noted.await.map(drop)
+    }
+
+    /// Changes the state on all members. Returns false if `next` returns `None`, because the change does not
+    /// apply any more.
+    pub(crate) async fn change(
+        &self,
+        next: impl Fn(&BackupState) -> Option<BackupState>,
+    ) -> Result<bool> {
+        for _ in 0..ATTEMPTS {
+            let current = self.state()?;
+            let Some(wanted) = next(&current) else {
+                return Ok(false);
+            };
+            let wanted = BackupState {
+                number: current.number.max(wanted.number) + 1,
+                ..wanted
+            };
+            let reply = self.member.propose(self.command(wanted)).await?;
+            if matches!(reply.applied, Applied::BackupNoted { is_next: true }) {
+                return Ok(true);
+            }
+        }
+        Err(Error::Unknown(
+            "other members change the state of the backup all the time".to_owned(),
+        ))
+    }
+
+    /// Returns the command that sets `state`. Members below its protocol level get the state inside another
+    /// one.
+    fn command(&self, state: BackupState) -> Request {
+        let request = Request::SetBackupState(state.clone());
+        if self.member.request_level(commands::row(&request).level) {
+            return request;
+        }
+        Request::SetClusterVersion(SetClusterVersion {
+            version: apply::cluster_version(&self.member.store).unwrap_or_default(),
+            backup: Some(state),
+        })
+    }
+}

@@ -1,0 +1,311 @@
+//! Verifies the continuous backup.
+//!
+//! A verification replays the backup up to this member's current state, without writing it, and
+//! compares its `HashKV` and its leases, users, roles and alarms. Then it reads the other segments for their
+//! checksums: all that are new since the last verification, and a share of the older ones.
+
+use std::collections::HashSet;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvd_api::pb::kvdcommandpb::BackupState;
+use kvd_backup::{Auditor, Catalog, Kind, Plan, StoredSegment, Tables};
+use kvd_base::clock::unix_seconds;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::off_thread::blocking;
+use kvd_mvcc::{HashKv, Store, Table};
+use kvd_state::backup::point::Point;
+use kvd_state::datadir::directories::remove;
+use kvd_state::error::{Error, Result};
+
+use crate::upload;
+use crate::uploader::{LISTED_LATE, Uploader, head};
+
+/// Number of tries to find a state that can be compared.
+const ATTEMPTS: usize = 3;
+/// Time for which a verification waits for memory, and between two looks.
+const MEMORY_WAIT: Duration = Duration::from_secs(3);
+const MEMORY_PAUSE: Duration = Duration::from_millis(100);
+/// The folder in the member's directory that a killed verification of 0.2.0 has left.
+const FOLDER: &str = "proof";
+/// The tables that are compared.
+const TABLES: [Table; 7] = [
+    Table::Alarm,
+    Table::Lease,
+    Table::Auth,
+    Table::AuthUsers,
+    Table::AuthRoles,
+    Table::Quotas,
+    Table::RateLimits,
+];
+/// The bytes and the number of old segments that a scheduled verification reads, unless the window would
+/// then need more than [`SHARES_MAX`] verifications.
+const SHARE: (u64, u64) = (1 << 30, 10_000);
+const SHARES_MAX: u64 = 7;
+
+/// The part of the window that a verification reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// The new segments, and a share of the old ones.
+    Share,
+    /// All segments.
+    Window,
+}
+
+/// This member's state at one log index.
+#[derive(Clone)]
+struct Checkpoint {
+    index: u64,
+    revision: i64,
+    hash: HashKv,
+    tables: Tables,
+}
+
+impl Checkpoint {
+    fn take(store: &Store) -> Result<Checkpoint> {
+        let (content, hash) = upload::hashed_content(store)?;
+        let entries = content.tables().iter().cloned();
+        Ok(Checkpoint {
+            index: content.position().index,
+            revision: content.revision(),
+            hash,
+            tables: entries
+                .map(|(table, key, value)| ((table as u8, key), value))
+                .collect(),
+        })
+    }
+}
+
+/// Verifies the backup, and tells all members the result.
+///
+/// Errors: the backup is damaged or differs, or could not be read.
+pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
+    let _only = uploader.verification.lock().await;
+    let (compared, mut failures) = match compare_current(uploader).await {
+        Ok(plan) => (Some(plan), Vec::new()),
+        Err(error @ (Error::Io { .. } | Error::Store(_))) => {
+            note_own_failure(uploader, &error).await?;
+            return Err(error);
+        }
+        Err(error) if is_inconclusive(&error) => return Err(error),
+        Err(error) => (None, vec![error.to_string()]),
+    };
+    let state = uploader.state()?;
+    failures.extend(scrub(uploader, &state, scope, compared.as_ref()).await?);
+    failures.dedup();
+    let failure = match &failures[..] {
+        [] => String::new(),
+        [only] => only.clone(),
+        [first, others @ ..] => format!("{first}; further faults: {}", others.len()),
+    };
+    let revision = compared.map_or(state.revision, |plan| plan.revision);
+    tracing::info!(revision, failure, "verified the backup");
+    let verified = uploader.change(|current| {
+        Some(BackupState {
+            proved: unix_seconds(),
+            proved_revision: revision,
+            proof_failure: failure.clone(),
+            // After a failure a new full backup follows at once.
+            full_uploaded: if failure.is_empty() {
+                current.full_uploaded
+            } else {
+                0
+            },
+            ..current.clone()
+        })
+    });
+    verified.await?;
+    if failure.is_empty() {
+        Ok(())
+    } else {
+        Err(Error::Backup(failure))
+    }
+}
+
+/// Tells all members that this one's disk or memory has stopped a verification. A full backup would not help.
+async fn note_own_failure(uploader: &Uploader, error: &Error) -> Result<()> {
+    let noted = uploader.change(|current| {
+        Some(BackupState {
+            proved: unix_seconds(),
+            proof_failure: format!("member {}: {error}", uploader.member.config.name),
+            ..current.clone()
+        })
+    });
+    noted.await.map(drop)
+}
+
+/// Stops a verification while the process stays above its memory limit. Blocks.
+fn check_memory(member: &MemberContext) -> Result<()> {
+    let started = Instant::now();
+    while member.budget.is_exceeded() {
+        if started.elapsed() > MEMORY_WAIT {
+            let text = format!(
+                "a verification does not fit into --memory-limit={}: give the member more memory",
+                member.config.memory_limit
+            );
+            return Err(Error::Io {
+                path: member.config.member_dir(),
+                source: io::Error::new(io::ErrorKind::OutOfMemory, text),
+            });
+        }
+        std::thread::sleep(MEMORY_PAUSE);
+    }
+    Ok(())
+}
+
+/// Returns true for an error that says nothing about the backup, such as an outage.
+fn is_inconclusive(error: &Error) -> bool {
+    match error {
+        Error::Repository(error) => matches!(
+            error,
+            kvd_backup::Error::Store { .. } | kvd_backup::Error::Timeout { .. }
+        ),
+        Error::Backup(_) => false,
+        _ => true,
+    }
+}
+
+/// Reads the segments that `compared` has not read. Returns the faults that are new.
+async fn scrub(
+    uploader: &Uploader,
+    state: &BackupState,
+    scope: Scope,
+    compared: Option<&Plan>,
+) -> Result<Vec<String>> {
+    let catalog = Catalog::read(&uploader.repository, &state.history).await?;
+    let bytes: u64 = catalog.segments().iter().map(|stored| stored.bytes).sum();
+    let count = catalog.segments().len() as u64;
+    let shares = match (scope, compared) {
+        (Scope::Share, Some(_)) => bytes
+            .div_ceil(SHARE.0)
+            .max(count.div_ceil(SHARE.1))
+            .clamp(1, SHARES_MAX),
+        _ => 1,
+    };
+    let interval = uploader
+        .settings
+        .verify_interval
+        .map_or(1, |interval| interval.as_secs().max(1));
+    let share = unix_seconds().unsigned_abs() / interval % shares;
+    let compared = compared.iter().flat_map(|plan| &plan.segments);
+    let compared: HashSet<u64> = compared.map(|stored| stored.segment.id).collect();
+    let is_due = |stored: &StoredSegment| {
+        let segment = stored.segment;
+        !compared.contains(&segment.id)
+            && (segment.revision > state.proved_revision || segment.id % shares == share)
+    };
+    let start = uploader.keep().map_or(0, |keep| {
+        catalog.last_written().unwrap_or(0).saturating_sub(keep)
+    });
+    let auditor = Auditor::new(&uploader.repository, &state.history);
+    Ok(auditor.scrub(&catalog, head(state), start, is_due).await?)
+}
+
+/// Compares this member's current state with the backup. Returns the plan that has rebuilt it.
+async fn compare_current(uploader: &Uploader) -> Result<Plan> {
+    use kvd_backup::Error::{Missing, Unreachable};
+    for _ in 0..ATTEMPTS {
+        let member = Arc::clone(&uploader.member);
+        let checkpoint = blocking(move || {
+            check_memory(&member)?;
+            Checkpoint::take(&member.store)
+        })
+        .await?;
+        let state = uploader.upload_through(checkpoint.index).await?;
+        let mut compared = rebuild(uploader, &state, &checkpoint).await;
+        for pause in LISTED_LATE {
+            if !matches!(
+                compared,
+                Err(Error::Repository(Missing(_) | Unreachable(_)))
+            ) {
+                break;
+            }
+            tokio::time::sleep(pause).await;
+            compared = rebuild(uploader, &state, &checkpoint).await;
+        }
+        if let Some(plan) = compared? {
+            return Ok(plan);
+        }
+    }
+    Err(Error::Unverified(
+        "the backup had no state that this member could compare; try again".to_owned(),
+    ))
+}
+
+/// Rebuilds the state of `checkpoint`, and compares it. Returns `None` if the backup has only a later one.
+async fn rebuild(
+    uploader: &Uploader,
+    state: &BackupState,
+    checkpoint: &Checkpoint,
+) -> Result<Option<Plan>> {
+    let member = Arc::clone(&uploader.member);
+    let leftover = member.config.member_dir().join(FOLDER);
+    blocking(move || remove(&leftover)).await?;
+    let catalog = Catalog::read(&uploader.repository, &state.history).await?;
+    let planner = Auditor::new(&uploader.repository, &state.history).planner(&catalog, head(state));
+    let index = state.index.min(checkpoint.index);
+    if planner.plan_through(index).is_none() {
+        let text = format!(
+            "the newest state, revision {}, cannot be restored: objects are missing or damaged",
+            state.revision
+        );
+        return Err(kvd_backup::Error::Unreachable(text).into());
+    }
+    let segments = catalog.segments().iter().map(|stored| stored.segment);
+    let later =
+        segments.filter(|segment| segment.kind == Kind::Full && segment.index > checkpoint.index);
+    let Some(mut plan) = planner
+        .without(later.map(|full| full.id))
+        .plan_through(index)
+    else {
+        return Ok(None);
+    };
+    plan.revision = checkpoint.revision;
+    let sink = uploader.sink(&state.history);
+    let checkpoint = checkpoint.clone();
+    blocking(move || {
+        let point = Point::in_member(
+            &sink.repository,
+            &sink.history,
+            &plan,
+            sink.runtime,
+            Box::new(move || check_memory(&member)),
+        );
+        Ok(compare(point, &checkpoint)?.then_some(plan))
+    })
+    .await
+}
+
+/// Returns true if `point` has the state of `checkpoint`, and false if it has another moment.
+///
+/// Errors: [`Error::Backup`] if they differ.
+fn compare(mut point: Point, checkpoint: &Checkpoint) -> Result<bool> {
+    point.replay.stop_at(checkpoint.index);
+    let (Some(hash), None) = (point.hash(checkpoint.hash)?, point.replay.tables_of) else {
+        return Ok(false);
+    };
+    let differs = |what: String| {
+        Error::Backup(format!(
+            "the backup differs from this member at revision {}: {what}",
+            checkpoint.revision
+        ))
+    };
+    if hash != checkpoint.hash.hash {
+        return Err(differs(format!(
+            "HashKV is {hash:08x} instead of {:08x}",
+            checkpoint.hash.hash
+        )));
+    }
+    for table in TABLES {
+        let [restored, own] = [&point.replay.tables, &checkpoint.tables].map(|tables| {
+            tables
+                .iter()
+                .filter(move |((number, _), _)| *number == table as u8)
+        });
+        if !restored.eq(own) {
+            return Err(differs(format!("the table {table:?} has other entries")));
+        }
+    }
+    Ok(true)
+}

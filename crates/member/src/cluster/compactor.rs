@@ -1,0 +1,171 @@
+//! Automatic compaction, by age or by number of revisions.
+//!
+//! Only the leader compacts. Followers also record revisions, because they may lead later. Source:
+//! etcd `server/etcdserver/api/v3compactor`.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvd_api::pb::etcdserverpb::CompactionRequest;
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_state::config::AutoCompaction;
+use kvd_state::error::Error;
+use tokio::time::Instant;
+
+use crate::replica::context::MemberContext;
+use crate::replica::raft_view::RaftView;
+use crate::replica::upstream::UpstreamLink;
+
+const HOUR: Duration = Duration::from_secs(3600);
+/// Time between two looks of compaction by revision. etcd: `revInterval`.
+const REVISION_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Compacts until the task is aborted.
+pub async fn run(member: Arc<MemberContext>) {
+    match member.config.auto_compaction {
+        AutoCompaction::Off => std::future::pending().await,
+        AutoCompaction::Periodic(period) => periodic(&member, period).await,
+        AutoCompaction::Revision(keep) => by_revision(&member, keep).await,
+    }
+}
+
+/// The schedule of compaction by age. It finds the revision that is `period` old.
+struct Schedule {
+    revisions: VecDeque<i64>,
+    kept: usize,
+    period: Duration,
+    wait: Duration,
+    last_revision: i64,
+    last_success: Instant,
+}
+
+impl Schedule {
+    fn new(period: Duration, now: Instant) -> Schedule {
+        let tick = Schedule::tick(period);
+        let kept = usize::try_from(period.as_nanos() / tick.as_nanos().max(1)).unwrap_or(0) + 1;
+        Schedule {
+            revisions: VecDeque::new(),
+            kept,
+            period,
+            // The first compaction waits a whole period, later ones at most an hour.
+            wait: period,
+            last_revision: 0,
+            last_success: now,
+        }
+    }
+
+    fn tick(period: Duration) -> Duration {
+        period.min(HOUR) / 10
+    }
+
+    fn note(&mut self, revision: i64) {
+        self.revisions.push_back(revision);
+        if self.revisions.len() > self.kept {
+            self.revisions.pop_front();
+        }
+    }
+
+    fn due(&mut self, now: Instant) -> Option<i64> {
+        let revision = *self.revisions.front()?;
+        if now.duration_since(self.last_success) < self.wait || revision == self.last_revision {
+            return None;
+        }
+        self.wait = self.period.min(HOUR);
+        Some(revision)
+    }
+
+    fn done(&mut self, revision: i64, now: Instant) {
+        self.last_revision = revision;
+        self.last_success = now;
+    }
+}
+
+async fn periodic(member: &MemberContext, period: Duration) {
+    let mut schedule = Schedule::new(period, Instant::now());
+    loop {
+        schedule.note(member.store.current_revision());
+        tokio::time::sleep(Schedule::tick(period)).await;
+        if !compacts(&member.raft, &member.upstream) {
+            continue;
+        }
+        let Some(revision) = schedule.due(Instant::now()) else {
+            continue;
+        };
+        if compact(member, revision).await {
+            schedule.done(revision, Instant::now());
+        }
+    }
+}
+
+async fn by_revision(member: &MemberContext, keep: i64) {
+    let mut last = 0;
+    loop {
+        tokio::time::sleep(REVISION_INTERVAL).await;
+        let revision = member.store.current_revision().saturating_sub(keep);
+        if !compacts(&member.raft, &member.upstream) || revision <= 0 || revision == last {
+            continue;
+        }
+        if compact(member, revision).await {
+            last = revision;
+        }
+    }
+}
+
+/// Returns true if this member compacts. A cluster that does not own its data is compacted as the owner is.
+fn compacts(raft: &RaftView, upstream: &UpstreamLink) -> bool {
+    raft.is_leader() && upstream.is_data_ours()
+}
+
+/// Compacts up to `revision`. Returns true if that succeeded, now or before.
+async fn compact(member: &MemberContext, revision: i64) -> bool {
+    let request = Request::Compaction(CompactionRequest {
+        revision,
+        physical: false,
+    });
+    match member.propose(request).await {
+        Ok(_) => {
+            tracing::info!(revision, "completed auto compaction");
+            true
+        }
+        Err(Error::Store(kvd_mvcc::Error::Compacted { .. })) => true,
+        Err(error) => {
+            tracing::warn!(revision, %error, "auto compaction failed; trying again");
+            false
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_periodic_compaction_waits_a_whole_period() {
+        let start = Instant::now();
+        let period = Duration::from_secs(600);
+        let mut schedule = Schedule::new(period, start);
+        let mut now = start;
+        for revision in 2..=11 {
+            schedule.note(revision);
+            now += Schedule::tick(period);
+            let due = schedule.due(now);
+            assert_eq!(
+                due.is_some(),
+                revision == 11,
+                "after {revision} ticks: {due:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_periodic_compaction_takes_the_revision_that_is_one_period_old() {
+        let start = Instant::now();
+        let period = Duration::from_secs(600);
+        let mut schedule = Schedule::new(period, start);
+        for tick in 1..=30 {
+            schedule.note(tick);
+        }
+        assert_eq!(schedule.due(start + 3 * period), Some(20));
+    }
+}

@@ -1,0 +1,183 @@
+//! The initial, the periodic and the compaction check.
+
+use std::sync::Arc;
+
+use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
+use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_mvcc::HashKv;
+use kvd_mvcc::Store;
+use kvd_state::error::{Error, Result};
+
+use super::peers;
+use super::tally::{HashVerdict, differing, suspect, verdict};
+use crate::replica::context::MemberContext;
+use crate::replica::off_thread::off_thread;
+
+/// Compares this member's data with that of its peers before it serves clients. Ignores peers that
+/// do not answer or are at another revision.
+///
+/// Errors: [`Error::Inconsistent`] if the data of a peer differs.
+pub async fn initial(member: &MemberContext) -> Result<()> {
+    let own_id = format!("{:x}", member.member_id);
+    tracing::info!(
+        local_member_id = own_id,
+        "starting initial corruption check"
+    );
+    let hash_here = hash(&member.store, 0).await?;
+    let peers = peers::hashes(member, &hash_here).await?;
+    let differing = differing(&hash_here, &peers);
+    if differing.is_empty() {
+        tracing::info!(
+            local_member_id = own_id,
+            revision = hash_here.revision,
+            answered = peers.iter().filter(|peer| peer.answer.is_ok()).count(),
+            "initial corruption checking passed; no corruption"
+        );
+        return Ok(());
+    }
+    let ids: Vec<String> = differing.iter().map(|id| format!("{id:x}")).collect();
+    tracing::error!(
+        local_member_id = own_id,
+        revision = hash_here.revision,
+        compact_revision = hash_here.compact_revision,
+        hash = hash_here.hash,
+        peers = ids.join(","),
+        "found different hash values from remote peers"
+    );
+    Err(Error::Inconsistent {
+        member: member.member_id,
+    })
+}
+
+/// Runs the periodic check until the task is aborted.
+pub async fn periodic(member: Arc<MemberContext>) {
+    let Some(interval) = member.config.corrupt_check_interval else {
+        return std::future::pending().await;
+    };
+    loop {
+        tokio::time::sleep(interval).await;
+        if !member.raft.is_leader() {
+            continue;
+        }
+        if let Err(error) = check_all(&member).await {
+            tracing::warn!(%error, "the corruption check failed");
+        }
+    }
+}
+
+async fn check_all(member: &MemberContext) -> Result<()> {
+    let first = hash(&member.store, 0).await?;
+    let peers = peers::hashes(member, &first).await?;
+    member.read_barrier().await?;
+    let then = hash(&member.store, 0).await?;
+    let changed = then.revision == first.revision
+        && then.compact_revision == first.compact_revision
+        && then.hash != first.hash;
+    if changed {
+        let what = "its own hash of the same revision has changed".to_owned();
+        return alarm(member, member.member_id, &what).await;
+    }
+    if let Some((id, what)) = suspect(&first, &then, &peers) {
+        return alarm(member, id, &what).await;
+    }
+    let checked = peers.iter().filter(|peer| peer.answer.is_ok()).count();
+    tracing::info!(
+        number_of_peers_checked = checked,
+        revision = first.revision,
+        "finished peer corruption check"
+    );
+    Ok(())
+}
+
+/// Runs the compaction check until the task is aborted.
+pub async fn compaction(member: Arc<MemberContext>) {
+    let Some(interval) = member.config.compact_hash_check_interval else {
+        return std::future::pending().await;
+    };
+    let mut checked = 0;
+    loop {
+        tokio::time::sleep(interval).await;
+        if !member.raft.is_leader() {
+            continue;
+        }
+        if let Err(error) = check_compactions(&member, &mut checked).await {
+            tracing::warn!(%error, "the compaction hash check failed");
+        }
+    }
+}
+
+/// Compares the newest compaction after `checked` for which all members have a hash.
+async fn check_compactions(member: &MemberContext, checked: &mut i64) -> Result<()> {
+    let mut hashes = member.store.compaction_hashes();
+    hashes.retain(|hash| hash.revision > *checked);
+    for hash_here in hashes.iter().rev() {
+        let peers = peers::hashes(member, hash_here).await?;
+        if peers.is_empty() {
+            continue;
+        }
+        match verdict(member.member_id, hash_here, &peers) {
+            HashVerdict::Same => {
+                tracing::info!(
+                    revision = hash_here.revision,
+                    number_of_peers_checked = peers.len(),
+                    "successfully checked hash on whole cluster"
+                );
+                *checked = hash_here.revision;
+                return Ok(());
+            }
+            HashVerdict::Unknown => {
+                tracing::warn!(
+                    revision = hash_here.revision,
+                    "skipped revision in compaction hash check; was not able to check all peers"
+                );
+            }
+            HashVerdict::Corrupt(members) => {
+                let what = format!("its hash of compaction {} differs", hash_here.revision);
+                for id in members {
+                    alarm(member, id, &what).await?;
+                }
+                return Ok(());
+            }
+            HashVerdict::Undecided => {
+                let what = format!(
+                    "members differ at compaction {}, and no hash has a majority",
+                    hash_here.revision
+                );
+                return alarm(member, 0, &what).await;
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn hash(store: &Store, revision: i64) -> Result<HashKv> {
+    off_thread(store, move |store| Ok(store.hash_kv(revision)?)).await
+}
+
+/// Raises CORRUPT for a member, unless it is raised.
+pub(crate) async fn alarm(member: &MemberContext, id: u64, what: &str) -> Result<()> {
+    let is_raised = member
+        .alarms
+        .active()
+        .iter()
+        .any(|alarm| alarm.member_id == id && alarm.alarm == AlarmType::Corrupt as i32);
+    if is_raised {
+        return Ok(());
+    }
+    tracing::error!(
+        member = format!("{id:x}"),
+        what,
+        "the members' data differs: raising CORRUPT, which stops writes; find out which member is \
+         right, replace the others, and disarm the alarm"
+    );
+    let request = AlarmRequest {
+        action: AlarmAction::Activate as i32,
+        member_id: id,
+        alarm: AlarmType::Corrupt as i32,
+    };
+    member
+        .propose(Request::Alarm(request.into()))
+        .await
+        .map(drop)
+}

@@ -1,0 +1,304 @@
+//! Compares the logical digest of this member with those of the others, every few seconds.
+//!
+//! Each member judges only itself. It asks all others for their digest at its own applied index. Members that
+//! are silent, too far ahead or behind, or of an older version abstain. Votes of learners only break a tie.
+//!
+//! | The member's digest has | It |
+//! |---|---|
+//! | fewer votes than another | stops and repairs itself |
+//! | more votes than any other | goes on |
+//! | as many votes as another | hands out no data, checks its files, and raises CORRUPT if all pass |
+//!
+//! Releases up to 0.2.0 lose a [replaced key](kvd_mvcc::Store::has_kept_replaced_key). So their members
+//! abstain once another member has kept one, and that member wins a tie against one that was upgraded later.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kvd_api::pb::etcdserverpb::Member;
+use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
+use kvd_api::pb::kvdpeerpb::{DigestReply, DigestRequest, StoreDigest};
+use kvd_base::tasks;
+use kvd_mvcc::LogicalDigest;
+use kvd_state::apply;
+use kvd_state::datadir::damage::{Damage, DamageKind};
+use kvd_state::error::Result;
+use tokio::time::{sleep, timeout};
+
+use super::Monitor;
+use super::scrub::{Speed, finding, scrub};
+use crate::cluster::corruption;
+use crate::replica::context::MemberContext;
+use crate::replica::off_thread::off_thread;
+
+/// Time before the first comparison. It doubles up to [`INTERVAL`].
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+/// Time between two comparisons.
+const INTERVAL: Duration = Duration::from_secs(4);
+/// Time for which a member waits until it has applied the entry that it is asked about.
+const APPLY_WAIT: Duration = Duration::from_secs(1);
+/// Time after which a repair has helped, if comparisons are off.
+const PROBATION: Duration = Duration::from_secs(60);
+/// Number of ties in a row that raise the alarm. The member that decides may have missed one comparison.
+const TIES_MAX: u32 = 3;
+
+/// The result of a comparison for this member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DigestVerdict {
+    /// All others have abstained.
+    Unknown,
+    /// No member differs. `is_complete` is true if none has abstained.
+    Same {
+        is_complete: bool,
+    },
+    Majority,
+    Minority,
+    /// `is_checked` is true if all others that answered have checked their files.
+    Tie {
+        is_checked: bool,
+    },
+}
+
+/// The answer of a member.
+#[derive(Clone, Copy, Debug)]
+struct Vote {
+    digest: StoreDigest,
+    is_learner: bool,
+    is_checked: bool,
+    /// `None` for a member of 0.2.0.
+    has_kept_replaced_key: Option<bool>,
+}
+
+/// Compares until this member is outvoted or fails its own check, and returns that finding.
+pub async fn run(monitor: Arc<Monitor>) -> Damage {
+    let member = &monitor.member;
+    if member.config.scrub_interval.is_none() {
+        sleep(PROBATION).await;
+        monitor.confirm_repairs().await;
+        return std::future::pending().await;
+    }
+    let mut pause = FIRST_PAUSE;
+    let mut ties = 0;
+    let mut agreed_index = 0;
+    loop {
+        sleep(pause).await;
+        pause = INTERVAL.min(2 * pause);
+        let index = member.raft.applied_index();
+        if index == agreed_index {
+            continue;
+        }
+        let verdict = compare(member, index).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "the data was not compared");
+            DigestVerdict::Unknown
+        });
+        let previous = std::mem::replace(&mut *monitor.verdict.lock(), verdict);
+        // One comparison without answers does not end a tie.
+        let is_tied = matches!(
+            (previous, verdict),
+            (_, DigestVerdict::Tie { .. }) | (DigestVerdict::Tie { .. }, DigestVerdict::Unknown)
+        );
+        member
+            .tie
+            .is_on
+            .send_if_modified(|was_tied| std::mem::replace(was_tied, is_tied) != is_tied);
+        ties = match verdict {
+            DigestVerdict::Tie { is_checked: true } => ties + 1,
+            _ => 0,
+        };
+        match verdict {
+            DigestVerdict::Unknown => {}
+            DigestVerdict::Same { is_complete: true } => agreed_index = index,
+            DigestVerdict::Same { .. } | DigestVerdict::Majority => {}
+            DigestVerdict::Minority => {
+                let detail = format!("the digests differ after log entry {index}");
+                return Damage::new(DamageKind::Minority, detail);
+            }
+            DigestVerdict::Tie { .. } => {
+                if let Err(error) = handle_tie(&monitor, ties).await {
+                    match finding(&error) {
+                        Some(damage) => return damage,
+                        None => {
+                            tracing::warn!(%error, "the members' data differs, and no majority agrees")
+                        }
+                    }
+                }
+            }
+        }
+        if matches!(
+            verdict,
+            DigestVerdict::Same { .. } | DigestVerdict::Majority
+        ) {
+            member.tie.is_checked.store(false, Ordering::Relaxed);
+            monitor.confirm_repairs().await;
+        }
+    }
+}
+
+async fn handle_tie(monitor: &Arc<Monitor>, ties: u32) -> Result<()> {
+    let member = &monitor.member;
+    if !member.tie.is_checked.load(Ordering::Relaxed) {
+        tracing::warn!(
+            "the members' data differs, and no majority agrees: checking this member's files"
+        );
+        scrub(monitor, Speed::Full).await?;
+        member.tie.is_checked.store(true, Ordering::Relaxed);
+    }
+    if ties >= TIES_MAX {
+        let what = "the digests of members differ, and none has a majority";
+        corruption::alarm(member, 0, what).await?;
+    }
+    Ok(())
+}
+
+async fn compare(member: &MemberContext, index: u64) -> Result<DigestVerdict> {
+    let members = apply::members(&member.store)?;
+    let (own, others): (Vec<Member>, Vec<Member>) = members
+        .into_iter()
+        .partition(|it| it.id == member.member_id);
+    let Some(own) = own.first().filter(|_| !others.is_empty()) else {
+        return Ok(DigestVerdict::Unknown);
+    };
+    let asking = others.iter().map(|other| ask(member, other, index));
+    let (reply, mut votes) = tokio::join!(answer(member, index), tasks::join_all(asking));
+    let Some(own) = vote(own, reply?) else {
+        return Ok(DigestVerdict::Unknown);
+    };
+    let mut kept = votes.iter().flatten().map(|it| it.has_kept_replaced_key);
+    if member.store.may_keep_replaced_key() || kept.any(|it| it == Some(true)) {
+        for vote in &mut votes {
+            vote.take_if(|it| it.has_kept_replaced_key.is_none());
+        }
+    }
+    let verdict = verdict(own, &votes);
+    if verdict == DigestVerdict::Minority {
+        tracing::error!(index, ?own, others = ?votes, "this member's digest is in the minority");
+    }
+    Ok(verdict)
+}
+
+async fn ask(member: &MemberContext, other: &Member, index: u64) -> Option<Vote> {
+    let peer = member.node.peer(other.id)?;
+    let address = Some(member.address(other.id));
+    let asking = async {
+        let mut client = IntegrityClient::new(peer.accepted().await?);
+        client.digest(DigestRequest { address, index }).await
+    };
+    let reply = timeout(APPLY_WAIT + member.config.election_timeout, asking).await;
+    vote(other, reply.ok()?.ok()?.into_inner())
+}
+
+fn vote(member: &Member, reply: DigestReply) -> Option<Vote> {
+    Some(Vote {
+        digest: reply.digest?,
+        is_learner: member.is_learner,
+        is_checked: reply.is_checked,
+        has_kept_replaced_key: reply.has_kept_replaced_key,
+    })
+}
+
+/// Returns this member's digest after the log entry `index`.
+///
+/// Errors: faults of this member.
+pub async fn answer(member: &MemberContext, index: u64) -> Result<DigestReply> {
+    let digest = match timeout(APPLY_WAIT, member.raft.wait_applied(index)).await {
+        Ok(Ok(())) => {
+            off_thread(&member.store, move |store| Ok(store.logical_digest(index)?)).await?
+        }
+        _ => None,
+    };
+    Ok(DigestReply {
+        digest: digest.map(
+            |LogicalDigest {
+                 revision,
+                 compacted,
+                 keys,
+                 tables,
+                 history,
+             }| {
+                StoreDigest {
+                    revision,
+                    compacted,
+                    keys,
+                    tables,
+                    history,
+                }
+            },
+        ),
+        is_checked: member.tie.is_checked.load(Ordering::Relaxed),
+        has_kept_replaced_key: Some(member.store.has_kept_replaced_key()),
+    })
+}
+
+/// Judges `own` by the votes of the others. `None` abstains.
+fn verdict(own: Vote, others: &[Option<Vote>]) -> DigestVerdict {
+    let votes = || others.iter().flatten();
+    let weight = |digest: StoreDigest| {
+        let mut same = votes().chain([&own]).filter(|vote| vote.digest == digest);
+        (
+            same.clone().filter(|vote| !vote.is_learner).count(),
+            same.clone().count(),
+            same.any(|vote| vote.has_kept_replaced_key == Some(true)),
+        )
+    };
+    let rivals = votes().filter(|vote| vote.digest != own.digest);
+    match rivals.map(|vote| weight(vote.digest)).max() {
+        None if votes().next().is_none() => DigestVerdict::Unknown,
+        None => DigestVerdict::Same {
+            is_complete: others.iter().all(Option::is_some),
+        },
+        Some(rival) if rival > weight(own.digest) => DigestVerdict::Minority,
+        Some(rival) if rival < weight(own.digest) => DigestVerdict::Majority,
+        Some(_) => DigestVerdict::Tie {
+            is_checked: votes().all(|vote| vote.is_checked),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Judges the first of members that are written as letters: capitals vote, others learn, `-` abstains.
+    /// `K` has kept a replaced key.
+    fn judge(members: &str) -> DigestVerdict {
+        let votes: Vec<_> = members
+            .chars()
+            .map(|letter| {
+                (letter != '-').then(|| Vote {
+                    digest: StoreDigest {
+                        keys: letter.to_ascii_lowercase().into(),
+                        ..StoreDigest::default()
+                    },
+                    is_learner: letter.is_lowercase(),
+                    is_checked: true,
+                    has_kept_replaced_key: Some(letter == 'K'),
+                })
+            })
+            .collect();
+        verdict(votes[0].expect("the member itself"), &votes[1..])
+    }
+
+    #[test]
+    fn the_minority_is_wrong_and_silent_members_abstain() {
+        let tie = DigestVerdict::Tie { is_checked: true };
+        for (members, expected) in [
+            ("AAA", DigestVerdict::Same { is_complete: true }),
+            ("AA-", DigestVerdict::Same { is_complete: false }),
+            ("A--", DigestVerdict::Unknown),
+            ("ABB", DigestVerdict::Minority),
+            ("AAB", DigestVerdict::Majority),
+            ("AB-", tie),
+            ("ABC", tie),
+            ("AK-", DigestVerdict::Minority),
+            ("AAK", DigestVerdict::Majority),
+            ("AABB-", tie),
+            ("ABB--", DigestVerdict::Minority),
+            ("aB", DigestVerdict::Minority),
+            ("Abb", DigestVerdict::Majority),
+            ("ABb", DigestVerdict::Minority),
+        ] {
+            assert_eq!(judge(members), expected, "{members}");
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Writes the store of another member beside the damaged one, in as many streams as it takes.
+
+use std::time::{Duration, Instant};
+
+use kvd_api::error::NotServing;
+use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
+use kvd_api::pb::kvdpeerpb::{FetchStoreReply, FetchStoreRequest};
+use kvd_mvcc::{DiskSpace, Position, Replacement};
+use kvd_raft::repair::{self, Intake};
+use kvd_state::config::Config;
+use kvd_state::datadir::identity;
+use kvd_state::datadir::spare::Peer;
+use kvd_state::error::{Error, Result};
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use crate::replica::off_thread::blocking;
+
+/// Time limit for the first chunk of a stream, and for each further one.
+const ANSWER_LIMIT: Duration = Duration::from_secs(4);
+const CHUNK_LIMIT: Duration = Duration::from_secs(60);
+/// Least time for which a broken transfer is tried again. A longer one waits as long as it has taken, and
+/// then another member is asked.
+const RESUME_WAIT_MIN: Duration = Duration::from_secs(5);
+const RESUME_PAUSE: Duration = Duration::from_millis(200);
+
+/// The next reply of a stream, and the stream.
+type Replies = (Option<FetchStoreReply>, Streaming<FetchStoreReply>);
+
+/// Returns a channel to `peer` that needs no running node.
+pub(super) fn connect(config: &Config, peer: &Peer) -> Channel {
+    let timers = (config.heartbeat_interval, config.election_timeout);
+    repair::connect(&config.dialer, peer.id, &peer.urls, timers)
+}
+
+/// One transfer.
+pub(super) struct Download<'a> {
+    pub(super) config: &'a Config,
+    pub(super) peer: &'a Peer,
+    pub(super) request: FetchStoreRequest,
+    /// Gets the bytes that have arrived, and about their total if the peer tells it.
+    pub(super) on_progress: &'a (dyn Fn(u64, Option<u64>) + Sync),
+}
+
+impl Download<'_> {
+    /// Errors: [`Error::Unrepairable`] if this member was removed; [`Error::Store`] for faults of its disk.
+    pub(super) async fn run(mut self) -> Result<(Replacement, Position)> {
+        let dir = self.config.member_dir().join("store");
+        let options = self.config.store.clone();
+        let (mut replacement, space) =
+            blocking(move || Ok((Replacement::begin(&dir, &options)?, DiskSpace::of(&dir))))
+                .await?;
+        self.request.free_bytes = space.ok().map(|space| space.free);
+        self.request.transfer_id = repair::new_transfer_id();
+        let replies = self.open().await?;
+        let first = replies.0.as_ref().ok_or_else(silent)?;
+        if first.is_removed {
+            identity::mark_removed(self.config)?;
+            let what = "the member was removed from the cluster while its store was damaged";
+            return Err(Error::Unrepairable(what.to_owned()));
+        }
+        if let Some((needed, free)) = first.wanted_bytes.zip(self.request.free_bytes) {
+            let action = "fetch the store";
+            return Err(kvd_mvcc::Error::NoRoom {
+                action,
+                needed,
+                free,
+            }
+            .into());
+        }
+        let intake = Intake::start(move |chunks| {
+            let position = replacement.load(chunks)?;
+            Ok((replacement, position))
+        });
+        if let Err(error) = self.receive(replies, &intake).await {
+            intake.abort().await;
+            return Err(error);
+        }
+        intake.finish().await.map_err(|error| {
+            Error::Internal(format!("writing the store did not finish: {error}"))
+        })?
+    }
+
+    async fn receive<T: Send + 'static>(
+        &mut self,
+        (mut next, mut stream): Replies,
+        intake: &Intake<T>,
+    ) -> Result<()> {
+        let started = Instant::now();
+        let mut offset = 0;
+        while let Some(FetchStoreReply {
+            chunk, size_hint, ..
+        }) = next
+        {
+            offset += chunk.len() as u64;
+            (self.on_progress)(offset, size_hint);
+            if !intake.push(chunk).await {
+                // Its result has the reason.
+                break;
+            }
+            let message = timeout(CHUNK_LIMIT, stream.message()).await;
+            match message.map_err(|_| silent())?.map_err(refused) {
+                Err(Error::Peer(_)) if size_hint.is_some() => {
+                    self.request.resumes_at = Some(offset);
+                    (next, stream) = self.resume(started.elapsed()).await?;
+                }
+                message => next = message?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn resume(&self, spent: Duration) -> Result<Replies> {
+        let deadline = Instant::now() + spent.clamp(RESUME_WAIT_MIN, repair::RESUME_WAIT);
+        tracing::info!(
+            offset = self.request.resumes_at,
+            "resuming the transfer of the store"
+        );
+        loop {
+            sleep(RESUME_PAUSE).await;
+            match self.open().await {
+                Err(Error::Peer(_) | Error::Unavailable(_)) if Instant::now() < deadline => {}
+                opened => return opened,
+            }
+        }
+    }
+
+    async fn open(&self) -> Result<Replies> {
+        let asking = async {
+            let mut client = IntegrityClient::new(connect(self.config, self.peer));
+            let mut stream = client.fetch_store(self.request).await?.into_inner();
+            Ok((stream.message().await?, stream))
+        };
+        let limit = ANSWER_LIMIT + self.config.election_timeout;
+        timeout(limit, asking)
+            .await
+            .map_err(|_| silent())?
+            .map_err(refused)
+    }
+}
+
+fn silent() -> Error {
+    Error::Unavailable("no answer in time")
+}
+
+fn refused(status: Status) -> Error {
+    match status.code() {
+        Code::Unimplemented => {
+            Error::Refused("its version of kvd is too old to send its store".to_owned())
+        }
+        Code::FailedPrecondition => Error::Refused(status.message().to_owned()),
+        // Its status has its own last failure, which would quote that of this member.
+        _ if NotServing::decode(status.message()).is_some_and(NotServing::is_repair) => {
+            Error::Refused("it waits for its own repair".to_owned())
+        }
+        _ => Error::Peer(Box::new(status)),
+    }
+}

@@ -1,0 +1,247 @@
+//! The results of scrubs, comparisons and repairs, as health conditions and metrics.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use kvd_api::health::{Condition, TIE_REMEDY};
+use kvd_base::amounts::counted;
+use kvd_base::clock::unix_seconds;
+use kvd_base::tasks;
+use kvd_mvcc::Store;
+use kvd_state::apply;
+use kvd_state::datadir::damage::Checks;
+use kvd_state::datadir::spare::{self, Peer};
+use kvd_state::error::Result;
+use kvd_telemetry::metrics::Metrics;
+use parking_lot::Mutex;
+
+use super::compare::DigestVerdict;
+use crate::replica::context::MemberContext;
+use crate::replica::health::Reporter;
+use crate::replica::off_thread::blocking;
+
+/// Seconds for which a finding makes the condition `damage` bad.
+const RECENT: i64 = 3600;
+/// Time beyond two intervals after which a scrub is overdue.
+const SCRUB_GRACE: Duration = Duration::from_secs(12 * 3600);
+/// Least time between two looks at the members.
+const SPARE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Holds the results of a member's checks.
+pub struct Monitor {
+    pub(super) member: Arc<MemberContext>,
+    pub(super) checks: Mutex<Checks>,
+    pub(super) verdict: Mutex<DigestVerdict>,
+    /// The start of the process, or the end of its last scrub.
+    pub(super) scrubbed: Mutex<Instant>,
+}
+
+impl Monitor {
+    /// Creates the monitor of `member`.
+    pub fn new(member: Arc<MemberContext>) -> Arc<Monitor> {
+        let checks = Checks::load(&member.config);
+        Arc::new(Monitor {
+            checks: Mutex::new(checks),
+            verdict: Mutex::new(DigestVerdict::Unknown),
+            scrubbed: Mutex::new(Instant::now()),
+            member,
+        })
+    }
+
+    /// Changes the checks in memory and in their file, and returns them. `change` gets the time. Blocks.
+    pub(super) fn update(&self, change: impl FnOnce(&mut Checks, i64)) -> Checks {
+        Checks::update(&self.member.config, |checks, now| {
+            let mut in_memory = self.checks.lock();
+            if checks.findings + checks.repairs <= in_memory.findings + in_memory.repairs {
+                // The file has no news, and may have been lost.
+                checks.clone_from(&in_memory);
+            }
+            change(checks, now);
+            in_memory.clone_from(checks);
+        })
+    }
+
+    /// Notes that the last repair has helped, so that the next one begins without a pause.
+    pub(super) async fn confirm_repairs(self: &Arc<Self>) {
+        if self.checks.lock().unconfirmed_repairs == 0 {
+            return;
+        }
+        let monitor = Arc::clone(self);
+        let confirming =
+            blocking(move || Ok(monitor.update(|checks, _| checks.unconfirmed_repairs = 0)));
+        if let Err(error) = confirming.await {
+            tracing::warn!(%error, "cannot record that the repair succeeded");
+        }
+    }
+
+    fn lost_writes(&self) -> Option<Condition> {
+        let time = self.checks.lock().started_from_copy?;
+        let text = format!(
+            "{} started at {} from files that were copied while it ran: acknowledged writes may be lost",
+            self.member.config.name,
+            date(time)
+        );
+        let remedy = "Restart the clients that have seen later revisions. If you did not restore \
+                      these files from a copy, the disk has lost writes: replace it.";
+        Some(if (0..RECENT).contains(&(unix_seconds() - time)) {
+            Condition::bad("damage", text, remedy)
+        } else {
+            Condition::noted("damage", text)
+        })
+    }
+
+    fn scrub(&self, interval: Duration) -> Condition {
+        let name = &self.member.config.name;
+        if self.scrubbed.lock().elapsed() > interval.saturating_mul(2).saturating_add(SCRUB_GRACE) {
+            return Condition::bad(
+                "scrub",
+                format!("the scrub of {name} is overdue"),
+                "Search the member's log for \"scrub\".",
+            );
+        }
+        match self.checks.lock().last_scrub {
+            Some(time) => Condition::noted(
+                "scrub",
+                format!("the last scrub of {name} ended at {}", date(time)),
+            ),
+            None => Condition::unknown("scrub", format!("{name} has not finished a scrub")),
+        }
+    }
+
+    fn comparison(&self) -> Condition {
+        const NAME: &str = "same_data";
+        let name = &self.member.config.name;
+        match *self.verdict.lock() {
+            DigestVerdict::Same { .. } | DigestVerdict::Majority => Condition::good(NAME),
+            DigestVerdict::Unknown => {
+                Condition::unknown(NAME, format!("no member has compared its data with {name}"))
+            }
+            DigestVerdict::Minority | DigestVerdict::Tie { .. } => Condition::bad(
+                NAME,
+                format!("the data of {name} differs from that of other members"),
+                TIE_REMEDY,
+            ),
+        }
+    }
+
+    /// The cause leaves out the failed check, which may name users.
+    fn damage(&self) -> Condition {
+        let name = &self.member.config.name;
+        let checks = self.checks.lock();
+        let Some((found, kind)) = checks.last_finding else {
+            return Condition::good("damage");
+        };
+        let repair = checks.last_repair.filter(|repaired| *repaired >= found);
+        let text = format!(
+            "{name} found at {} that {kind}{}; it has had {} and {}",
+            date(found),
+            repair.map_or_else(String::new, |time| format!(
+                ", and repaired it at {}",
+                date(time)
+            )),
+            counted(checks.findings, "finding"),
+            counted(checks.repairs, "repair"),
+        );
+        if (0..RECENT).contains(&(unix_seconds() - repair.unwrap_or(found))) {
+            Condition::bad(
+                "damage",
+                text,
+                "No manual repair is needed. Check the member's disk and memory, and replace them if \
+                 this happens again. The line \"found damage\" in its log has the details.",
+            )
+        } else {
+            Condition::noted("damage", text)
+        }
+    }
+}
+
+impl Reporter for Monitor {
+    fn conditions(&self) -> Vec<Condition> {
+        let mut conditions = Vec::from_iter(self.lost_writes());
+        if conditions.is_empty() || self.checks.lock().last_finding.is_some() {
+            conditions.push(self.damage());
+        }
+        if let Some(interval) = self.member.config.scrub_interval {
+            conditions.push(self.scrub(interval));
+            let has_peers = !peers(&self.member.store, self.member.member_id).is_empty();
+            conditions.extend(has_peers.then(|| self.comparison()));
+        }
+        conditions
+    }
+
+    fn collect_metrics(&self) {
+        set_metrics(&self.member.metrics, &self.checks.lock());
+    }
+}
+
+pub(super) fn set_metrics(metrics: &Metrics, checks: &Checks) {
+    for (counter, count) in [
+        (&metrics.damage_findings, checks.findings),
+        (&metrics.repairs, checks.repairs),
+    ] {
+        counter.inc_by(count.saturating_sub(counter.get()));
+    }
+    metrics.last_scrub.set(checks.last_scrub.unwrap_or(0));
+    metrics
+        .last_finding
+        .set(checks.last_finding.map_or(0, |(time, _)| time));
+}
+
+/// Keeps the URLs of the other members on the disk, for a repair, until the task is aborted.
+pub async fn keep_spare(member: Arc<MemberContext>) {
+    let mut status = member.raft.subscribe();
+    let mut saved = None;
+    loop {
+        let peers = peers(&member.store, member.member_id);
+        if has_joined(&member) {
+            if saved.as_ref() != Some(&peers) {
+                let saving = Arc::clone(&member);
+                match tasks::spawn_blocking(move || save_spare(&saving)).await {
+                    Ok(Ok(())) => saved = Some(peers),
+                    failure => {
+                        tracing::debug!(?failure, "cannot save the members' URLs; trying again")
+                    }
+                }
+            }
+            tokio::time::sleep(SPARE_INTERVAL).await;
+        }
+        if status.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+/// Writes the spare file if it is missing, damaged or outdated. Blocks.
+///
+/// Errors: [`Error::Io`](kvd_state::error::Error::Io).
+pub(super) fn save_spare(member: &MemberContext) -> Result<()> {
+    if has_joined(member) {
+        spare::update(
+            &member.config.member_dir(),
+            peers(&member.store, member.member_id),
+        )
+    } else {
+        Ok(())
+    }
+}
+
+/// A member that joins knows neither itself nor all others until it has caught up.
+fn has_joined(member: &MemberContext) -> bool {
+    apply::member(&member.store, member.member_id).is_ok_and(|record| record.is_some())
+}
+
+fn peers(store: &Store, own_id: u64) -> Vec<Peer> {
+    let members = apply::members(store).unwrap_or_default();
+    let others = members.into_iter().filter(|it| it.id != own_id);
+    others
+        .map(|it| Peer {
+            id: it.id,
+            urls: it.peer_ur_ls,
+        })
+        .collect()
+}
+
+fn date(seconds: i64) -> String {
+    let time = UNIX_EPOCH + Duration::from_secs(seconds.unsigned_abs());
+    humantime::format_rfc3339_seconds(time).to_string()
+}

@@ -1,0 +1,384 @@
+//! Repairs a damaged store before this member starts. Each round tries the smallest remedy first.
+//!
+//! 1. After a failed read or checksum, the member checks its own files again.
+//! 2. It fetches the records that they lack.
+//! 3. It replaces the store by that of another member.
+//!
+//! The other store may be older or newer than the damaged one. The log has the entries after an older one,
+//! because the other member refuses if it is behind the log's beginning. A newer one has only committed
+//! entries.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::io::ErrorKind;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use kvd_api::error::NotServing;
+use kvd_api::pb::kvdpeerpb::FetchStoreRequest;
+use kvd_base::amounts::{counted, size};
+use kvd_mvcc::{Position, Recheck, Replacement, RevKey, Summary};
+use kvd_raft::wal;
+use kvd_state::config::Config;
+use kvd_state::datadir::damage::{self, Checks, Marker};
+use kvd_state::datadir::spare::{self, Peer};
+use kvd_state::datadir::{identity, origin, remedies};
+use kvd_state::error::{Error, Result};
+use kvd_telemetry::metrics::Metrics;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use tonic::service::Routes;
+
+use super::download::Download;
+use super::mend::Fetcher;
+use super::monitor::set_metrics;
+use super::supply::{RecordSource, RecordsService};
+use crate::replica::off_thread::blocking;
+
+/// Number of new stores in a row that may fail their check.
+const REPAIRS_MAX: u32 = 3;
+/// Least time between two rounds of requests.
+const RETRY: Duration = Duration::from_millis(500);
+/// Longest pause after a transfer that has failed, or a repair that has not helped.
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// The own files rest this many times as long as their last check took.
+const REST_FACTOR: u32 = 4;
+/// Number of fruitless repairs from which on the store of a peer comes before the own files.
+const RECHECKS_MAX: u32 = 2;
+/// Number of requests for records before the first one for the store. The peers may be starting, too.
+const RECORD_ROUNDS: u64 = 4;
+/// Time between two log lines about the same wait.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The state of a repair. Callers without a login see it, so it names no keys.
+#[derive(Default)]
+pub struct Progress {
+    step: Mutex<String>,
+    last_failure: Mutex<Option<String>>,
+}
+
+impl Progress {
+    fn set_step(&self, step: impl fmt::Display) {
+        *self.step.lock() = format!(": {step}");
+    }
+}
+
+impl fmt::Display for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", NotServing::Repairing.message(), self.step.lock())?;
+        match &*self.last_failure.lock() {
+            Some(failure) => write!(f, "; last failure: {failure}"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns true if the member must [`repair()`] its store before it starts.
+pub fn is_needed(config: &Config) -> bool {
+    damage::unrepaired(&config.member_dir()).is_some()
+        && damage::can_be_repaired(config)
+        && !identity::is_removed(&config.data_dir)
+}
+
+/// Returns the services of the peer port during a repair.
+///
+/// Errors: the identity cannot be read.
+pub fn peer_routes(config: &Config) -> Result<Routes> {
+    let source = RecordSource::Files(config.member_dir().join("store"));
+    Ok(
+        identity::load(&config.data_dir)?.map_or_else(Routes::default, |identity| {
+            Routes::new(RecordsService::server(identity.cluster_id, source))
+        }),
+    )
+}
+
+/// Repairs the store if that [is needed](is_needed), however long it takes. Adds fetched records to `config`.
+///
+/// Errors: [`Error::Unrepairable`] if the disk keeps no store, or the member was removed.
+pub fn repair<'a>(
+    config: &'a mut Config,
+    metrics: &'a Metrics,
+    progress: &'a Progress,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        if let Some(marker) = Marker::load(&config.member_dir())
+            && let Some(identity) = identity::load(&config.data_dir)?
+            && is_needed(config)
+        {
+            let checks = Checks::load(config);
+            set_metrics(metrics, &checks);
+            let repair = Repair::begin(config, marker, &identity, progress).await?;
+            config.store.patches = repair.run(checks.unconfirmed_repairs).await?;
+        }
+        Ok(())
+    })
+}
+
+fn backoff(failures: u32) -> Duration {
+    Duration::from_secs(2_u64.saturating_pow(failures)).min(BACKOFF_MAX)
+}
+
+struct Repair<'a> {
+    fetcher: Fetcher,
+    progress: &'a Progress,
+    marker: Marker,
+    request: FetchStoreRequest,
+    has_whole_log: bool,
+    recheck: Recheck,
+    next_recheck: Instant,
+    /// The records that the own files lacked at their last check, or `None` if they have failed it.
+    wanted: Option<Vec<Summary>>,
+    patches: Vec<(RevKey, Bytes)>,
+    failed_transfers: u32,
+    next_transfer: Instant,
+    next_log: Instant,
+}
+
+impl<'a> Repair<'a> {
+    async fn begin(
+        config: &Config,
+        marker: Marker,
+        identity: &identity::Identity,
+        progress: &'a Progress,
+    ) -> Result<Self> {
+        let &identity::Identity {
+            cluster_id,
+            member_id,
+            ..
+        } = identity;
+        let dir = config.wal_path();
+        // A log that cannot be read is repaired or refused by the start.
+        let log =
+            blocking(move || Ok(wal::inspect(&dir, cluster_id, member_id, &mut |_, _, _| {}).ok()))
+                .await?;
+        let has_whole_log = log.as_ref().is_some_and(damage::is_whole);
+        let purged_index = log.and_then(|log| log.purged).map_or(0, |id| id.index);
+        let request = FetchStoreRequest {
+            cluster_id,
+            from: member_id,
+            origin: origin::read(&config.member_dir())?,
+            purged_index: purged_index.max(marker.damage.purged_index),
+            ..FetchStoreRequest::default()
+        };
+        Ok(Repair {
+            fetcher: Fetcher {
+                config: config.clone(),
+                cluster_id,
+                member_id,
+            },
+            progress,
+            marker,
+            request,
+            has_whole_log,
+            recheck: Recheck::default(),
+            next_recheck: Instant::now(),
+            wanted: None,
+            patches: Vec::new(),
+            failed_transfers: 0,
+            next_transfer: Instant::now(),
+            next_log: Instant::now(),
+        })
+    }
+
+    /// Returns the patches for the own files, or none if they are whole or replaced.
+    async fn run(mut self, fruitless: u32) -> Result<Vec<(RevKey, Bytes)>> {
+        tracing::warn!(damage = %self.marker.damage, "repairing the store from another member");
+        if fruitless > 0 {
+            let step = format!(
+                "it pauses for {:?}, because {} did not help",
+                backoff(fruitless),
+                counted(u64::from(fruitless), "repair")
+            );
+            tracing::warn!("{step}: check the disk and the memory of this member");
+            self.progress.set_step(step);
+            sleep(backoff(fruitless)).await;
+        }
+        let mut round = 0_u64;
+        loop {
+            let tries_own_files = fruitless < RECHECKS_MAX || round > 0;
+            if tries_own_files && self.marker.damage.is_of_read && self.mend_own_files().await? {
+                tracing::warn!(
+                    fetched_records = self.patches.len(),
+                    "the member's own files passed verification: continuing with them"
+                );
+                return Ok(self.patches);
+            }
+            round += 1;
+            let awaits_records = self.wanted.is_some() && round < RECORD_ROUNDS;
+            if !awaits_records && Instant::now() >= self.next_transfer && self.replace().await? {
+                return Ok(Vec::new());
+            }
+            self.progress.set_step("it waits for the next attempt");
+            sleep(RETRY).await;
+        }
+    }
+
+    /// Returns true if the own files and the patches make a whole store.
+    async fn mend_own_files(&mut self) -> Result<bool> {
+        let started = Instant::now();
+        if started >= self.next_recheck {
+            self.progress.set_step("it checks its own files");
+            let config = self.fetcher.config.clone();
+            let mut recheck = std::mem::take(&mut self.recheck);
+            (self.wanted, self.recheck) = blocking(move || {
+                let wanted = recheck.run(&config.member_dir().join("store"), config.store.engine);
+                let wanted = wanted
+                    .inspect_err(|error| tracing::debug!(%error, "the own files fail their check"));
+                Ok((wanted.ok(), recheck))
+            })
+            .await?;
+            self.next_recheck = Instant::now() + started.elapsed() * REST_FACTOR;
+        }
+        while let Some(wanted) = &mut self.wanted {
+            let patched = BTreeSet::from_iter(self.patches.iter().map(|(key, _)| key));
+            wanted.retain(|record| !patched.contains(&record.key));
+            if wanted.is_empty() {
+                return Ok(true);
+            }
+            let records = self.fetcher.fetch(wanted).await?;
+            if records.is_empty() {
+                break;
+            }
+            self.patches.extend(records);
+        }
+        Ok(false)
+    }
+
+    /// Asks the other members until one begins to send its store. Returns true if that has replaced this one.
+    async fn replace(&mut self) -> Result<bool> {
+        self.check_tries()?;
+        let mut failures = Vec::new();
+        let mut lacks_room = false;
+        for peer in self.sources() {
+            let error = match self.replace_from(&peer).await {
+                Ok(()) => return Ok(true),
+                Err(error @ Error::Unrepairable(_)) => return Err(error),
+                Err(error) => error,
+            };
+            lacks_room = is_lack_of_room(&error);
+            if lacks_room {
+                failures = vec![format!("{}: {error}", NotServing::LacksRoom.message())];
+                break;
+            }
+            failures.push(format!("{}: {error}", peer.urls.join(",")));
+            if Instant::now() < self.next_transfer {
+                break;
+            }
+        }
+        self.check_tries()?;
+        self.report(failures.join("; "), lacks_room);
+        Ok(false)
+    }
+
+    fn report(&mut self, failures: String, lacks_room: bool) {
+        if Instant::now() >= self.next_log {
+            self.next_log = Instant::now() + LOG_INTERVAL;
+            let remedy = if lacks_room {
+                "free some space on its disk, or enlarge it".to_owned()
+            } else {
+                let ways =
+                    remedies::ways_out(&self.fetcher.config, false, self.has_whole_log, false);
+                format!(
+                    "start a healthy member, and this one goes on by itself. If there is none, stop this one. {ways}"
+                )
+            };
+            tracing::error!(damage = %self.marker.damage, failures, "the store is not repaired, and nothing was removed: {remedy}");
+        }
+        *self.progress.last_failure.lock() = Some(failures);
+    }
+
+    /// Returns the other members. Each transfer begins with another one, because the store of the last
+    /// source may have been wrong.
+    fn sources(&self) -> Vec<Peer> {
+        let mut peers = spare::peers(&self.fetcher.config);
+        let repairs = Checks::load(&self.fetcher.config).repairs as usize;
+        let first = (repairs + self.failed_transfers as usize) % peers.len().max(1);
+        peers.rotate_left(first);
+        peers
+    }
+
+    fn check_tries(&self) -> Result<()> {
+        if self.marker.repairs < REPAIRS_MAX {
+            return Ok(());
+        }
+        Err(Error::Unrepairable(format!(
+            "the disk of this member is bad: {REPAIRS_MAX} repairs in a row have failed their check, the last \
+             because {}; replace the disk and the member, or remove {} to try again",
+            self.marker.damage,
+            Marker::path(&self.fetcher.config).display()
+        )))
+    }
+
+    async fn replace_from(&mut self, peer: &Peer) -> Result<()> {
+        let begun = OnceLock::new();
+        let download = Download {
+            config: &self.fetcher.config,
+            peer,
+            request: self.request,
+            on_progress: &|bytes, total| {
+                begun.get_or_init(Instant::now);
+                let total = total.map(|total| format!(" of about {}", size(total)));
+                self.progress.set_step(format!(
+                    "it has received {}{}",
+                    size(bytes),
+                    total.unwrap_or_default()
+                ));
+            },
+        };
+        let replaced = match download.run().await {
+            Ok((replacement, position)) => self.install(replacement, position).await,
+            Err(error) => Err(error),
+        };
+        if replaced.is_ok() {
+            tracing::info!(from = peer.urls.join(","), "replaced the damaged store");
+        } else if let Some(begun) = begun.get() {
+            // A transfer that fails again and again must not keep the other members busy.
+            let pause = backoff(self.failed_transfers).max(begun.elapsed() / 2);
+            self.next_transfer = Instant::now() + pause.min(BACKOFF_MAX);
+            self.failed_transfers += 1;
+        }
+        replaced
+    }
+
+    async fn install(&mut self, replacement: Replacement, position: Position) -> Result<()> {
+        self.progress.set_step("it checks the copy");
+        // An installation that fails may have changed the own files.
+        self.wanted = None;
+        let config = self.fetcher.config.clone();
+        let mut marker = self.marker.clone();
+        self.marker = blocking(move || {
+            marker.repairs += 1;
+            match replacement.check(&position) {
+                Ok(()) => {
+                    replacement.install()?;
+                    marker.is_replaced = true;
+                }
+                Err(error @ kvd_mvcc::Error::Corrupt { .. }) => {
+                    marker.damage.detail = error.to_string()
+                }
+                Err(error) => return Err(error.into()),
+            }
+            marker.save(&config).map(|()| marker)
+        })
+        .await?;
+        if !self.marker.is_replaced {
+            return Err(Error::Unavailable(
+                "the copy failed its check on the disk of this member",
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn is_lack_of_room(error: &Error) -> bool {
+    match error {
+        Error::Store(kvd_mvcc::Error::NoRoom { .. }) => true,
+        Error::Store(kvd_mvcc::Error::Io { source, .. }) => matches!(
+            source.kind(),
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+        ),
+        _ => false,
+    }
+}

@@ -1,0 +1,98 @@
+//! Reads this member's files back from the disk, every `--scrub-interval`.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvd_base::clock::unix_seconds;
+use kvd_raft::wal;
+use kvd_state::datadir::damage::{self, Damage, DamageKind};
+use kvd_state::datadir::log_location;
+use kvd_state::error::{Error, Result};
+use tokio_util::sync::CancellationToken;
+
+use super::monitor::{Monitor, save_spare};
+use crate::replica::context::MemberContext;
+use crate::replica::off_thread::off_thread;
+
+/// Least time from a start or a failed scrub to the next scrub. A start has read everything.
+const DELAY: Duration = Duration::from_secs(600);
+/// A scrub rests this many times as long as it works.
+const REST_FACTOR: u32 = 19;
+/// Longest rest. A step takes longer only if the process was paused, or the disk has stalled.
+const REST_MAX: Duration = Duration::from_secs(2);
+
+/// The speed of a scrub.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Speed {
+    /// A twentieth of the time of one thread and of the disk.
+    Background,
+    Full,
+}
+
+/// Scrubs at the interval until it finds damage, and returns that.
+pub async fn run(monitor: Arc<Monitor>) -> Damage {
+    let Some(interval) = monitor.member.config.scrub_interval else {
+        return std::future::pending().await;
+    };
+    loop {
+        let last = monitor.checks.lock().last_scrub.unwrap_or(0);
+        let age = Duration::from_secs((unix_seconds() - last).max(0).unsigned_abs());
+        tokio::time::sleep(interval.saturating_sub(age).max(DELAY.min(interval))).await;
+        if let Err(error) = scrub(&monitor, Speed::Background).await {
+            match finding(&error) {
+                Some(damage) => return damage,
+                None => tracing::warn!(%error, "the scrub did not finish"),
+            }
+        }
+    }
+}
+
+/// Returns the damage that the error of a scrub shows, if any.
+pub(super) fn finding(error: &Error) -> Option<Damage> {
+    match error {
+        Error::Raft(kvd_raft::Error::Wal(error @ wal::Error::Corrupt { .. })) => {
+            Some(Damage::new(DamageKind::Log, error))
+        }
+        other => Damage::of(other),
+    }
+}
+
+/// Checks all files once.
+///
+/// Errors: a [`finding`], and other faults of this member.
+pub(super) async fn scrub(monitor: &Arc<Monitor>, speed: Speed) -> Result<()> {
+    let scrubbing = Arc::clone(monitor);
+    let started = Instant::now();
+    let findings = monitor.checks.lock().findings;
+    let aborted = CancellationToken::new();
+    let _abort_on_drop = aborted.clone().drop_guard();
+    let checks = off_thread(&monitor.member.store, move |_| {
+        let mut step_start = Instant::now();
+        check_files(&scrubbing.member, &mut || {
+            if speed == Speed::Background {
+                std::thread::sleep(REST_MAX.min(step_start.elapsed() * REST_FACTOR));
+                step_start = Instant::now();
+            }
+            !aborted.is_cancelled()
+        })?;
+        Ok(scrubbing.update(|checks, now| checks.last_scrub = Some(now)))
+    });
+    let checks = checks.await?;
+    let is_clean = checks.findings == findings && !monitor.member.store.has_damage();
+    *monitor.scrubbed.lock() = Instant::now();
+    if is_clean {
+        tracing::info!(took = ?started.elapsed(), "the scrub found no damage");
+    }
+    Ok(())
+}
+
+fn check_files(member: &MemberContext, pause: kvd_mvcc::Pause<'_>) -> Result<()> {
+    damage::restore_files(&member.config)?;
+    save_spare(member)?;
+    log_location::record_start(&member.config);
+    let is_finished = member.node.scrub_log(&mut |_| pause())?;
+    if !is_finished {
+        return Err(kvd_mvcc::Error::Closed.into());
+    }
+    Ok(member.store.scrub(pause)?)
+}

@@ -1,0 +1,194 @@
+//! Sends this member's store, or single records, to a member that repairs its own.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
+use kvd_api::pb::kvdpeerpb::records_server::{Records, RecordsServer};
+use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
+use kvd_api::pb::kvdpeerpb::{
+    FetchRecordsReply, FetchRecordsRequest, FetchStoreReply, FetchStoreRequest,
+};
+use kvd_mvcc::{RevKey, SEGMENT_BYTES_MAX, Store, Summary};
+use kvd_state::apply;
+use kvd_state::datadir::origin;
+use kvd_state::error::{Error, Result};
+use tokio::sync::Mutex;
+use tonic::{Request, Response, Status};
+
+use crate::replica::context::MemberContext;
+use crate::replica::off_thread::{blocking, off_thread};
+
+const STRANGER: &str = "it does not know this member, or belongs to another cluster";
+
+/// The answer to a request for the store.
+pub type Chunks = BoxStream<'static, Result<FetchStoreReply, Status>>;
+
+/// Returns a snapshot of the store. Reading it checks it, and damage ends the stream early.
+///
+/// Errors: [`Error::Refused`] if the store is of no use to the sender; faults of this member.
+pub async fn send(member: &Arc<MemberContext>, request: FetchStoreRequest) -> Result<Chunks> {
+    if request.cluster_id == member.cluster_id && apply::is_removed(&member.store, request.from) {
+        let reply = FetchStoreReply {
+            is_removed: true,
+            ..FetchStoreReply::default()
+        };
+        return Ok(stream::iter([Ok(reply)]).boxed());
+    }
+    if let Some(reason) = refusal(member, &request)? {
+        return Err(Error::Refused(reason.to_owned()));
+    }
+    let size_hint = member.store.size_in_use();
+    let FetchStoreRequest {
+        from: to,
+        transfer_id: id,
+        ..
+    } = request;
+    if request.resumes_at.is_none() {
+        let wanted = kvd_raft::repair::room_for(size_hint);
+        if request.free_bytes.is_some_and(|free| free < wanted) {
+            let reply = FetchStoreReply {
+                wanted_bytes: Some(wanted),
+                ..FetchStoreReply::default()
+            };
+            return Ok(stream::iter([Ok(reply)]).boxed());
+        }
+        let reader = off_thread(&member.store, |store| Ok(store.snapshot()?)).await?;
+        tracing::info!(
+            to = format!("{to:x}"),
+            "sending the store to a member that is being repaired"
+        );
+        member
+            .node
+            .offer_snapshot(to, id, Box::new(apply::Snapshot(reader)));
+    }
+    let parts = member
+        .node
+        .offered_parts(to, id, request.resumes_at.unwrap_or(0));
+    let chunks = stream::try_unfold(parts.ok_or_else(ended)?, move |mut parts| async move {
+        let Part::Chunk(chunk) = parts.recv().await.ok_or_else(ended)? else {
+            return Ok(None);
+        };
+        let reply = FetchStoreReply {
+            chunk,
+            size_hint: Some(size_hint),
+            ..FetchStoreReply::default()
+        };
+        Ok(Some((reply, parts)))
+    });
+    Ok(chunks.boxed())
+}
+
+fn ended() -> Error {
+    Error::Refused("it has ended the transfer".to_owned())
+}
+
+fn refusal(member: &MemberContext, request: &FetchStoreRequest) -> Result<Option<&'static str>> {
+    let origins = origin::read(&member.config.member_dir())?.zip(request.origin);
+    let is_member = request.cluster_id == member.cluster_id
+        && request.from != member.member_id
+        && apply::member(&member.store, request.from)?.is_some();
+    Ok(
+        if !is_member || origins.is_some_and(|(own, other)| own != other) {
+            Some(STRANGER)
+        } else if member.store.failure().is_some() {
+            Some("its own store has failed")
+        } else if *member.tie.is_on.borrow() {
+            Some("its data differs from that of other members")
+        } else if member.raft.applied_index() < request.purged_index {
+            Some("it is too far behind")
+        } else {
+            None
+        },
+    )
+}
+
+/// The place of a member's records.
+#[derive(Clone)]
+pub enum RecordSource {
+    /// An open store.
+    Store(Store),
+    /// The directory of a store that waits for its repair.
+    Files(PathBuf),
+}
+
+impl RecordSource {
+    fn read(&self, from: u64, wanted: &[Summary]) -> Result<BTreeMap<Summary, Bytes>> {
+        match self {
+            RecordSource::Files(dir) => Ok(kvd_mvcc::search_records(dir, wanted)?),
+            RecordSource::Store(store) if apply::is_removed(store, from) => {
+                Err(Error::Refused(STRANGER.to_owned()))
+            }
+            RecordSource::Store(store) => Ok(wanted
+                .iter()
+                .filter_map(|it| Some((*it, store.supply_record(*it)?)))
+                .collect()),
+        }
+    }
+}
+
+/// Answers requests for single records. The checksum in a request rules out a wrong copy.
+pub struct RecordsService {
+    cluster_id: u64,
+    source: RecordSource,
+    /// A search takes the memory of a segment, so one runs at a time.
+    turn: Arc<Mutex<()>>,
+}
+
+impl RecordsService {
+    /// Creates the gRPC service, which reads records from `source`.
+    pub fn server(cluster_id: u64, source: RecordSource) -> RecordsServer<RecordsService> {
+        RecordsServer::new(RecordsService {
+            cluster_id,
+            source,
+            turn: Arc::default(),
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl Records for RecordsService {
+    async fn fetch(
+        &self,
+        request: Request<FetchRecordsRequest>,
+    ) -> Result<Response<FetchRecordsReply>, Status> {
+        let FetchRecordsRequest {
+            cluster_id,
+            from,
+            records,
+        } = request.into_inner();
+        if cluster_id != self.cluster_id {
+            return Err(Error::Refused(STRANGER.to_owned()).into());
+        }
+        if records.iter().map(|it| u64::from(it.length)).sum::<u64>() > SEGMENT_BYTES_MAX {
+            return Err(
+                Error::Invalid("the records are too long: fetch the store".to_owned()).into(),
+            );
+        }
+        let mut wanted = Vec::new();
+        for record in records {
+            let key = RevKey::decode(&record.revision_key)
+                .map_err(|error| Error::Invalid(error.to_string()))?;
+            wanted.push(Summary {
+                key,
+                crc: record.crc,
+                length: record.length,
+            });
+        }
+        let source = self.source.clone();
+        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let pairs = blocking(move || {
+            let _turn = turn;
+            let mut intact = source.read(from, &wanted)?;
+            Ok((0..)
+                .zip(wanted)
+                .filter_map(|(position, it)| Some((position, intact.remove(&it)?)))
+                .collect())
+        })
+        .await?;
+        Ok(Response::new(FetchRecordsReply { pairs }))
+    }
+}

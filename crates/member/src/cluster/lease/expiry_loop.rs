@@ -1,0 +1,191 @@
+//! Manages the leases on the leader: revokes expired ones and replicates remaining times.
+//!
+//! A new leader first applies all entries of earlier terms, because a renewal may have cleared a
+//! checkpoint there. Then it gives every lease its remaining time. A deposed leader drops these
+//! deadlines.
+//!
+//! Source: etcd `server/lease/lessor.go`, `runLoop`; `server/etcdserver/server.go`,
+//! `revokeExpiredLeases`.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::stream::{self, StreamExt};
+use kvd_api::error::WireError;
+use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, LeaseExpire, LeaseRemaining, Renewals, command};
+use kvd_raft::Role;
+use kvd_state::error::Error;
+use kvd_state::leases::Leases;
+use kvd_state::leases::memory::Recalled;
+
+use super::renew::verify_leadership;
+use super::renewals;
+use crate::limits;
+use crate::replica::context::MemberContext;
+
+/// Manages the leases whenever this member leads. Returns when the member stops.
+pub async fn run(member: Arc<MemberContext>) {
+    let mut status = member.node.status();
+    loop {
+        let leads = status.wait_for(|status| status.role == Role::Leader).await;
+        let Ok(term) = leads.map(|status| status.term) else {
+            return;
+        };
+        tokio::select! {
+            () = lead(&member, term) => {}
+            () = wind_clock(&member.leases) => {}
+            _ = status.wait_for(|status| status.role != Role::Leader || status.term != term) => {}
+        }
+        member.leases.demote();
+    }
+}
+
+/// Manages the leases in `term`. Never returns by itself; [`run`] drops it when the term is over.
+async fn lead(member: &Arc<MemberContext>, term: u64) {
+    while let Err(error) = member.read_barrier().await {
+        tracing::debug!(%error, "this leader has no quorum yet; its leases wait");
+        // The barrier of a stopping member fails at once, and this loop must yield to be cancelled.
+        tokio::time::sleep(limits::LEASE_TICK).await;
+    }
+    let extend = member.config.election_timeout;
+    let recalled = renewals::recall(member, term).await;
+    member
+        .leases
+        .promote(term, Instant::now(), extend, recalled.as_ref());
+    // A stall may begin before the next tick.
+    member.leases.wind_clock(Instant::now());
+    let mut notes = Notes::of(recalled.as_ref());
+    let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_TICK);
+    loop {
+        ticks.tick().await;
+        notes.declare_or_retry(member, term).await;
+        revoke_expired(member, term).await;
+        checkpoint(member, term).await;
+    }
+}
+
+/// Winds the clock of leases, and never returns. It runs on the thread of consensus, so it stalls whenever
+/// that thread cannot take renewals.
+async fn wind_clock(leases: &Leases) {
+    let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_CLOCK_TICK);
+    loop {
+        ticks.tick().await;
+        let stall = leases.wind_clock(Instant::now());
+        if stall >= limits::LEASE_STALL_LONG {
+            tracing::warn!(
+                ?stall,
+                "this leader was paused or its disk stalled; the time does not count against leases"
+            );
+        }
+    }
+}
+
+/// State of the notes on this leader's renewals, and of their declaration in the log.
+enum Notes {
+    /// A quorum notes renewals, and the log does not say so yet.
+    ToDeclare(Renewals),
+    /// A quorum notes renewals, and the log says so.
+    Declared,
+    /// Too few members answered at this time.
+    Missing(Instant),
+}
+
+impl Notes {
+    fn of(recalled: Option<&Recalled>) -> Notes {
+        match recalled.map(|recalled| recalled.is_whole) {
+            Some(true) => Notes::ToDeclare(Renewals::Noted),
+            Some(false) => Notes::ToDeclare(Renewals::NotedAnew),
+            None => Notes::Missing(Instant::now()),
+        }
+    }
+
+    /// Declares the notes in the log, or asks again if renewals can be noted. The answer changes
+    /// when the last member has been upgraded.
+    async fn declare_or_retry(&mut self, member: &Arc<MemberContext>, term: u64) {
+        match *self {
+            Notes::Declared if member.leases.noting_term().is_some() => {}
+            Notes::Declared => *self = Notes::Missing(Instant::now()),
+            Notes::ToDeclare(renewals) => match renewals::declare(member, term, renewals).await {
+                Ok(()) => *self = Notes::Declared,
+                Err(error) => {
+                    tracing::debug!(%error, "the log does not say yet that renewals are noted")
+                }
+            },
+            Notes::Missing(last_try) if last_try.elapsed() < limits::LEASE_NOTE_RETRY => {}
+            Notes::Missing(_) => match renewals::recall(member, term).await {
+                Some(_) => {
+                    member.leases.set_notes(term, true);
+                    *self = Notes::ToDeclare(Renewals::NotedAnew);
+                }
+                None => *self = Notes::Missing(Instant::now()),
+            },
+        }
+    }
+}
+
+async fn revoke_expired(member: &MemberContext, term: u64) {
+    let expired = member
+        .leases
+        .take_expired(Instant::now(), limits::LEASE_EXPIRIES_PER_TICK);
+    if expired.is_empty() {
+        return;
+    }
+    // Another leader may have taken over, and its clock decides then.
+    match verify_leadership(member, false).await {
+        Ok(Some(now)) if now == term => {}
+        _ => {
+            tracing::warn!(
+                leases = expired.len(),
+                "not revoking expired leases: this member cannot confirm that it is the leader"
+            );
+            return;
+        }
+    }
+    stream::iter(expired)
+        .for_each_concurrent(limits::LEASE_EXPIRIES_IN_FLIGHT, |id| async move {
+            if let Some(left) = member.upstream.lease_time_left(id).await {
+                member.leases.prolong(id, left, Instant::now());
+            }
+            if !member.leases.is_expired(id, Instant::now()) {
+                return;
+            }
+            let expire = LeaseExpire { id, term };
+            match member.propose(command::Request::LeaseExpire(expire)).await {
+                Ok(_) => member.metrics.debugging_server_lease_expired.inc(),
+                // A client has revoked it first.
+                Err(Error::Wire(WireError::RequestedLeaseNotFound)) => {}
+                Err(error) => {
+                    let lease_id = format!("{id:016x}");
+                    tracing::warn!(lease_id, %error, "failed to revoke an expired lease; trying again");
+                }
+            }
+        })
+        .await;
+}
+
+async fn checkpoint(member: &MemberContext, term: u64) {
+    for _ in 0..limits::LEASE_CHECKPOINTS_PER_TICK {
+        let gate = member.leases.checkpoints.lock().await;
+        let most = limits::LEASE_CHECKPOINT_BATCH;
+        let due = member.leases.take_checkpoints(Instant::now(), most);
+        if due.is_empty() {
+            return;
+        }
+        let leases = due
+            .into_iter()
+            .map(|(id, remaining_ttl)| LeaseRemaining { id, remaining_ttl });
+        let checkpoint = LeaseCheckpoint {
+            term,
+            leases: leases.collect(),
+            ..LeaseCheckpoint::default()
+        };
+        let proposed = member.propose(command::Request::LeaseCheckpoint(checkpoint));
+        if let Err(error) = proposed.await {
+            // The next checkpoint follows after one interval. A new leader grants more time until
+            // then.
+            tracing::warn!(%error, "the remaining lease TTLs could not be replicated");
+            return;
+        }
+        drop(gate);
+    }
+}

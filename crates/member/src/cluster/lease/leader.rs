@@ -1,0 +1,88 @@
+//! Asks the leader to renew a lease, or how much time is left of it.
+
+use kvd_api::pb::kvdpeerpb::{LeaseOutcome, LeaseRenewRequest, LeaseTtlRequest};
+use kvd_state::leases::TimeToLive;
+use tonic::{Response, Status};
+
+use crate::replica::context::MemberContext;
+use crate::replica::lease_link::{self, Client};
+use crate::replica::raft_view::RaftView;
+
+/// The answer of a member that was taken for the leader.
+pub enum Here<T> {
+    /// The member does not lead.
+    NotLeader,
+    /// The lease does not exist.
+    Unknown,
+    /// The lease exists.
+    Known(T),
+}
+
+/// Has the leader renew a lease. Returns `None` if the leader cannot be reached.
+pub(super) async fn renew(member: &MemberContext, id: i64) -> Option<Here<i64>> {
+    let (mut client, to) = leader(member)?;
+    let request = LeaseRenewRequest {
+        address: Some(member.address(to)),
+        id,
+    };
+    let reply = answer(&member.raft, to, client.renew(request)).await?;
+    Some(match reply.outcome() {
+        LeaseOutcome::LeaseNotLeader => Here::NotLeader,
+        LeaseOutcome::LeaseUnknown => Here::Unknown,
+        LeaseOutcome::LeaseFound => Here::Known(reply.ttl),
+    })
+}
+
+/// Asks the leader how much time is left of a lease. Returns [`TimeToLive::NotPrimary`] if the
+/// leader cannot be reached.
+pub(super) async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> TimeToLive {
+    let Some((mut client, to)) = leader(member) else {
+        return TimeToLive::NotPrimary;
+    };
+    let request = LeaseTtlRequest {
+        address: Some(member.address(to)),
+        id,
+        keys,
+    };
+    let Some(reply) = answer(&member.raft, to, client.time_to_live(request)).await else {
+        return TimeToLive::NotPrimary;
+    };
+    match reply.outcome() {
+        LeaseOutcome::LeaseNotLeader => TimeToLive::NotPrimary,
+        LeaseOutcome::LeaseUnknown => TimeToLive::Unknown,
+        LeaseOutcome::LeaseFound => TimeToLive::Known {
+            ttl: reply.ttl,
+            granted_ttl: reply.granted_ttl,
+            keys: reply.keys,
+        },
+    }
+}
+
+/// Returns a client of the leader, and its ID.
+fn leader(member: &MemberContext) -> Option<(Client, u64)> {
+    let to = member.raft.leader();
+    if to == member.member_id {
+        return None;
+    }
+    Some((lease_link::client(&member.node, to)?, to))
+}
+
+/// Waits for the answer of the leader `to`, at most until another member leads.
+async fn answer<T>(
+    raft: &RaftView,
+    to: u64,
+    reply: impl Future<Output = Result<Response<T>, Status>>,
+) -> Option<T> {
+    let mut status = raft.subscribe();
+    let deposed = status.wait_for(|status| status.leader.is_some_and(|leader| leader != to));
+    tokio::select! {
+        reply = reply => match reply {
+            Ok(reply) => Some(reply.into_inner()),
+            Err(error) => {
+                tracing::debug!(%error, "the leader did not answer a request about a lease");
+                None
+            }
+        },
+        _ = deposed => None,
+    }
+}

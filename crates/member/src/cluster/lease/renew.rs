@@ -1,0 +1,249 @@
+//! Renews leases and tells their remaining time, here or at the leader.
+//!
+//! Source: etcd `server/etcdserver/v3_server.go`, `LeaseRenew`, `leaseTimeToLive`.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvd_api::error::WireError;
+use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, LeaseRemaining, Renewals, command};
+use kvd_base::tasks;
+use kvd_raft::Role;
+use kvd_state::error::{Error, Result};
+use kvd_state::leases::{Renewal, TimeToLive};
+
+use super::leader::{self, Here};
+use super::renewals;
+use crate::limits;
+use crate::replica::context::MemberContext;
+use crate::replica::lease_link::Noted;
+use crate::replica::raft_view::RaftView;
+use crate::replica::upstream::{Routed, Upstream};
+
+/// Time between two tries to find the leader.
+const RETRY: Duration = Duration::from_millis(50);
+
+/// Renews a lease. Returns its TTL in seconds, or `None` if the lease does not exist.
+///
+/// Errors: [`WireError::NoLeader`] if there is no leader for too long; [`WireError::Timeout`] if
+/// the leader does not answer in time; [`WireError::TimeoutWaitAppliedIndex`].
+pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> {
+    if let Some(upstream) = member.upstream.get()
+        && let Routed::Answered(ttl) = upstream.renew(id).await?
+    {
+        return Ok(ttl);
+    }
+    let renewing = async {
+        loop {
+            if member.raft.is_leader() {
+                match renew_here(member, id).await? {
+                    Here::NotLeader => {}
+                    Here::Unknown => return Ok(None),
+                    Here::Known(ttl) => return Ok(Some(ttl)),
+                }
+            } else {
+                match leader::renew(member, id).await {
+                    Some(Here::Unknown) => return Ok(None),
+                    Some(Here::Known(ttl)) => return Ok(Some(ttl)),
+                    Some(Here::NotLeader) | None => {}
+                }
+            }
+            pause(&member.raft).await;
+        }
+    };
+    let renewed = tokio::time::timeout(member.config.request_timeout(), renewing).await;
+    let ttl = renewed.unwrap_or_else(|_| Err(out_of_time(&member.raft)))?;
+    if ttl.is_none()
+        && let Some(upstream) = Box::pin(upstream_after_barrier(member)).await?
+        && let Routed::Answered(ttl) = upstream.renew(id).await?
+    {
+        return Ok(ttl);
+    }
+    Ok(ttl)
+}
+
+/// Returns the remaining time of a lease. Never returns [`TimeToLive::NotPrimary`].
+///
+/// Errors: those of [`renew`].
+pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result<TimeToLive> {
+    if let Some(upstream) = member.upstream.get()
+        && let Routed::Answered(left) = upstream.time_to_live(id, keys).await?
+    {
+        return Ok(left);
+    }
+    let asking = async {
+        loop {
+            let remaining = if member.raft.is_leader() {
+                time_to_live_here(member, id, keys).await?
+            } else {
+                leader::time_to_live(member, id, keys).await
+            };
+            if remaining != TimeToLive::NotPrimary {
+                return Ok(remaining);
+            }
+            pause(&member.raft).await;
+        }
+    };
+    let asked = tokio::time::timeout(member.config.request_timeout(), asking).await;
+    let remaining = asked.unwrap_or_else(|_| Err(out_of_time(&member.raft)))?;
+    if remaining == TimeToLive::Unknown
+        && let Some(upstream) = Box::pin(upstream_after_barrier(member)).await?
+        && let Routed::Answered(left) = upstream.time_to_live(id, keys).await?
+    {
+        return Ok(left);
+    }
+    Ok(remaining)
+}
+
+/// Waits before the next try, at most until the leader changes.
+async fn pause(raft: &RaftView) {
+    let leader = raft.leader();
+    let mut status = raft.subscribe();
+    let changed = status.wait_for(|status| status.leader.unwrap_or(0) != leader);
+    // The pause ends either way.
+    drop(tokio::time::timeout(RETRY, changed).await);
+}
+
+/// Returns the upstream if it owns the data by now. The leader then knows no lease, although they all live.
+async fn upstream_after_barrier(member: &MemberContext) -> Result<Option<Arc<dyn Upstream>>> {
+    if member.upstream.get().is_some() {
+        member.read_barrier().await?;
+    }
+    Ok(member
+        .upstream
+        .get()
+        .filter(|upstream| upstream.owns_data()))
+}
+
+/// Returns the error of a request that the leader did not answer in time. As in etcd, a missing
+/// leader has an error of its own.
+fn out_of_time(raft: &RaftView) -> Error {
+    match raft.leader() {
+        0 => WireError::NoLeader.into(),
+        _ => WireError::Timeout.into(),
+    }
+}
+
+/// Renews a lease if this member leads.
+///
+/// Errors: [`WireError::TimeoutWaitAppliedIndex`].
+pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<Here<i64>> {
+    let is_known = member.leases.contains(id);
+    let has_others = member.raft.subscribe().borrow().voters.len() > 1;
+    // A quorum that notes the renewal also confirms the leadership.
+    let noting = member
+        .leases
+        .noting_term()
+        .filter(|_| is_known && has_others);
+    let term = match noting {
+        Some(term) => term,
+        None => match verify_leadership(member, !is_known).await? {
+            Some(term) => term,
+            None => return Ok(Here::NotLeader),
+        },
+    };
+    loop {
+        match member.leases.renew(id, term, Instant::now()) {
+            Renewal::NotPrimary => return Ok(Here::NotLeader),
+            Renewal::Unknown => return Ok(Here::Unknown),
+            Renewal::Renewed { ttl, to_note } => {
+                let is_sure = if to_note && has_others {
+                    note(member, id, term).await?
+                } else {
+                    noting.is_none()
+                };
+                if !is_sure {
+                    return Ok(Here::NotLeader);
+                }
+                member.metrics.lease_renewed.inc();
+                return Ok(Here::Known(ttl));
+            }
+            Renewal::Expired(mut settled) => {
+                // `changed` fails once the lease is revoked or this member is deposed.
+                while settled.changed().await.is_ok() {}
+            }
+            Renewal::Checkpointed => clear_checkpoint(member, id, term).await?,
+        }
+    }
+}
+
+/// Has a quorum note a renewal. Returns false if this member no longer leads or the next try may
+/// succeed.
+///
+/// If too many members run a version that notes nothing, the log declares that first.
+async fn note(member: &Arc<MemberContext>, id: i64, term: u64) -> Result<bool> {
+    match renewals::note(member, term, id).await {
+        Noted::Yes => Ok(true),
+        Noted::No => Ok(false),
+        Noted::Unsupported => {
+            renewals::declare(member, term, Renewals::Unnoted).await?;
+            member.leases.set_notes(term, false);
+            Ok(true)
+        }
+    }
+}
+
+/// Removes the replicated checkpoint of a lease before it is renewed. The next leader would
+/// otherwise take the old remaining time for the time after the renewal.
+async fn clear_checkpoint(member: &Arc<MemberContext>, id: i64, term: u64) -> Result<()> {
+    // A separate task, because the caller may be a stream whose client does not read. Such a stream
+    // is not polled, and it would hold the gate that the expiry of all leases needs.
+    let clearing = tasks::spawn(clear_behind_gate(Arc::clone(member), id, term));
+    clearing.await.unwrap_or_else(|error| {
+        let what = format!("clearing the checkpoint of lease {id:x} did not finish: {error}");
+        Err(Error::Internal(what))
+    })
+}
+
+async fn clear_behind_gate(member: Arc<MemberContext>, id: i64, term: u64) -> Result<()> {
+    let _gate = member.leases.checkpoints.lock().await;
+    let leases = vec![LeaseRemaining {
+        id,
+        remaining_ttl: 0,
+    }];
+    let clear = LeaseCheckpoint {
+        term,
+        leases,
+        ..LeaseCheckpoint::default()
+    };
+    member
+        .propose(command::Request::LeaseCheckpoint(clear))
+        .await?;
+    member.leases.cleared(id);
+    Ok(())
+}
+
+/// Returns the remaining time of a lease if this member leads.
+///
+/// Errors: [`WireError::TimeoutWaitAppliedIndex`].
+pub async fn time_to_live_here(member: &MemberContext, id: i64, keys: bool) -> Result<TimeToLive> {
+    match verify_leadership(member, true).await? {
+        Some(term) => Ok(member.leases.time_to_live(id, term, Instant::now(), keys)),
+        None => Ok(TimeToLive::NotPrimary),
+    }
+}
+
+/// Confirms with a quorum that this member leads. Returns its term, or `None` if it does not lead.
+///
+/// With `wait` it also waits until this member has applied everything that was acknowledged before
+/// the call.
+///
+/// Errors: [`WireError::TimeoutWaitAppliedIndex`].
+pub(super) async fn verify_leadership(member: &MemberContext, wait: bool) -> Result<Option<u64>> {
+    let Ok(index) = Box::pin(member.node.read_index()).await else {
+        return Ok(None);
+    };
+    // Read after the answer: a leader that was deposed in between knows it by then.
+    let status = member.status();
+    if status.role != Role::Leader {
+        return Ok(None);
+    }
+    if wait {
+        let applied = member.raft.wait_applied(index);
+        match tokio::time::timeout(limits::LEASE_APPLIED_WAIT, applied).await {
+            Ok(applied) => applied?,
+            Err(_) => return Err(WireError::TimeoutWaitAppliedIndex.into()),
+        }
+    }
+    Ok(Some(status.term))
+}

@@ -1,0 +1,200 @@
+//! Notes renewals on a quorum, so that the remaining time of a lease survives its leader.
+//!
+//! A renewal is no log entry, and only the leader acts on it. But a quorum notes it in memory
+//! before it is answered ([`note`]), and a new leader asks a quorum for its notes ([`recall`]). Two
+//! quorums have a member in common, so the new leader misses no renewal that was answered.
+//!
+//! ```text
+//!   renewal ─► leader ── Note ──► quorum ─► answered        new leader ── Recall ──► quorum
+//!                                   └── when each lease was renewed last ──────────────┘
+//! ```
+//!
+//! Three rules keep a lease from ending early:
+//! - A member that has answered the leader of a term notes nothing for leaders of earlier terms.
+//! - A lease without a note counts as renewed when the member's memory began. Memory begins at the
+//!   member's start, at a change of members and with an installed snapshot.
+//! - The log says which leaders have their renewals noted (`LeaseCheckpoint.renewals`). After any
+//!   other leader, such as one of an older version, every lease gets its whole TTL.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, Renewals, command};
+use kvd_api::pb::kvdpeerpb::{LeaseNoteRequest, LeaseRecallRequest};
+use kvd_base::tasks;
+use kvd_raft::Node;
+use kvd_state::error::Result;
+use kvd_state::leases::memory::{Memory, Recalled};
+use tokio::sync::oneshot;
+use tonic::{Code, Response, Status};
+
+use crate::limits;
+use crate::replica::context::MemberContext;
+use crate::replica::lease_link::LeaseLink;
+use crate::replica::lease_link::{self, Client, Noted, PendingRenewals};
+
+/// Has a quorum note a renewal by this member, which leads in `term`.
+///
+/// Like a read index, [`Noted::Yes`] confirms that no other member led at the time of the call.
+pub(super) async fn note(member: &Arc<MemberContext>, term: u64, id: i64) -> Noted {
+    let (sender, receiver) = oneshot::channel();
+    let is_running = {
+        let mut waiting = member.lease_link.waiting();
+        waiting.term = waiting.term.max(term);
+        waiting.ids.push(id);
+        waiting.callers.push(sender);
+        std::mem::replace(&mut waiting.is_running, true)
+    };
+    if !is_running {
+        let member = Arc::clone(member);
+        let runtime = member.lease_link.runtime().clone();
+        tasks::spawn_on(&runtime, async move {
+            while let Some(batch) = take(&member.lease_link) {
+                let outcome = ask_to_note(&member, batch.term, batch.ids).await;
+                for caller in batch.callers {
+                    // The caller may have stopped waiting.
+                    let _gone = caller.send(outcome);
+                }
+            }
+        });
+    }
+    receiver.await.unwrap_or(Noted::No)
+}
+
+/// Takes all renewals that wait. Returns `None` if there are none; the task that asks must then
+/// end.
+fn take(lease_link: &LeaseLink) -> Option<PendingRenewals> {
+    let mut waiting = lease_link.waiting();
+    let is_running = !waiting.callers.is_empty();
+    let batch = std::mem::take(&mut *waiting);
+    waiting.is_running = is_running;
+    is_running.then_some(batch)
+}
+
+/// Returns true unless this member has voted for, or followed, a leader of a later term than
+/// `term`.
+pub async fn is_current(node: &Node, term: u64) -> bool {
+    let promised = node.promised_term().await;
+    promised.is_ok_and(|promised| promised <= term)
+}
+
+async fn ask_to_note(member: &Arc<MemberContext>, term: u64, ids: Vec<i64>) -> Noted {
+    if !is_current(&member.node, term).await || !member.leases.note(term, &ids, Instant::now()) {
+        return Noted::No;
+    }
+    let question = ask_others(member, |mut client, to| {
+        let request = LeaseNoteRequest {
+            address: Some(member.address(to)),
+            term,
+            ids: ids.clone(),
+        };
+        async move { client.note(request).await }
+    });
+    question.quorum(|reply| reply.noted).await.0
+}
+
+/// Asks a quorum for its notes. Returns `None` if too few members answer or support the question.
+///
+/// This member must lead in `term` and have applied an entry of it.
+pub(super) async fn recall(member: &Arc<MemberContext>, term: u64) -> Option<Recalled> {
+    let (memory_here, reigns) = member.leases.recall(term, Instant::now())?;
+    let index = member.raft.applied_index();
+    let question = ask_others(member, |mut client, to| {
+        let request = LeaseRecallRequest {
+            address: Some(member.address(to)),
+            term,
+            index,
+        };
+        async move { client.recall(request).await }
+    });
+    let (outcome, replies) = question.quorum(|reply| reply.known).await;
+    if outcome != Noted::Yes {
+        return None;
+    }
+    let now = Instant::now();
+    let mut last_noted = replies.iter().map(|reply| reply.noted);
+    Some(Recalled {
+        is_whole: reigns.follows(reigns.noted) || last_noted.any(|term| reigns.follows(term)),
+        memories: replies
+            .iter()
+            .map(|reply| Memory::heard(reply, now))
+            .chain([Memory::heard(&memory_here, now)])
+            .collect(),
+    })
+}
+
+/// Declares in the log if a quorum notes the renewals of the leader of `term`.
+pub(super) async fn declare(member: &MemberContext, term: u64, renewals: Renewals) -> Result<()> {
+    let checkpoint = LeaseCheckpoint {
+        term,
+        renewals: renewals.into(),
+        ..LeaseCheckpoint::default()
+    };
+    let declared = member.propose(command::Request::LeaseCheckpoint(checkpoint));
+    declared.await.map(drop)
+}
+
+type ReplyResult<T> = std::result::Result<Response<T>, Status>;
+
+/// A question to the other voters.
+struct Question<T> {
+    /// Number of voters that must agree.
+    needed: usize,
+    answers: FuturesUnordered<oneshot::Receiver<ReplyResult<T>>>,
+}
+
+/// Asks the other voters. Leaves out those without a connection if the rest is enough for a quorum.
+///
+/// Each request goes on after a quorum has answered, because every further member that has the
+/// notes helps a later leader.
+fn ask_others<T, A>(member: &MemberContext, ask: impl Fn(Client, u64) -> A) -> Question<T>
+where
+    T: Send + 'static,
+    A: Future<Output = ReplyResult<T>> + Send + 'static,
+{
+    let mut voters = member.raft.subscribe().borrow().voters.clone();
+    let needed = voters.len() / 2;
+    voters.retain(|voter| *voter != member.member_id);
+    let is_reached = |voter: &u64| member.node.connected_since(*voter).is_some();
+    if voters.iter().copied().filter(is_reached).count() >= needed {
+        voters.retain(is_reached);
+    }
+    let answers = FuturesUnordered::new();
+    for to in voters {
+        let Some(client) = lease_link::client(&member.node, to) else {
+            continue;
+        };
+        let asking = ask(client, to);
+        let (sender, receiver) = oneshot::channel();
+        tasks::spawn_on(member.lease_link.runtime(), async move {
+            if let Ok(answer) = tokio::time::timeout(limits::LEASE_NOTE_WAIT, asking).await {
+                // The caller may have had enough answers.
+                let _late = sender.send(answer);
+            }
+        });
+        answers.push(receiver);
+    }
+    Question { needed, answers }
+}
+
+impl<T> Question<T> {
+    /// Waits until a quorum has agreed, this member included, or cannot agree any more.
+    async fn quorum(mut self, agrees: impl Fn(&T) -> bool) -> (Noted, Vec<T>) {
+        let mut replies = Vec::new();
+        let mut unsupported = 0;
+        while replies.len() < self.needed {
+            match self.answers.next().await {
+                Some(Ok(Ok(reply))) if agrees(reply.get_ref()) => replies.push(reply.into_inner()),
+                Some(Ok(Err(status))) if status.code() == Code::Unimplemented => unsupported += 1,
+                Some(_) => {}
+                None if replies.len() + unsupported >= self.needed => {
+                    return (Noted::Unsupported, replies);
+                }
+                None => return (Noted::No, replies),
+            }
+        }
+        (Noted::Yes, replies)
+    }
+}

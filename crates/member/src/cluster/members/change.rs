@@ -1,0 +1,84 @@
+//! Sends a change of the membership from the member that a client asked to the leader.
+
+use std::sync::Arc;
+
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::Member;
+use kvd_base::clock::unix_seconds;
+use kvd_raft::Change;
+use kvd_state::apply;
+use kvd_state::datadir::identity;
+use kvd_state::error::{Error, Result};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::leader::{Done, as_leader, check_quorum};
+use super::rules::VOTE_PATIENCE;
+use super::service;
+use crate::limits;
+use crate::replica::context::MemberContext;
+use crate::replica::raft_view::RaftView;
+
+/// Returns the record of a member to add. As in etcd, its ID is a hash of the URLs and the time.
+pub fn added(peer_urls: Vec<String>, voter: bool) -> kvd_raft::Member {
+    let seconds = unix_seconds();
+    kvd_raft::Member {
+        id: identity::member_id(&peer_urls, &seconds.to_string()),
+        name: String::new(),
+        peer_urls,
+        voter,
+    }
+}
+
+/// Has the leader make a change. Returns the new members once this member has applied the change.
+///
+/// Errors: etcd's refusals; [`WireError::Timeout`] if there is no leader or no quorum for as long
+/// as a request may take. After a timeout, a lost connection or a lost leader the change may take
+/// effect later.
+pub async fn change(member: &Arc<MemberContext>, change: Change) -> Result<Vec<Member>> {
+    let members = apply::members(&member.store)?;
+    // Only the leader knows how much of the log a learner has, so it alone judges a promotion.
+    if !matches!(change, Change::Promote(_)) {
+        check_quorum(member, &members, &change)?;
+    }
+    let deadline = Instant::now() + member.config.request_timeout();
+    match timeout_at(deadline, through_leader(member, &change)).await {
+        Ok(done) => Ok(done?.members),
+        Err(_) => Err(WireError::Timeout.into()),
+    }
+}
+
+async fn through_leader(member: &Arc<MemberContext>, change: &Change) -> Result<Done> {
+    let mut status = member.raft.subscribe();
+    loop {
+        let leader = match status.wait_for(|status| status.leader.is_some()).await {
+            Ok(status) => status.leader.unwrap_or(0),
+            Err(_) => return Err(WireError::ServerStopped.into()),
+        };
+        let outcome = if leader == member.member_id {
+            as_leader(member, change).await
+        } else {
+            service::ask(&member.node, leader, change).await
+        };
+        match outcome {
+            // Nothing was done, and another member leads or soon will.
+            Err(Error::Wire(WireError::NotLeader)) => sleep(limits::CHANGE_PAUSE).await,
+            Ok(done) if leader != member.member_id => {
+                seen_here(&member.raft, done.index).await;
+                return Ok(done);
+            }
+            other => return other,
+        }
+    }
+}
+
+/// Waits until this member has applied a change, so that the client sees it here. A removed member
+/// never applies its own removal.
+async fn seen_here(raft: &RaftView, index: u64) {
+    let mut status = raft.subscribe();
+    tokio::select! {
+        // If the member stops, the caller gets the leader's answer all the same.
+        applied = raft.wait_applied(index) => drop(applied),
+        removed = status.wait_for(|status| status.removed) => drop(removed),
+        () = sleep(VOTE_PATIENCE) => {}
+    }
+}

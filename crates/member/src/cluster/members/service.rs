@@ -1,0 +1,72 @@
+//! Passes changes of the membership to the leader, over the peer port. `Members` in
+//! `proto/peer.proto` is the whole protocol.
+
+use kvd_api::error::WireError;
+use kvd_api::pb::kvdpeerpb as pb;
+use kvd_api::pb::kvdpeerpb::member_change_request::Change as Message;
+use kvd_api::pb::kvdpeerpb::members_client::MembersClient;
+use kvd_raft::Change;
+use kvd_raft::Node;
+use kvd_state::error::{Error, Result};
+
+use super::leader::Done;
+
+/// Asks `leader` to make a change.
+///
+/// Errors: [`WireError::NotLeader`] if nothing was done and another try may help; the leader's own
+/// errors; [`WireError::TimeoutDueToConnectionLost`] if the answer was lost.
+pub(super) async fn ask(node: &Node, leader: u64, change: &Change) -> Result<Done> {
+    let Some(peer) = node.peer(leader) else {
+        return Err(WireError::NotLeader.into());
+    };
+    let mut client = MembersClient::new(peer);
+    let request = pb::MemberChangeRequest {
+        change: Some(to_message(change)),
+    };
+    match client.change(request).await {
+        Ok(reply) => {
+            let reply = reply.into_inner();
+            Ok(Done {
+                index: reply.index,
+                members: reply.members,
+            })
+        }
+        Err(status) if kvd_raft::was_not_sent(&status) => Err(WireError::NotLeader.into()),
+        Err(status) => Err(match WireError::of(&status) {
+            Some(error) => error.into(),
+            None if std::error::Error::source(&status).is_some() => {
+                tracing::warn!(error = %status, "lost the leader's response to a membership change");
+                WireError::TimeoutDueToConnectionLost.into()
+            }
+            None => Error::Peer(Box::new(status)),
+        }),
+    }
+}
+
+fn to_message(change: &Change) -> Message {
+    match change.clone() {
+        Change::Add(member) => Message::Add(pb::MemberAdd {
+            id: member.id,
+            peer_urls: member.peer_urls,
+            learner: !member.voter,
+        }),
+        Change::Promote(id) => Message::Promote(id),
+        Change::Remove(id) => Message::Remove(id),
+        Change::Update { id, peer_urls } => Message::Update(pb::MemberUpdate { id, peer_urls }),
+    }
+}
+
+/// Converts a peer's message to the membership change that it requests.
+pub fn from_message(message: Message) -> Change {
+    match message {
+        Message::Add(add) => Change::Add(kvd_raft::Member {
+            id: add.id,
+            name: String::new(),
+            peer_urls: add.peer_urls,
+            voter: !add.learner,
+        }),
+        Message::Promote(id) => Change::Promote(id),
+        Message::Remove(id) => Change::Remove(id),
+        Message::Update(pb::MemberUpdate { id, peer_urls }) => Change::Update { id, peer_urls },
+    }
+}

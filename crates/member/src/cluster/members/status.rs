@@ -1,0 +1,170 @@
+//! The status of all members.
+//!
+//! A page or a command may reach only one member and wants to know about all. So each member
+//! answers the others over the peer port; `Standing` in `proto/peer.proto` is the whole protocol.
+
+use std::sync::Arc;
+
+use kvd_api::PROTOCOL_LEVEL;
+use kvd_api::pb::etcdserverpb::Member;
+use kvd_api::pb::kvdpb::{Inspection, Timing};
+use kvd_api::pb::kvdpeerpb::standing_client::StandingClient;
+use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
+use kvd_api::standing::{MemberStatus, Standing};
+use kvd_base::clock::unix_time;
+use kvd_base::tasks;
+use kvd_raft::Node;
+use kvd_state::apply;
+use kvd_state::error::Result;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::limits;
+use crate::replica::context::MemberContext;
+use crate::replica::status::status;
+
+/// Asks all members for their status. The list is in order of ID. A member that does not answer
+/// within [`limits::STANDING_TIMEOUT`] is in it with the reason.
+///
+/// Errors: those of reading this member's own records.
+pub async fn standings(member: &MemberContext) -> Result<Arc<[Standing]>> {
+    let request = StandingRequest::default();
+    member.standings.get(ask_all(member, request)).await
+}
+
+/// As [`standings`], but never returns an earlier answer.
+pub async fn ask_all(member: &MemberContext, request: StandingRequest) -> Result<Arc<[Standing]>> {
+    let members = apply::members(&member.store)?;
+    let standings = members
+        .into_iter()
+        .map(|record| ask(member, record, request));
+    Ok(tasks::join_all(standings).await.into())
+}
+
+/// Asks a member again and again, until `is_reached` accepts its status. `None` stands for no answer.
+pub async fn ask_until(
+    member: &MemberContext,
+    id: u64,
+    is_reached: impl Fn(Option<MemberStatus>) -> bool,
+) {
+    while !is_reached(reply_of(member, id, StandingRequest::default()).await.ok()) {
+        tokio::time::sleep(limits::CHANGE_PAUSE).await;
+    }
+}
+
+/// Asks one member for its status.
+async fn ask(member: &MemberContext, record: Member, request: StandingRequest) -> Standing {
+    let began = unix_time();
+    let answer = reply_of(member, record.id, request).await;
+    Standing {
+        lacks_vote: member.status().learners.contains(&record.id),
+        member: record,
+        answer,
+        asked: began..unix_time(),
+    }
+}
+
+/// Asks one member for its status, conditions and metrics.
+pub async fn inspect(member: &MemberContext, id: u64) -> Inspection {
+    let request = StandingRequest {
+        with_metrics: true,
+        ..StandingRequest::default()
+    };
+    let record = Member {
+        id,
+        ..Member::default()
+    };
+    ask(member, record, request).await.into_inspection()
+}
+
+/// Asks all members for the history of their metrics. Each has its `history`, or the `failure` to get it.
+///
+/// Errors: those of reading this member's own records.
+pub async fn histories(member: &MemberContext) -> Result<Vec<Value>> {
+    let request = StandingRequest {
+        with_history: true,
+        ..StandingRequest::default()
+    };
+    let members = apply::members(&member.store)?;
+    let histories = members.into_iter().map(|record| async move {
+        let mut entry = json!({ "id": format!("{:x}", record.id), "name": record.name });
+        let reply = reply_of(member, record.id, request).await;
+        match reply.map(|reply| serde_json::from_str(&reply.history)) {
+            Ok(Ok(history)) => entry["history"] = history,
+            Ok(Err(_)) => entry["failure"] = json!("its version keeps no history"),
+            Err(failure) => entry["failure"] = json!(failure),
+        }
+        entry
+    });
+    Ok(tasks::join_all(histories).await)
+}
+
+async fn reply_of(
+    member: &MemberContext,
+    id: u64,
+    request: StandingRequest,
+) -> std::result::Result<StandingReply, String> {
+    if id == member.member_id {
+        return own_reply(member, request).map_err(|error| error.to_string());
+    }
+    let peer = member.node.peer(id).ok_or("not known as a peer")?;
+    let mut client = StandingClient::new(peer);
+    let asking = client.tell(request);
+    match tokio::time::timeout(limits::STANDING_TIMEOUT, asking).await {
+        Ok(Ok(reply)) => Ok(reply.into_inner()),
+        Ok(Err(status)) => Err(explain(&status)),
+        Err(_) => Err("no answer in time".to_owned()),
+    }
+}
+
+/// Answers a request for this member's status.
+pub fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<StandingReply> {
+    let mut reply = StandingReply {
+        status: Some(status(member)?),
+        kvd_version: member.config.version.to_owned(),
+        received_percent: member.node.received_percent(),
+        protocol_level: PROTOCOL_LEVEL,
+        finalizes_in_seconds: member.finalizes_in().map(|time| time.as_secs()),
+        conditions: member.conditions(),
+        timing: Some(Timing {
+            clock_ms: unix_time().as_millis() as u64,
+            heartbeat_interval_ms: member.config.heartbeat_interval.as_millis() as u64,
+            election_timeout_ms: member.config.election_timeout.as_millis() as u64,
+        }),
+        unreached_ids: unreached_ids(member.member_id, &member.node),
+        ..StandingReply::default()
+    };
+    if request.with_metrics {
+        reply.metrics = member.metrics_text();
+    }
+    if request.with_history {
+        reply.history = member.metrics_history().to_string();
+    }
+    for reporter in member.reporters.all() {
+        reporter.add_standing(&mut reply);
+    }
+    if let Some(upstream) = member.upstream.get().filter(|_| request.with_renewals) {
+        reply.forwarded_renewals = upstream.forwarded_renewals();
+    }
+    Ok(reply)
+}
+
+fn unreached_ids(own_id: u64, node: &Node) -> Vec<u64> {
+    let status = node.status().borrow().clone();
+    let ids = status.voters.iter().chain(&status.learners).copied();
+    ids.filter(|id| *id != own_id)
+        .filter(|id| node.connected_since(*id).is_none() || node.has_blocked_connection(*id))
+        .collect()
+}
+
+/// Returns the reason for a missing answer, without the words of the layers in between.
+fn explain(status: &Status) -> String {
+    if kvd_raft::was_not_sent(status) {
+        return "cannot connect".to_owned();
+    }
+    // Until it has joined, a member serves only plain HTTP on its peer port.
+    if status.message().contains("404 Not Found") {
+        return kvd_api::error::NotServing::NotJoined.message().to_owned();
+    }
+    status.message().to_owned()
+}

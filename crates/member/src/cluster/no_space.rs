@@ -1,0 +1,228 @@
+//! Raises the alarm NOSPACE if a disk or the index gets full although no client writes to this member, and
+//! disarms it when there is room again.
+//!
+//! A member disarms only an alarm that it has raised itself. The leader also does so for members that were
+//! removed. There is room when, for 2 s, store and index are below 90 % of their limits, and each disk has
+//! 1.25 times its reserve free.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use kvd_api::pb::etcdserverpb::AlarmType;
+use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdcommandpb::{Alarm, Shortage};
+use kvd_mvcc::Store;
+use kvd_state::apply;
+use kvd_state::error::Result;
+use kvd_telemetry::metrics::recent_private_bytes;
+
+use crate::replica::context::MemberContext;
+use crate::replica::full::Full;
+use crate::replica::off_thread::off_thread;
+
+/// Time between two checks.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Time for which a disk must be nearly full before this task raises the alarm. A received snapshot
+/// takes the room of two stores for a while.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Time between two warnings.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// Time for which there must be room before the alarm is disarmed.
+const SETTLING: Duration = Duration::from_secs(2);
+/// Part of the quota, and of the memory for the index, below which there is room.
+const ROOM_PERCENT: u64 = 90;
+/// Part of the memory for the index above which deleted keys may be excused.
+const EXCUSED_PERCENT: u64 = 80;
+/// Part of its reserve that a disk with room has free.
+const RESERVE_PERCENT: u64 = 125;
+/// Time between two measurements of the index, relative to the time that one takes.
+const INDEX_PAUSE: u32 = 20;
+
+/// Watches the member's room until the task is cancelled.
+pub async fn run(member: Arc<MemberContext>) {
+    let mut ticks = kvd_raft::ticks::ticks(INTERVAL);
+    let mut monitor = Monitor::default();
+    loop {
+        ticks.tick().await;
+        member.end_overdraft_if_within_quota();
+        monitor.free_compaction(&member);
+        let disks = monitor.check_disks(&member).await;
+        let index = monitor.check_index(&member).await;
+        let disarmed = monitor.disarm_if_room(&member).await;
+        if let Err(error) = disks.and(index).and(disarmed) {
+            tracing::debug!(%error, "the NOSPACE alarm could not be changed; trying again");
+        }
+    }
+}
+
+#[derive(Default)]
+struct Monitor {
+    disk_full_since: Option<Instant>,
+    last_logged: Option<Instant>,
+    /// The memory of the index, or an upper bound.
+    index_bytes: u64,
+    index_due: Option<Instant>,
+    /// A compacted revision, and the bytes of deleted keys that do not count until the next one.
+    excused: (i64, u64),
+    room_since: Option<Instant>,
+    /// The last compacted revision for which transfers were cancelled.
+    cancelled_for: i64,
+}
+
+impl Monitor {
+    /// Cancels the transfers that hold back an urgent compaction. Those that begin later do not hold it back.
+    fn free_compaction(&mut self, member: &MemberContext) {
+        let compacted = member.store.compacted_revision();
+        if self.cancelled_for != compacted && member.needs_compaction_now() {
+            self.cancelled_for = compacted;
+            member.node.cancel_transfers();
+        }
+    }
+
+    async fn check_disks(&mut self, member: &MemberContext) -> Result<()> {
+        let Some(room) = member.space.measure(member.store.waiting_bytes()) else {
+            member.space.hold();
+            self.disk_full_since = None;
+            return Ok(());
+        };
+        let since = self.disk_full_since.get_or_insert_with(Instant::now);
+        if since.elapsed() < PATIENCE {
+            return Ok(());
+        }
+        if !member.can_be_spared() {
+            return member.raise_no_space(&Full::Disk(room), 0).await;
+        }
+        if (self.last_logged).is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            self.last_logged = Some(Instant::now());
+            tracing::warn!(
+                disk = %room.path.display(),
+                free = room.free,
+                reserve = room.reserve,
+                "the disk is nearly full: this member will stop, and the others will continue without it. \
+                 Free some space or enlarge the disk"
+            );
+        }
+        Ok(())
+    }
+
+    /// Measuring the index visits every key, so it is left out while the whole process is small enough.
+    async fn check_index(&mut self, member: &MemberContext) -> Result<()> {
+        let bytes_max = member.config.index_bytes_max();
+        let process_bytes = recent_private_bytes();
+        if has_margin(process_bytes, bytes_max) {
+            self.index_bytes = process_bytes;
+        } else if self.index_due.is_none_or(|due| Instant::now() >= due) {
+            let is_behind = member.can_be_spared() && member.store.is_compacting();
+            let bytes = self.measure_index(&member.store, bytes_max).await?;
+            if bytes > bytes_max && self.index_bytes <= bytes_max {
+                // A follower that replays old entries has keys that later compactions remove.
+                let compacted = member.store.compacted_revision();
+                member.read_barrier().await?;
+                if is_behind || member.store.compacted_revision() != compacted {
+                    return Ok(());
+                }
+            }
+            self.index_bytes = bytes;
+        }
+        let is_tight = !has_margin(self.index_bytes, bytes_max);
+        member
+            .requests
+            .index_is_tight
+            .store(is_tight, Ordering::Relaxed);
+        let is_full = self.index_bytes > bytes_max;
+        member
+            .requests
+            .index_is_full
+            .store(is_full, Ordering::Relaxed);
+        if is_full {
+            member.raise_no_space(&Full::Index, 0).await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the memory of the index that counts.
+    ///
+    /// A compaction keeps the keys that its own revision has deleted, and the next one needs a write. So
+    /// until then they are excused as far as it takes to get the margin.
+    async fn measure_index(&mut self, store: &Store, bytes_max: u64) -> Result<u64> {
+        let started = Instant::now();
+        let compacted = store.compacted_revision();
+        let is_compacted = !store.is_compacting();
+        let (existing, deleted) = off_thread(store, |store| Ok(store.index_bytes())).await?;
+        self.index_due = Some(Instant::now() + started.elapsed() * INDEX_PAUSE);
+        let bytes = existing + deleted;
+        if is_compacted && store.current_revision() == compacted {
+            let excess = bytes.saturating_sub(bytes_max / 100 * EXCUSED_PERCENT);
+            self.excused = (compacted, excess);
+        }
+        Ok(match self.excused {
+            (revision, excess) if revision == compacted => bytes - excess.min(deleted),
+            _ => bytes,
+        })
+    }
+
+    async fn disarm_if_room(&mut self, member: &MemberContext) -> Result<()> {
+        if self.needless_alarm(member).is_none() {
+            self.room_since = None;
+            return Ok(());
+        }
+        if self.room_since.get_or_insert_with(Instant::now).elapsed() < SETTLING {
+            return Ok(());
+        }
+        // An operator may have raised the alarm in an entry that this member has not applied.
+        member.read_barrier().await?;
+        let Some(member_id) = self.needless_alarm(member) else {
+            return Ok(());
+        };
+        let alarm = Alarm {
+            action: AlarmAction::Deactivate as i32,
+            member_id,
+            alarm: AlarmType::Nospace as i32,
+            shortage: None,
+        };
+        member.propose(Request::Alarm(alarm)).await?;
+        let member_id = format!("{member_id:x}");
+        let size = member.store.size();
+        tracing::info!(
+            member_id,
+            size,
+            "space is available again: disarmed NOSPACE"
+        );
+        Ok(())
+    }
+
+    /// Returns the member ID of an alarm that this member may disarm.
+    fn needless_alarm(&self, member: &MemberContext) -> Option<u64> {
+        let alarms = member.alarms.list(AlarmType::Nospace);
+        let mut ids = alarms.iter().map(|it| it.member_id).filter(|id| {
+            *id == member.member_id
+                || (member.raft.is_leader() && apply::is_removed(&member.store, *id))
+        });
+        ids.find(|id| {
+            member.config.disarms_no_space
+                && apply::shortage(&member.store, *id).is_some_and(|it| self.has_room(member, it))
+        })
+    }
+
+    fn has_room(&self, member: &MemberContext, shortage: Shortage) -> bool {
+        // A long write raises the alarm in a store that has the margin. Without a compaction, that write
+        // must fit too.
+        let size = if member.store.compacted_revision() > shortage.compacted_revision {
+            member.store.size()
+        } else {
+            member.store.size().saturating_add(shortage.refused_bytes)
+        };
+        let quota = u64::try_from(member.config.quota()).unwrap_or(u64::MAX);
+        has_margin(member.counted_bytes(size), quota)
+            && has_margin(self.index_bytes, member.config.index_bytes_max())
+            && self.disk_full_since.is_none()
+            && (member.space.has_less_than(RESERVE_PERCENT)).is_ok_and(|is_short| !is_short)
+    }
+}
+
+fn has_margin(bytes: u64, limit: u64) -> bool {
+    bytes < limit / 100 * ROOM_PERCENT
+}

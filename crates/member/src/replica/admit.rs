@@ -1,0 +1,104 @@
+//! Admits the commands of clients: checks permission, quota and alarms, by the command's row.
+
+use kvd_api::error::WireError;
+use kvd_api::folders::prefix_end;
+use kvd_api::pb::etcdserverpb::AlarmType;
+use kvd_api::pb::kvdcommandpb::command;
+use kvd_state::apply::commands::{self, Scope};
+use kvd_state::apply::{Reply, Work};
+use kvd_state::auth::{Caller, View};
+use kvd_state::error::{Error, Result};
+
+use super::context::MemberContext;
+use crate::admission::ClientId;
+
+impl MemberContext {
+    /// Admits a client's command and has the owner of the data carry it out. Applying it checks the caller's
+    /// permission again. It waits for the turn of `client`. `form` is the result of validating the request.
+    ///
+    /// Errors: in etcd's order, those of `form`, the permission, the quota and the alarms; those of
+    /// [`MemberContext::propose`] and of the upstream.
+    pub async fn submit(
+        &self,
+        client: ClientId,
+        caller: Option<Caller>,
+        request: command::Request,
+        form: Result<(), WireError>,
+    ) -> Result<Reply> {
+        // Checked before the quota, so that a caller without permission cannot raise the alarm.
+        let permit = |view: &View| commands::permit(view, &*self.leases, &request, caller.as_ref());
+        if let Err(refusal) = self.authorize(permit).await {
+            // As in etcd, a malformed request gets that error first.
+            form?;
+            return Err(refusal);
+        }
+        let cost = commands::cost(&request);
+        // An upstream has a quota and alarms of its own.
+        let grows_store = cost > 0 && self.upstream.is_data_ours();
+        if grows_store {
+            self.check_quota(cost).await?;
+        }
+        form?;
+        if grows_store {
+            self.check_alarms()?;
+        }
+        self.check_reachable()?;
+        let is_heavy =
+            matches!(
+                request,
+                command::Request::DeleteRange(_) | command::Request::Txn(_)
+            ) && !commands::is_small(&self.store, &self.leases, &request, &mut Work::new(false));
+        let window = &self.requests.window;
+        let (turn, _round_trip) = window
+            .enter(
+                client,
+                request.encoded_len(),
+                is_heavy,
+                self.config.request_timeout(),
+            )
+            .await?;
+        match self.upstream.get() {
+            Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
+                upstream.write(caller, request).await
+            }
+            _ => {
+                let reply = self
+                    .propose_in_turn(caller.clone(), request, Some(turn))
+                    .await;
+                reply.map_err(|error| self.hide_quota(caller.as_ref(), error))
+            }
+        }
+    }
+
+    /// Takes the prefix and its usage out of a refusal, unless the caller may read all keys of the prefix.
+    fn hide_quota(&self, caller: Option<&Caller>, mut error: Error) -> Error {
+        if let Error::OverQuota { prefix, reason } = &mut error
+            && !self.may_read_prefix(caller, prefix)
+        {
+            "a quota of keys that this user may not read is full".clone_into(reason);
+        }
+        error
+    }
+
+    /// Returns true if the caller may read all keys of `prefix`, and so may see its quota.
+    pub fn may_read_prefix(&self, caller: Option<&Caller>, prefix: &[u8]) -> bool {
+        let caller = caller.map(|caller| Caller::lasting(caller.user.clone()));
+        let view = self.auth.view();
+        view.read(caller.as_ref(), prefix, &prefix_end(prefix))
+            .is_ok()
+    }
+
+    /// Refuses a request while an alarm is active. Applying it would refuse it too, but only after it has
+    /// filled the log.
+    ///
+    /// Errors: [`WireError::CorruptCluster`], [`WireError::NoSpace`].
+    fn check_alarms(&self) -> Result<()> {
+        if self.alarms.is_active(AlarmType::Corrupt) {
+            return Err(WireError::CorruptCluster.into());
+        }
+        if self.alarms.is_active(AlarmType::Nospace) {
+            return Err(WireError::NoSpace.into());
+        }
+        Ok(())
+    }
+}

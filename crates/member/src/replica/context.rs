@@ -1,0 +1,491 @@
+//! The context that services and background tasks share: proposals, the read barrier, and access to
+//! the state.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use bytes::Bytes;
+use kvd_api::error::{WireError, peer_malformed, peer_refused};
+use kvd_api::pb::etcdserverpb::ResponseHeader;
+use kvd_api::pb::kvdcommandpb::{self, Command, command};
+use kvd_api::pb::kvdpeerpb::LeaseAddress;
+use kvd_base::clock::unix_seconds;
+use kvd_mvcc::Store;
+use kvd_raft::{Node, Status, ticks};
+use kvd_state::apply::commands::{self, Durations, Row, Scope};
+use kvd_state::apply::{Alarms, Reply};
+use kvd_state::auth::{Auth, Caller, Credentials, Unidentified, Verdict, View};
+use kvd_state::config::Config;
+use kvd_state::datadir::identity::Identity;
+use kvd_state::datadir::space::Space;
+use kvd_state::error::{Error, Result};
+use kvd_state::leases::Leases;
+use kvd_state::rate_limits::RateLimits;
+use kvd_telemetry::audit::Audit;
+use kvd_telemetry::busiest::Busiest;
+use kvd_telemetry::metrics::{Metrics, recent_private_bytes};
+use kvd_telemetry::traces;
+use prost::Message;
+use tokio::sync::watch;
+
+use crate::admission::budget::Budget;
+use crate::admission::passwords::Passwords;
+use crate::admission::rate_limiter::RateLimiter;
+use crate::admission::refusal::Overload;
+use crate::admission::window::WriteWindow;
+use crate::admission::{Turn, Turns};
+use crate::limits;
+use crate::replica::clock::Clock;
+use crate::replica::health::Reporters;
+use crate::replica::leaderless::Leaderless;
+use crate::replica::lease_link::LeaseLink;
+use crate::replica::protocol::LevelRequests;
+use crate::replica::raft_view::RaftView;
+use crate::replica::standings::Standings;
+use crate::replica::tie::Tie;
+use crate::replica::upstream::UpstreamLink;
+use crate::replica::waiters::Waiters;
+
+/// Gives services and tasks access to the member. All connections share one.
+pub struct MemberContext {
+    /// The settings.
+    pub config: Config,
+    /// The cluster's ID.
+    pub cluster_id: u64,
+    /// This member's ID.
+    pub member_id: u64,
+    /// The store's read side.
+    pub store: Store,
+    /// Consensus.
+    pub node: Node,
+    /// This member's role and progress in it.
+    pub raft: RaftView,
+    /// The active alarms.
+    pub alarms: Arc<Alarms>,
+    /// The leases.
+    pub leases: Arc<Leases>,
+    /// Users, roles and tokens.
+    pub auth: Arc<Auth>,
+    /// The rate limits of clients.
+    pub rate_limiter: Arc<RateLimiter>,
+    /// The audit log.
+    pub audit: Audit,
+    /// The memory for long requests and answers.
+    pub budget: Arc<Budget>,
+    /// The counts by prefix, user and address.
+    pub busiest: Arc<Busiest>,
+    /// The metrics.
+    pub metrics: Arc<Metrics>,
+    /// The disks.
+    pub space: Space,
+    /// The cluster that may own the data instead of this one.
+    pub upstream: UpstreamLink,
+    /// The parts above the core that add to the member's reports.
+    pub reporters: Reporters,
+    /// The requests for a higher protocol level.
+    pub(crate) level_requests: LevelRequests,
+    /// Questions to other members about leases.
+    pub(crate) lease_link: LeaseLink,
+    /// The last status of all members.
+    pub(crate) standings: Standings,
+    /// The time for which this member has known no leader.
+    pub leaderless: Leaderless,
+    /// Locked during a change of the membership that this member makes as leader.
+    pub(crate) changes: tokio::sync::Mutex<()>,
+    /// Set while members have different data and no majority decides which is right.
+    pub tie: Tie,
+    /// The queues that requests wait in.
+    pub requests: Requests,
+}
+
+/// The opened components that a [`MemberContext`] is built from.
+pub struct MemberParts {
+    /// The settings.
+    pub config: Config,
+    /// The IDs of the cluster and of this member.
+    pub identity: Identity,
+    /// True if this start founds the cluster.
+    pub is_founder: bool,
+    /// The store's read side.
+    pub store: Store,
+    /// Consensus.
+    pub node: Node,
+    /// The applied index, which the applier updates.
+    pub applied: watch::Receiver<u64>,
+    /// The pending requests, which the applier answers.
+    pub waiters: Arc<Waiters>,
+    /// The active alarms.
+    pub alarms: Arc<Alarms>,
+    /// The leases.
+    pub leases: Arc<Leases>,
+    /// Users, roles and tokens.
+    pub auth: Arc<Auth>,
+    /// The replicated rate limits.
+    pub rate_limits: Arc<RateLimits>,
+    /// The audit log.
+    pub audit: Audit,
+    /// The metrics.
+    pub metrics: Arc<Metrics>,
+    /// The disks.
+    pub space: Space,
+    /// The cluster that may own the data instead of this one.
+    pub upstream: UpstreamLink,
+}
+
+/// The way of requests through the log.
+pub struct Requests {
+    /// True while writes are refused because the index takes more memory than it may.
+    pub(crate) index_is_full: AtomicBool,
+    /// True while the index is near that size, or above it.
+    pub(crate) index_is_tight: AtomicBool,
+    /// True from the start, or a write above the quota during a compaction, until the store is within it.
+    pub(super) is_overdrawn: AtomicBool,
+    /// The requests that wait for their result.
+    waiters: Arc<Waiters>,
+    /// The proposals of clients that are in flight.
+    pub(crate) window: WriteWindow,
+    /// The turns of hashes, and of the layouts of snapshots.
+    pub(crate) scans: Arc<Turns>,
+    /// Lets one defragmentation run at a time.
+    pub defragmentations: Arc<Turns>,
+    /// Hashes and verifies passwords.
+    pub passwords: Passwords,
+    clock: Clock,
+    durations: Durations,
+    /// True when new requests are refused.
+    is_stopped: AtomicBool,
+    /// Set when streams must end.
+    stopping: watch::Sender<bool>,
+}
+
+impl Requests {
+    fn new(waiters: Arc<Waiters>, metrics: &Metrics, bcrypt_cost: u32) -> Requests {
+        Requests {
+            index_is_full: AtomicBool::new(false),
+            index_is_tight: AtomicBool::new(false),
+            is_overdrawn: AtomicBool::new(true),
+            waiters,
+            window: WriteWindow::new(),
+            scans: Turns::new(limits::HASHES_AT_ONCE),
+            defragmentations: Turns::new(1),
+            passwords: Passwords::new(bcrypt_cost),
+            clock: Clock::default(),
+            durations: Durations::new(|name| metrics.request_outcomes(name)),
+            is_stopped: AtomicBool::new(false),
+            stopping: watch::Sender::new(false),
+        }
+    }
+}
+
+impl MemberContext {
+    /// Builds the context of a member whose store is open and whose consensus is running.
+    pub fn new(parts: MemberParts) -> MemberContext {
+        let config = parts.config;
+        MemberContext {
+            raft: RaftView::new(&parts.node, parts.applied),
+            rate_limiter: RateLimiter::new(parts.rate_limits, &parts.metrics),
+            requests: Requests::new(parts.waiters, &parts.metrics, config.auth.bcrypt_cost),
+            budget: Budget::new(
+                config.memory_limit,
+                config.memory_available,
+                recent_private_bytes,
+            ),
+            upstream: parts.upstream,
+            cluster_id: parts.identity.cluster_id,
+            member_id: parts.identity.member_id,
+            busiest: Arc::default(),
+            lease_link: LeaseLink::new(),
+            standings: Standings::default(),
+            reporters: Reporters::default(),
+            level_requests: LevelRequests::new(parts.is_founder),
+            leaderless: Leaderless::new(),
+            changes: tokio::sync::Mutex::default(),
+            tie: Tie::default(),
+            config,
+            store: parts.store,
+            node: parts.node,
+            alarms: parts.alarms,
+            leases: parts.leases,
+            auth: parts.auth,
+            audit: parts.audit,
+            space: parts.space,
+            metrics: parts.metrics,
+        }
+    }
+
+    /// Resolves credentials to a user. Returns `None` if auth is disabled or the request carries no
+    /// credentials.
+    ///
+    /// Another member may have issued the token a moment ago. Then this waits until the token is
+    /// known here.
+    ///
+    /// Errors: [`WireError::InvalidAuthToken`].
+    pub async fn identify(&self, credentials: &Credentials) -> Result<Option<Caller>> {
+        if !self.auth.is_enabled() {
+            return Ok(None);
+        }
+        let index = match self.auth.identify(credentials, self.raft.applied_index()) {
+            // The tokens of another cluster name no index of this log.
+            Err(_) if self.upstream.get().is_some() => {
+                Box::pin(self.read_barrier()).await?;
+                self.raft.applied_index()
+            }
+            Err(Unidentified::NotApplied(index)) => index,
+            identified => return Ok(identified?),
+        };
+        let applied =
+            tokio::time::timeout(limits::TOKEN_APPLIED_WAIT, self.raft.wait_applied(index));
+        // Boxed, because every call has room for this. After a timeout the second attempt reports the error.
+        drop(Box::pin(applied).await);
+        Ok(self.auth.identify(credentials, index)?)
+    }
+
+    /// Refuses a request that `check` does not permit. Permits everything if auth is disabled.
+    ///
+    /// Another member may have granted the permission a moment ago. So before it refuses, this
+    /// member applies everything that was acknowledged, and checks again.
+    ///
+    /// Errors: those of `check` and [`MemberContext::read_barrier`].
+    pub async fn authorize(&self, check: impl Fn(&View) -> Verdict) -> Result<()> {
+        if !self.auth.is_enabled() || check(&self.auth.view()).is_ok() {
+            return Ok(());
+        }
+        Box::pin(self.sync_users()).await?;
+        Ok(check(&self.auth.view())?)
+    }
+
+    /// Waits until this member has every change of users and roles that was acknowledged before the call.
+    ///
+    /// Errors: those of [`MemberContext::read_barrier`].
+    pub async fn sync_users(&self) -> Result<()> {
+        self.read_barrier().await?;
+        if let Some(upstream) = self.upstream.get() {
+            upstream.wait_for_users().await;
+        }
+        Ok(())
+    }
+
+    /// Returns a new lease ID. It is positive and unlikely to be in use.
+    pub fn new_lease_id(&self) -> i64 {
+        loop {
+            let id = self.requests.waiters.next_id() & (u64::MAX >> 1);
+            if let Ok(id @ 1..) = i64::try_from(id) {
+                return id;
+            }
+        }
+    }
+
+    /// Returns Raft's status of this member with current indexes.
+    pub fn status(&self) -> Status {
+        self.node.current_status()
+    }
+
+    /// Makes a response header for a store revision. Revision 0 is left out on the wire.
+    pub fn header(&self, revision: i64) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.cluster_id,
+            member_id: self.member_id,
+            revision,
+            raft_term: self.raft.status.borrow().term,
+        }
+    }
+
+    /// Replicates a request of the member itself. Returns the result once this member has applied
+    /// it. Requests of clients go through [`MemberContext::submit`].
+    ///
+    /// Errors: [`WireError::RequestIsTooLarge`] above `--max-request-bytes`;
+    /// [`WireError::TooManyRequests`] if applying lags or the queue is full; [`WireError::Timeout`]
+    /// and [`WireError::LeaderChanged`] if the request may or may not take effect; errors of
+    /// applying it. Source: etcd `server/etcdserver/v3_server.go`,
+    /// `processInternalRaftRequestOnce`.
+    pub async fn propose(&self, request: command::Request) -> Result<Reply> {
+        self.propose_as(None, request).await
+    }
+
+    /// Replicates a request that was admitted for `caller` in this cluster.
+    ///
+    /// Errors: those of [`MemberContext::propose`].
+    pub async fn propose_as(
+        &self,
+        caller: Option<Caller>,
+        request: command::Request,
+    ) -> Result<Reply> {
+        self.propose_in_turn(caller, request, None).await
+    }
+
+    /// Does the same, and keeps `turn` while the request is in flight.
+    pub(super) async fn propose_in_turn(
+        &self,
+        caller: Option<Caller>,
+        request: command::Request,
+        turn: Option<Turn>,
+    ) -> Result<Reply> {
+        if self.is_stopped() {
+            return Err(WireError::ServerStopped.into());
+        }
+        let committed = self.raft.status.borrow().commit_index;
+        if committed > self.raft.applied_index() + limits::APPLY_GAP_MAX {
+            return Err(Overload::Apply.refuse().into());
+        }
+        let row = commands::row(&request);
+        let started = Instant::now();
+        if row.level > 0 {
+            Box::pin(self.require_level(row.name, row.level)).await?;
+        }
+        let result = self.replicate(row, caller, request, turn).await;
+        // An error of applying the request counts as success, because it went through the log.
+        let ok = !matches!(
+            result,
+            Err(Error::Proposal(_) | Error::Wire(WireError::Timeout))
+        );
+        let took = started.elapsed();
+        self.requests.durations.observe(row, ok, took);
+        result
+    }
+
+    /// Sends a request through the log and waits for its result.
+    ///
+    /// Errors: those of [`MemberContext::propose`].
+    async fn replicate(
+        &self,
+        row: &Row,
+        caller: Option<Caller>,
+        request: command::Request,
+        turn: Option<Turn>,
+    ) -> Result<Reply> {
+        let _span = traces::span("raft.propose");
+        // The revisions in the snapshot of an upstream are older than their copy.
+        let time = if row.is_timed && self.upstream.has_complete_data() {
+            (self.requests.clock).stamp(unix_seconds(), self.store.current_revision())
+        } else {
+            0
+        };
+        let (request_id, mut waiting) = self.requests.waiters.register();
+        let command = encode(request_id, caller, time, request);
+        // The limit is for clients. The member's own commands may hold records that an upstream has accepted.
+        if command.len() > self.config.request_bytes_max && row.scope != Scope::Cluster {
+            return Err(WireError::RequestIsTooLarge.into());
+        }
+        let pending = self.metrics.proposal_started();
+        let timeout = self.config.request_timeout();
+        let deadline = Instant::now() + timeout;
+        match self.node.propose(request_id, command, deadline) {
+            Err(kvd_raft::Error::Overloaded) => return Err(Overload::Proposals.refuse().into()),
+            proposed => proposed?,
+        }
+        waiting.keep(turn, deadline);
+        ticks::before_limit();
+        let outcome = tokio::time::timeout(timeout, waiting.result()).await;
+        drop(pending);
+        match outcome {
+            Ok(Err(error @ Error::Proposal(_))) => {
+                self.metrics.proposal_failed();
+                Err(error)
+            }
+            Ok(result) => result,
+            Err(_) => {
+                self.metrics.proposal_failed();
+                Err(WireError::Timeout.into())
+            }
+        }
+    }
+
+    /// Waits until this member has applied everything that any member acknowledged before the call.
+    /// A read after it is linearizable.
+    ///
+    /// Errors: [`WireError::Timeout`], [`WireError::LeaderChanged`], [`WireError::ServerStopped`].
+    /// Source: Raft thesis, section 6.4; etcd `linearizableReadNotify`.
+    pub async fn read_barrier(&self) -> Result<()> {
+        if self.is_stopped() {
+            return Err(WireError::ServerStopped.into());
+        }
+        let _span = traces::span("raft.read_index");
+        let index_here = self.node.own_read_index();
+        if index_here.is_some_and(|index| self.raft.applied_index() >= index) {
+            return Ok(());
+        }
+        let barrier = async {
+            let index = match Box::pin(self.node.read_index()).await {
+                Ok(index) => index,
+                Err(kvd_raft::Error::NoLeader | kvd_raft::Error::Timeout) => {
+                    return Err(WireError::Timeout.into());
+                }
+                Err(kvd_raft::Error::NotLeader { .. }) => {
+                    return Err(WireError::LeaderChanged.into());
+                }
+                Err(error) => return Err(error.into()),
+            };
+            self.raft.wait_applied(index).await
+        };
+        ticks::before_limit();
+        let result = match tokio::time::timeout(self.config.request_timeout(), barrier).await {
+            Ok(result) => result,
+            Err(_) => Err(WireError::Timeout.into()),
+        };
+        match &result {
+            Ok(()) | Err(Error::Wire(WireError::ServerStopped)) => {}
+            Err(Error::Wire(WireError::Timeout)) => self.metrics.slow_read_indexes.inc(),
+            Err(_) => self.metrics.read_indexes_failed.inc(),
+        }
+        result
+    }
+
+    /// Makes the address of a question to member `to`, which refuses one that is meant for another.
+    pub(crate) fn address(&self, to: u64) -> LeaseAddress {
+        LeaseAddress {
+            cluster_id: self.cluster_id,
+            to,
+        }
+    }
+
+    /// Refuses a question that is meant for another member.
+    pub fn check_address(
+        &self,
+        address: Option<&LeaseAddress>,
+    ) -> std::result::Result<(), tonic::Status> {
+        match address {
+            Some(address) if *address == self.address(self.member_id) => Ok(()),
+            Some(_) => Err(peer_refused("a question for another member")),
+            None => Err(peer_malformed("a question that names no receiver")),
+        }
+    }
+
+    /// Refuses new requests with `server stopped` and ends all streams.
+    pub fn stop_accepting(&self) {
+        self.store.stop_watches();
+        self.requests.is_stopped.store(true, Ordering::Release);
+        self.end_streams();
+    }
+
+    /// Ends streams that have no end of their own. Requests go on.
+    pub fn end_streams(&self) {
+        self.requests.stopping.send_replace(true);
+    }
+
+    /// Waits until streams must end.
+    pub async fn stopped(&self) {
+        let mut stopping = self.requests.stopping.subscribe();
+        // `self` has the sender, so this cannot fail.
+        drop(stopping.wait_for(|stopping| *stopping).await);
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.requests.is_stopped.load(Ordering::Acquire)
+    }
+}
+
+fn encode(request_id: u64, caller: Option<Caller>, time: i64, request: command::Request) -> Bytes {
+    Bytes::from(
+        Command {
+            request_id,
+            caller: caller.map(|caller| kvdcommandpb::Caller {
+                user: (*caller.user).to_owned(),
+                auth_revision: caller.revision,
+            }),
+            time,
+            request: Some(request),
+        }
+        .encode_to_vec(),
+    )
+}

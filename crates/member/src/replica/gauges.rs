@@ -1,0 +1,102 @@
+//! Sets the gauges that are read from the member's state when its metrics are requested.
+
+use kvd_base::clock::unix_time;
+use kvd_state::apply;
+
+use super::context::MemberContext;
+
+impl MemberContext {
+    /// Returns all metrics in Prometheus' format.
+    pub fn metrics_text(&self) -> String {
+        self.collect_metrics();
+        self.metrics.render()
+    }
+
+    /// Adds a sample to the history of the metrics.
+    pub fn record_metrics(&self) {
+        self.collect_sizes();
+        self.metrics.record_sample();
+    }
+
+    /// Returns the history of the metrics.
+    pub fn metrics_history(&self) -> serde_json::Value {
+        self.collect_sizes();
+        self.metrics.history()
+    }
+
+    /// Sets the gauges that the history has.
+    fn collect_sizes(&self) {
+        let metrics = &self.metrics;
+        let store = &self.store;
+        metrics.mvcc_db_size.set(gauge(store.size()));
+        metrics.mvcc_db_size_in_use.set(gauge(store.size_in_use()));
+        metrics.debugging_mvcc_keys.set(gauge(store.keys_count()));
+        metrics.leases.set(gauge(self.leases.len() as u64));
+        let watches = store.watch_stats();
+        metrics.debugging_mvcc_watch_stream.set(watches.streams);
+        metrics.debugging_mvcc_watcher.set(watches.watchers);
+        metrics.debugging_mvcc_slow_watcher.set(watches.slow);
+        metrics.debugging_mvcc_pending_events.set(watches.pending);
+    }
+
+    /// Sets the gauges that show the store, the alarms and the conditions.
+    fn collect_metrics(&self) {
+        self.collect_sizes();
+        let metrics = &self.metrics;
+        // The signal for new indexes comes late.
+        metrics.raft_status(&self.raft.subscribe().borrow(), self.member_id);
+        if let Some(last) = self.node.last_entry() {
+            metrics.log_last_index.set(gauge(last.index));
+            metrics.log_last_term.set(gauge(last.term));
+        }
+        let clock = unix_time().as_millis();
+        metrics.clock.set(i64::try_from(clock).unwrap_or(i64::MAX));
+        metrics.quota_backend_bytes.set(self.config.quota());
+        for (metric, time) in [
+            (&metrics.heartbeat_interval, self.config.heartbeat_interval),
+            (&metrics.election_timeout, self.config.election_timeout),
+        ] {
+            metric.set(gauge(time.as_millis() as u64));
+        }
+        metrics
+            .debugging_mvcc_current_revision
+            .set(self.store.current_revision());
+        metrics
+            .debugging_mvcc_compact_revision
+            .set(self.store.compacted_revision());
+        metrics
+            .debugging_auth_revision
+            .set(gauge(self.auth.view().revision()));
+        let lag = self.store.watch_lag();
+        metrics.watch_lag_max.set(lag.max);
+        for (revisions, watchers) in lag.watchers {
+            let lagging = &metrics.watch_lagging;
+            lagging
+                .with_label_values(&[&revisions.to_string()])
+                .set(watchers);
+        }
+        let longest_turn = kvd_raft::longest_turn::get().as_micros();
+        metrics.longest_turn.set(gauge(longest_turn as u64));
+        metrics.client_memory.set(gauge(self.budget.shared()));
+        metrics.set_alarms(&self.alarms.active());
+        metrics
+            .protocol_level
+            .set(apply::protocol_level(&self.store).into());
+        if let Ok(quotas) = apply::quotas(&self.store) {
+            let levels = quotas.iter().flat_map(|quota| quota.levels());
+            let fullest = levels.map(|level| level.percent()).max();
+            metrics.quota_usage_max.set(gauge(fullest.unwrap_or(0)));
+        }
+        for reporter in self.reporters.all() {
+            reporter.collect_metrics();
+        }
+        metrics.set_conditions(&self.conditions());
+        if let Some(version) = apply::cluster_version(&self.store) {
+            metrics.set_cluster_version(&version);
+        }
+    }
+}
+
+fn gauge(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}

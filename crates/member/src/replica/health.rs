@@ -1,0 +1,184 @@
+//! The list of this member's health conditions. Metrics, `kvctl doctor` and the web UI show it.
+//!
+//! The rules for figures that etcd has, too, are in [`kvd_health`]. Each feature adds its own
+//! conditions as a [`Reporter`].
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use kvd_api::health::{Condition, check_remedy};
+use kvd_api::pb::kvdpeerpb::StandingReply;
+use kvd_base::amounts::{counted, size};
+use kvd_base::clock::unix_seconds;
+use kvd_health::{Figures, WATCH_LAG};
+use kvd_raft::Node;
+use kvd_state::apply;
+use kvd_state::datadir::space::Space;
+use kvd_state::error::Result;
+use kvd_telemetry::metrics::{Metrics, RecentTimes};
+use parking_lot::RwLock;
+
+use super::context::MemberContext;
+use super::status::status;
+
+/// Number of panics in this process.
+static PANICS: AtomicU64 = AtomicU64::new(0);
+
+/// Counts a panic. The process's panic hook calls this, so it also counts those of requests and helper
+/// threads, which the member survives.
+pub fn count_panic() {
+    PANICS.fetch_add(1, Ordering::Relaxed);
+}
+
+/// A part above the core that adds to the member's reports. No method may block.
+pub trait Reporter: Send + Sync {
+    /// Returns its health conditions. A feature that is off has none.
+    fn conditions(&self) -> Vec<Condition>;
+
+    /// Sets its gauges.
+    fn collect_metrics(&self) {}
+
+    /// Fills its fields in this member's answer to other members.
+    fn add_standing(&self, _reply: &mut StandingReply) {}
+}
+
+/// The sources of a member's reports.
+#[derive(Default)]
+pub struct Reporters {
+    /// They are weak, because they hold the member.
+    parts: RwLock<Vec<Weak<dyn Reporter>>>,
+    times: RecentTimes,
+}
+
+impl Reporters {
+    /// Includes `reporter` in the member's reports until it is dropped.
+    pub fn add(&self, reporter: &Arc<impl Reporter + 'static>) {
+        let reporter = Arc::downgrade(reporter);
+        self.parts.write().push(reporter);
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<dyn Reporter>> {
+        self.parts.read().iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
+impl MemberContext {
+    /// Returns all health conditions of this member. A name may occur several times, once for each finding.
+    pub fn conditions(&self) -> Vec<Condition> {
+        let mut conditions = self.judge_figures().unwrap_or_else(|error| {
+            vec![Condition::bad(
+                "store",
+                format!(
+                    "the records of {} cannot be read: {error}",
+                    self.config.name
+                ),
+                check_remedy(&self.config.data_dir, self.config.wal_dir.as_deref()),
+            )]
+        });
+        let name = &self.config.name;
+        conditions.extend([
+            disk_space(name, &self.node, &self.space),
+            log(name, &self.node),
+            panics(name),
+        ]);
+        conditions.extend(self.store.abandoned_work().map(|error| {
+            Condition::bad(
+                "store",
+                format!("on {name}, {error}"),
+                "This is a bug in kvd. Save a snapshot, and report it with the member's log.",
+            )
+        }));
+        conditions.extend(certificate_files(name, &self.metrics));
+        conditions.extend(
+            self.reporters
+                .all()
+                .iter()
+                .flat_map(|reporter| reporter.conditions()),
+        );
+        conditions
+    }
+
+    fn judge_figures(&self) -> Result<Vec<Condition>> {
+        let lags = self.store.watch_lag().watchers;
+        let lagging = lags.iter().find(|(revisions, _)| *revisions == WATCH_LAG);
+        let now = unix_seconds();
+        let expiries = self.metrics.certificate_expiries();
+        let blocking = self.budget.loans.blocking(self.store.compacted_revision());
+        let slowest = blocking.first().filter(|_| self.store.is_compacting());
+        let figures = Figures {
+            name: &self.config.name,
+            status: &status(self)?,
+            members: &apply::members(&self.store)?,
+            alarms: Some(&self.alarms.active()),
+            lagging_watchers: lagging.map(|(_, watchers)| watchers.unsigned_abs()),
+            slow_reader: slowest.map(|claim| {
+                claim
+                    .address
+                    .map_or_else(|| "a Unix socket".to_owned(), |it| it.to_string())
+            }),
+            syncs: self.reporters.times.syncs(&self.metrics),
+            round_trips: self.reporters.times.round_trips(&self.metrics),
+            certificates: expiries
+                .into_iter()
+                .map(|(port, end)| (port, end - now))
+                .collect(),
+        };
+        Ok(figures.conditions())
+    }
+}
+
+fn disk_space(name: &str, node: &Node, space: &Space) -> Condition {
+    if let Some(wanted) = node.room_for_snapshot().map(size) {
+        return Condition::bad(
+            "disk_space",
+            format!("{name} cannot catch up: its disk needs {wanted} free to receive the store"),
+            "Free some space on the disk, or enlarge it.",
+        );
+    }
+    match space.is_nearly_full() {
+        Ok(is_full) => Condition::checked(
+            "disk_space",
+            is_full.then(|| format!("a disk of {name} is nearly full")),
+            "Free some space on the disk, or enlarge it. The member's log shows which disk is affected.",
+        ),
+        Err(error) => {
+            Condition::unknown("disk_space", format!("the free space is unknown: {error}"))
+        }
+    }
+}
+
+/// Returns a bad condition for each kind of port whose changed files cannot be used.
+fn certificate_files(name: &str, metrics: &Metrics) -> impl Iterator<Item = Condition> {
+    let failing = metrics.failing_reloads().into_iter();
+    failing.filter(|(_, is_failing)| *is_failing > 0).map(move |(port, _)| {
+        Condition::bad(
+            &format!("{port}_certificates"),
+            format!("{name} cannot use the changed TLS files of its {port} port, and keeps the old ones"),
+            "Correct the files. The member's log shows the reason.",
+        )
+    })
+}
+
+fn log(name: &str, node: &Node) -> Condition {
+    let doubt = node.status().borrow().doubt.clone();
+    Condition::checked(
+        "log",
+        doubt.map(|doubt| format!("{name} is in doubt: {doubt}")),
+        "Start the other members. If they are permanently lost, or a majority has lost entries, restore a \
+         backup, or start the member with the newest log once with --force-new-cluster.",
+    )
+}
+
+fn panics(name: &str) -> Condition {
+    let panics = PANICS.load(Ordering::Relaxed);
+    Condition::checked(
+        "panics",
+        (panics > 0).then(|| {
+            format!(
+                "{name} has had {} since it started",
+                counted(panics, "panic")
+            )
+        }),
+        "This is a bug in kvd. Report it with the \"panic:\" lines from the member's log.",
+    )
+}

@@ -1,0 +1,32 @@
+//! Looks up the lease that a key had, for `/v1/kv`. Its caller may have no permission to read the key.
+
+use bytes::Bytes;
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_mvcc::RangeOptions;
+use kvd_state::error::{Error, Result};
+use prost::Message;
+
+use super::context::MemberContext;
+use super::off_thread::off_thread;
+use super::upstream::Freshness;
+
+impl MemberContext {
+    /// Returns the lease of `key` at a revision that this member has answered, or 0 if it had none.
+    ///
+    /// Errors: those of the store.
+    pub async fn lease_at(&self, key: Bytes, revision: i64) -> Result<i64> {
+        self.wait_readable(Freshness::Serializable).await?;
+        let options = RangeOptions {
+            revision,
+            ..RangeOptions::default()
+        };
+        let range = off_thread(&self.store, move |store| {
+            Ok(store.range(&key, &[], &options)?)
+        })
+        .await?;
+        let pair = KeyValue::decode(range.kvs.into_iter().next().unwrap_or_default());
+        Ok(pair
+            .map_err(|error| Error::Internal(format!("a stored pair: {error}")))?
+            .lease)
+    }
+}

@@ -1,0 +1,29 @@
+//! One replica of the state: the way of a request into the log, the read barrier, and the member's health.
+//!
+//! ```text
+//! write:  admit ──► upstream, if another cluster owns the data
+//!           └─────► window ──► protocol ──► context: propose ──► waiters
+//! read:   upstream, or else the read barrier ──► the store, perhaps off_thread within the budget
+//! ```
+//!
+//! Features plug in through two traits, [`upstream::Upstream`] and [`health::Reporter`].
+
+mod admit;
+mod clock;
+pub mod context;
+pub mod folders;
+pub(crate) mod full;
+mod gauges;
+pub mod health;
+mod key_lease;
+pub mod leaderless;
+pub(crate) mod lease_link;
+pub mod off_thread;
+pub(crate) mod protocol;
+pub mod raft_view;
+pub mod shortage;
+pub(crate) mod standings;
+pub mod status;
+pub mod tie;
+pub mod upstream;
+pub mod waiters;

@@ -1,0 +1,308 @@
+//! The preconditions of a cutover. `take-over` ends at the first that fails; `follow check` lists all.
+//!
+//! | Name | Holds if | With `--force` |
+//! |---|---|---|
+//! | `phase` | the copy is complete, and no cutover is under way | checked |
+//! | `room` | this cluster has no alarm, and is below its quota | checked |
+//! | `old_cluster` | the source cluster answers, and no divergence is known | checked |
+//! | `old_alarms` | it has no alarm, and is below its quota | checked |
+//! | `lag` | the copy is close | |
+//! | `history` | both histories are equal | |
+//! | `direct_writes` | no client has written there directly for a while | |
+//! | `direct_leases` | no client has renewed a lease there directly for a while | |
+//! | `endpoints` | all endpoints of `--follow` lead there | |
+//! | `request_size` | this cluster would accept the largest write that it has seen | |
+
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use kvd_api::follow::QUIET_FOR;
+use kvd_api::health::{Condition, State};
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_api::pb::kvdpeerpb::StandingRequest;
+use kvd_base::tasks;
+use kvd_client::Client;
+use kvd_member::cluster::members;
+use kvd_state::error::{Error, Result};
+use tokio::time::sleep;
+
+use crate::compare::compare;
+use crate::source::{ANSWER_WAIT, SourceCluster, refuses_account, revision_of};
+use crate::status::reaches_soon;
+use crate::steps::{failed, last_copied, source_error};
+use crate::{Migration, direct_leases, direct_writes, divergence, fence};
+
+/// Part of a quota that may be used, in percent. An alarm for a full store would lift the fence in some
+/// releases of etcd.
+const QUOTA_PERCENT: i64 = 95;
+const MOVE_CLIENTS: &str = "move the other clients first";
+/// The remedy of an endpoint that is skipped.
+pub(crate) const CORRECT_FOLLOW: &str = "name only members of the source cluster in --follow";
+
+/// Takes the result of each check. Its error ends the checks.
+type Sink<'a> = &'a mut (dyn FnMut(Condition) -> Result<()> + Send);
+
+/// Returns the result of every check.
+///
+/// Errors: this cluster has no majority.
+pub async fn check(migration: &Migration, quiet_for_ms: Option<u64>) -> Result<Vec<Condition>> {
+    migration.member.read_barrier().await?;
+    let mut conditions = vec![phase(migration)];
+    if migration.following.state().phase() == Phase::Following {
+        let mut collect = |condition| {
+            conditions.push(condition);
+            Ok(())
+        };
+        let source = migration.source()?;
+        if let Some(first) = run_essential(migration, source, &mut collect).await? {
+            run_others(migration, source, first, quiet_for_ms, &mut collect).await?;
+        }
+    }
+    Ok(conditions)
+}
+
+/// Runs the checks of a cutover. Returns the source cluster's revision at their beginning.
+///
+/// Errors: the cause and the remedy of the first one that fails.
+pub(crate) async fn require(
+    migration: &Migration,
+    source: &SourceCluster,
+    force: bool,
+    quiet_for_ms: Option<u64>,
+) -> Result<i64> {
+    let first = run_essential(migration, source, &mut refuse).await?;
+    let first = first.ok_or_else(|| failed("the source cluster does not answer"))?;
+    if !force {
+        run_others(migration, source, first, quiet_for_ms, &mut refuse).await?;
+    }
+    Ok(first)
+}
+
+/// Repeats the checks that may have turned since the revision `first`.
+///
+/// Errors: as [`require`].
+pub(crate) async fn require_again(
+    migration: &Migration,
+    source: &SourceCluster,
+    first: i64,
+) -> Result<()> {
+    refuse(lag(migration, &source.client).await)?;
+    refuse(writers(migration, source, first, Duration::ZERO).await)
+}
+
+/// Returns an error unless a check has passed.
+fn refuse(condition: Condition) -> Result<()> {
+    match condition.state() {
+        State::Good => Ok(()),
+        State::Bad => Err(failed(format!("{}: {}", condition.cause, condition.remedy))),
+        State::Unknown => Err(failed(condition.cause)),
+    }
+}
+
+/// Runs the checks that `--force` keeps. Returns the source cluster's revision, or `None` if the others
+/// cannot run.
+async fn run_essential(
+    migration: &Migration,
+    source: &SourceCluster,
+    sink: Sink<'_>,
+) -> Result<Option<i64>> {
+    sink(room(migration))?;
+    let mut is_refused = false;
+    let asking = async {
+        divergence::check(migration)?;
+        let floor = divergence::floor(migration);
+        let answer = source.nearest_member().await;
+        is_refused = answer.as_ref().is_err_and(refuses_account);
+        let (client, header) = answer.map_err(source_error)?;
+        divergence::check_answer(migration, &header, floor).await?;
+        Ok::<_, Error>((client, header.revision))
+    };
+    let answer = asking.await;
+    match answer {
+        Ok((client, revision)) => {
+            sink(Condition::good("old_cluster"))?;
+            sink(old_alarms(migration, source, client).await)?;
+            Ok(Some(revision))
+        }
+        Err(error) => {
+            let remedy = if source.check_endpoints().is_err() {
+                CORRECT_FOLLOW
+            } else if is_refused {
+                "correct the account of this cluster"
+            } else {
+                "make it reachable, or use --old-cluster-lost if it is gone for good"
+            };
+            let causes = [vec![error.to_string()], source.identity.skipped_endpoints()].concat();
+            let condition = diverged(migration, "old_cluster")
+                .unwrap_or_else(|| Condition::bad("old_cluster", causes.join("; "), remedy));
+            sink(condition).map(|()| None)
+        }
+    }
+}
+
+async fn run_others(
+    migration: &Migration,
+    source: &SourceCluster,
+    first: i64,
+    quiet_for_ms: Option<u64>,
+    sink: Sink<'_>,
+) -> Result<()> {
+    let quiet_for = quiet_for_ms.map_or(QUIET_FOR, Duration::from_millis);
+    sink(lag(migration, &source.client).await)?;
+    let writes = async {
+        sleep(direct_writes::LOOK_MIN).await;
+        writers(migration, source, first, quiet_for).await
+    };
+    let leases = direct_leases::wait_quiet(migration, &source.client, quiet_for)
+        .map(|cause| judge("direct_leases", cause, MOVE_CLIENTS));
+    let slow = [
+        history(migration, source).boxed(),
+        writes.boxed(),
+        leases.boxed(),
+    ];
+    let mut slow = FuturesUnordered::from_iter(slow);
+    while let Some(condition) = slow.next().await {
+        sink(condition)?;
+    }
+    let skipped = source.identity.skipped_endpoints();
+    let cause = (!skipped.is_empty()).then(|| skipped.join("; "));
+    sink(Condition::checked("endpoints", cause, CORRECT_FOLLOW))?;
+    // After the comparison, which reads all records.
+    sink(request_size(migration).await)
+}
+
+/// Makes the result of a check that has found a `cause`, has found none, or could not run.
+fn judge(name: &str, cause: Result<Option<String>>, remedy: &str) -> Condition {
+    match cause {
+        Ok(cause) => Condition::checked(name, cause, remedy),
+        Err(error) => Condition::unknown(name, error.to_string()),
+    }
+}
+
+fn diverged(migration: &Migration, name: &str) -> Option<Condition> {
+    let divergence = divergence::known(migration)?;
+    let proof = divergence
+        .trim_end_matches(divergence::REMEDY)
+        .trim_end_matches("; ");
+    Some(Condition::bad(name, proof, divergence::REMEDY))
+}
+
+pub(crate) fn phase(migration: &Migration) -> Condition {
+    let state = migration.following.state();
+    let (cause, remedy) = match state.phase() {
+        Phase::Following => return Condition::good("phase"),
+        Phase::None if migration.source.is_none() => (
+            "this cluster follows no other one".to_owned(),
+            "start a new cluster with --follow",
+        ),
+        Phase::None | Phase::Copying => (
+            "the copy is incomplete".to_owned(),
+            "see kvctl follow status",
+        ),
+        Phase::Fencing | Phase::Lifting => (
+            "another cutover is under way".to_owned(),
+            "wait for its end",
+        ),
+        Phase::Open => (
+            format!(
+                "this cluster has taken over at revision {} already",
+                last_copied(&state)
+            ),
+            if state.is_finished {
+                "the migration is finished, so --follow can be removed"
+            } else {
+                "stop the old members, and run kvctl follow finish"
+            },
+        ),
+    };
+    Condition::bad("phase", cause, remedy)
+}
+
+/// Fails if this cluster would take no writes afterwards.
+fn room(migration: &Migration) -> Condition {
+    let member = &migration.member;
+    if let Some(alarm) = member.alarms.active().first() {
+        let cause = format!("this cluster has the alarm {}", alarm.alarm().as_str_name());
+        return Condition::bad("room", cause, "see kvctl doctor");
+    }
+    let size = member.store.size();
+    let cause = u64::try_from(member.config.quota())
+        .ok()
+        .filter(|quota| size / QUOTA_PERCENT.unsigned_abs() >= quota / 100)
+        .map(|quota| {
+            format!("the copy has {size} bytes, and the quota of this cluster is {quota}")
+        });
+    Condition::checked("room", cause, "raise --quota-backend-bytes")
+}
+
+/// Fails if the source cluster could lose its fence.
+async fn old_alarms(migration: &Migration, source: &SourceCluster, client: &Client) -> Condition {
+    const NAME: &str = "old_alarms";
+    let alarms = match client.alarm_list().await {
+        Ok(answer) => answer.alarms,
+        Err(error) => return judge(NAME, Err(source_error(error)), ""),
+    };
+    if let Some(alarm) = alarms.iter().find(|alarm| !fence::is_own(migration, alarm)) {
+        let cause = format!(
+            "the source cluster has the alarm {}",
+            alarm.alarm().as_str_name()
+        );
+        let remedy = "if another cluster has taken over from it, follow that one; otherwise remove the cause \
+                      and disarm the alarm";
+        return Condition::bad(NAME, cause, remedy);
+    }
+    let questions = source.members.iter().map(|member| async move {
+        let status = member.with_timeout(ANSWER_WAIT).any_status().await.ok()?;
+        let quota = status.db_size_quota;
+        let is_full = quota > 0 && status.db_size / QUOTA_PERCENT > quota / 100;
+        member.endpoints().next().filter(|_| is_full)
+    });
+    let full = tasks::join_all(questions)
+        .await
+        .into_iter()
+        .flatten()
+        .next();
+    let cause =
+        full.map(|endpoint| format!("the store of {endpoint} has nearly reached its quota"));
+    Condition::checked(NAME, cause, "compact and defragment it first")
+}
+
+/// Fails if the cutover would take long.
+async fn lag(migration: &Migration, client: &Client) -> Condition {
+    let measuring = async {
+        let revision = revision_of(client).await.map_err(source_error)?;
+        let is_close = reaches_soon(migration, revision).await;
+        let behind = revision - migration.member.store.current_revision();
+        Ok((!is_close).then(|| format!("the copy is {behind} revisions behind")))
+    };
+    judge("lag", measuring.await, "try again later")
+}
+
+async fn history(migration: &Migration, source: &SourceCluster) -> Condition {
+    let compared = compare(migration, source).await.map(|()| None);
+    diverged(migration, "history").unwrap_or_else(|| judge("history", compared, ""))
+}
+
+async fn writers(
+    migration: &Migration,
+    source: &SourceCluster,
+    first: i64,
+    quiet_for: Duration,
+) -> Condition {
+    let cause = direct_writes::wait_quiet(migration, source, first, quiet_for).await;
+    judge("direct_writes", cause, MOVE_CLIENTS)
+}
+
+async fn request_size(migration: &Migration) -> Condition {
+    let standings = members::ask_all(&migration.member, StandingRequest::default()).await;
+    let cause = standings.map(|standings| {
+        let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
+        answers
+            .map(|it| &it.oversized_write)
+            .find(|it| !it.is_empty())
+            .cloned()
+    });
+    let remedy = "give all members the --max-request-bytes and --max-txn-ops of the source cluster";
+    judge("request_size", cause, remedy)
+}

@@ -1,0 +1,65 @@
+//! Downloads a snapshot of the source cluster into the data directory, for as long as it is read.
+
+use std::{fs, io};
+
+use kvd_base::tasks;
+use kvd_bbolt::{Reader, SnapshotFile};
+use kvd_client::Client;
+use kvd_state::error::{Error, Result};
+use tokio::io::AsyncWriteExt;
+
+use crate::Migration;
+use crate::steps::{failed, source_error};
+
+/// The beginning of the files' names. A cutover may download one while the leader does.
+const PREFIX: &str = "followed.";
+
+/// Removes the files of a process that was killed.
+pub(crate) fn clean(migration: &Migration) -> io::Result<()> {
+    for entry in fs::read_dir(migration.member.config.member_dir())? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(PREFIX) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// Downloads the snapshot of a member, checks it, and passes it to `reader` on a thread that may block.
+pub(crate) async fn read<T: Send + 'static>(
+    migration: &Migration,
+    client: &Client,
+    reader: impl FnOnce(&Reader) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let mut snapshot = client.snapshot().await.map_err(source_error)?;
+    let bytes = snapshot.size();
+    if let Some(room) = migration.member.space.lacks_for_copy(bytes) {
+        let disk = room.path.display();
+        let free = room.free;
+        return Err(failed(format!(
+            "the snapshot of the source cluster has {bytes} bytes, and {disk} has only {free} free"
+        )));
+    }
+    let _copying = migration.member.space.copying(bytes);
+    tracing::info!(bytes, "copying a snapshot of the source cluster");
+    let folder = migration.member.config.member_dir();
+    let in_folder = |source| Error::Io {
+        path: folder.clone(),
+        source,
+    };
+    let created = tempfile::NamedTempFile::with_prefix_in(PREFIX, &folder);
+    let (file, path) = created.map_err(in_folder)?.into_parts();
+    let mut file = tokio::fs::File::from_std(file);
+    while let Some(piece) = snapshot.next().await.map_err(source_error)? {
+        file.write_all(&piece).await.map_err(in_folder)?;
+    }
+    file.flush().await.map_err(in_folder)?;
+    let reading = tasks::spawn_blocking(move || {
+        let file = SnapshotFile::open(&path)?;
+        file.verify_hash()?;
+        reader(&file.database()?)
+    });
+    reading
+        .await
+        .map_err(|error| Error::Internal(error.to_string()))?
+}

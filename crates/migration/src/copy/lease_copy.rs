@@ -1,0 +1,202 @@
+//! Copies the leases of the source cluster, which no watch reports. Without them, the keys in a snapshot or a
+//! backup of the copy would never expire.
+//!
+//! The leader copies a lease before the first key that has it, and removes it after its keys. It also lists
+//! all leases from time to time, for those without keys. Below protocol level 2 it copies none.
+
+use std::collections::{BTreeSet, HashSet};
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvd_api::pb::etcdserverpb::LeaseTimeToLiveResponse;
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_api::pb::kvdcommandpb::{CopyLeases, FollowCopy, LeaseRecord};
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_client::Client;
+use kvd_mvcc::Table;
+use kvd_state::apply::{self, stored_leases};
+use kvd_state::error::Result;
+use prost::Message;
+use tokio::time::{Instant, sleep};
+
+use crate::forwarding::reads::wait_for_revision;
+use crate::source::SourceCluster;
+use crate::steps::source_error;
+use crate::{Migration, divergence};
+
+/// The protocol level of copied leases, of reported renewals, and of a migration's ID.
+pub(crate) const LEVEL: u32 = 2;
+/// Questions about leases at once.
+pub(crate) const LEASES_AT_ONCE: usize = 64;
+/// Time between two listings, and what each lease adds to it.
+const INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL_PER_LEASE: Duration = Duration::from_micros(200);
+/// Most leases in one command.
+const BATCH: usize = 10_000;
+/// TTL of a lease that the source cluster does not know, in seconds. Its keys are about to be deleted.
+const ENDED_TTL: i64 = 1;
+
+/// The remaining time of a lease, and the time in which the source cluster has told it.
+pub(crate) struct Sample {
+    pub(crate) answer: LeaseTimeToLiveResponse,
+    pub(crate) asked_at: Instant,
+    pub(crate) answered_at: Instant,
+}
+
+/// Asks for the remaining times of leases.
+pub(crate) async fn sample(client: &Client, ids: Vec<i64>) -> Result<Vec<Sample>> {
+    let samples = stream::iter(ids).map(|id| async move {
+        let asked_at = Instant::now();
+        let answer = client
+            .lease_time_to_live(id, false)
+            .await
+            .map_err(source_error)?;
+        Ok(Sample {
+            answer: LeaseTimeToLiveResponse { id, ..answer },
+            asked_at,
+            answered_at: Instant::now(),
+        })
+    });
+    samples.buffer_unordered(LEASES_AT_ONCE).try_collect().await
+}
+
+/// Returns the record of a lease with its whole TTL.
+pub(crate) fn record(id: i64, ttl: i64) -> LeaseRecord {
+    LeaseRecord {
+        id,
+        ttl: ttl.max(ENDED_TTL),
+        remaining_ttl: 0,
+    }
+}
+
+/// Asks for the records of leases.
+pub(crate) async fn records(client: &Client, ids: Vec<i64>) -> Result<Vec<LeaseRecord>> {
+    let samples = sample(client, ids).await?.into_iter();
+    Ok(samples
+        .map(|it| record(it.answer.id, it.answer.granted_ttl))
+        .collect())
+}
+
+/// Keeps the copied leases up to date. Never returns.
+pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
+    loop {
+        let is_following = migration.following.state().phase() == Phase::Following;
+        let syncing = async {
+            sync(
+                migration,
+                source.nearest_member().await.map_err(source_error)?.0,
+            )
+            .await
+        };
+        let mut count = 0;
+        if is_following {
+            match syncing.await {
+                Ok(listed) => count = u32::try_from(listed).unwrap_or(u32::MAX),
+                Err(error) => tracing::debug!(%error, "leases could not be copied; trying again"),
+            }
+        }
+        sleep(INTERVAL + INTERVAL_PER_LEASE * count).await;
+    }
+}
+
+/// Makes the copied leases equal to those of a member of the source cluster. Returns their number.
+pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize> {
+    if !migration.member.request_level(LEVEL) {
+        return Ok(0);
+    }
+    let stored = stored_leases(&migration.member.store);
+    // The list is local to the member. After this read it has all leases that were copied.
+    divergence::confirm(migration, client).await?;
+    let listed: HashSet<i64> = client
+        .leases()
+        .await
+        .map_err(source_error)?
+        .leases
+        .iter()
+        .map(|it| it.id)
+        .collect();
+    let known: HashSet<i64> = stored
+        .iter()
+        .filter(|it| it.ttl > ENDED_TTL)
+        .map(|it| it.id)
+        .collect();
+    let mut granted = records(client, listed.difference(&known).copied().collect()).await?;
+    granted.retain(|it| it.ttl > ENDED_TTL || !stored.contains(it));
+    grant(migration, &granted).await?;
+
+    let state = migration.following.state();
+    let mut ended: Vec<i64> = stored.iter().map(|it| it.id).collect();
+    ended.retain(|id| !listed.contains(id) && state.phase() != Phase::Copying);
+    if !ended.is_empty() {
+        wait_for_revision(migration, divergence::confirm(migration, client).await?).await?;
+    }
+    for ids in ended.chunks(BATCH) {
+        let ended = ids.to_vec();
+        propose(
+            migration,
+            CopyLeases {
+                ended,
+                ..CopyLeases::default()
+            },
+        )
+        .await?;
+    }
+    if !state.has_leases {
+        propose(
+            migration,
+            CopyLeases {
+                is_complete: true,
+                ..CopyLeases::default()
+            },
+        )
+        .await?;
+    }
+    Ok(listed.len())
+}
+
+/// Copies the leases that the records of `copy` have and the store lacks.
+pub(crate) async fn copy_attached(
+    migration: &Migration,
+    client: &Client,
+    copy: &FollowCopy,
+) -> Result<()> {
+    let store = &migration.member.store;
+    if apply::protocol_level(store) < LEVEL {
+        return Ok(());
+    }
+    // This member has encoded the pairs.
+    let pairs = copy
+        .records
+        .iter()
+        .filter_map(|it| KeyValue::decode(it.pair.clone()).ok());
+    let missing: BTreeSet<i64> = pairs
+        .map(|pair| pair.lease)
+        .filter(|id| *id != 0 && store.table_get(Table::Lease, &id.to_be_bytes()).is_none())
+        .collect();
+    grant(migration, &records(client, Vec::from_iter(missing)).await?).await
+}
+
+async fn grant(migration: &Migration, records: &[LeaseRecord]) -> Result<()> {
+    for batch in records.chunks(BATCH) {
+        let granted = batch.to_vec();
+        propose(
+            migration,
+            CopyLeases {
+                granted,
+                ..CopyLeases::default()
+            },
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+/// Proposes a change. The log ignores it after the cutover.
+async fn propose(migration: &Migration, copy: CopyLeases) -> Result<()> {
+    migration
+        .member
+        .propose(Request::CopyLeases(copy))
+        .await
+        .map(drop)
+}

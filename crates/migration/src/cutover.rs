@@ -1,0 +1,392 @@
+//! Takes over from the source cluster, and gives it back.
+//!
+//! ```text
+//! checks ─► FENCING in this log ─► fence ─► last revision copied ─► leases ─► OPEN in this log
+//!                                    └── any failure ─► LIFTING in this log ─► fence lifted ─► FOLLOWING
+//! ```
+//!
+//! The member that was asked does this. If it dies, the leader lifts the fence later ([`super::copy`]).
+//! OPEN and LIFTING are the next state of the same one, so only one of them can come true.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvd_api::error::WireError;
+use kvd_api::pb::kvdcommandpb::follow::Step;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_api::pb::kvdcommandpb::{Follow, FollowCopy, FollowState, LeaseRecord};
+use kvd_api::pb::kvdpb::TakeOverRequest;
+use kvd_base::tasks;
+use kvd_client::Client;
+use kvd_member::cluster::members;
+use kvd_state::apply;
+use kvd_state::error::{Error, Result};
+use tokio::time::timeout;
+
+use crate::Migration;
+use crate::copy::lease_copy::{self, LEASES_AT_ONCE};
+use crate::copy::users;
+use crate::forwarding::reads::wait_for_revision;
+use crate::source::{ANSWER_WAIT, SourceCluster, refuses_account, revision_of};
+use crate::steps::{advance_phase, failed, give_up, propose_copy, propose_whole, source_error};
+use crate::{checks, direct_leases, divergence, fence};
+
+/// Time for which writes wait until a change of users or roles is copied.
+const USERS_WAIT: Duration = Duration::from_millis(500);
+/// TTL of leases that only their keys tell about, in seconds. Only a copy below protocol level 2 has such.
+const UNKNOWN_TTL: i64 = 60;
+/// Number of revisions by which a lost source cluster may have been ahead of the copy. Each restore or
+/// forced start of the source usually adds a billion, and this clears hundreds of them. Revisions stay far
+/// below 2^53, up to which JavaScript's numbers are exact.
+const LOST_REVISIONS_MAX: i64 = 1_000_000_000_000;
+
+/// Makes this cluster the one that takes writes. Returns the last revision of the source cluster.
+///
+/// Errors: the reason why the source cluster continues.
+pub async fn take_over(migration: Arc<Migration>, request: TakeOverRequest) -> Result<i64> {
+    migration.member.read_barrier().await?;
+    let state = migration.following.state();
+    match state.phase() {
+        Phase::Following | Phase::Lifting if request.is_old_lost => {
+            check_is_lost(&migration, request.force).await?;
+            return uninterrupted(async move { open_alone(&migration, state).await }).await;
+        }
+        Phase::None | Phase::Copying => migration.check_has_copy()?,
+        _ => {}
+    }
+    users::check_known(&migration)?;
+    let cause = checks::phase(&migration).cause;
+    if !cause.is_empty() {
+        return Err(failed(cause));
+    }
+    // A caller that goes away during the checks has changed its mind.
+    let ttls = prepare(&migration, request).await?;
+    uninterrupted(async move {
+        let revision = fence_and_open(&migration, state, &ttls).await?;
+        wait_for_members(&migration).await?;
+        Ok(revision)
+    })
+    .await
+}
+
+/// Runs `work` to its end, also if the caller goes away.
+async fn uninterrupted(work: impl Future<Output = Result<i64>> + Send + 'static) -> Result<i64> {
+    tasks::spawn(work)
+        .await
+        .map_err(|error| Error::Internal(error.to_string()))?
+}
+
+/// Waits until no member needs the source cluster, because the caller may stop it next. A member that does
+/// not answer cannot be waited for.
+async fn wait_for_members(migration: &Migration) -> Result<()> {
+    let waits = apply::members(&migration.member.store)?
+        .into_iter()
+        .map(|record| {
+            members::ask_until(&migration.member, record.id, |it| {
+                it.is_none_or(|it| !it.needs_old_cluster)
+            })
+        });
+    if timeout(
+        migration.member.config.request_timeout(),
+        tasks::join_all(waits),
+    )
+    .await
+    .is_err()
+    {
+        tracing::warn!("a member has not learned of the cutover yet");
+    }
+    Ok(())
+}
+
+/// Checks both clusters, and does what it can before writes must wait. Returns the TTLs of the leases.
+async fn prepare(migration: &Migration, request: TakeOverRequest) -> Result<HashMap<i64, i64>> {
+    let source = migration.source()?;
+    let first = checks::require(migration, source, request.force, request.quiet_for_ms).await?;
+    // The checks may have taken minutes.
+    let (client, _) = source.nearest_member().await.map_err(source_error)?;
+    fence::lift_stale(migration, client).await?;
+    if users::are_current(migration, client).await? != Some(true) {
+        users::copy(migration, client).await?;
+    }
+    let leases = leases(client, &HashMap::new()).await?;
+    if !request.force {
+        checks::require_again(migration, source, first).await?;
+    }
+    Ok(leases.iter().map(|lease| (lease.id, lease.ttl)).collect())
+}
+
+async fn fence_and_open(
+    migration: &Migration,
+    state: FollowState,
+    ttls: &HashMap<i64, i64>,
+) -> Result<i64> {
+    let (client, _) = migration
+        .source()?
+        .nearest_member()
+        .await
+        .map_err(source_error)?;
+    let state = FollowState {
+        failure: String::new(),
+        ..state
+    };
+    if !advance_phase(migration, state.clone(), Phase::Fencing).await? {
+        return Err(failed("another cutover is under way"));
+    }
+    let fencing = FollowState {
+        number: state.number + 1,
+        keeps_fence: true,
+        ..state
+    };
+    let opening = open(migration, client, &fencing, ttls);
+    let opened = timeout(fence::FENCED_MAX, opening).await;
+    let Err(error) = opened.unwrap_or_else(|_| Err(WireError::Timeout.into())) else {
+        return Ok(migration.following.state().revision);
+    };
+    let failure = error.to_string();
+    // If this fails, the leader does it later.
+    if let Err(error) = give_up(migration, fencing, &failure).await {
+        tracing::warn!(%error, "the cutover has not been aborted yet");
+    }
+    migration.member.read_barrier().await?;
+    match migration.following.state() {
+        // The answer to the opening was lost, and it came first.
+        state if state.phase() == Phase::Open => Ok(state.revision),
+        state if state.phase() == Phase::Fencing => Err(failed(format!(
+            "{failure}. The leader decides which cluster continues: see kvctl follow status"
+        ))),
+        _ => Err(failed(format!("{failure}. The source cluster continues"))),
+    }
+}
+
+/// Fences the source cluster, copies the rest and opens this one.
+async fn open(
+    migration: &Migration,
+    client: &Client,
+    fencing: &FollowState,
+    ttls: &HashMap<i64, i64>,
+) -> Result<()> {
+    let started = Instant::now();
+    fence::raise(migration, client, fencing.number).await?;
+    let copying = async {
+        let revision = revision_of(client).await.map_err(source_error)?;
+        wait_for_revision(migration, revision)
+            .await
+            .map(|()| revision)
+    };
+    // Of two clusters that raise their fences at once, at least one sees that of the other.
+    let alone = async {
+        if fence::has_foreign(migration, client)
+            .await
+            .map_err(source_error)?
+        {
+            Err(failed(
+                "the source cluster has a second alarm CORRUPT: another cluster is taking over from it",
+            ))
+        } else {
+            Ok(())
+        }
+    };
+    let ((), revision, leases, users_are_current) = tokio::try_join!(
+        alone,
+        copying,
+        leases(client, ttls),
+        users::wait_until_current(migration, client, USERS_WAIT)
+    )?;
+    if users_are_current == Some(false) {
+        return Err(failed("users or roles have just changed: try again"));
+    }
+    let took = started.elapsed();
+    if !open_at(migration, fencing, revision, leases).await? {
+        return Err(failed("the state changed in between"));
+    }
+    tracing::info!(
+        revision,
+        ?took,
+        "this cluster has taken over: stop the old members now"
+    );
+    Ok(())
+}
+
+async fn open_at(
+    migration: &Migration,
+    state: &FollowState,
+    revision: i64,
+    leases: Vec<LeaseRecord>,
+) -> Result<bool> {
+    let next = FollowState {
+        phase: Phase::Open.into(),
+        number: state.number + 1,
+        revision,
+        changed: false,
+        ..state.clone()
+    };
+    let follow = Follow {
+        step: Some(Step::State(next)),
+        leases,
+        unknown_ttl: UNKNOWN_TTL,
+    };
+    propose_whole(migration, follow).await
+}
+
+/// Refuses a source cluster that answers with the copy's history. Without `force`, also refuses one that has
+/// diverged, or may live on elsewhere.
+async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
+    let source = migration.source()?;
+    let floor = divergence::floor(migration);
+    let answer = source.nearest_member().await;
+    if let Ok((_, header)) = &answer
+        && let Err(error) = divergence::check_answer(migration, header, floor).await
+    {
+        return if force { Ok(()) } else { Err(error) };
+    }
+    let doubt = match answer {
+        Ok(_) if force && divergence::known(migration).is_some() => return Ok(()),
+        Ok(_) => {
+            divergence::check(migration)?;
+            return Err(failed(
+                "the source cluster answers: take over without --old-cluster-lost",
+            ));
+        }
+        Err(_) if force => return Ok(()),
+        Err(error) if refuses_account(&error) => {
+            "the source cluster runs, but refuses the account of this one: correct the account".to_owned()
+        }
+        Err(_) if source.check_endpoints().is_err() => format!(
+            "the source cluster may still run, because no endpoint leads to it ({}): {}",
+            source.identity.skipped_endpoints().join("; "),
+            checks::CORRECT_FOLLOW
+        ),
+        Err(_) if fence::check_no_foreign(migration).is_err() => {
+            "the source cluster was fenced at its last answer, so this copy may be outdated: follow the \
+             cluster that has taken over"
+                .to_owned()
+        }
+        Err(_) => return Ok(()),
+    };
+    Err(failed(format!(
+        "{doubt}, or add --force to open this copy nevertheless"
+    )))
+}
+
+/// Opens this cluster without the source cluster. Returns the last copied revision.
+async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
+    let revision = migration.member.store.current_revision();
+    // Clients may have seen later revisions. Their watches must end as compacted, and not miss new writes.
+    let bump = FollowCopy {
+        after: revision,
+        compacted: revision + LOST_REVISIONS_MAX,
+        ..FollowCopy::default()
+    };
+    let state = FollowState {
+        skipped_revisions: LOST_REVISIONS_MAX,
+        keeps_fence: false,
+        ..state
+    };
+    if propose_copy(migration, &bump).await?
+        && users::unlock(migration).await?
+        && open_at(migration, &state, bump.compacted, Vec::new()).await?
+    {
+        Ok(revision)
+    } else {
+        Err(failed("the state changed in between: try again"))
+    }
+}
+
+/// Returns the leases with their TTLs. Asks only for those that are not in `ttls`.
+async fn leases(client: &Client, ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRecord>> {
+    let mut records = Vec::new();
+    let mut unknown = Vec::new();
+    for lease in client.leases().await.map_err(source_error)?.leases {
+        match ttls.get(&lease.id) {
+            Some(ttl) => records.push(lease_copy::record(lease.id, *ttl)),
+            None => unknown.push(lease.id),
+        }
+    }
+    records.extend(lease_copy::records(client, unknown).await?);
+    Ok(records)
+}
+
+/// Lets the source cluster continue, while this one has changed nothing.
+///
+/// Errors: the reason why it cannot.
+pub async fn give_back(migration: &Migration) -> Result<()> {
+    migration.member.read_barrier().await?;
+    let state = migration.following.state();
+    if state.phase() != Phase::Open {
+        return Err(failed("this cluster has not taken over"));
+    }
+    let Some(source) = &migration.source else {
+        return Err(failed(
+            "the source cluster's fence cannot be lifted: start the members with --follow again",
+        ));
+    };
+    if state.changed {
+        return Err(refuse_after_changes());
+    }
+    check_can_continue(migration, source, &state).await?;
+    let state = FollowState {
+        keeps_fence: false,
+        ..state
+    };
+    if !advance_phase(migration, state, Phase::Lifting).await? {
+        return Err(refuse_after_changes());
+    }
+    let mut states = migration.following.subscribe();
+    let lifted = states.wait_for(|state| state.phase() != Phase::Lifting);
+    match timeout(migration.member.config.request_timeout(), lifted).await {
+        Ok(_) => Ok(()),
+        Err(_) => Err(failed(
+            "the source cluster does not answer: it continues when it does",
+        )),
+    }
+}
+
+fn refuse_after_changes() -> Error {
+    failed("this cluster has accepted changes since it took over, which the source cluster lacks")
+}
+
+/// Refuses a source cluster that could not continue where this one is. Renews all leases there, because the
+/// cutover has promised each its whole TTL.
+async fn check_can_continue(
+    migration: &Migration,
+    source: &SourceCluster,
+    state: &FollowState,
+) -> Result<()> {
+    let answer = source.nearest_member().await;
+    let (client, header) = answer.map_err(|error| {
+        refuse_give_back(format!("the source cluster does not answer: {error}"))
+    })?;
+    if header.cluster_id != state.cluster_id || header.revision < state.revision {
+        return Err(refuse_give_back(
+            "the source cluster lacks revisions of this one".to_owned(),
+        ));
+    }
+    let client = &client.with_timeout(ANSWER_WAIT);
+    let renewals = stream::iter(migration.member.leases.ids()).map(|id| async move {
+        // A fenced cluster cannot revoke a lease that has run out, and would not answer its renewal.
+        match client.lease_time_to_live(id, false).await?.ttl {
+            1.. => client.lease_renew(id).await.map(|_| None),
+            _ => Ok(Some(id)),
+        }
+    });
+    let renewing = renewals.buffer_unordered(LEASES_AT_ONCE).try_collect();
+    let ended: Vec<Option<i64>> = renewing.await.map_err(|error| {
+        refuse_give_back(format!(
+            "the source cluster does not renew the leases: {error}"
+        ))
+    })?;
+    let ended = ended.into_iter().flatten().collect();
+    match direct_leases::find_promised(migration, ended).await? {
+        Some(id) => Err(refuse_give_back(format!(
+            "the lease {id:016x} was renewed here, but has run out at the source cluster, which would delete \
+             its keys"
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn refuse_give_back(reason: String) -> Error {
+    failed(format!("{reason}. This cluster continues"))
+}

@@ -1,0 +1,184 @@
+//! Notices that the source cluster has another history than the copy, for example after a restore.
+//!
+//! A revision never goes back. So an answer of the source cluster's majority that is below a revision that
+//! this member knew before the question proves a divergence. The proof goes into the log and stays: later
+//! writes would raise the revision again and hide it. From then on the cluster copies nothing and serves no
+//! keys. It may have what the source cluster has lost, so snapshots and a forced cutover work.
+//!
+//! The source cluster may pass the copy's revision before this member sees it again. So each watch begins
+//! with the last copied revision, whose events must fit the copy.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use kvd_api::pb::etcdserverpb::ResponseHeader;
+use kvd_api::pb::kvdcommandpb::AmendFollowState;
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::mvccpb::{Event, KeyValue};
+use kvd_client::{Client, EventType};
+use kvd_mvcc::{RangeOptions, Store};
+use kvd_state::error::{Error, Result};
+use prost::Message;
+
+use crate::Migration;
+use crate::copy::compaction::is_compacted;
+use crate::source::header_of;
+use crate::steps::{failed, source_error};
+
+/// The end of the text of each divergence.
+pub(crate) const REMEDY: &str = "this copy may have writes that the source cluster has lost. To continue \
+    with the copy, if it is whole, stop the source cluster and run `kvctl follow take-over \
+    --old-cluster-lost --force`. To continue with the source cluster, run `kvctl snapshot save FILE` here, \
+    and follow it with new data directories";
+/// The end of the text that older releases have logged.
+const OLDER_REMEDY: &str = "begin again with empty data directories";
+/// The causes of a divergence.
+pub(crate) const CAUSES: &str = "it was restored or emptied, or an endpoint of --follow belongs to another cluster with the same ID";
+/// Most keys of a revision that are compared.
+const COMPARED_KEYS_MAX: usize = 1000;
+
+/// Returns the divergence that the log or this member knows, while the source cluster owns the data.
+pub(crate) fn known(migration: &Migration) -> Option<String> {
+    if !migration.following.owner().is_source() {
+        return None;
+    }
+    let logged = migration.following.state().divergence;
+    [logged, migration.notes.divergence.lock().clone()]
+        .into_iter()
+        .find(|text| !text.is_empty())
+        .map(|text| text.replace(OLDER_REMEDY, REMEDY))
+}
+
+/// Refuses a request after a divergence.
+///
+/// Errors: [`Error::Refused`] with the proof.
+pub(crate) fn check(migration: &Migration) -> Result<()> {
+    known(migration).map_or(Ok(()), |proof| Err(failed(proof)))
+}
+
+/// Returns the revision that the source cluster must have in the answer to a question that is sent now.
+pub(crate) fn floor(migration: &Migration) -> i64 {
+    let answered = migration.notes.revision.load(Ordering::Acquire);
+    migration.member.store.current_revision().max(answered)
+}
+
+/// Checks the header of a linearizable answer against the [`floor`] from before its question.
+///
+/// Errors: [`Error::Refused`] if it is from another cluster, or proves a divergence.
+pub(crate) async fn check_answer(
+    migration: &Migration,
+    header: &ResponseHeader,
+    floor: i64,
+) -> Result<()> {
+    if header.cluster_id != migration.following.state().cluster_id {
+        return Err(failed(
+            "the endpoints of --follow belong to another cluster than before",
+        ));
+    }
+    let revision = header.revision;
+    if revision >= floor {
+        return Ok(());
+    }
+    let proof =
+        format!("the source cluster went back from revision {floor} to {revision}: {CAUSES}");
+    Err(record(migration, &proof).await)
+}
+
+/// Checks a member of the source cluster before its users or leases replace those of the copy. Returns its
+/// revision.
+///
+/// Errors: those of [`check_answer`]; a gap is not bridged, so the history may be another one.
+pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i64> {
+    let floor = floor(migration);
+    let header = header_of(client).await.map_err(source_error)?;
+    check_answer(migration, &header, floor).await?;
+    let copied = migration.member.store.current_revision();
+    if migration.check_has_copy().is_ok()
+        && copied < header.revision
+        && is_compacted(client, copied).await?
+    {
+        return Err(failed(
+            "the copy is behind the last compaction of the source cluster: try again",
+        ));
+    }
+    check(migration)?;
+    Ok(header.revision)
+}
+
+/// Checks the source cluster's `events` of a `revision` that is copied already.
+///
+/// Errors: [`Error::Refused`] if they prove a divergence; the store cannot be read.
+pub(crate) async fn check_events(
+    migration: &Migration,
+    revision: i64,
+    events: &[Event],
+) -> Result<()> {
+    if events.is_empty()
+        || kvd_raft::let_others_run(|| fit(&migration.member.store, revision, events))?
+    {
+        return Ok(());
+    }
+    let proof =
+        format!("the source cluster has another revision {revision} than the copy: {CAUSES}");
+    Err(record(migration, &proof).await)
+}
+
+/// Returns true if `events` lead to the pairs that `store` has at `revision`.
+fn fit(store: &Store, revision: i64, events: &[Event]) -> Result<bool> {
+    // The last event of a key decides.
+    let mut outcomes = BTreeMap::new();
+    for event in events {
+        if let Some(pair) = &event.kv {
+            let is_put = event.r#type != EventType::Delete as i32;
+            outcomes.insert(&pair.key[..], is_put.then_some(pair));
+        }
+    }
+    let knows_before = outcomes.len() == events.len() && store.compacted_revision() < revision;
+    for (key, pair) in outcomes.into_iter().take(COMPARED_KEYS_MAX) {
+        let deletes_nothing =
+            pair.is_none() && knows_before && read_pair(store, key, revision - 1)?.is_none();
+        if deletes_nothing || read_pair(store, key, revision)?.as_ref() != pair {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn read_pair(store: &Store, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
+    let options = RangeOptions {
+        revision,
+        ..RangeOptions::default()
+    };
+    let pair = store.range(key, b"", &options)?.kvs.pop();
+    let pair = pair.map(KeyValue::decode).transpose();
+    pair.map_err(|error| Error::Internal(error.to_string()))
+}
+
+/// Records a divergence. Returns the error for the request that has found it.
+pub(crate) async fn record(migration: &Migration, proof: &str) -> Error {
+    let divergence = format!("{proof}; {REMEDY}");
+    if known(migration).is_none() && migration.following.owner().is_source() {
+        tracing::error!("{divergence}");
+        divergence.clone_into(&mut migration.notes.divergence.lock());
+        if let Err(error) = replicate(migration).await {
+            tracing::warn!(%error, "the divergence could not be recorded in the log; only this \
+                member refuses clients");
+        }
+    }
+    failed(divergence)
+}
+
+/// Puts the divergence that this member has found into the log, unless that has one.
+pub(crate) async fn replicate(migration: &Migration) -> Result<()> {
+    if migration.following.state().divergence.is_empty() {
+        let amendment = AmendFollowState {
+            divergence: migration.notes.divergence.lock().clone(),
+            ..AmendFollowState::default()
+        };
+        migration
+            .member
+            .propose(Request::AmendFollowState(amendment))
+            .await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,394 @@
+//! The migration as the core sees it: an [`Upstream`] for requests, and a [`Reporter`].
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use kvd_api::error::WireError;
+use kvd_api::follow::millis;
+use kvd_api::health::Condition;
+use kvd_api::pb::etcdserverpb::TxnRequest;
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_api::pb::kvdpeerpb::StandingReply;
+use kvd_base::escape;
+use kvd_member::replica::context::MemberContext;
+use kvd_member::replica::health::Reporter;
+use kvd_member::replica::upstream::{ChangedBy, Freshness, Routed, Upstream};
+use kvd_mvcc::Store;
+use kvd_state::apply::{Following, Owner, Reply};
+use kvd_state::auth::Caller;
+use kvd_state::error::{Error, Result};
+use kvd_state::leases::TimeToLive;
+use tokio::time::timeout;
+
+use crate::copy::users;
+use crate::forwarding::notes::Notes;
+use crate::forwarding::{leases, reads, tokens, user_changes, writes};
+use crate::source::SourceCluster;
+use crate::{checks, divergence, fence, guard, held_leases};
+
+/// Name of the health condition.
+const CONDITION: &str = "migration";
+/// Remedy of the health condition.
+const REMEDY: &str = "`kvctl follow status` shows the reason.";
+/// The trouble of a member that has lost `--follow` too early.
+const GUARD_MISSING: &str = "a member runs without --follow and cannot check the fence of the source cluster: \
+                             stop the old members, and run kvctl follow finish";
+/// The trouble of a whole copy whose endpoints all lead to other clusters.
+const REPLACED: &str = "Correct --follow, unless a new cluster has replaced the source cluster";
+
+/// A member's part in following a source cluster.
+pub struct Migration {
+    /// The member that holds the copy.
+    pub member: Arc<MemberContext>,
+    /// The replicated state.
+    pub following: Arc<Following>,
+    /// `None` without `--follow`.
+    pub(crate) source: Option<SourceCluster>,
+    pub(crate) notes: Arc<Notes>,
+}
+
+impl Migration {
+    /// Creates the migration state of `member`. `source` is `None` if no source cluster is configured.
+    pub fn new(
+        member: Arc<MemberContext>,
+        following: Arc<Following>,
+        source: Option<SourceCluster>,
+    ) -> Migration {
+        if let Some(source) = &source {
+            source.identity.bind(following.subscribe());
+        }
+        Migration {
+            member,
+            following,
+            source,
+            notes: Arc::default(),
+        }
+    }
+
+    /// Returns the source cluster.
+    ///
+    /// Errors: [`WireError::FollowIsMissing`].
+    pub(crate) fn source(&self) -> Result<&SourceCluster> {
+        self.source
+            .as_ref()
+            .ok_or_else(|| WireError::FollowIsMissing.into())
+    }
+
+    /// Returns the reason why the copy is wrong or stuck, or why writes are lost. It is empty if there is
+    /// none.
+    fn trouble(&self) -> String {
+        // The leader may wait long for a lost source cluster before it drops its last obstacle.
+        if self.following.state().is_finished {
+            return String::new();
+        }
+        let lost_writes = guard::lost_writes(self).unwrap_or_default();
+        let obstacle = self.notes.obstacle.lock().clone();
+        let locked = (self.owns_data() && users::is_locked(self)).then(|| {
+            format!(
+                "clients are refused until the users and roles are copied, which needs an account with the \
+                 role root there (--follow-user and --follow-password-file, or --follow-cert). If the source \
+                 cluster is lost, {}",
+                users::rescue_steps(self)
+            )
+        });
+        let mut reasons = divergence::known(self)
+            .into_iter()
+            .chain(locked)
+            .chain(
+                self.is_source_replaced()
+                    .then(|| format!("{obstacle}. {REPLACED}; {}", divergence::REMEDY)),
+            )
+            .chain(
+                fence::check_no_foreign(self)
+                    .err()
+                    .map(|error| error.to_string()),
+            )
+            .chain([lost_writes, obstacle])
+            .chain(self.is_guard_missing().then(|| GUARD_MISSING.to_owned()));
+        reasons
+            .find(|reason| !reason.is_empty())
+            .unwrap_or_default()
+    }
+
+    /// Returns true if this member leads, and all endpoints lead to other clusters.
+    fn is_source_replaced(&self) -> bool {
+        self.following.owner() == (Owner::Source { has_copy: true })
+            && !self.notes.obstacle.lock().is_empty()
+            && self
+                .source
+                .as_ref()
+                .is_some_and(|source| source.check_endpoints().is_err())
+    }
+
+    /// Returns the bad condition for an alarm of the source cluster, if it has one.
+    pub(crate) fn source_alarm(&self) -> Option<Condition> {
+        let is_followed = self.owns_data() && divergence::known(self).is_none();
+        let source = self.source.as_ref().filter(|_| is_followed)?;
+        let alarm = if self.notes.has_foreign_fence.load(Ordering::Relaxed) {
+            "CORRUPT"
+        } else if self.notes.is_source_full.load(Ordering::Relaxed) {
+            "NOSPACE"
+        } else {
+            return None;
+        };
+        let endpoints = source
+            .client
+            .endpoints()
+            .map(kvd_base::secret::hide_credentials_in);
+        let endpoints = escape::shell_word(Vec::from_iter(endpoints).join(","));
+        Some(Condition::bad(
+            CONDITION,
+            format!("the source cluster has the alarm {alarm}, so puts fail"),
+            format!(
+                "Alarm and defragmentation commands are not forwarded to the source cluster: run `kvctl \
+                 --endpoints={endpoints} doctor`, and follow its advice there."
+            ),
+        ))
+    }
+
+    /// Returns true if this member could not check the fence, although the migration is not finished.
+    fn is_guard_missing(&self) -> bool {
+        self.source.is_none() && held_leases::guarded_since(self).is_some()
+    }
+
+    /// Returns a sentence about each endpoint of `--follow` that is skipped while this cluster follows.
+    pub(crate) fn skipped_endpoints(&self) -> Vec<String> {
+        let source = self.source.as_ref().filter(|_| self.owns_data());
+        source.map_or_else(Vec::new, |source| source.identity.skipped_endpoints())
+    }
+
+    /// Describes the largest write at the source cluster if this member would refuse it, or is empty.
+    fn oversized_write(&self) -> String {
+        let config = &self.member.config;
+        let notes = &self.notes;
+        let sizes = [
+            (&notes.largest_write, "bytes", config.request_bytes_max),
+            (&notes.largest_txn, "keys", config.txn_ops_max),
+        ];
+        let oversized = sizes.into_iter().find_map(|(largest, unit, limit)| {
+            let (size, prefix) = &*largest.lock();
+            let name = &config.name;
+let prefix = escape::line(prefix);
+            (*size > limit).then(|| format!(
+                "the source cluster has accepted a write of {size} {unit} to {prefix}, which would be too large \
+                 for the limit of {limit} on member {name}"
+            ))
+        });
+        oversized.unwrap_or_default()
+    }
+
+    /// Refuses a request that needs the store while the copy is incomplete.
+    ///
+    /// Errors: [`WireError::StillCopying`].
+    pub fn check_has_copy(&self) -> Result<(), WireError> {
+        match self.following.owner() {
+            Owner::Source { has_copy: false } => Err(WireError::StillCopying),
+            Owner::Source { has_copy: true } | Owner::HereUnchanged | Owner::Here => Ok(()),
+        }
+    }
+}
+
+impl Upstream for Migration {
+    fn owns_data(&self) -> bool {
+        self.following.owner().is_source()
+    }
+
+    fn is_copied(&self) -> bool {
+        self.following.is_complete()
+    }
+
+    fn forwarded_renewals(&self) -> HashMap<i64, u64> {
+        self.notes.forwarded_renewals()
+    }
+
+    fn check_users_known(&self) -> Result<()> {
+        users::check_known(self)
+    }
+
+    fn check_serves(&self) -> BoxFuture<'_, Result<()>> {
+        // A standby must stay ready when its source cluster is lost.
+        if self
+            .source
+            .as_ref()
+            .is_none_or(|source| source.is_read_only)
+        {
+            return Box::pin(async {
+                self.wait_readable(Freshness::Complete).await?;
+                fence::check_no_foreign(self)
+            });
+        }
+        Box::pin(async {
+            // The probe's own time limit would hide the cause.
+            let answer = timeout(
+                self.member.config.request_timeout() / 2,
+                reads::catch_up(self),
+            )
+            .await;
+            answer.unwrap_or(Err(Error::Unavailable(
+                "kvd: the other cluster does not answer, or the copy is far behind: see kvctl follow status",
+            )))
+        })
+    }
+
+    fn write(&self, caller: Option<Caller>, request: Request) -> BoxFuture<'_, Result<Reply>> {
+        writes::write(self, caller, request).boxed()
+    }
+
+    fn wait_readable(&self, freshness: Freshness) -> BoxFuture<'_, Result<()>> {
+        match freshness {
+            Freshness::Complete => async {
+                self.check_has_copy()?;
+                divergence::check(self)
+            }
+            .boxed(),
+            Freshness::Serializable => reads::wait_for_own_writes(self).boxed(),
+            Freshness::Linearizable => reads::catch_up(self).boxed(),
+        }
+    }
+
+    fn authorize_reads<'a>(
+        &'a self,
+        caller: Option<&'a Caller>,
+        reads: TxnRequest,
+    ) -> BoxFuture<'a, Result<()>> {
+        tokens::check_reads(self, caller, reads)
+    }
+
+    fn authorize_renewal<'a>(
+        &'a self,
+        caller: Option<&'a Caller>,
+        id: i64,
+    ) -> BoxFuture<'a, Result<()>> {
+        leases::check_renewal(self, caller, id).boxed()
+    }
+
+    fn renew(&self, id: i64) -> BoxFuture<'_, Result<Routed<Option<i64>>>> {
+        leases::renew(self, id).boxed()
+    }
+
+    fn time_to_live(&self, id: i64, keys: bool) -> BoxFuture<'_, Result<Routed<TimeToLive>>> {
+        leases::time_to_live(self, id, keys).boxed()
+    }
+
+    fn lease_time_left(&self, id: i64) -> BoxFuture<'_, Option<Duration>> {
+        held_leases::time_left(self, id).boxed()
+    }
+
+    fn leases(&self) -> BoxFuture<'_, Result<Routed<Vec<i64>>>> {
+        leases::leases(self).boxed()
+    }
+
+    fn log_in<'a>(
+        &'a self,
+        name: &'a str,
+        password: &'a str,
+    ) -> BoxFuture<'a, Result<Routed<String>>> {
+        tokens::log_in(self, name, password).boxed()
+    }
+
+    fn change_users<'a>(
+        &'a self,
+        caller: Option<&'a Caller>,
+        request: &'a Request,
+    ) -> BoxFuture<'a, Result<ChangedBy>> {
+        user_changes::change_users(self, caller, request)
+    }
+
+    fn wait_for_users(&self) -> BoxFuture<'_, ()> {
+        users::wait_for_users(self)
+    }
+}
+
+impl Reporter for Migration {
+    fn conditions(&self) -> Vec<Condition> {
+        let name = &self.member.config.name;
+        let condition = if !self.trouble().is_empty() {
+            let cause = if self.owns_data() || guard::lost_writes(self).is_some() {
+                format!("{name} cannot copy the cluster in --follow, or the two differ")
+            } else {
+                format!("{name} cannot make sure that only this cluster accepts writes")
+            };
+            Condition::bad(CONDITION, cause, REMEDY)
+        } else if !self.owns_data() {
+            return Vec::new();
+        } else if let Some(alarm) = self.source_alarm() {
+            return vec![alarm];
+        } else if let Some(skipped) = self.skipped_endpoints().first() {
+            let cause = format!("{name} skips an endpoint: {skipped}");
+            Condition::bad(
+                CONDITION,
+                cause,
+                format!("At the next restart, {}.", checks::CORRECT_FOLLOW),
+            )
+        } else if self.source.is_none() {
+            let cause =
+                format!("{name} runs without --follow, but its cluster follows another one");
+            Condition::bad(
+                CONDITION,
+                cause,
+                "Start it with the same --follow… flags as the other members.",
+            )
+        } else if self.check_has_copy().is_err() {
+            Condition::unknown(CONDITION, "the copy of the source cluster is incomplete")
+        } else if !self.member.raft.is_leader() {
+            Condition::unknown(CONDITION, "only the leader copies the source cluster")
+        } else {
+            Condition::good(CONDITION)
+        };
+        [condition].into_iter().chain(self.source_alarm()).collect()
+    }
+
+    fn collect_metrics(&self) {
+        let has_trouble = !self.trouble().is_empty()
+            || !self.skipped_endpoints().is_empty()
+            || self.source_alarm().is_some();
+        self.member.metrics.follow_trouble.set(has_trouble.into());
+    }
+
+    fn add_standing(&self, reply: &mut StandingReply) {
+        reply.can_follow = true;
+        // Read first, so that a write is unanswered or has its revision noted.
+        let unanswered = self.notes.oldest_in_flight();
+        reply.unanswered_ms = unanswered.map_or(0, millis);
+        reply.oversized_write = self.oversized_write();
+        reply.passed_on = self.notes.writes.load(Ordering::Relaxed);
+        reply.forwarded_revisions = self.notes.forwarded_revisions();
+        reply.follow_trouble = self.trouble();
+        reply.needs_old_cluster = self.owns_data() || unanswered.is_some();
+    }
+}
+
+/// Reads the replicated state, and checks that `--follow` fits it. Logs if it has no effect.
+///
+/// Errors: [`Error::Config`] if this member has data of its own.
+pub fn restore_state(has_source: bool, store: &Store) -> Result<Arc<Following>> {
+    let following = Following::restore(store, has_source)?;
+    let state = following.state();
+    match (has_source, state.phase()) {
+        (true, Phase::None) if store.current_revision() > 1 => {
+            return Err(Error::Config(
+                "--follow: this member has data of its own. A cluster that follows another one begins \
+                 with new data directories: name another --data-dir, or remove the flag"
+                    .to_owned(),
+            ));
+        }
+        (true, Phase::Open) => {
+            let revision = state.revision;
+            tracing::info!(
+                revision,
+                "--follow has no effect: this cluster has taken over"
+            );
+        }
+        (false, _) if following.owner().is_source() => tracing::warn!(
+            "this cluster follows another one, and this member was started without --follow: it refuses \
+             most requests"
+        ),
+        _ => {}
+    }
+    Ok(Arc::new(following))
+}

@@ -1,0 +1,149 @@
+//! The fence around the source cluster: an alarm that makes it refuse every change of keys and leases.
+//!
+//! It is the alarm CORRUPT, which goes through the source cluster's log. So every write before it is final,
+//! and it survives a restart. Reads, watches and renewals go on. Lifting the alarm undoes all of it.
+//!
+//! The alarm is that of a member that does not exist: the first half of its ID is that of the migration's ID,
+//! and the second half the number of the cutover. An alarm that arrives late can therefore be told from
+//! the one that is needed, and from that of another cluster that follows the same one.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType};
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_client::Client;
+use kvd_state::error::Result;
+
+use crate::Migration;
+use crate::source::ANSWER_WAIT;
+use crate::steps::{failed, source_error};
+
+/// Time after which a cutover is given up. Writes wait that long, and most clients give them 5 s.
+pub(crate) const FENCED_MAX: Duration = Duration::from_secs(3);
+/// Bits of the number in the ID of the alarm.
+const NUMBER: u64 = 0xffff_ffff;
+
+/// Returns the first half of the IDs of this migration's alarms.
+fn mark(migration: &Migration) -> u64 {
+    match migration.following.state().id {
+        0 => migration.member.cluster_id & !NUMBER,
+        id => id & !NUMBER,
+    }
+}
+
+fn alarm(migration: &Migration, number: u64) -> AlarmMember {
+    AlarmMember {
+        member_id: mark(migration) | (number & NUMBER),
+        alarm: AlarmType::Corrupt.into(),
+    }
+}
+
+/// Returns true if this cluster has raised the alarm.
+pub(crate) fn is_own(migration: &Migration, alarm: &AlarmMember) -> bool {
+    alarm.alarm() == AlarmType::Corrupt && alarm.member_id & !NUMBER == mark(migration)
+}
+
+/// Returns true if `alarm` is an alarm CORRUPT that this cluster has not raised.
+pub(crate) fn is_foreign(migration: &Migration, alarm: &AlarmMember) -> bool {
+    alarm.alarm() == AlarmType::Corrupt && !is_own(migration, alarm)
+}
+
+/// Returns true if the source cluster has an alarm CORRUPT that this cluster has not raised.
+pub(crate) async fn has_foreign(
+    migration: &Migration,
+    client: &Client,
+) -> kvd_client::Result<bool> {
+    let alarms = client.alarm_list().await?.alarms;
+    Ok(alarms.iter().any(|alarm| is_foreign(migration, alarm)))
+}
+
+/// Notes if the member behind `client` has a foreign fence, or is full.
+pub(crate) async fn look_for_foreign(
+    migration: &Migration,
+    client: &Client,
+) -> kvd_client::Result<()> {
+    // The status comes first, because listing the alarms adds an entry to the log of etcd.
+    let client = client.with_timeout(ANSWER_WAIT);
+    let errors = client.any_status().await?.errors;
+    let is_full = errors
+        .iter()
+        .any(|error| error.contains(AlarmType::Nospace.as_str_name()));
+    migration
+        .notes
+        .is_source_full
+        .store(is_full, Ordering::Relaxed);
+    let is_fenced = errors
+        .iter()
+        .any(|error| error.contains(AlarmType::Corrupt.as_str_name()))
+        && has_foreign(migration, &client).await?;
+    migration
+        .notes
+        .has_foreign_fence
+        .store(is_fenced, Ordering::Relaxed);
+    Ok(())
+}
+
+/// Refuses a request while the source cluster has a foreign fence, because its data may be the past.
+///
+/// Errors: [`kvd_state::error::Error::Refused`], which clients show instead of trying again.
+pub(crate) fn check_no_foreign(migration: &Migration) -> Result<()> {
+    let is_fenced = migration.notes.has_foreign_fence.load(Ordering::Relaxed);
+    if is_fenced && migration.following.owner().is_source() {
+        Err(failed(
+            "kvd: the source cluster is fenced (alarm CORRUPT), so its data may be outdated: if another cluster \
+             has taken over from it, follow that one with new data directories, and keep these until it is \
+             copied",
+        ))
+    } else {
+        Ok(())
+    }
+}
+
+/// Fences the source cluster for cutover `number`. Afterwards the member behind `client` has applied every
+/// earlier write.
+///
+/// Errors: the member has not confirmed it. The fence may be there.
+pub(crate) async fn raise(migration: &Migration, client: &Client, number: u64) -> Result<()> {
+    client
+        .alarm_raise(&alarm(migration, number))
+        .await
+        .map_err(source_error)?;
+    // Without a fence, revoking a lease that does not exist fails with another error.
+    let refused = client
+        .lease_revoke(migration.member.new_lease_id())
+        .await
+        .err();
+    match refused.as_ref().map(kvd_client::Error::wire) {
+        Some(Some(WireError::CorruptCluster)) => Ok(()),
+        _ => Err(failed(
+            "the source cluster still takes changes after the alarm CORRUPT was raised",
+        )),
+    }
+}
+
+/// Lifts the fences of all cutovers before `number`.
+pub(crate) async fn lift(migration: &Migration, client: &Client, number: u64) -> Result<()> {
+    let active = client.alarm_list().await.map_err(source_error)?;
+    for alarm in &active.alarms {
+        if is_own(migration, alarm) && alarm.member_id & NUMBER < number & NUMBER {
+            client.alarm_disarm(alarm).await.map_err(source_error)?;
+        }
+    }
+    Ok(())
+}
+
+/// Lifts a fence that was raised after its cutover was given up.
+///
+/// Errors: [`WireError::CorruptCluster`] if the source cluster has such an alarm of its own.
+pub(crate) async fn lift_stale(migration: &Migration, client: &Client) -> Result<()> {
+    let state = migration.following.state();
+    if state.phase() != Phase::Following {
+        return Ok(());
+    }
+    if has_foreign(migration, client).await.map_err(source_error)? {
+        return Err(WireError::CorruptCluster.into());
+    }
+    lift(migration, client, state.number).await
+}

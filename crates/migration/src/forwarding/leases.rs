@@ -1,0 +1,102 @@
+//! Questions about leases while the source cluster manages them.
+
+use std::sync::Arc;
+
+use kvd_base::tasks;
+use kvd_member::replica::upstream::Routed;
+use kvd_state::apply::Owner;
+use kvd_state::auth::Caller;
+use kvd_state::error::Result;
+use kvd_state::leases::TimeToLive;
+
+use crate::Migration;
+use crate::copy::users;
+use crate::divergence;
+use crate::source::unless_cut_over;
+
+/// Renews a lease at the source cluster, if that manages the leases. Returns its TTL, or `None` if there is
+/// no such lease.
+///
+/// Errors: those of the source cluster.
+pub(crate) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Option<i64>>> {
+    if !migration.following.owner().is_source() {
+        if let Some(source) = &migration.source
+            && migration.following.owner() == Owner::HereUnchanged
+        {
+            // The source cluster must not have lost the lease if it continues. It may be stopped already.
+            let client = source.client.clone();
+            let notes = Arc::clone(&migration.notes);
+            notes.add_renewal(id);
+            tasks::spawn(async move {
+                if client.lease_renew(id).await.is_ok() {
+                    notes.add_renewal(id);
+                }
+            });
+        }
+        return Ok(Routed::Here);
+    }
+    divergence::check(migration)?;
+    let client = &migration.source()?.client;
+    // Noted twice, because the renewal takes effect at some time in between.
+    migration.notes.add_renewal(id);
+    let answer = client.lease_renew(id).await;
+    migration.notes.add_renewal(id);
+    unless_cut_over(
+        migration,
+        answer.map(|answer| Some(answer.ttl).filter(|ttl| *ttl > 0)),
+    )
+    .await
+}
+
+/// Refuses a renewal that the caller may not make, if the source cluster manages the leases.
+///
+/// Errors: those of the source cluster; the caller lacks the permission.
+pub(crate) async fn check_renewal(
+    migration: &Migration,
+    caller: Option<&Caller>,
+    id: i64,
+) -> Result<()> {
+    if migration.following.owner().is_source() {
+        users::check_renewal(migration, &migration.source()?.client, caller, id).await
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns the remaining time of a lease at the source cluster, if that manages the leases.
+///
+/// Errors: those of the source cluster.
+pub(crate) async fn time_to_live(
+    migration: &Migration,
+    id: i64,
+    keys: bool,
+) -> Result<Routed<TimeToLive>> {
+    if !migration.following.owner().is_source() {
+        return Ok(Routed::Here);
+    }
+    divergence::check(migration)?;
+    let client = &migration.source()?.client;
+    let answer = client.lease_time_to_live(id, keys).await;
+    let remaining = answer.map(|answer| match answer.ttl {
+        -1 => TimeToLive::Unknown,
+        ttl => TimeToLive::Known {
+            ttl,
+            granted_ttl: answer.granted_ttl,
+            keys: answer.keys,
+        },
+    });
+    unless_cut_over(migration, remaining).await
+}
+
+/// Returns the IDs of the leases at the source cluster, if that manages the leases.
+///
+/// Errors: those of the source cluster.
+pub(crate) async fn leases(migration: &Migration) -> Result<Routed<Vec<i64>>> {
+    if !migration.following.owner().is_source() {
+        return Ok(Routed::Here);
+    }
+    divergence::check(migration)?;
+    let answer = migration.source()?.client.leases().await;
+    let ids = answer.map(|answer| answer.leases.iter().map(|lease| lease.id).collect());
+    unless_cut_over(migration, ids).await
+}

@@ -1,0 +1,167 @@
+//! This member's notes about the requests that it has forwarded, and about the copy.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
+
+use kvd_api::follow::millis;
+use kvd_api::pb::etcdserverpb::ResponseHeader;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::direct_writes::Ledger;
+
+/// Time for which the revision of a forwarded write is remembered, and the most that are.
+pub(crate) const FORWARDED_AGE_MAX: Duration = Duration::from_secs(15);
+const FORWARDED_MAX: usize = 1 << 18;
+/// Time for which a forwarded renewal is remembered while there is room, and the most that are.
+const RENEWAL_AGE_MAX: Duration = Duration::from_secs(600);
+const RENEWALS_MAX: usize = 1 << 17;
+
+/// The part of a migration's state that is not replicated.
+#[derive(Debug, Default)]
+pub(crate) struct Notes {
+    /// The highest revision in an answer to a write. Later reads and watches must not miss it.
+    pub(crate) revision: AtomicI64,
+    /// Number of forwarded writes that changed something.
+    pub(crate) writes: AtomicU64,
+    /// The revisions of the last such writes, with the times of their answers.
+    forwarded: Mutex<VecDeque<(Instant, i64)>>,
+    /// The beginnings of the forwarded writes without an answer, by ascending numbers.
+    in_flight: Mutex<BTreeMap<u64, Instant>>,
+    /// The time of the last forwarded renewal of each lease.
+    renewals: Mutex<HashMap<i64, Instant>>,
+    /// The revisions that did not come through this cluster.
+    pub(crate) ledger: watch::Sender<Ledger>,
+    /// The bytes and the key prefix of the largest write that the source cluster has accepted.
+    pub(crate) largest_write: Mutex<(usize, String)>,
+    /// The number of puts and the key prefix of the transaction with most puts in the source cluster's
+    /// history.
+    pub(crate) largest_txn: Mutex<(usize, String)>,
+    /// Number of reads that have asked for the source cluster's revision.
+    pub(crate) reads: AtomicU64,
+    /// The number of reads that the last answer is good for, and the answer.
+    pub(crate) last_answer: tokio::sync::Mutex<(u64, ResponseHeader)>,
+    /// The reason why this member, as the leader, cannot copy or guard. Empty while it can.
+    pub(crate) obstacle: Mutex<String>,
+    /// The divergence that this member has found. It counts before the log has it. Empty if there is none.
+    pub(crate) divergence: Mutex<String>,
+    /// The source cluster's revision if it has grown since the cutover, or 0. It counts before the log has
+    /// it.
+    pub(crate) slipped_revision: AtomicI64,
+    /// The number of the state that the cutover made, and the time at which this member first saw it.
+    pub(crate) cutover: Mutex<Option<(u64, Instant)>>,
+    /// The leases that are renewed at the fenced source cluster, with the latest deadline of each.
+    pub(crate) held_leases: Mutex<HashMap<i64, Instant>>,
+    /// True if the source cluster did not answer the leader's last check after the cutover.
+    pub(crate) is_source_silent: AtomicBool,
+    /// True if the source cluster had the fence of another migration at its last answer.
+    pub(crate) has_foreign_fence: AtomicBool,
+    /// True if it had the alarm NOSPACE at the last check.
+    pub(crate) is_source_full: AtomicBool,
+}
+
+/// Counts a forwarded write until it is dropped.
+pub(crate) struct InFlight {
+    notes: Arc<Notes>,
+    number: u64,
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.notes.in_flight.lock().remove(&self.number);
+    }
+}
+
+impl Notes {
+    /// Counts a write as forwarded and unanswered.
+    pub(crate) fn begin_write(self: &Arc<Self>) -> InFlight {
+        let mut in_flight = self.in_flight.lock();
+        let number = in_flight.last_key_value().map_or(0, |(last, _)| last + 1);
+        in_flight.insert(number, Instant::now());
+        InFlight {
+            notes: Arc::clone(self),
+            number,
+        }
+    }
+
+    /// Returns the age of the oldest write that would fail if the source cluster stopped, if there is one.
+    pub(crate) fn oldest_in_flight(&self) -> Option<Duration> {
+        self.in_flight.lock().values().next().map(Instant::elapsed)
+    }
+
+    /// Records a forwarded write that has made `revision`.
+    pub(crate) fn add_forwarded(&self, revision: i64) {
+        self.writes.fetch_add(1, Ordering::Relaxed);
+        let mut forwarded = self.recent_forwarded();
+        forwarded.push_back((Instant::now(), revision));
+    }
+
+    /// Returns the revisions of the last forwarded writes.
+    pub(crate) fn forwarded_revisions(&self) -> Vec<i64> {
+        self.recent_forwarded()
+            .iter()
+            .map(|(_, revision)| *revision)
+            .collect()
+    }
+
+    /// Forgets the old forwarded writes, and returns the others.
+    fn recent_forwarded(&self) -> MutexGuard<'_, VecDeque<(Instant, i64)>> {
+        let mut forwarded = self.forwarded.lock();
+        while forwarded.len() >= FORWARDED_MAX
+            || forwarded
+                .front()
+                .is_some_and(|(time, _)| time.elapsed() > FORWARDED_AGE_MAX)
+        {
+            forwarded.pop_front();
+        }
+        forwarded
+    }
+
+    /// Records that this member renews a lease. Without room, the renewal looks like a direct one.
+    pub(crate) fn add_renewal(&self, id: i64) {
+        let mut renewals = self.renewals.lock();
+        if renewals.len() < RENEWALS_MAX || renewals.contains_key(&id) {
+            renewals.insert(id, Instant::now());
+        }
+    }
+
+    /// Returns the age of the last forwarded renewal of each lease, in milliseconds.
+    pub(crate) fn forwarded_renewals(&self) -> HashMap<i64, u64> {
+        let renewals = self.renewals.lock();
+        let ages = renewals
+            .iter()
+            .map(|(id, time)| (*id, millis(time.elapsed())));
+        ages.collect()
+    }
+
+    /// Forgets old renewals, and more of them if room is short.
+    pub(crate) fn sweep_renewals(&self) {
+        let mut renewals = self.renewals.lock();
+        let now = Instant::now();
+        let age_max = if renewals.len() > RENEWALS_MAX / 2 {
+            FORWARDED_AGE_MAX
+        } else {
+            RENEWAL_AGE_MAX
+        };
+        renewals.retain(|_, time| now - *time < age_max);
+    }
+
+    /// Records the size of a write that the source cluster has accepted.
+    pub(crate) fn add_write_size(&self, bytes: usize, prefix: impl FnOnce() -> String) {
+        raise(&mut self.largest_write.lock(), bytes, prefix);
+    }
+
+    /// Records the number of puts in a transaction that the source cluster has accepted.
+    pub(crate) fn add_txn_size(&self, puts: usize, prefix: impl FnOnce() -> String) {
+        raise(&mut self.largest_txn.lock(), puts, prefix);
+    }
+}
+
+fn raise(largest: &mut (usize, String), size: usize, prefix: impl FnOnce() -> String) {
+    if size > largest.0 {
+        *largest = (size, prefix());
+    }
+}

@@ -1,0 +1,105 @@
+//! Reads and watches while this cluster follows another one. They wait until the copy is new enough.
+
+use std::sync::atomic::Ordering;
+
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::ResponseHeader;
+use kvd_state::apply::Owner;
+use kvd_state::error::Result;
+use tokio::time::timeout;
+
+use crate::source::{SourceCluster, header_of, refusal};
+use crate::{Migration, divergence, fence};
+
+/// Waits until a read is linearizable, whichever cluster takes the writes.
+///
+/// Errors: [`WireError::StillCopying`]; [`WireError::Timeout`]; those of the source cluster.
+pub(crate) async fn catch_up(migration: &Migration) -> Result<()> {
+    let catching_up = async {
+        loop {
+            migration.check_has_copy()?;
+            divergence::check(migration)?;
+            if !migration.following.owner().is_source() {
+                migration.member.read_barrier().await?;
+                if !migration.following.owner().is_source() {
+                    return Ok(());
+                }
+            }
+            let source = migration.source()?;
+            let floor = divergence::floor(migration);
+            let header = current_header(migration, source).await;
+            migration.member.read_barrier().await?;
+            match header {
+                // This cluster has taken over since, so the answer is from the past.
+                _ if !migration.following.owner().is_source() => {}
+                Ok(header) => {
+                    divergence::check_answer(migration, &header, floor).await?;
+                    fence::check_no_foreign(migration)?;
+                    return wait_for_revision(migration, header.revision).await;
+                }
+                Err(error) if error.is_temporary() => source.check_endpoints()?,
+                Err(error) => return Err(refusal(error)),
+            }
+        }
+    };
+    timeout(migration.member.config.request_timeout(), catching_up)
+        .await
+        .map_err(|_| WireError::Timeout)?
+}
+
+/// Waits until the copy has everything that this member has answered. Returns at once unless this cluster
+/// follows another.
+///
+/// Errors: [`WireError::StillCopying`]; [`WireError::Timeout`].
+pub(crate) async fn wait_for_own_writes(migration: &Migration) -> Result<()> {
+    if !migration.following.owner().is_source() {
+        return Ok(());
+    }
+    divergence::check(migration)?;
+    let revision = migration.notes.revision.load(Ordering::Acquire);
+    timeout(
+        migration.member.config.request_timeout(),
+        wait_for_revision(migration, revision),
+    )
+    .await
+    .map_err(|_| WireError::Timeout)?
+}
+
+/// Waits until the copy has `revision`, or this cluster has taken over.
+pub(crate) async fn wait_for_revision(migration: &Migration, revision: i64) -> Result<()> {
+    migration
+        .member
+        .raft
+        .wait_until(|| {
+            migration.member.store.current_revision() >= revision
+                || migration.following.owner() != Owner::Source { has_copy: true }
+        })
+        .await?;
+    Ok(migration.check_has_copy()?)
+}
+
+/// Returns the source cluster's header at some time after the call. One question serves all callers that
+/// wait.
+async fn current_header(
+    migration: &Migration,
+    source: &SourceCluster,
+) -> kvd_client::Result<ResponseHeader> {
+    let notes = &migration.notes;
+    let number = notes.reads.fetch_add(1, Ordering::AcqRel) + 1;
+    let mut last_answer = notes.last_answer.lock().await;
+    let (until, header) = *last_answer;
+    if until >= number {
+        return Ok(header);
+    }
+    let until = notes.reads.load(Ordering::Acquire);
+    // A standby outlives a cutover to another cluster, and no write would tell its clients.
+    let header = if source.is_read_only || fence::check_no_foreign(migration).is_err() {
+        let (client, header) = source.nearest_member().await?;
+        fence::look_for_foreign(migration, client).await?;
+        header
+    } else {
+        header_of(&source.client).await?
+    };
+    *last_answer = (until, header);
+    Ok(header)
+}

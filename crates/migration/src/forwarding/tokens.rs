@@ -1,0 +1,104 @@
+//! Tokens while this cluster follows another one.
+//!
+//! A user who logs in here gets a token of the source cluster, valid in both. The members *adopt* it: they
+//! note its user, and accept it after the cutover, too. Writes and linearizable reads carry it to the old
+//! cluster, which decides by its present roles. Callers with a certificate have only the copied roles.
+
+use futures_util::future::BoxFuture;
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::TxnRequest;
+use kvd_client::{Client, Txn};
+use kvd_member::replica::upstream::Routed;
+use kvd_state::auth::Caller;
+use kvd_state::error::Result;
+
+use crate::Migration;
+use crate::copy::users;
+use crate::divergence;
+use crate::source::{ANSWER_WAIT, unless_cut_over};
+
+/// Returns a token of the source cluster, unless this cluster makes the tokens. A read-only copy does,
+/// because its users must be able to log in when the source cluster is lost.
+///
+/// Errors: those of the source cluster.
+pub(crate) async fn log_in(
+    migration: &Migration,
+    name: &str,
+    password: &str,
+) -> Result<Routed<String>> {
+    let Some(source) = migration
+        .source
+        .as_ref()
+        .filter(|source| !source.is_read_only)
+    else {
+        return Ok(Routed::Here);
+    };
+    let is_cut_off = users::is_locked(migration) || divergence::known(migration).is_some();
+    if is_cut_off || !migration.following.owner().is_source() {
+        return Ok(Routed::Here);
+    }
+    let anonymous = source.client.with_timeout(ANSWER_WAIT).with_token(None);
+    let answer = match anonymous.authenticate(name, password).await {
+        // The operator must be able to take over from a cluster that is lost.
+        Err(error) if error.is_temporary() => return Ok(Routed::Here),
+        answer => answer,
+    };
+    users::wait_for_users(migration).await;
+    unless_cut_over(migration, answer.map(|answer| answer.token)).await
+}
+
+/// Calls `send` with a client that has the credentials of `caller`, or else the account of this cluster.
+pub(crate) async fn as_caller<T, F>(
+    migration: &Migration,
+    account: &Client,
+    caller: Option<&Caller>,
+    send: impl Fn(Client) -> F,
+) -> kvd_client::Result<T>
+where
+    F: Future<Output = kvd_client::Result<T>>,
+{
+    let token = caller.and_then(|caller| caller.adopted_token.as_deref());
+    // A request without a caller was admitted while authentication was off. It never gets the account.
+    if token.is_some() || caller.is_none() {
+        let answer = send(account.with_token(token)).await;
+        let refusal = answer.as_ref().err().and_then(kvd_client::Error::wire);
+        // A token that is used mostly here expires there. If no user has changed, it was not revoked.
+        let has_expired = refusal == Some(WireError::InvalidAuthToken)
+            && matches!(users::are_current(migration, account).await, Ok(Some(true)));
+        if !has_expired {
+            return answer;
+        }
+    }
+    send(account.clone()).await
+}
+
+/// Refuses reads that the source cluster refuses for the caller's token. The copied roles may be older.
+///
+/// Errors: those of the source cluster about users and roles.
+pub(crate) fn check_reads<'a>(
+    migration: &'a Migration,
+    caller: Option<&'a Caller>,
+    reads: TxnRequest,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let has_token = caller.is_some_and(|caller| caller.adopted_token.is_some());
+        if !has_token || !migration.following.owner().is_source() {
+            return Ok(());
+        }
+        let account = migration.source()?.client.with_timeout(ANSWER_WAIT);
+        let reads = &reads;
+        let answer = as_caller(migration, &account, caller, |client| async move {
+            client.txn(Txn::from(reads.clone())).await
+        })
+        .await;
+        match answer.as_ref().err().and_then(kvd_client::Error::wire) {
+            Some(
+                WireError::PermissionDenied
+                | WireError::InvalidAuthToken
+                | WireError::RevisionOfAuthStoreIsOld,
+            ) => unless_cut_over(migration, answer).await.map(drop),
+            // The copied roles decide if the source cluster is fenced or silent.
+            _ => Ok(()),
+        }
+    })
+}

@@ -1,0 +1,135 @@
+//! Changes of users and roles while this cluster follows another one.
+//!
+//! The source cluster makes the change, and this one copies the result. The fence does not refuse such a
+//! change, so a cutover may come between the two. Then this cluster makes the change, too.
+
+use futures_util::future::BoxFuture;
+use kvd_api::error::WireError;
+use kvd_api::pb::authpb::permission::Type;
+use kvd_api::pb::etcdserverpb::ResponseHeader;
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_client::Client;
+use kvd_member::replica::upstream::ChangedBy;
+use kvd_state::auth::Caller;
+use kvd_state::error::Result;
+use tokio::time::timeout;
+
+use super::tokens;
+use crate::Migration;
+use crate::copy::users;
+use crate::source::{ANSWER_WAIT, SourceCluster, refusal};
+use crate::steps::source_error;
+use crate::{account, divergence};
+
+/// Has the source cluster change users or roles, if it takes the writes. Passwords must not be hashed yet.
+///
+/// Errors: those of the source cluster; [`WireError::Timeout`] if the change may get lost in a cutover.
+pub(crate) fn change_users<'a>(
+    migration: &'a Migration,
+    caller: Option<&'a Caller>,
+    request: &'a Request,
+) -> BoxFuture<'a, Result<ChangedBy>> {
+    Box::pin(async move {
+        if !is_following(migration).await? {
+            return Ok(ChangedBy::Here);
+        }
+        let source = migration.source()?;
+        if source.is_read_only {
+            return Err(WireError::FollowsReadOnly.into());
+        }
+        divergence::check(migration)?;
+        let _in_flight = migration.notes.begin_write();
+        users::check(migration, &source.client, caller, request).await?;
+        account::check_change(source, request)?;
+        let sending = tokens::as_caller(migration, &source.client, caller, |client| {
+            send(client, request)
+        });
+        let Some(header) = sending.await.map_err(refusal)? else {
+            return Err(WireError::NotWhileFollowing.into());
+        };
+        account::reload_password(source, &source.client).await;
+        match copy_change(migration, source).await {
+            Ok(true) => Ok(ChangedBy::Upstream(header.revision)),
+            Ok(false) => Ok(ChangedBy::Both),
+            Err(error) => {
+                tracing::warn!(%error, "a user or role change has not been copied yet");
+                Err(WireError::Timeout.into())
+            }
+        }
+    })
+}
+
+/// Waits for the outcome of a cutover that is under way. Returns true if the source cluster takes the writes.
+async fn is_following(migration: &Migration) -> Result<bool> {
+    migration.member.read_barrier().await?;
+    let mut states = migration.following.subscribe();
+    let decided = states.wait_for(|state| state.phase() != Phase::Fencing);
+    if timeout(migration.member.config.request_timeout(), decided)
+        .await
+        .is_err()
+    {
+        return Err(WireError::Timeout.into());
+    }
+    migration.check_has_copy()?;
+    Ok(migration.following.owner().is_source())
+}
+
+/// Copies users and roles after a change. Returns false if this cluster has taken over before.
+async fn copy_change(migration: &Migration, source: &SourceCluster) -> Result<bool> {
+    let (client, _) = source.nearest_member().await.map_err(source_error)?;
+    let copying = users::copy(migration, client);
+    if users::are_current(migration, client).await?.is_none() {
+        // With etcd 3.4, neither the leader nor a cutover would notice the change.
+        return copying.await;
+    }
+    match timeout(ANSWER_WAIT, copying).await {
+        Ok(Ok(true)) => Ok(true),
+        // The leader copies a large snapshot later, and a cutover does not begin without it.
+        _ => is_following(migration).await,
+    }
+}
+
+/// Sends a change. Returns `None` for one that is not forwarded: enabling or disabling could lock out the
+/// account of this cluster, and etcd 3.4 would take a hashed password for an empty one.
+async fn send(client: Client, request: &Request) -> kvd_client::Result<Option<ResponseHeader>> {
+    let header = match request {
+        Request::AuthUserAdd(add) if add.options.is_some_and(|options| options.no_password) => {
+            client.user_add_without_password(&add.name).await?.header
+        }
+        Request::AuthUserAdd(add) => client.user_add(&add.name, &add.password).await?.header,
+        Request::AuthUserDelete(delete) => client.user_delete(&delete.name).await?.header,
+        Request::AuthUserChangePassword(change) if !change.password.is_empty() => {
+            let changing = client.user_change_password(&change.name, &change.password);
+            changing.await?.header
+        }
+        Request::AuthUserGrantRole(grant) => {
+            let granting = client.user_grant_role(&grant.user, &grant.role);
+            granting.await?.header
+        }
+        Request::AuthUserRevokeRole(revoke) => {
+            let revoking = client.user_revoke_role(&revoke.name, &revoke.role);
+            revoking.await?.header
+        }
+        Request::AuthRoleAdd(add) => client.role_add(&add.name).await?.header,
+        Request::AuthRoleDelete(delete) => client.role_delete(&delete.role).await?.header,
+        Request::AuthRoleGrantPermission(grant) => {
+            let permission = grant.perm.clone().unwrap_or_default();
+            let Ok(kind) = Type::try_from(permission.perm_type) else {
+                return Ok(None);
+            };
+            let key = permission.key;
+            let end = permission.range_end;
+            let granting = client.role_grant_permission(&grant.name, kind, key, end);
+            granting.await?.header
+        }
+        Request::AuthRoleRevokePermission(revoke) => {
+            let key = revoke.key.clone();
+            let end = revoke.range_end.clone();
+            let revoking = client.role_revoke_permission(&revoke.role, key, end);
+            revoking.await?.header
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(header.unwrap_or_default()))
+}

@@ -1,0 +1,182 @@
+//! Guards the source cluster from the cutover until the migration is finished.
+//!
+//! Its fence is an alarm, and `alarm disarm` is a common reflex and part of many cron jobs. So the leader
+//! raises the fence again, and reports the writes that slipped through. The fence does not stop renewals:
+//! see [`held_leases`].
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_api::pb::kvdcommandpb::{AmendFollowState, FollowState};
+use kvd_client::Client;
+use kvd_state::apply::Applied;
+use kvd_state::error::Result;
+use tokio::time::timeout;
+
+use crate::source::{SourceCluster, refuses_account};
+use crate::steps::{failed, last_copied};
+use crate::{Migration, fence, held_leases};
+
+/// Time between two checks of the source cluster.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Guards the source cluster on the leader. Returns when this cluster is given back.
+pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
+    let notes = &migration.notes;
+    notes.obstacle.lock().clear();
+    migration.member.metrics.follow_behind.set(0);
+    let mut states = migration.following.subscribe();
+    loop {
+        let given_back = states.wait_for(|state| state.phase() != Phase::Open);
+        if timeout(INTERVAL, given_back).await.is_ok() {
+            notes.obstacle.lock().clear();
+            notes.slipped_revision.store(0, Ordering::Relaxed);
+            return;
+        }
+        let state = migration.following.state();
+        if state.is_finished {
+            notes.obstacle.lock().clear();
+            continue;
+        }
+        let checked = check(migration, source, &state).await;
+        let reason = checked.err().map(|it| it.to_string()).unwrap_or_default();
+        let before = std::mem::replace(&mut *notes.obstacle.lock(), reason.clone());
+        if reason != before && !reason.is_empty() {
+            tracing::warn!(reason, "the source cluster is not guarded");
+        }
+    }
+}
+
+/// Checks the source cluster once.
+///
+/// Errors: the reason why another cluster than this one may take writes.
+async fn check(migration: &Migration, source: &SourceCluster, state: &FollowState) -> Result<()> {
+    let answer = source.nearest_member().await;
+    let is_refused = answer.as_ref().is_err_and(refuses_account);
+    let answer = answer
+        .ok()
+        .filter(|(_, header)| header.cluster_id == state.cluster_id);
+    let is_silent = &migration.notes.is_source_silent;
+    is_silent.store(answer.is_none(), Ordering::Relaxed);
+    if is_refused {
+        return Err(failed(
+            "the source cluster refuses the account of this one, so its fence is not checked: stop its \
+             members, or give --follow-password-file the password that is valid there",
+        ));
+    }
+    // A source cluster that does not answer was stopped, as it should be.
+    let Some((client, header)) = answer else {
+        return Ok(());
+    };
+    let fenced = if state.keeps_fence {
+        keep_fence(migration, client, state).await
+    } else {
+        Ok(())
+    };
+    record_lost_writes(migration, state, header.revision).await;
+    fenced
+}
+
+/// Raises the fence if it is gone.
+///
+/// Errors: as [`check`].
+async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
+    let alarms = client.alarm_list().await.map_err(|error| {
+        failed(format!(
+            "the fence of the source cluster cannot be checked: {error}"
+        ))
+    })?;
+    if !alarms.alarms.iter().any(|it| fence::is_own(migration, it)) {
+        raise_again(migration, client, state).await?;
+    }
+    if alarms
+        .alarms
+        .iter()
+        .any(|it| fence::is_foreign(migration, it))
+    {
+        Err(failed(
+            "the source cluster has a second alarm CORRUPT: make sure that no other cluster has taken over \
+             from it",
+        ))
+    } else {
+        Ok(())
+    }
+}
+
+/// Describes the writes that the source cluster took after the cutover, until the migration is finished.
+pub(crate) fn lost_writes(migration: &Migration) -> Option<String> {
+    let state = migration.following.state();
+    let noted = migration.notes.slipped_revision.load(Ordering::Relaxed);
+    let first = last_copied(&state) + 1;
+    let last = state.slipped_revision.max(noted);
+    (state.phase() == Phase::Open && !state.is_finished && last >= first).then(|| {
+        format!(
+            "the source cluster took writes after the cutover, which are not here (its revisions {first} to \
+             {last}): stop its members"
+        )
+    })
+}
+
+/// Logs the source cluster's `revision` if it has grown since the cutover, and replicates it.
+async fn record_lost_writes(migration: &Migration, state: &FollowState, revision: i64) {
+    let taken_over = last_copied(state);
+    if revision <= taken_over.max(state.slipped_revision) {
+        return;
+    }
+    let noted = &migration.notes.slipped_revision;
+    if noted.fetch_max(revision, Ordering::Relaxed) < revision
+        && let Some(loss) = lost_writes(migration)
+    {
+        tracing::error!(revision, taken_over, "{loss}");
+    }
+    let amendment = Request::AmendFollowState(AmendFollowState {
+        slipped_revision: revision,
+        ..AmendFollowState::default()
+    });
+    if let Err(error) = migration.member.propose(amendment).await {
+        tracing::debug!(%error, "only this member knows of the lost writes; trying again");
+    }
+}
+
+async fn raise_again(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
+    // The alarm may be gone because the migration was given back or finished a moment ago.
+    migration.member.read_barrier().await?;
+    let now = migration.following.state();
+    if now.number == state.number && now.keeps_fence {
+        tracing::warn!(
+            "the fence of the source cluster was lifted: raising it again; `kvctl follow finish` ends this"
+        );
+        fence::raise(migration, client, state.number).await?;
+    }
+    Ok(())
+}
+
+/// Ends the migration: the cluster no longer keeps the fence up, and cannot be given back.
+///
+/// Errors: the cluster has not taken over, a lease is renewed at the source cluster, or a member is too old.
+pub async fn finish(migration: &Migration) -> Result<()> {
+    if let Some(source) = &migration.source {
+        migration.member.read_barrier().await?;
+        if held_leases::guarded_since(migration).is_some()
+            && let Ok((client, _)) = source.nearest_member().await
+            && let Some(held) = held_leases::describe(migration, client).await?
+        {
+            return Err(failed(held));
+        }
+    }
+    let amendment = AmendFollowState {
+        finish: true,
+        ..AmendFollowState::default()
+    };
+    match migration
+        .member
+        .propose(Request::AmendFollowState(amendment))
+        .await?
+        .applied
+    {
+        Applied::Followed { accepted: true } => Ok(()),
+        _ => Err(failed("this cluster has not taken over")),
+    }
+}

@@ -1,0 +1,159 @@
+//! Finds the first difference between two histories, which may be compacted and end at different revisions.
+//!
+//! ```text
+//!   one     ····· compacted ├─────────────────────┤
+//!   other   ········· compacted ├──────────────────────┤
+//!           the pairs that live ▲ every record    ▲ nothing from here on
+//! ```
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+
+use bytes::Bytes;
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_mvcc::RevKey;
+use kvd_state::error::Result;
+use prost::Message;
+
+use crate::steps::failed;
+
+type Record = (RevKey, Bytes);
+
+/// The records of a store. Its last compaction need not be finished.
+pub(crate) struct History<'a> {
+    pub(crate) compacted: i64,
+    /// Returns the records in order, and then `None`.
+    pub(crate) next_record: &'a mut dyn FnMut() -> Result<Option<Record>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum HistoryMatch {
+    Equal,
+    /// The first difference is in these revisions.
+    Differ {
+        after: i64,
+        until: i64,
+    },
+    /// One history ends before the other one begins.
+    Incomparable,
+}
+
+/// Returns the key of the pair in a record.
+pub(crate) fn key_of((place, pair): &Record) -> Result<Bytes> {
+    let pair = KeyValue::decode(pair.clone());
+    Ok(pair
+        .map_err(|error| failed(format!("the record of {place:?}: {error}")))?
+        .key)
+}
+
+impl History<'_> {
+    /// Reads up to `revision`. Returns a hash of the pairs that live there, and the record after them.
+    /// Returns `None` if the history ends before.
+    fn read_up_to(
+        &mut self,
+        revision: i64,
+        hasher: &RandomState,
+    ) -> Result<Option<(u64, Option<Record>)>> {
+        let mut living = HashMap::new();
+        let mut reached = self.compacted;
+        let next = loop {
+            let Some(record) = (self.next_record)()? else {
+                break None;
+            };
+            let (place, pair) = &record;
+            reached = reached.max(place.revision().main);
+            if place.revision().main > revision {
+                break Some(record);
+            }
+            let key = hasher.hash_one(key_of(&record)?);
+            if place.is_tombstone() {
+                living.remove(&key)
+            } else {
+                living.insert(key, hasher.hash_one((place.as_bytes(), pair)))
+            };
+        };
+        let hash = living.into_values().fold(0, u64::wrapping_add);
+        // An empty store has revision 1 without a record.
+        Ok((reached.max(1) >= revision).then_some((hash, next)))
+    }
+}
+
+/// Compares the revisions that both histories have.
+pub(crate) fn compare(mut one: History<'_>, mut other: History<'_>) -> Result<HistoryMatch> {
+    let compacted = one.compacted.max(other.compacted);
+    let hasher = RandomState::new();
+    let beginnings = (
+        one.read_up_to(compacted, &hasher)?,
+        other.read_up_to(compacted, &hasher)?,
+    );
+    let (Some((one_hash, one_next)), Some((other_hash, other_next))) = beginnings else {
+        return Ok(HistoryMatch::Incomparable);
+    };
+    if one_hash != other_hash {
+        return Ok(HistoryMatch::Differ {
+            after: 0,
+            until: compacted,
+        });
+    }
+    let mut records = one_next.zip(other_next);
+    while let Some((left, right)) = records {
+        if left != right {
+            let until = left.0.revision().min(right.0.revision()).main;
+            return Ok(HistoryMatch::Differ {
+                after: until - 1,
+                until,
+            });
+        }
+        records = (one.next_record)()?.zip((other.next_record)()?);
+    }
+    Ok(HistoryMatch::Equal)
+}
+
+#[cfg(test)]
+mod tests {
+    use kvd_mvcc::Revision;
+
+    use super::*;
+
+    /// Reads records such as `2a=x`, and `3a` for a deletion.
+    fn records(text: &'static str) -> impl FnMut() -> Result<Option<Record>> {
+        let mut records = text.split_whitespace().map(|word| {
+            let revision = Revision::new(word[..1].parse().expect("a revision"), 0);
+            let pair = KeyValue {
+                key: word[1..2].into(),
+                value: word[2..].into(),
+                ..KeyValue::default()
+            };
+            (
+                RevKey::new(revision, word.len() == 2),
+                pair.encode_to_vec().into(),
+            )
+        });
+        move || Ok(records.next())
+    }
+
+    #[test]
+    fn only_what_both_should_have_is_compared() {
+        let differ = |after, until| HistoryMatch::Differ { after, until };
+        for (compacted, text, expected) in [
+            (0, "2a=x 3b=x", HistoryMatch::Equal),
+            (5, "4a=y 6c=x 7d=x", HistoryMatch::Equal),
+            (5, "3b=x 4a=y 5b", HistoryMatch::Equal),
+            (7, "4a=y 6c=x 7d=x", HistoryMatch::Incomparable),
+            (5, "6c=x", differ(0, 5)),
+            (5, "3b=x 4a=y 6c=x", differ(0, 5)),
+            (0, "2a=x 3b=x 4a=z 5b", differ(3, 4)),
+            (0, "2a=x 4a=y 5b", differ(2, 3)),
+        ] {
+            let whole = History {
+                compacted: 0,
+                next_record: &mut records("2a=x 3b=x 4a=y 5b 6c=x"),
+            };
+            let other = History {
+                compacted,
+                next_record: &mut records(text),
+            };
+            assert_eq!(compare(whole, other).expect("readable"), expected, "{text}");
+        }
+    }
+}
