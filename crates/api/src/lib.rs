@@ -15,6 +15,8 @@ mod debug;
 pub mod error;
 pub mod folders;
 pub mod follow;
+#[cfg(feature = "server")]
+pub mod hangup;
 pub mod health;
 pub mod pb;
 pub mod quota;

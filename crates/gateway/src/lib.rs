@@ -56,4 +56,3 @@ pub use member::{Check, Member, Probe, ProcessStats, Versions};
 pub use peer::{FROM_MEMBER, KVD_VERSION};
 pub use router::{Options, client_router, metrics_router, peer_router};
 pub use v2::{V2, V2Watching};
-pub use v3::hangup::HungUp;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::Uri;
 use http_body::{Body as HttpBody, Frame, SizeHint};
-use tokio::sync::watch;
+use kvd_api::hangup::HungUp;
 use tonic::Code;
 
 use crate::error::Error;
@@ -28,26 +28,6 @@ const WAITING: [&str; 5] = [
     "election/campaign",
     "election/observe",
 ];
-
-/// Signals that an HTTP/1 client has sent its last byte. Either the client closed its half of the
-/// connection and waits for the answer, or it is gone: both look alike. `kvd` adds this to the
-/// extensions of each HTTP/1 request.
-#[derive(Clone, Debug)]
-pub struct HungUp(watch::Receiver<bool>);
-
-impl HungUp {
-    /// Creates the signal and its sender, which sends `true`.
-    pub fn new() -> (watch::Sender<bool>, HungUp) {
-        let (sender, receiver) = watch::channel(false);
-        (sender, HungUp(receiver))
-    }
-
-    /// Returns when the client has hung up, or its connection has ended.
-    pub async fn wait(mut self) {
-        // An error means that the connection has ended.
-        let _ended = self.0.wait_for(|is_over| *is_over).await;
-    }
-}
 
 /// Returns true if a request for `uri` may wait forever.
 fn waits(uri: &Uri) -> bool {

@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kvd_api::call::PeerInfo;
-use kvd_gateway::HungUp;
+use kvd_api::hangup::HungUp;
 use kvd_member::admission::budget::Budget;
 use kvd_raft::Connection;
 use tokio::sync::oneshot;

@@ -3,7 +3,7 @@
 //! A client may close its half of the connection after its request and wait for the answer, as `nc -N`
 //! does. hyper allows that, but then it does not notice a client that is gone, because it reads only when
 //! it expects a request. [`HangupConnection`] reads in its place, and reports the end of the client's data
-//! ([`HungUp`](kvd_gateway::HungUp)).
+//! ([`HungUp`](kvd_api::hangup::HungUp)).
 //!
 //! hyper gives up a connection that becomes a websocket. [`HangupConnection::websocket`] waits for its end.
 
