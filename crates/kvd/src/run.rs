@@ -160,7 +160,7 @@ impl Run<'_> {
         }
         clients.push(self.serve_metrics(&server, listeners.metrics)?);
         let early = tokio::select! {
-            () = self.opening.prepare(&server) => None,
+            () = self.opening.prepare(server.member(), server.ready()) => None,
             ending = server.ended() => Some(ending),
             ending = start::removed_early(&server, &self.security) => Some(ending),
             never = self.opening.open_without_leader(server.member()) => match never {},
@@ -277,7 +277,7 @@ impl Run<'_> {
         let protocols = self.protocols(http_only);
         let services = Services {
             short: Some(calls::short(&grpc)),
-            grpc,
+            grpc: serve::GrpcService::new(grpc),
             http,
         };
         let takes_grpc = protocols != Protocols::HttpOnly;

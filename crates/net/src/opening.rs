@@ -13,7 +13,6 @@ use std::time::Duration;
 use kvd_base::secret::Secret;
 use kvd_member::cluster::root_user;
 use kvd_member::replica::context::MemberContext;
-use kvd_server::Server;
 use tokio::sync::SetOnce;
 use tokio::time::timeout;
 use tracing::warn;
@@ -38,14 +37,13 @@ impl Opening {
         }
     }
 
-    /// Returns once `server` may serve clients.
-    pub async fn prepare(&self, server: &Server) {
+    /// Returns once `member` may serve clients. `ready` is polled only after the root user is set up.
+    pub async fn prepare(&self, member: &MemberContext, ready: impl Future<Output = ()>) {
         let Some(password) = &self.root_password else {
-            return server.ready().await;
+            return ready.await;
         };
-        root_user::set_up(server.member(), password).await;
-        server.ready().await;
-        let member = server.member();
+        root_user::set_up(member, password).await;
+        ready.await;
         root_user::warn_if_open(&member.auth, &member.upstream);
     }
 

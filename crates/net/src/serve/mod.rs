@@ -42,5 +42,5 @@ pub use body::{ReplyBody, RequestBody};
 pub use connection::{Options, Secure};
 pub use listener::{BindError, Listener};
 pub use server::{Serving, start, start_clients, start_routers};
-pub use services::{Answering, Protocols, Serve, Services, ShortCall, ShortCalls};
+pub use services::{Answering, GrpcService, Protocols, Serve, Services, ShortCall, ShortCalls};
 pub use workers::Workers;

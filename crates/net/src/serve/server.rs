@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use axum::Router;
 use kvd_raft::Connection;
-use kvd_server::serve::ClientPort;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::OwnedSemaphorePermit;
@@ -22,7 +21,7 @@ use super::connection::{ListenerContext, Options, run};
 use super::limits::Connections;
 use super::listener::{Bound, Listener, SocketFile};
 use super::pending::Pending;
-use super::services::{Serve, Services};
+use super::services::{GrpcService, Serve, Services};
 use super::stop::Stop;
 use super::workers::{Runtimes, Workers};
 
@@ -142,7 +141,7 @@ pub fn start<G: Serve, H: Serve>(
 #[inline(never)]
 pub fn start_clients(
     listeners: Vec<Listener>,
-    services: &Services<ClientPort, Router>,
+    services: &Services<GrpcService, Router>,
     options: Options,
     workers: &Workers,
     limit: &Connections,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::header::CONTENT_TYPE;
 use http::{Request, Response, Version};
 use http_body_util::Either;
@@ -52,6 +53,28 @@ where
 
     fn serve(&self, request: Request<RequestBody>) -> S::Future {
         self.clone().call(request)
+    }
+}
+
+type GrpcReply = BoxFuture<'static, Result<Response<GrpcBody>, Infallible>>;
+
+/// A type-erased gRPC service, so that connections are compiled without the crate that implements it.
+#[derive(Clone)]
+pub struct GrpcService(Arc<dyn Fn(Request<RequestBody>) -> GrpcReply + Send + Sync>);
+
+impl GrpcService {
+    /// Wraps `service`.
+    pub fn new(service: impl Serve<Body = GrpcBody, Reply = GrpcReply>) -> GrpcService {
+        GrpcService(Arc::new(move |request| service.serve(request)))
+    }
+}
+
+impl Serve for GrpcService {
+    type Body = GrpcBody;
+    type Reply = GrpcReply;
+
+    fn serve(&self, request: Request<RequestBody>) -> GrpcReply {
+        (self.0)(request)
     }
 }
 
