@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use kvd_backup::{Location, Repository};
 use kvd_member::replica::context::MemberContext;
 use parking_lot::Mutex;
@@ -70,19 +71,21 @@ impl Backup {
     ///
     /// After an abort no request reaches the destination and nothing is proposed. The next run waits until
     /// the threads of this one have ended.
-    pub async fn run(self: Arc<Self>) {
-        let Some(settings) = self.settings.clone() else {
-            return std::future::pending().await;
-        };
-        let running = Arc::clone(&self.running).lock_owned().await;
-        tracing::info!(to = %settings.to, interval = ?settings.interval, "this member takes part in backups");
-        let threads = match Threads::start(running) {
-            Ok(threads) => threads,
-            Err(error) => return tracing::error!(%error, "cannot start the backup threads"),
-        };
-        self.status.note_start();
-        let uploader = Arc::new(Uploader::new(Arc::clone(&self), settings, &threads));
-        *self.uploader.lock() = Arc::downgrade(&uploader);
-        threads.run(async move { uploader.run().await }).await;
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Some(settings) = self.settings.clone() else {
+                return std::future::pending().await;
+            };
+            let running = Arc::clone(&self.running).lock_owned().await;
+            tracing::info!(to = %settings.to, interval = ?settings.interval, "this member takes part in backups");
+            let threads = match Threads::start(running) {
+                Ok(threads) => threads,
+                Err(error) => return tracing::error!(%error, "cannot start the backup threads"),
+            };
+            self.status.note_start();
+            let uploader = Arc::new(Uploader::new(Arc::clone(&self), settings, &threads));
+            *self.uploader.lock() = Arc::downgrade(&uploader);
+            threads.run(async move { uploader.run().await }).await;
+        })
     }
 }

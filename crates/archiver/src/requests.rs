@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use kvd_state::error::{Error, Result};
 
 use crate::feature::Backup;
@@ -21,53 +22,60 @@ impl Backup {
     /// Uploads a full backup, and waits until an audit has found it.
     ///
     /// Errors: this member takes no part in a backup, or the upload has failed.
-    pub async fn upload_now(&self) -> Result<()> {
-        self.on_threads(|uploader| async move {
-            uploader.catch_up().await?;
-            let done = uploader.upload_full(None).await;
-            uploader
-                .backup
-                .status
-                .note(&uploader.member.metrics, Work::Full.name(), &done);
-            done?;
-            uploader.wait_for_audit().await
+    pub fn upload_now(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.on_threads(|uploader| async move {
+                uploader.catch_up().await?;
+                let done = uploader.upload_full(None).await;
+                uploader
+                    .backup
+                    .status
+                    .note(&uploader.member.metrics, Work::Full.name(), &done);
+                done?;
+                uploader.wait_for_audit().await
+            })
+            .await
         })
-        .await
     }
 
     /// Verifies the whole window.
     ///
     /// Errors: this member takes no part in a backup, or the verification has failed.
-    pub async fn verify_now(&self) -> Result<()> {
-        self.on_threads(|uploader| async move {
-            uploader.catch_up().await?;
-            // The first full backup may be on its way.
-            drop(uploader.full_upload.lock().await);
-            let done = verification::verify(&uploader, Scope::Window).await;
-            uploader
-                .backup
-                .status
-                .note(&uploader.member.metrics, Work::Verify.name(), &done);
-            done
+    pub fn verify_now(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.on_threads(|uploader| async move {
+                uploader.catch_up().await?;
+                // The first full backup may be on its way.
+                drop(uploader.full_upload.lock().await);
+                let done = verification::verify(&uploader, Scope::Window).await;
+                uploader
+                    .backup
+                    .status
+                    .note(&uploader.member.metrics, Work::Verify.name(), &done);
+                done
+            })
+            .await
         })
-        .await
     }
 
     /// Uploads the changes that the backup lacks, before the member stops. Warns if that fails.
-    pub async fn flush(&self) {
-        if self.uploader().is_none() {
-            return;
-        }
-        let upload = self.on_threads(|uploader| async move { uploader.upload_last_delta().await });
-        let error = match tokio::time::timeout(LAST_DELTA, upload).await {
-            Ok(Ok(())) => return,
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("the upload did not end within {LAST_DELTA:?}"),
-        };
-        tracing::warn!(
-            error,
-            "the member is stopping before its last changes were backed up"
-        );
+    pub fn flush(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.uploader().is_none() {
+                return;
+            }
+            let upload =
+                self.on_threads(|uploader| async move { uploader.upload_last_delta().await });
+            let error = match tokio::time::timeout(LAST_DELTA, upload).await {
+                Ok(Ok(())) => return,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => format!("the upload did not end within {LAST_DELTA:?}"),
+            };
+            tracing::warn!(
+                error,
+                "the member is stopping before its last changes were backed up"
+            );
+        })
     }
 
     /// Runs `work` on the threads of the task, so that it ends with the task. A failure starts an audit.

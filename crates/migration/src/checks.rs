@@ -15,6 +15,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use kvd_api::follow::QUIET_FOR;
@@ -46,20 +47,25 @@ type Sink<'a> = &'a mut (dyn FnMut(Condition) -> Result<()> + Send);
 /// Returns the result of every check.
 ///
 /// Errors: this cluster has no majority.
-pub async fn check(migration: &Migration, quiet_for_ms: Option<u64>) -> Result<Vec<Condition>> {
-    migration.member.read_barrier().await?;
-    let mut conditions = vec![phase(migration)];
-    if migration.following.state().phase() == Phase::Following {
-        let mut collect = |condition| {
-            conditions.push(condition);
-            Ok(())
-        };
-        let source = migration.source()?;
-        if let Some(first) = run_essential(migration, source, &mut collect).await? {
-            run_others(migration, source, first, quiet_for_ms, &mut collect).await?;
+pub fn check(
+    migration: &Migration,
+    quiet_for_ms: Option<u64>,
+) -> BoxFuture<'_, Result<Vec<Condition>>> {
+    Box::pin(async move {
+        migration.member.read_barrier().await?;
+        let mut conditions = vec![phase(migration)];
+        if migration.following.state().phase() == Phase::Following {
+            let mut collect = |condition| {
+                conditions.push(condition);
+                Ok(())
+            };
+            let source = migration.source()?;
+            if let Some(first) = run_essential(migration, source, &mut collect).await? {
+                run_others(migration, source, first, quiet_for_ms, &mut collect).await?;
+            }
         }
-    }
-    Ok(conditions)
+        Ok(conditions)
+    })
 }
 
 /// Runs the checks of a cutover. Returns the source cluster's revision at their beginning.

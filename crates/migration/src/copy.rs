@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use kvd_api::pb::kvdcommandpb::FollowState;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::mvccpb::{Event, KeyValue};
@@ -52,19 +52,21 @@ const FIRST_FOLLOWING: u64 = 2;
 type Proposing<'a> = Pin<Box<dyn Future<Output = Result<bool>> + Send + 'a>>;
 
 /// Copies whenever this member leads, until the task is aborted. Does nothing without `--follow`.
-pub async fn run(migration: Arc<Migration>) {
-    let Some(source) = &migration.source else {
-        return std::future::pending().await;
-    };
-    if let Err(error) = download::clean(&migration) {
-        tracing::warn!(%error, "a copied snapshot could not be removed");
-    }
-    tokio::select! {
-        () = lead_in_each_term(&migration, source) => {}
-        () = check_source(&migration, source) => {}
-        () = direct_writes::run(&migration) => {}
-        () = held_leases::run(&migration, source) => {}
-    }
+pub fn run(migration: Arc<Migration>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let Some(source) = &migration.source else {
+            return std::future::pending().await;
+        };
+        if let Err(error) = download::clean(&migration) {
+            tracing::warn!(%error, "a copied snapshot could not be removed");
+        }
+        tokio::select! {
+            () = lead_in_each_term(&migration, source) => {}
+            () = check_source(&migration, source) => {}
+            () = direct_writes::run(&migration) => {}
+            () = held_leases::run(&migration, source) => {}
+        }
+    })
 }
 
 /// Checks the password file, the endpoints and the fence on every member, because each forwards requests.

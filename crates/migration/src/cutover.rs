@@ -12,6 +12,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::follow::Step;
@@ -45,30 +46,35 @@ const LOST_REVISIONS_MAX: i64 = 1_000_000_000_000;
 /// Makes this cluster the one that takes writes. Returns the last revision of the source cluster.
 ///
 /// Errors: the reason why the source cluster continues.
-pub async fn take_over(migration: Arc<Migration>, request: TakeOverRequest) -> Result<i64> {
-    migration.member.read_barrier().await?;
-    let state = migration.following.state();
-    match state.phase() {
-        Phase::Following | Phase::Lifting if request.is_old_lost => {
-            check_is_lost(&migration, request.force).await?;
-            return uninterrupted(async move { open_alone(&migration, state).await }).await;
+pub fn take_over(
+    migration: Arc<Migration>,
+    request: TakeOverRequest,
+) -> BoxFuture<'static, Result<i64>> {
+    Box::pin(async move {
+        migration.member.read_barrier().await?;
+        let state = migration.following.state();
+        match state.phase() {
+            Phase::Following | Phase::Lifting if request.is_old_lost => {
+                check_is_lost(&migration, request.force).await?;
+                return uninterrupted(async move { open_alone(&migration, state).await }).await;
+            }
+            Phase::None | Phase::Copying => migration.check_has_copy()?,
+            _ => {}
         }
-        Phase::None | Phase::Copying => migration.check_has_copy()?,
-        _ => {}
-    }
-    users::check_known(&migration)?;
-    let cause = checks::phase(&migration).cause;
-    if !cause.is_empty() {
-        return Err(failed(cause));
-    }
-    // A caller that goes away during the checks has changed its mind.
-    let ttls = prepare(&migration, request).await?;
-    uninterrupted(async move {
-        let revision = fence_and_open(&migration, state, &ttls).await?;
-        wait_for_members(&migration).await?;
-        Ok(revision)
+        users::check_known(&migration)?;
+        let cause = checks::phase(&migration).cause;
+        if !cause.is_empty() {
+            return Err(failed(cause));
+        }
+        // A caller that goes away during the checks has changed its mind.
+        let ttls = prepare(&migration, request).await?;
+        uninterrupted(async move {
+            let revision = fence_and_open(&migration, state, &ttls).await?;
+            wait_for_members(&migration).await?;
+            Ok(revision)
+        })
+        .await
     })
-    .await
 }
 
 /// Runs `work` to its end, also if the caller goes away.
@@ -311,36 +317,38 @@ async fn leases(client: &Client, ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRe
 /// Lets the source cluster continue, while this one has changed nothing.
 ///
 /// Errors: the reason why it cannot.
-pub async fn give_back(migration: &Migration) -> Result<()> {
-    migration.member.read_barrier().await?;
-    let state = migration.following.state();
-    if state.phase() != Phase::Open {
-        return Err(failed("this cluster has not taken over"));
-    }
-    let Some(source) = &migration.source else {
-        return Err(failed(
-            "the source cluster's fence cannot be lifted: start the members with --follow again",
-        ));
-    };
-    if state.changed {
-        return Err(refuse_after_changes());
-    }
-    check_can_continue(migration, source, &state).await?;
-    let state = FollowState {
-        keeps_fence: false,
-        ..state
-    };
-    if !advance_phase(migration, state, Phase::Lifting).await? {
-        return Err(refuse_after_changes());
-    }
-    let mut states = migration.following.subscribe();
-    let lifted = states.wait_for(|state| state.phase() != Phase::Lifting);
-    match timeout(migration.member.config.request_timeout(), lifted).await {
-        Ok(_) => Ok(()),
-        Err(_) => Err(failed(
-            "the source cluster does not answer: it continues when it does",
-        )),
-    }
+pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        migration.member.read_barrier().await?;
+        let state = migration.following.state();
+        if state.phase() != Phase::Open {
+            return Err(failed("this cluster has not taken over"));
+        }
+        let Some(source) = &migration.source else {
+            return Err(failed(
+                "the source cluster's fence cannot be lifted: start the members with --follow again",
+            ));
+        };
+        if state.changed {
+            return Err(refuse_after_changes());
+        }
+        check_can_continue(migration, source, &state).await?;
+        let state = FollowState {
+            keeps_fence: false,
+            ..state
+        };
+        if !advance_phase(migration, state, Phase::Lifting).await? {
+            return Err(refuse_after_changes());
+        }
+        let mut states = migration.following.subscribe();
+        let lifted = states.wait_for(|state| state.phase() != Phase::Lifting);
+        match timeout(migration.member.config.request_timeout(), lifted).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(failed(
+                "the source cluster does not answer: it continues when it does",
+            )),
+        }
+    })
 }
 
 fn refuse_after_changes() -> Error {

@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{AmendFollowState, FollowState};
@@ -156,27 +157,29 @@ async fn raise_again(migration: &Migration, client: &Client, state: &FollowState
 /// Ends the migration: the cluster no longer keeps the fence up, and cannot be given back.
 ///
 /// Errors: the cluster has not taken over, a lease is renewed at the source cluster, or a member is too old.
-pub async fn finish(migration: &Migration) -> Result<()> {
-    if let Some(source) = &migration.source {
-        migration.member.read_barrier().await?;
-        if held_leases::guarded_since(migration).is_some()
-            && let Ok((client, _)) = source.nearest_member().await
-            && let Some(held) = held_leases::describe(migration, client).await?
-        {
-            return Err(failed(held));
+pub fn finish(migration: &Migration) -> BoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        if let Some(source) = &migration.source {
+            migration.member.read_barrier().await?;
+            if held_leases::guarded_since(migration).is_some()
+                && let Ok((client, _)) = source.nearest_member().await
+                && let Some(held) = held_leases::describe(migration, client).await?
+            {
+                return Err(failed(held));
+            }
         }
-    }
-    let amendment = AmendFollowState {
-        finish: true,
-        ..AmendFollowState::default()
-    };
-    match migration
-        .member
-        .propose(Request::AmendFollowState(amendment))
-        .await?
-        .applied
-    {
-        Applied::Followed { accepted: true } => Ok(()),
-        _ => Err(failed("this cluster has not taken over")),
-    }
+        let amendment = AmendFollowState {
+            finish: true,
+            ..AmendFollowState::default()
+        };
+        match migration
+            .member
+            .propose(Request::AmendFollowState(amendment))
+            .await?
+            .applied
+        {
+            Applied::Followed { accepted: true } => Ok(()),
+            _ => Err(failed("this cluster has not taken over")),
+        }
+    })
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use kvd_api::follow::{Status, millis};
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_client::Client;
@@ -24,64 +25,66 @@ const COUNTED_TIME: Duration = Duration::from_secs(2);
 /// Returns the state of following. It takes some seconds, because writes are counted.
 ///
 /// Errors: this cluster has no majority.
-pub async fn status(migration: &Migration) -> Result<Status> {
-    migration.member.read_barrier().await?;
-    let state = migration.following.state();
-    let is_open = state.phase() == Phase::Open;
-    let mut status = Status {
-        phase: state.phase().as_str_name().to_lowercase(),
-        taken_over_at: is_open.then_some(last_copied(&state)),
-        can_give_back: is_open && !state.changed && state.skipped_revisions == 0,
-        failure: state.failure.clone(),
-        // Read before that of the source cluster, so that it is never higher.
-        revision: migration.member.store.current_revision(),
-        ..Status::default()
-    };
-    let mut troubles = BTreeSet::new();
-    if let Some(source) = &migration.source {
-        let started = Instant::now();
-        let floor = divergence::floor(migration);
-        if state.phase() != Phase::None
-            && let Ok((client, header)) = source.nearest_member().await
-        {
-            status.old_revision = Some(header.revision);
-            // The copy may not have seen this answer. A divergence returns with the standings below.
-            if state.phase() == Phase::Following
-                && let Err(error) = divergence::check_answer(migration, &header, floor).await
+pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
+    Box::pin(async move {
+        migration.member.read_barrier().await?;
+        let state = migration.following.state();
+        let is_open = state.phase() == Phase::Open;
+        let mut status = Status {
+            phase: state.phase().as_str_name().to_lowercase(),
+            taken_over_at: is_open.then_some(last_copied(&state)),
+            can_give_back: is_open && !state.changed && state.skipped_revisions == 0,
+            failure: state.failure.clone(),
+            // Read before that of the source cluster, so that it is never higher.
+            revision: migration.member.store.current_revision(),
+            ..Status::default()
+        };
+        let mut troubles = BTreeSet::new();
+        if let Some(source) = &migration.source {
+            let started = Instant::now();
+            let floor = divergence::floor(migration);
+            if state.phase() != Phase::None
+                && let Ok((client, header)) = source.nearest_member().await
             {
-                tracing::debug!(%error, "the source cluster does not continue the copy");
+                status.old_revision = Some(header.revision);
+                // The copy may not have seen this answer. A divergence returns with the standings below.
+                if state.phase() == Phase::Following
+                    && let Err(error) = divergence::check_answer(migration, &header, floor).await
+                {
+                    tracing::debug!(%error, "the source cluster does not continue the copy");
+                }
+                let held = held_leases::describe(migration, client).await;
+                troubles.extend(held.unwrap_or_else(|error| Some(error.to_string())));
+                if migration.following.owner().is_source()
+                    && divergence::known(migration).is_none()
+                    && reaches_soon(migration, header.revision).await
+                {
+                    status.behind_ms = Some(millis(started.elapsed()));
+                    (status.writes, status.direct_writes) = count_writes(migration, client).await?;
+                }
             }
-            let held = held_leases::describe(migration, client).await;
-            troubles.extend(held.unwrap_or_else(|error| Some(error.to_string())));
-            if migration.following.owner().is_source()
-                && divergence::known(migration).is_none()
-                && reaches_soon(migration, header.revision).await
-            {
-                status.behind_ms = Some(millis(started.elapsed()));
-                (status.writes, status.direct_writes) = count_writes(migration, client).await?;
+            if !is_open {
+                status.skipped_endpoints = migration.skipped_endpoints();
+                if let Some(alarm) = migration.source_alarm() {
+                    status.source_alarm = format!("{}. {}", alarm.cause, alarm.remedy);
+                }
+                let ledger = migration.notes.ledger.borrow();
+                status.quiet_ms = ledger.quiet_time().map(millis);
+                // While the users are unknown, the caller may be anybody.
+                status.last_direct_write = ledger
+                    .last()
+                    .filter(|_| users::check_known(migration).is_ok());
             }
         }
-        if !is_open {
-            status.skipped_endpoints = migration.skipped_endpoints();
-            if let Some(alarm) = migration.source_alarm() {
-                status.source_alarm = format!("{}. {}", alarm.cause, alarm.remedy);
-            }
-            let ledger = migration.notes.ledger.borrow();
-            status.quiet_ms = ledger.quiet_time().map(millis);
-            // While the users are unknown, the caller may be anybody.
-            status.last_direct_write = ledger
-                .last()
-                .filter(|_| users::check_known(migration).is_ok());
+        if is_open && !state.is_finished || !is_open && migration.source.is_some() {
+            let standings = members::standings(&migration.member).await?;
+            let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
+            troubles.extend(answers.map(|answer| answer.follow_trouble.clone()));
         }
-    }
-    if is_open && !state.is_finished || !is_open && migration.source.is_some() {
-        let standings = members::standings(&migration.member).await?;
-        let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
-        troubles.extend(answers.map(|answer| answer.follow_trouble.clone()));
-    }
-    troubles.remove("");
-    status.trouble = Vec::from_iter(troubles).join("; ");
-    Ok(status)
+        troubles.remove("");
+        status.trouble = Vec::from_iter(troubles).join("; ");
+        Ok(status)
+    })
 }
 
 /// Returns true if the copy reaches `revision` soon enough for a cutover.

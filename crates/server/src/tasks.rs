@@ -41,26 +41,23 @@ pub(crate) fn start(
             "raft status",
             watch_status(member(), Arc::clone(supervisor)).boxed(),
         ),
-        ("lease expiry", expiry_loop::run(member()).boxed()),
-        ("compaction", compactor::run(member()).boxed()),
-        ("disk space", no_space::run(member()).boxed()),
-        ("shortage", shortage::run(member()).boxed()),
-        ("corruption check", corruption::periodic(member()).boxed()),
-        ("compaction check", corruption::compaction(member()).boxed()),
+        ("lease expiry", expiry_loop::run(member())),
+        ("compaction", compactor::run(member())),
+        ("disk space", no_space::run(member())),
+        ("shortage", shortage::run(member())),
+        ("corruption check", corruption::periodic(member())),
+        ("compaction check", corruption::compaction(member())),
         (
             "scrub",
-            end_on_damage(supervisor, damage::scrub::run(Arc::clone(monitor)).boxed()),
+            end_on_damage(supervisor, damage::scrub::run(Arc::clone(monitor))),
         ),
         (
             "comparison",
-            end_on_damage(
-                supervisor,
-                damage::compare::run(Arc::clone(monitor)).boxed(),
-            ),
+            end_on_damage(supervisor, damage::compare::run(Arc::clone(monitor))),
         ),
-        ("mending", damage::mend::run(Arc::clone(monitor)).boxed()),
-        ("spare file", damage::keep_spare(member()).boxed()),
-        ("protocol level", protocol::run(member()).boxed()),
+        ("mending", damage::mend::run(Arc::clone(monitor))),
+        ("spare file", damage::keep_spare(member())),
+        ("protocol level", protocol::run(member())),
         ("metrics history", record_metrics(member()).boxed()),
         (
             "token sweep",
@@ -75,7 +72,7 @@ pub(crate) fn start(
     });
     let migration = Arc::clone(&features.migration);
     supervisor.start_feature("migration", move || {
-        kvd_migration::run(Arc::clone(&migration)).boxed()
+        kvd_migration::run(Arc::clone(&migration))
     });
     let features = Arc::clone(features);
     supervisor.start_feature("backup", move || {

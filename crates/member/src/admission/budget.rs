@@ -257,6 +257,7 @@ impl Budget {
     }
 
     /// Returns true if memory was short at the last check.
+    #[inline]
     pub fn was_short(&self) -> bool {
         self.was_short.load(Ordering::Relaxed)
     }

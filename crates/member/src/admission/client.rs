@@ -16,6 +16,7 @@ pub struct ClientId {
 
 impl ClientId {
     /// Names the connection `peer` of a `user`, if the user is known.
+    #[inline]
     pub fn new(user: Option<&str>, peer: &PeerInfo) -> ClientId {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
         let address = match peer.address.map(|address| address.ip().to_canonical()) {

@@ -85,6 +85,7 @@ impl RateLimiter {
     }
 
     /// Returns true if any client has a limit.
+    #[inline]
     pub fn is_on(&self) -> bool {
         self.limits.is_any()
     }

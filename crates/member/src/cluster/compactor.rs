@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_state::config::AutoCompaction;
@@ -22,12 +23,14 @@ const HOUR: Duration = Duration::from_secs(3600);
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Compacts until the task is aborted.
-pub async fn run(member: Arc<MemberContext>) {
-    match member.config.auto_compaction {
-        AutoCompaction::Off => std::future::pending().await,
-        AutoCompaction::Periodic(period) => periodic(&member, period).await,
-        AutoCompaction::Revision(keep) => by_revision(&member, keep).await,
-    }
+pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        match member.config.auto_compaction {
+            AutoCompaction::Off => std::future::pending().await,
+            AutoCompaction::Periodic(period) => periodic(&member, period).await,
+            AutoCompaction::Revision(keep) => by_revision(&member, keep).await,
+        }
+    })
 }
 
 /// The schedule of compaction by age. It finds the revision that is `period` old.

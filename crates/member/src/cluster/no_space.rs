@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::kvdcommandpb::command::Request;
@@ -41,20 +42,22 @@ const RESERVE_PERCENT: u64 = 125;
 const INDEX_PAUSE: u32 = 20;
 
 /// Watches the member's room until the task is cancelled.
-pub async fn run(member: Arc<MemberContext>) {
-    let mut ticks = kvd_raft::ticks::ticks(INTERVAL);
-    let mut monitor = Monitor::default();
-    loop {
-        ticks.tick().await;
-        member.end_overdraft_if_within_quota();
-        monitor.free_compaction(&member);
-        let disks = monitor.check_disks(&member).await;
-        let index = monitor.check_index(&member).await;
-        let disarmed = monitor.disarm_if_room(&member).await;
-        if let Err(error) = disks.and(index).and(disarmed) {
-            tracing::debug!(%error, "the NOSPACE alarm could not be changed; trying again");
+pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut ticks = kvd_raft::ticks::ticks(INTERVAL);
+        let mut monitor = Monitor::default();
+        loop {
+            ticks.tick().await;
+            member.end_overdraft_if_within_quota();
+            monitor.free_compaction(&member);
+            let disks = monitor.check_disks(&member).await;
+            let index = monitor.check_index(&member).await;
+            let disarmed = monitor.disarm_if_room(&member).await;
+            if let Err(error) = disks.and(index).and(disarmed) {
+                tracing::debug!(%error, "the NOSPACE alarm could not be changed; trying again");
+            }
         }
-    }
+    })
 }
 
 #[derive(Default)]

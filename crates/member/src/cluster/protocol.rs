@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use kvd_api::health::member_name;
 use kvd_api::pb::kvdcommandpb::SetProtocolLevel;
 use kvd_api::pb::kvdcommandpb::command::Request;
@@ -28,12 +29,14 @@ const FOUNDING_INTERVAL: Duration = Duration::from_millis(200);
 const FINALIZE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until the task is aborted.
-pub async fn run(member: Arc<MemberContext>) {
-    tokio::join!(
-        start_at_newest(&member),
-        finalize_when_due(&member),
-        serve_requests(Arc::clone(&member))
-    );
+pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        tokio::join!(
+            start_at_newest(&member),
+            finalize_when_due(&member),
+            serve_requests(Arc::clone(&member))
+        );
+    })
 }
 
 /// Waits for a leader. Returns true if the cluster begins with this start of the member.

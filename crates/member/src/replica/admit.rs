@@ -92,6 +92,7 @@ impl MemberContext {
     /// filled the log.
     ///
     /// Errors: [`WireError::CorruptCluster`], [`WireError::NoSpace`].
+    #[inline]
     fn check_alarms(&self) -> Result<()> {
         if self.alarms.is_active(AlarmType::Corrupt) {
             return Err(WireError::CorruptCluster.into());

@@ -14,6 +14,7 @@ pub(super) struct Clock {
 impl Clock {
     /// Returns `now` for a command, or 0 if an earlier command carried this second. The store notes only the
     /// time of a command that writes, so all commands carry it until `revision` has grown.
+    #[inline]
     pub(super) fn stamp(&self, now: i64, revision: i64) -> i64 {
         if self.second.swap(now, Ordering::Relaxed) != now {
             self.revision.store(revision, Ordering::Relaxed);

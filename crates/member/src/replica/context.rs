@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use kvd_api::error::{WireError, peer_malformed, peer_refused};
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::kvdcommandpb::{self, Command, command};
@@ -282,6 +283,7 @@ impl MemberContext {
     }
 
     /// Makes a response header for a store revision. Revision 0 is left out on the wire.
+    #[inline]
     pub fn header(&self, revision: i64) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.cluster_id,
@@ -306,12 +308,12 @@ impl MemberContext {
     /// Replicates a request that was admitted for `caller` in this cluster.
     ///
     /// Errors: those of [`MemberContext::propose`].
-    pub async fn propose_as(
+    pub fn propose_as(
         &self,
         caller: Option<Caller>,
         request: command::Request,
-    ) -> Result<Reply> {
-        self.propose_in_turn(caller, request, None).await
+    ) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(self.propose_in_turn(caller, request, None))
     }
 
     /// Does the same, and keeps `turn` while the request is in flight.
@@ -470,6 +472,7 @@ impl MemberContext {
         drop(stopping.wait_for(|stopping| *stopping).await);
     }
 
+    #[inline]
     fn is_stopped(&self) -> bool {
         self.requests.is_stopped.load(Ordering::Acquire)
     }

@@ -76,10 +76,12 @@ impl MemberContext {
 
     /// Returns the part of the store's `size` that the quota counts. Tombstones do not count, because only a
     /// compaction after the next write removes the last ones, and a full store takes no writes.
+    #[inline]
     pub(crate) fn counted_bytes(&self, size: u64) -> u64 {
         size.saturating_sub(self.store.tombstone_bytes())
     }
 
+    #[inline]
     fn passes_quota(&self, size: u64, cost: u64) -> bool {
         let size = self.counted_bytes(size);
         u64::try_from(self.config.quota()).is_ok_and(|quota| size.saturating_add(cost) >= quota)

@@ -26,21 +26,25 @@ impl RaftView {
     }
 
     /// Returns the ID of the leader, or 0 if this member knows none.
+    #[inline]
     pub fn leader(&self) -> u64 {
         self.status.borrow().leader.unwrap_or(0)
     }
 
     /// Returns true if this member leads.
+    #[inline]
     pub fn is_leader(&self) -> bool {
         self.status.borrow().role == Role::Leader
     }
 
     /// Returns true if this member is a learner, which has no vote.
+    #[inline]
     pub fn is_learner(&self) -> bool {
         self.status.borrow().role == Role::Learner
     }
 
     /// Returns the last log index that this member has applied.
+    #[inline]
     pub fn applied_index(&self) -> u64 {
         *self.applied.borrow()
     }

@@ -18,6 +18,7 @@ impl Tie {
     /// Refuses a request for keys during a tie.
     ///
     /// Errors: [`WireError::CorruptCluster`].
+    #[inline]
     pub fn check(&self) -> Result<(), WireError> {
         if *self.is_on.borrow() {
             Err(WireError::CorruptCluster)

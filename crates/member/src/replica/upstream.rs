@@ -135,6 +135,7 @@ impl UpstreamLink {
     }
 
     /// Returns the other cluster if a request may concern it.
+    #[inline]
     pub fn get(&self) -> Option<Arc<dyn Upstream>> {
         self.is_in_use
             .load(Ordering::Acquire)
@@ -148,11 +149,13 @@ impl UpstreamLink {
     }
 
     /// Returns true if this cluster takes the writes.
+    #[inline]
     pub fn is_data_ours(&self) -> bool {
         self.get().is_none_or(|upstream| !upstream.owns_data())
     }
 
     /// Returns false while the store is an incomplete copy of another cluster.
+    #[inline]
     pub fn has_complete_data(&self) -> bool {
         self.get().is_none_or(|upstream| upstream.is_copied())
     }
@@ -160,6 +163,7 @@ impl UpstreamLink {
     /// Refuses a call while the member cannot tell what its caller may do.
     ///
     /// Errors: those of [`Upstream::check_users_known`].
+    #[inline]
     pub fn check_users_known(&self) -> Result<()> {
         self.get()
             .map_or(Ok(()), |upstream| upstream.check_users_known())

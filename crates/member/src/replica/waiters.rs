@@ -166,6 +166,7 @@ pub(crate) struct PendingResult<'a> {
 impl PendingResult<'_> {
     /// Keeps `turn` until the result or the `deadline`, even if the caller leaves. Otherwise a client could
     /// fill the log by cancelling its requests.
+    #[inline]
     pub fn keep(&mut self, turn: Option<Turn>, deadline: Instant) {
         self.turn = turn.map(|turn| (turn, deadline));
     }

@@ -83,21 +83,23 @@ impl Migration {
     /// because its password may have been changed there for a reason.
     ///
     /// Errors: those of [`check_known`].
-    pub async fn check_rescue(&self) -> Result<()> {
-        self.check_has_copy()?;
-        // Without a login, because a slow one would look like silence.
-        let questions = self
-            .source()?
-            .unverified
-            .iter()
-            .map(|client| async move { header_of(&client.with_token(None)).await });
-        let is_silent = self.member.auth.view().unlocked().is_some()
-            && tasks::join_all(questions).await.iter().all(|answer| {
-                answer.as_ref().is_err_and(|error| {
-                    error.is_temporary() || !matches!(error, kvd_client::Error::Etcd { .. })
-                })
-            });
-        if is_silent { Ok(()) } else { check_known(self) }
+    pub fn check_rescue(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.check_has_copy()?;
+            // Without a login, because a slow one would look like silence.
+            let questions = self
+                .source()?
+                .unverified
+                .iter()
+                .map(|client| async move { header_of(&client.with_token(None)).await });
+            let is_silent = self.member.auth.view().unlocked().is_some()
+                && tasks::join_all(questions).await.iter().all(|answer| {
+                    answer.as_ref().is_err_and(|error| {
+                        error.is_temporary() || !matches!(error, kvd_client::Error::Etcd { .. })
+                    })
+                });
+            if is_silent { Ok(()) } else { check_known(self) }
+        })
     }
 }
 

@@ -66,7 +66,7 @@ impl Head {
             (Ok(()), rule) => rule,
             (Err(_), Rule::Public | Rule::AdminIfKnown) => Rule::Public,
             (Err(_), rule) if RESCUE_RPCS.contains(&self.rpc.path) && auth.view().is_locked() => {
-                Box::pin(host.features.migration.check_rescue()).await?;
+                host.features.migration.check_rescue().await?;
                 if rule == Rule::Admin {
                     Rule::LastAdmin
                 } else {

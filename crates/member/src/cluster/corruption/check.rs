@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use kvd_api::pb::kvdcommandpb::command::Request;
@@ -51,19 +52,21 @@ pub async fn initial(member: &MemberContext) -> Result<()> {
 }
 
 /// Runs the periodic check until the task is aborted.
-pub async fn periodic(member: Arc<MemberContext>) {
-    let Some(interval) = member.config.corrupt_check_interval else {
-        return std::future::pending().await;
-    };
-    loop {
-        tokio::time::sleep(interval).await;
-        if !member.raft.is_leader() {
-            continue;
+pub fn periodic(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let Some(interval) = member.config.corrupt_check_interval else {
+            return std::future::pending().await;
+        };
+        loop {
+            tokio::time::sleep(interval).await;
+            if !member.raft.is_leader() {
+                continue;
+            }
+            if let Err(error) = check_all(&member).await {
+                tracing::warn!(%error, "the corruption check failed");
+            }
         }
-        if let Err(error) = check_all(&member).await {
-            tracing::warn!(%error, "the corruption check failed");
-        }
-    }
+    })
 }
 
 async fn check_all(member: &MemberContext) -> Result<()> {
@@ -91,20 +94,22 @@ async fn check_all(member: &MemberContext) -> Result<()> {
 }
 
 /// Runs the compaction check until the task is aborted.
-pub async fn compaction(member: Arc<MemberContext>) {
-    let Some(interval) = member.config.compact_hash_check_interval else {
-        return std::future::pending().await;
-    };
-    let mut checked = 0;
-    loop {
-        tokio::time::sleep(interval).await;
-        if !member.raft.is_leader() {
-            continue;
+pub fn compaction(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let Some(interval) = member.config.compact_hash_check_interval else {
+            return std::future::pending().await;
+        };
+        let mut checked = 0;
+        loop {
+            tokio::time::sleep(interval).await;
+            if !member.raft.is_leader() {
+                continue;
+            }
+            if let Err(error) = check_compactions(&member, &mut checked).await {
+                tracing::warn!(%error, "the compaction hash check failed");
+            }
         }
-        if let Err(error) = check_compactions(&member, &mut checked).await {
-            tracing::warn!(%error, "the compaction hash check failed");
-        }
-    }
+    })
 }
 
 /// Compares the newest compaction after `checked` for which all members have a hash.

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
 use kvd_api::pb::kvdpeerpb::{DigestReply, DigestRequest, StoreDigest};
@@ -71,68 +72,71 @@ struct Vote {
 }
 
 /// Compares until this member is outvoted or fails its own check, and returns that finding.
-pub async fn run(monitor: Arc<Monitor>) -> Damage {
-    let member = &monitor.member;
-    if member.config.scrub_interval.is_none() {
-        sleep(PROBATION).await;
-        monitor.confirm_repairs().await;
-        return std::future::pending().await;
-    }
-    let mut pause = FIRST_PAUSE;
-    let mut ties = 0;
-    let mut agreed_index = 0;
-    loop {
-        sleep(pause).await;
-        pause = INTERVAL.min(2 * pause);
-        let index = member.raft.applied_index();
-        if index == agreed_index {
-            continue;
+pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
+    Box::pin(async move {
+        let member = &monitor.member;
+        if member.config.scrub_interval.is_none() {
+            sleep(PROBATION).await;
+            monitor.confirm_repairs().await;
+            return std::future::pending().await;
         }
-        let verdict = compare(member, index).await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "the data was not compared");
-            DigestVerdict::Unknown
-        });
-        let previous = std::mem::replace(&mut *monitor.verdict.lock(), verdict);
-        // One comparison without answers does not end a tie.
-        let is_tied = matches!(
-            (previous, verdict),
-            (_, DigestVerdict::Tie { .. }) | (DigestVerdict::Tie { .. }, DigestVerdict::Unknown)
-        );
-        member
-            .tie
-            .is_on
-            .send_if_modified(|was_tied| std::mem::replace(was_tied, is_tied) != is_tied);
-        ties = match verdict {
-            DigestVerdict::Tie { is_checked: true } => ties + 1,
-            _ => 0,
-        };
-        match verdict {
-            DigestVerdict::Unknown => {}
-            DigestVerdict::Same { is_complete: true } => agreed_index = index,
-            DigestVerdict::Same { .. } | DigestVerdict::Majority => {}
-            DigestVerdict::Minority => {
-                let detail = format!("the digests differ after log entry {index}");
-                return Damage::new(DamageKind::Minority, detail);
+        let mut pause = FIRST_PAUSE;
+        let mut ties = 0;
+        let mut agreed_index = 0;
+        loop {
+            sleep(pause).await;
+            pause = INTERVAL.min(2 * pause);
+            let index = member.raft.applied_index();
+            if index == agreed_index {
+                continue;
             }
-            DigestVerdict::Tie { .. } => {
-                if let Err(error) = handle_tie(&monitor, ties).await {
-                    match finding(&error) {
-                        Some(damage) => return damage,
-                        None => {
-                            tracing::warn!(%error, "the members' data differs, and no majority agrees")
+            let verdict = compare(member, index).await.unwrap_or_else(|error| {
+                tracing::debug!(%error, "the data was not compared");
+                DigestVerdict::Unknown
+            });
+            let previous = std::mem::replace(&mut *monitor.verdict.lock(), verdict);
+            // One comparison without answers does not end a tie.
+            let is_tied = matches!(
+                (previous, verdict),
+                (_, DigestVerdict::Tie { .. })
+                    | (DigestVerdict::Tie { .. }, DigestVerdict::Unknown)
+            );
+            member
+                .tie
+                .is_on
+                .send_if_modified(|was_tied| std::mem::replace(was_tied, is_tied) != is_tied);
+            ties = match verdict {
+                DigestVerdict::Tie { is_checked: true } => ties + 1,
+                _ => 0,
+            };
+            match verdict {
+                DigestVerdict::Unknown => {}
+                DigestVerdict::Same { is_complete: true } => agreed_index = index,
+                DigestVerdict::Same { .. } | DigestVerdict::Majority => {}
+                DigestVerdict::Minority => {
+                    let detail = format!("the digests differ after log entry {index}");
+                    return Damage::new(DamageKind::Minority, detail);
+                }
+                DigestVerdict::Tie { .. } => {
+                    if let Err(error) = handle_tie(&monitor, ties).await {
+                        match finding(&error) {
+                            Some(damage) => return damage,
+                            None => {
+                                tracing::warn!(%error, "the members' data differs, and no majority agrees")
+                            }
                         }
                     }
                 }
             }
+            if matches!(
+                verdict,
+                DigestVerdict::Same { .. } | DigestVerdict::Majority
+            ) {
+                member.tie.is_checked.store(false, Ordering::Relaxed);
+                monitor.confirm_repairs().await;
+            }
         }
-        if matches!(
-            verdict,
-            DigestVerdict::Same { .. } | DigestVerdict::Majority
-        ) {
-            member.tie.is_checked.store(false, Ordering::Relaxed);
-            monitor.confirm_repairs().await;
-        }
-    }
+    })
 }
 
 async fn handle_tie(monitor: &Arc<Monitor>, ties: u32) -> Result<()> {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use kvd_api::pb::kvdpeerpb::records_client::RecordsClient;
 use kvd_api::pb::kvdpeerpb::{FetchRecordsRequest, RecordSummary};
@@ -42,29 +43,31 @@ pub struct Fetcher {
 }
 
 /// Mends the store of a running member, until the task is aborted.
-pub async fn run(monitor: Arc<Monitor>) {
-    let member = &monitor.member;
-    let fetcher = Fetcher {
-        config: member.config.clone(),
-        cluster_id: member.cluster_id,
-        member_id: member.member_id,
-    };
-    loop {
-        poll_fn(|context| member.store.poll_damage(context)).await;
-        tokio::select! {
-            biased;
-            () = fetcher.mend(&member.store) => {}
-            () = hand_over_while_stuck(member) => {}
+pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let member = &monitor.member;
+        let fetcher = Fetcher {
+            config: member.config.clone(),
+            cluster_id: member.cluster_id,
+            member_id: member.member_id,
+        };
+        loop {
+            poll_fn(|context| member.store.poll_damage(context)).await;
+            tokio::select! {
+                biased;
+                () = fetcher.mend(&member.store) => {}
+                () = hand_over_while_stuck(member) => {}
+            }
+            let monitor = Arc::clone(&monitor);
+            let recording = off_thread(&member.store, move |store| {
+                record(&monitor, store);
+                Ok(())
+            });
+            if let Err(error) = recording.await {
+                tracing::warn!(%error, "cannot record the damage");
+            }
         }
-        let monitor = Arc::clone(&monitor);
-        let recording = off_thread(&member.store, move |store| {
-            record(&monitor, store);
-            Ok(())
-        });
-        if let Err(error) = recording.await {
-            tracing::warn!(%error, "cannot record the damage");
-        }
-    }
+    })
 }
 
 /// Mends a store while the start replays the log, until the task is aborted.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use futures_util::future::BoxFuture;
 use kvd_api::health::{Condition, TIE_REMEDY};
 use kvd_base::amounts::counted;
 use kvd_base::clock::unix_seconds;
@@ -188,27 +189,29 @@ pub(super) fn set_metrics(metrics: &Metrics, checks: &Checks) {
 }
 
 /// Keeps the URLs of the other members on the disk, for a repair, until the task is aborted.
-pub async fn keep_spare(member: Arc<MemberContext>) {
-    let mut status = member.raft.subscribe();
-    let mut saved = None;
-    loop {
-        let peers = peers(&member.store, member.member_id);
-        if has_joined(&member) {
-            if saved.as_ref() != Some(&peers) {
-                let saving = Arc::clone(&member);
-                match tasks::spawn_blocking(move || save_spare(&saving)).await {
-                    Ok(Ok(())) => saved = Some(peers),
-                    failure => {
-                        tracing::debug!(?failure, "cannot save the members' URLs; trying again")
+pub fn keep_spare(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut status = member.raft.subscribe();
+        let mut saved = None;
+        loop {
+            let peers = peers(&member.store, member.member_id);
+            if has_joined(&member) {
+                if saved.as_ref() != Some(&peers) {
+                    let saving = Arc::clone(&member);
+                    match tasks::spawn_blocking(move || save_spare(&saving)).await {
+                        Ok(Ok(())) => saved = Some(peers),
+                        failure => {
+                            tracing::debug!(?failure, "cannot save the members' URLs; trying again")
+                        }
                     }
                 }
+                tokio::time::sleep(SPARE_INTERVAL).await;
             }
-            tokio::time::sleep(SPARE_INTERVAL).await;
+            if status.changed().await.is_err() {
+                return std::future::pending().await;
+            }
         }
-        if status.changed().await.is_err() {
-            return std::future::pending().await;
-        }
-    }
+    })
 }
 
 /// Writes the spare file if it is missing, damaged or outdated. Blocks.

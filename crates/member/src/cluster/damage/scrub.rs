@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use kvd_base::clock::unix_seconds;
 use kvd_raft::wal;
 use kvd_state::datadir::damage::{self, Damage, DamageKind};
@@ -30,21 +31,23 @@ pub(super) enum Speed {
 }
 
 /// Scrubs at the interval until it finds damage, and returns that.
-pub async fn run(monitor: Arc<Monitor>) -> Damage {
-    let Some(interval) = monitor.member.config.scrub_interval else {
-        return std::future::pending().await;
-    };
-    loop {
-        let last = monitor.checks.lock().last_scrub.unwrap_or(0);
-        let age = Duration::from_secs((unix_seconds() - last).max(0).unsigned_abs());
-        tokio::time::sleep(interval.saturating_sub(age).max(DELAY.min(interval))).await;
-        if let Err(error) = scrub(&monitor, Speed::Background).await {
-            match finding(&error) {
-                Some(damage) => return damage,
-                None => tracing::warn!(%error, "the scrub did not finish"),
+pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
+    Box::pin(async move {
+        let Some(interval) = monitor.member.config.scrub_interval else {
+            return std::future::pending().await;
+        };
+        loop {
+            let last = monitor.checks.lock().last_scrub.unwrap_or(0);
+            let age = Duration::from_secs((unix_seconds() - last).max(0).unsigned_abs());
+            tokio::time::sleep(interval.saturating_sub(age).max(DELAY.min(interval))).await;
+            if let Err(error) = scrub(&monitor, Speed::Background).await {
+                match finding(&error) {
+                    Some(damage) => return damage,
+                    None => tracing::warn!(%error, "the scrub did not finish"),
+                }
             }
         }
-    }
+    })
 }
 
 /// Returns the damage that the error of a scrub shows, if any.

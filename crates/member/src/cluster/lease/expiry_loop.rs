@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, LeaseExpire, LeaseRemaining, Renewals, command};
@@ -24,20 +25,22 @@ use crate::limits;
 use crate::replica::context::MemberContext;
 
 /// Manages the leases whenever this member leads. Returns when the member stops.
-pub async fn run(member: Arc<MemberContext>) {
-    let mut status = member.node.status();
-    loop {
-        let leads = status.wait_for(|status| status.role == Role::Leader).await;
-        let Ok(term) = leads.map(|status| status.term) else {
-            return;
-        };
-        tokio::select! {
-            () = lead(&member, term) => {}
-            () = wind_clock(&member.leases) => {}
-            _ = status.wait_for(|status| status.role != Role::Leader || status.term != term) => {}
+pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut status = member.node.status();
+        loop {
+            let leads = status.wait_for(|status| status.role == Role::Leader).await;
+            let Ok(term) = leads.map(|status| status.term) else {
+                return;
+            };
+            tokio::select! {
+                () = lead(&member, term) => {}
+                () = wind_clock(&member.leases) => {}
+                _ = status.wait_for(|status| status.role != Role::Leader || status.term != term) => {}
+            }
+            member.leases.demote();
         }
-        member.leases.demote();
-    }
+    })
 }
 
 /// Manages the leases in `term`. Never returns by itself; [`run`] drops it when the term is over.

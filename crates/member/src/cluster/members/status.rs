@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use kvd_api::PROTOCOL_LEVEL;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_api::pb::kvdpb::{Inspection, Timing};
@@ -33,12 +34,17 @@ pub async fn standings(member: &MemberContext) -> Result<Arc<[Standing]>> {
 }
 
 /// As [`standings`], but never returns an earlier answer.
-pub async fn ask_all(member: &MemberContext, request: StandingRequest) -> Result<Arc<[Standing]>> {
-    let members = apply::members(&member.store)?;
-    let standings = members
-        .into_iter()
-        .map(|record| ask(member, record, request));
-    Ok(tasks::join_all(standings).await.into())
+pub fn ask_all(
+    member: &MemberContext,
+    request: StandingRequest,
+) -> BoxFuture<'_, Result<Arc<[Standing]>>> {
+    Box::pin(async move {
+        let members = apply::members(&member.store)?;
+        let standings = members
+            .into_iter()
+            .map(|record| ask(member, record, request));
+        Ok(tasks::join_all(standings).await.into())
+    })
 }
 
 /// Asks a member again and again, until `is_reached` accepts its status. `None` stands for no answer.
