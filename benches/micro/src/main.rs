@@ -151,7 +151,7 @@ impl Handler for Answers {
     }
 
     fn quick(&self, (): &(), body: Bytes) -> Self::Quick {
-        std::future::ready(Ok(body))
+        std::future::ready(Quick::Message(body))
     }
 
     fn call(&self, _: Request<Body>) -> Self::Reply {

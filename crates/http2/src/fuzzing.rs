@@ -27,7 +27,7 @@ impl Handler for Echo {
     }
 
     fn quick(&self, (): &(), body: Bytes) -> Self::Quick {
-        ready(Ok(body))
+        ready(Quick::Message(body))
     }
 
     fn call(&self, request: Request<Body>) -> Self::Reply {

@@ -9,8 +9,13 @@ use http_body::Body as HttpBody;
 
 use crate::body::Body;
 
-/// The answer to a short call: the body of a gRPC answer without an error, or any other answer.
-pub type Quick<B> = Result<Bytes, Response<B>>;
+/// The answer to a short call.
+pub enum Quick<B> {
+    /// A gRPC message with its prefix. The connection adds the headers and trailers of a successful call.
+    Message(Bytes),
+    /// Any other answer, such as an error or a long or compressed message.
+    Response(Response<B>),
+}
 
 /// The wait until the process wants memory back.
 pub type Recall = Pin<Box<dyn Future<Output = ()> + Send>>;

@@ -12,7 +12,7 @@ use http_body::Body as HttpBody;
 
 use crate::body::{Body, Inlet};
 use crate::error::Reason;
-use crate::handler::Handler;
+use crate::handler::{Handler, Quick};
 use crate::head::{Dialect, Head};
 use crate::settings::STREAM_WINDOW;
 use crate::wire::Wire;
@@ -113,7 +113,7 @@ impl<H: Handler> Stream<H> {
                 Reply::None => return Step::Waits,
                 Reply::Due(head, body) => self.reply = begin(handler, head, body),
                 Reply::Quick(mut quick) => match Pin::new(&mut quick).poll(context) {
-                    Poll::Ready(Ok(message)) => {
+                    Poll::Ready(Quick::Message(message)) => {
                         wire.grpc_head(self.id);
                         self.reply = Reply::Sending(Sending {
                             body: None,
@@ -121,7 +121,7 @@ impl<H: Handler> Stream<H> {
                             end: Some(End::Grpc),
                         });
                     }
-                    Poll::Ready(Err(response)) => {
+                    Poll::Ready(Quick::Response(response)) => {
                         match self.answer(response, &Method::POST, wire) {
                             Some(sending) => self.reply = Reply::Sending(sending),
                             None => return Step::Done,

@@ -60,7 +60,7 @@ impl Handler for Echo {
     fn quick(&self, (): &(), body: Bytes) -> Self::Quick {
         Box::pin(async move {
             tokio::task::yield_now().await;
-            Ok(body)
+            Quick::Message(body)
         })
     }
 

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures_util::future::MapErr;
-use futures_util::{FutureExt, TryFutureExt};
-use http::{Request, Response};
+use futures_util::FutureExt;
+use futures_util::future::Map;
+use http::Request;
 use http_body_util::Either;
 use kvd_api::call::PeerInfo;
+use kvd_http2::Quick;
 use kvd_member::admission::budget::{Budget, Buffers};
 use kvd_member::admission::loans::Resource;
 use kvd_member::admission::refusal::Overload;
@@ -35,7 +36,7 @@ pub(super) struct Handler<G, H> {
 
 impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
     type Route = ShortCall;
-    type Quick = MapErr<Answering, fn(Response<GrpcBody>) -> Response<Self::Body>>;
+    type Quick = Map<Answering, fn(Quick<GrpcBody>) -> Quick<Self::Body>>;
     type Reply = Infallible<Reply<G, H>>;
     type Body = Either<GrpcBody, H::Body>;
 
@@ -45,7 +46,10 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
 
     fn quick(&self, call: &ShortCall, message: Bytes) -> Self::Quick {
         drop(self.ticket.take());
-        call(&self.peer, message).map_err(|response| response.map(Either::Left))
+        call(&self.peer, message).map(|answer| match answer {
+            Quick::Message(message) => Quick::Message(message),
+            Quick::Response(response) => Quick::Response(response.map(Either::Left)),
+        })
     }
 
     fn call(&self, request: Request<kvd_http2::Body>) -> Self::Reply {

@@ -166,7 +166,7 @@ async fn a_list_and_a_url_are_authorities() {
 async fn short_calls_are_grpc() {
     for (protocols, is_taken) in [(Protocols::Both, true), (Protocols::HttpOnly, false)] {
         let echo = |_: &PeerInfo, message: Bytes| -> Answering {
-            Box::pin(std::future::ready(Ok(message)))
+            Box::pin(std::future::ready(kvd_http2::Quick::Message(message)))
         };
         let services = Services {
             short: Some(Arc::new(move |_| Some(Box::new(echo)))),

@@ -12,6 +12,7 @@ use http_body::Body as HttpBody;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::unimplemented;
 use kvd_api::{DESCRIPTORS, OTHER_DESCRIPTORS};
+use kvd_http2::Quick;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Share, Use};
 use kvd_member::admission::loans::Lender;
@@ -164,13 +165,8 @@ fn explain_unreadable(error: tonic_reflection::server::Error) -> Error {
 }
 
 impl UnaryCalls {
-    /// Answers a call whose whole `body` has arrived. Returns the body of a gRPC answer without an error, or
-    /// any other answer.
-    pub fn call(
-        &self,
-        peer: &PeerInfo,
-        body: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, Response<Body>>> {
+    /// Answers a call whose whole `body` has arrived.
+    pub fn call(&self, peer: &PeerInfo, body: Bytes) -> BoxFuture<'static, Quick<Body>> {
         let route = Arc::clone(&self.0);
         let peer = peer.clone();
         let message = route.arrived(&peer, body);
@@ -200,11 +196,10 @@ where
         if let Some(route) = self.route(path, headers) {
             let message = route.arriving(&peer, request.into_body());
             return Box::pin(async move {
-                let reply = route.reply(peer, message).await;
-                Ok(reply.map_or_else(
-                    |it| it,
-                    |framed| unary::whole(None, stream::iter([Ok(framed)])),
-                ))
+                Ok(match route.reply(peer, message).await {
+                    Quick::Message(message) => unary::whole(None, stream::iter([Ok(message)])),
+                    Quick::Response(response) => response,
+                })
             });
         }
         if let Some((opening, handler)) = self.opening(path, headers, peer.clone()) {

@@ -16,6 +16,7 @@ use http_body::Body as HttpBody;
 use http_body_util::{Full, StreamBody};
 use kvd_api::call::{PREFIX_BYTES, PeerInfo, before};
 use kvd_api::error::{internal, undecodable};
+use kvd_http2::Quick;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Share, Use};
 use kvd_member::limits;
@@ -254,20 +255,16 @@ impl Route {
         }
     }
 
-    /// Answers a call by HTTP/2: with the body of a plain answer, or with any other response.
-    pub(super) async fn reply(
-        &self,
-        peer: PeerInfo,
-        message: Incoming,
-    ) -> Result<Bytes, Response<Body>> {
+    /// Answers a call over HTTP/2.
+    pub(super) async fn reply(&self, peer: PeerInfo, message: Incoming) -> Quick<Body> {
         match self.answer(peer.clone(), message).await {
             Ok(Encoded::Whole(framed))
                 if self.head.encoding.is_none() && framed.len() <= limits::SHORT_ANSWER_BYTES =>
             {
-                Ok(framed)
+                Quick::Message(framed)
             }
-            Ok(answer) => Err(self.long_response(answer, &peer)),
-            Err(status) => Err(status.into_http()),
+            Ok(answer) => Quick::Response(self.long_response(answer, &peer)),
+            Err(status) => Quick::Response(status.into_http()),
         }
     }
 
