@@ -21,7 +21,7 @@ use crate::scrub::scrub;
 use crate::segment::Segment;
 use crate::votes::Doubt;
 use crate::watchdog;
-use crate::writer::{self, Done, Op, Writer};
+use crate::writer::{self, Done, LogState, Op, Writer};
 
 /// Maximum number of bytes read from a segment at once.
 const READ_BYTES: u64 = 1 << 20;
@@ -234,7 +234,7 @@ impl Wal {
             && let Some(writer) = writer.as_mut().filter(|writer| writer.is_quick())
         {
             drop(ops); // later changes wait for the writer, not for the queue
-            writer.serve(&mut vec![op], bytes, false);
+            writer.serve(&mut vec![op], bytes, LogState::Open);
             return Ok(());
         }
         // The thread ends only after a close, which takes the sender away first.

@@ -91,6 +91,15 @@ impl std::fmt::Display for Doubt {
     }
 }
 
+/// Whether a sync mark must survive a power cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Durability {
+    /// The mark may stay in the page cache.
+    Buffered,
+    /// The mark is on disk when the call returns.
+    Synced,
+}
+
 /// The content of a vote file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct VoteRecord {
@@ -368,13 +377,16 @@ impl VoteFiles {
         (path, file.as_ref().expect("the start has saved a record"))
     }
 
-    /// Writes the sync mark. Syncs it if `must_last`. The frames before `mark` must be durable.
-    pub(crate) fn note(&self, mark: Mark, must_last: bool) -> Result<()> {
+    /// Writes the sync mark. The frames before `mark` must be durable.
+    pub(crate) fn write_mark(&self, mark: Mark, durability: Durability) -> Result<()> {
         let bytes = mark.encode(seed(self.generation));
         let (path, file) = self.open_file(0);
-        let written = file.write_at(&bytes, SYNC_MARK_OFFSET as u64);
-        let synced = written.and_then(|()| if must_last { file.sync_data() } else { Ok(()) });
-        synced.map_err(|error| Error::io("write the sync mark", path, error))
+        file.write_at(&bytes, SYNC_MARK_OFFSET as u64)
+            .and_then(|()| match durability {
+                Durability::Buffered => Ok(()),
+                Durability::Synced => file.sync_data(),
+            })
+            .map_err(|error| Error::io("write the sync mark", path, error))
     }
 }
 

@@ -36,7 +36,7 @@ use crate::segment::{
     SEGMENT_HEADER_BYTES, Segment, SegmentHeader, Spare, activate, reserve_spare, spare_name,
 };
 use crate::spares::Spares;
-use crate::votes::{Doubt, VoteFiles, VoteRecord};
+use crate::votes::{Doubt, Durability, VoteFiles, VoteRecord};
 
 /// Maximum size of a segment's first frame, which repeats the positions, and of an end mark.
 const STATE_BYTES_MAX: u64 = 128 + MARK_BYTES as u64;
@@ -109,6 +109,15 @@ impl Written {
 
 /// A segment, and the highest index of any entry ever written to it.
 type Filled = (Arc<Segment>, Option<u64>);
+
+/// Whether the log stays open after a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LogState {
+    /// More writes may follow.
+    Open,
+    /// This is the last write. It stores the commit position and records a clean shutdown.
+    Closing,
+}
 
 pub(crate) struct Writer {
     context: Arc<LogContext>,
@@ -192,10 +201,10 @@ impl Writer {
             took: Duration::MAX,
             _lock: lock,
         };
-        writer.save_votes(false)?;
+        writer.save_votes(LogState::Open)?;
         let vote = written.vote.filter(|_| lacks_vote);
         let batch = Vec::from_iter(vote.map(|vote| Op::Vote(vote, Box::new(drop))));
-        writer.write(&batch, false)?;
+        writer.write(&batch, LogState::Open)?;
         Ok(writer)
     }
 
@@ -207,14 +216,14 @@ impl Writer {
         }
     }
 
-    fn save_votes(&mut self, is_closed: bool) -> Result<()> {
+    fn save_votes(&mut self, state: LogState) -> Result<()> {
         let Written { vote, doubt, .. } = self.written;
         let mark = self.mark();
         self.votes.save(VoteRecord {
             vote,
             doubt,
             mark,
-            is_closed,
+            is_closed: state == LogState::Closing,
         })
     }
 
@@ -224,13 +233,13 @@ impl Writer {
     }
 
     /// Writes one batch and reports its outcome.
-    pub(crate) fn serve(&mut self, batch: &mut Vec<Op>, bytes: usize, closing: bool) {
+    pub(crate) fn serve(&mut self, batch: &mut Vec<Op>, bytes: usize, state: LogState) {
         let outcome = match self.context.failed.get() {
             Some(why) => Err(why.clone()),
             None => {
                 self.context.busy.begin();
                 let start = Instant::now();
-                let written = self.write(batch, closing);
+                let written = self.write(batch, state);
                 self.took = start.elapsed();
                 self.context.busy.end();
                 written.map_err(|error| {
@@ -255,8 +264,8 @@ impl Writer {
         self.context.drained.notify_waiters();
     }
 
-    fn write(&mut self, batch: &[Op], closing: bool) -> Result<()> {
-        let mut draft = self.draft(batch, closing);
+    fn write(&mut self, batch: &[Op], state: LogState) -> Result<()> {
+        let mut draft = self.draft(batch, state);
         let has_records = self.frame.len() > HEAD_BYTES;
         // A vote that only becomes committed grants nothing new.
         let grant = |written: &Written| written.vote.map(|vote| (vote.term, vote.node));
@@ -267,14 +276,14 @@ impl Writer {
             self.write_and_sync(&mut draft)?;
         }
         let before = std::mem::replace(&mut self.written, draft.written);
-        if closing || before.doubt != self.written.doubt {
-            self.save_votes(closing)?;
+        if state == LogState::Closing || before.doubt != self.written.doubt {
+            self.save_votes(state)?;
         } else if has_records {
-            self.votes.note(self.mark(), false)?;
+            self.votes.write_mark(self.mark(), Durability::Buffered)?;
         }
         self.publish(draft);
         self.spares.save_space();
-        if self.offset > self.capacity / 2 && !self.spare_asked && !closing {
+        if self.offset > self.capacity / 2 && !self.spare_asked && state == LogState::Open {
             self.spare_asked = true;
             self.spares.prepare();
         }
@@ -305,7 +314,7 @@ impl Writer {
     }
 
     /// Encodes the batch. Entries' locations count from the start of the frame.
-    fn draft(&mut self, batch: &[Op], closing: bool) -> EncodedFrame {
+    fn draft(&mut self, batch: &[Op], state: LogState) -> EncodedFrame {
         let frame = &mut self.frame;
         frame.clear();
         frame.resize(HEAD_BYTES, 0);
@@ -357,7 +366,7 @@ impl Writer {
         let committed = self.context.log.lock().committed;
         let news =
             committed.filter(|id| Some(*id) > written.committed && Some(*id) <= written.last);
-        if let Some(id) = news.filter(|_| closing || frame.len() > HEAD_BYTES) {
+        if let Some(id) = news.filter(|_| state == LogState::Closing || frame.len() > HEAD_BYTES) {
             Record::Committed(id).encode(frame);
             written.committed = Some(id);
         }
@@ -437,7 +446,7 @@ impl Writer {
             .insert(number, segment.clone());
         self.segments.push_back((segment, None));
         // The segment before has an end mark, so only the sync mark shows the loss of this one.
-        self.votes.note(self.mark(), true)
+        self.votes.write_mark(self.mark(), Durability::Synced)
     }
 
     /// Publishes the entries' locations and retires purged segments.
@@ -485,16 +494,20 @@ pub(crate) fn run(writer: &Mutex<Option<Writer>>, inbox: &mpsc::Receiver<Op>) {
             bytes += op.bytes();
             batch.push(op);
         }
-        let closing = batch.iter().any(|op| matches!(op, Op::Close(_)));
-        writer.serve(&mut batch, bytes, closing);
-        if closing {
+        let state = if batch.iter().any(|op| matches!(op, Op::Close(_))) {
+            LogState::Closing
+        } else {
+            LogState::Open
+        };
+        writer.serve(&mut batch, bytes, state);
+        if state == LogState::Closing {
             *guard = None;
             return;
         }
     }
     // All handles were dropped without a close. The last commit position is still worth storing.
     if let Some(mut writer) = writer.lock().take() {
-        writer.serve(&mut batch, 0, true);
+        writer.serve(&mut batch, 0, LogState::Closing);
     }
 }
 

@@ -134,7 +134,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_for_vote(&request, false).await
+        self.ask_for_vote(&request, codec::VoteKind::Vote).await
     }
 
     async fn pre_vote(
@@ -142,7 +142,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_for_vote(&request, true).await
+        self.ask_for_vote(&request, codec::VoteKind::PreVote).await
     }
 
     async fn full_snapshot(
@@ -223,23 +223,21 @@ impl Network {
     async fn ask_for_vote(
         &self,
         request: &VoteRequest<TypeConfig>,
-        pre_vote: bool,
+        kind: codec::VoteKind,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         check_entries_pass(&self.peer)?;
         let mut client = self.peer.client(Purpose::Control);
-        let message = self
-            .peer
-            .request(codec::vote_request_out(request, pre_vote));
+        let message = self.peer.request(codec::vote_request_out(request, kind));
         let call = client.request_vote(message);
         let limits = self.peer.limits;
-        let limit = if pre_vote {
+        let limit = if kind == codec::VoteKind::PreVote {
             limits.answer()
         } else {
             limits.vote()
         };
         let started = Instant::now();
         let reply = self.peer.call_within(limit, call).await?;
-        if reply.granted && !pre_vote {
+        if reply.granted && kind == codec::VoteKind::Vote {
             self.log.vote_pause.extend(started.elapsed());
             self.peer.evidence.voted(request.vote.leader_id.term);
         }

@@ -199,7 +199,7 @@ async fn ask_voters(context: &NodeContext, previous: &Round) -> Round {
 async fn ask(context: &NodeContext, id: u64, node: &PeerNode) -> Option<(Answer, Memberships)> {
     let peer = context.peers.get(id, node);
     let question = VoteRequest::new(Vote::new(0, context.options.member_id), None);
-    let request = peer.request(codec::vote_request_out(&question, true));
+    let request = peer.request(codec::vote_request_out(&question, codec::VoteKind::PreVote));
     let mut client = peer.client(Purpose::Control);
     let reply: pb::VoteReply = peer.call(client.request_vote(request)).await.ok()?;
     let vote = reply.vote?;

@@ -252,7 +252,7 @@ async fn ask_voters(
     let request = VoteRequest::new(vote, context.log.last().map(id_in));
     let request = pb::VoteRequest {
         leader_is_gone: true,
-        ..codec::vote_request_out(&request, true)
+        ..codec::vote_request_out(&request, codec::VoteKind::PreVote)
     };
     let (ballot, mut outcome) = Ballot::new(Arc::clone(membership));
     ballot.note(me, VoterAnswer::Agrees);

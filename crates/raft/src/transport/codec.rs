@@ -184,14 +184,23 @@ pub(crate) fn append_reply_out(
     }
 }
 
+/// The round of an election that a request belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum VoteKind {
+    /// Asks whether the peer would grant its vote, without changing its term.
+    PreVote,
+    /// Asks for the vote itself.
+    Vote,
+}
+
 pub(crate) fn vote_request_out(
     request: &VoteRequest<TypeConfig>,
-    pre_vote: bool,
+    kind: VoteKind,
 ) -> pb::VoteRequest {
     pb::VoteRequest {
         vote: Some(vote_out(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id_out),
-        pre_vote,
+        pre_vote: kind == VoteKind::PreVote,
         leadership_transfer: request.leadership_transfer_from.is_some(),
         leader_is_gone: false,
     }
