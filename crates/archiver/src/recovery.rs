@@ -14,7 +14,7 @@ use kvd_state::config::Config;
 use kvd_state::datadir::directories::{self, remove};
 use kvd_state::datadir::log_location;
 use kvd_state::datadir::snapshot::Restore;
-use kvd_state::error::{Error, Result};
+use kvd_state::error::{Error, Result, StartError};
 use prost::Message;
 
 /// The folder in which the member's directory is made, inside the data directory.
@@ -58,10 +58,10 @@ impl Recovery {
     /// Errors: nothing can be restored, a directory is in use, or the flags are left from an earlier restore.
     pub fn run(&self, config: &Config) -> Result<()> {
         if self.follows {
-            return Err(Error::Config(
+            return Err(StartError::Config(
                 "a cluster with --follow begins empty: remove --follow to restore, or --restore-from to follow"
                     .to_owned(),
-            ));
+            ).into());
         }
         let member_dir = config.member_dir();
         let staging = config.data_dir.join(STAGING);
@@ -180,7 +180,7 @@ impl Recovery {
         let newest = if self.owner.is_some() {
             histories.retain(|history| history.owner == self.owner);
             Some(succession::choose_own(&histories)?.ok_or_else(|| {
-                Error::Config("the history of this --backup-owner is gone".to_owned())
+                StartError::Config("the history of this --backup-owner is gone".to_owned())
             })?)
         } else {
             succession::newest(&histories).filter(|_| self.target == Target::Newest)
@@ -267,11 +267,11 @@ fn refuse_without_root(tables: &Tables) -> Result<()> {
     if unlock_tables(&mut entries.collect()) {
         return Ok(());
     }
-    Err(Error::Config(
+    Err(StartError::Config(
         "the backup is that of a locked standby that knew no root: `kvutl restore` restores it with \
          authentication off"
             .to_owned(),
-    ))
+    ).into())
 }
 
 /// Refuses a member that has grown into a cluster since its restore. The others may only be stopped or cut
@@ -290,13 +290,13 @@ fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Res
     {
         return Ok(());
     }
-    Err(Error::Config(format!(
+    Err(StartError::Config(format!(
         "this member was one of {} in the cluster of history {history}, and the others may still have their data. \
          If they do, run {}, and start this member with the flags that it prints. If all data is lost, add \
          --restore-history={history}",
         members.len(),
         kvd_api::health::replace_command(&config.name, 0)
-    )))
+    )).into())
 }
 
 fn is_local(member: &Member, config: &Config) -> bool {
@@ -311,10 +311,11 @@ fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
     let member_dir = config.member_dir();
     let wal_dir = config.wal_path();
     if !entries(&member_dir)?.is_empty() {
-        return Err(Error::Config(format!(
+        return Err(StartError::Config(format!(
             "{} has data of no member of kvd: move it away",
             member_dir.display()
-        )));
+        ))
+        .into());
     }
     // Only a complete restore moves its log into place.
     let is_own_log = staging.join("member").join("identity").exists();
@@ -322,11 +323,11 @@ fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
         match path.extension() == Some("wal".as_ref()) {
             true if is_own_log => fs::remove_file(&path).map_err(io_at(&path))?,
             true => {
-                return Err(Error::Config(format!(
+                return Err(StartError::Config(format!(
                     "{} has the log of an earlier member. Is the disk of --data-dir mounted? If that data is \
                      lost, move the log away",
                     wal_dir.display()
-                )));
+                )).into());
             }
             false => {}
         }

@@ -16,7 +16,7 @@ use kvd_net::serve::{
 use kvd_server::features::autopilot;
 use kvd_server::peers::peer_routes;
 use kvd_server::serve::ClientPort;
-use kvd_server::{Ending, Server};
+use kvd_server::{Ending, Server, StartError};
 use kvd_setup::auto::early::Ports;
 use kvd_setup::auto::peer::MemberPeer;
 use kvd_setup::memory;
@@ -146,7 +146,7 @@ impl Run<'_> {
         let metrics = Arc::clone(&self.metrics);
         let server = tokio::select! {
             server = Server::start(config, features, metrics) => match server {
-                Err(kvd_server::Error::Damaged(_)) => return Ok(Exit::Restart),
+                Err(kvd_server::Error::Start(StartError::Damaged(_))) => return Ok(Exit::Restart),
                 server => server?,
             },
             signal = signals.next() => return stopped_early(signal),

@@ -21,7 +21,7 @@ use kvd_member::replica::upstream::{ChangedBy, Freshness, Routed, Upstream};
 use kvd_mvcc::Store;
 use kvd_state::apply::{Following, Owner, Reply};
 use kvd_state::auth::Caller;
-use kvd_state::error::{Error, Result};
+use kvd_state::error::{Error, Result, StartError};
 use kvd_state::leases::TimeToLive;
 use tokio::time::timeout;
 
@@ -365,17 +365,17 @@ impl Reporter for Migration {
 
 /// Reads the replicated state, and checks that `--follow` fits it. Logs if it has no effect.
 ///
-/// Errors: [`Error::Config`] if this member has data of its own.
+/// Errors: [`StartError::Config`] if this member has data of its own.
 pub fn restore_state(has_source: bool, store: &Store) -> Result<Arc<Following>> {
     let following = Following::restore(store, has_source)?;
     let state = following.state();
     match (has_source, state.phase()) {
         (true, Phase::None) if store.current_revision() > 1 => {
-            return Err(Error::Config(
+            return Err(StartError::Config(
                 "--follow: this member has data of its own. A cluster that follows another one begins \
                  with new data directories: name another --data-dir, or remove the flag"
                     .to_owned(),
-            ));
+            ).into());
         }
         (true, Phase::Open) => {
             let revision = state.revision;

@@ -39,7 +39,7 @@ mod tasks;
 pub use kvd_base::urls;
 pub use kvd_state::error;
 
-pub use error::{Error, Result};
+pub use error::{Error, Result, StartError};
 pub use kvd_state::config::Config;
 pub use server::Server;
 pub use supervisor::Ending;

@@ -201,7 +201,7 @@ fn identify(
 /// Opens the store. It reports flushes to `metrics` and
 /// faults to `supervisor`. Its lock keeps a second process out, so it is opened before any other file.
 ///
-/// Errors: those of the store; [`Error::Identity`] if the log of the store is missing.
+/// Errors: those of the store; [`crate::StartError::Identity`] if the log of the store is missing.
 async fn open_store(
     config: &Config,
     metrics: &Arc<Metrics>,

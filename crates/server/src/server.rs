@@ -18,7 +18,7 @@ use kvd_state::datadir::damage::{self, Damage, DamageKind};
 use kvd_state::datadir::{copied, identity};
 use kvd_telemetry::metrics::Metrics;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartError};
 use crate::features::autopilot::Autopilot;
 use crate::features::{self, Features};
 use crate::open::open;
@@ -45,8 +45,8 @@ impl Server {
     /// Opens the data directory, recovers log and store, and joins consensus. The caller may serve
     /// peers at once ([`Server::node`]), and clients after [`Server::ready`].
     ///
-    /// Errors: everything that prevents a start, with the file or flag to check. After [`Error::Damaged`] the
-    /// caller must [repair](kvd_member::cluster::damage::repair) the member in a new process.
+    /// Errors: whatever prevents a start, with the file or flag to check. After [`StartError::Damaged`]
+    /// the caller must [repair](kvd_member::cluster::damage::repair) the member in a new process.
     pub fn start(
         config: Config,
         settings: features::Settings,
@@ -133,7 +133,7 @@ impl Server {
         loop {
             match self.publish_once().await {
                 Ok(()) => break,
-                Err(error @ Error::Identity { .. }) => {
+                Err(error @ Error::Start(StartError::Identity { .. })) => {
                     self.supervisor.end(Ending::Failed(error.to_string()));
                     return std::future::pending().await;
                 }
@@ -171,7 +171,7 @@ impl Server {
         );
     }
 
-    /// Errors: [`Error::Identity`] if the data belongs to another member.
+    /// Errors: [`StartError::Identity`] if the data belongs to another member.
     async fn publish_once(&self) -> Result<()> {
         // After a crash the store may lack changes of the members that are in the log. The barrier
         // applies them.
@@ -251,7 +251,7 @@ fn record_if_damage(config: &Config, supervisor: &Supervisor, error: Error) -> E
     match damage::record(config, &damage, damage::Found::AtStart, || {
         damage::has_whole_log(config)
     }) {
-        Ok(()) => Error::Damaged(damage.to_string()),
+        Ok(()) => StartError::Damaged(damage.to_string()).into(),
         Err(error) => error,
     }
 }

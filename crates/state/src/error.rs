@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-use kvd_api::error::{WireError, internal, passed_on, unimplemented, unknown};
+use kvd_api::error::{WireError, internal, passed_on, unknown};
 use kvd_raft::ProposeFailure;
 use tonic::{Code, Status};
 
 /// The result of a server operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// An error of a request or of a start.
+/// An error of a member. Errors that only a start or a restore can raise are in [`StartError`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An error that etcd's clients know by its text.
@@ -50,23 +50,12 @@ pub enum Error {
     /// The member cannot serve the request for a while.
     #[error("{0}")]
     Unavailable(&'static str),
-    /// An RPC that kvd does not implement.
-    #[error("kvd does not implement {0} yet")]
-    Unbuilt(&'static str),
     /// An answer that etcd gives with code Unknown.
     #[error("{0}")]
     Unknown(String),
     /// The error of another member that handled the request.
     #[error("{}", .0.message())]
     Peer(Box<Status>),
-    /// The data directory holds the data of another cluster or member.
-    #[error("{}: {what}", path.display())]
-    Identity {
-        /// The file that shows it.
-        path: PathBuf,
-        /// The difference, and what to do.
-        what: String,
-    },
     /// A file could not be read or written.
     #[error("{}: {source}", path.display())]
     Io {
@@ -75,6 +64,25 @@ pub enum Error {
         /// The error of the operating system.
         #[source]
         source: std::io::Error,
+    },
+    /// An invariant of this member does not hold.
+    #[error("{0}")]
+    Internal(String),
+    /// The member cannot start.
+    #[error(transparent)]
+    Start(#[from] StartError),
+}
+
+/// A reason why a member cannot start with its settings and its data. The texts address the operator.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The data directory holds the data of another cluster or member.
+    #[error("{}: {what}", path.display())]
+    Identity {
+        /// The file that shows it.
+        path: PathBuf,
+        /// The difference, and what to do.
+        what: String,
     },
     /// The data of this member differs from that of its peers. The text is etcd's.
     #[error("{member:x} found data inconsistency with peers")]
@@ -91,9 +99,6 @@ pub enum Error {
     /// A setting is wrong.
     #[error("{0}")]
     Config(String),
-    /// An invariant of this member does not hold.
-    #[error("{0}")]
-    Internal(String),
 }
 
 impl From<kvd_bbolt::Error> for Error {
@@ -113,7 +118,6 @@ impl From<Error> for Status {
             Error::Store(error) => return store_status(&error),
             Error::Raft(error) => return raft_status(&error),
             Error::Proposal(failure) => propose_wire(failure),
-            Error::Unbuilt(rpc) => return unimplemented(rpc),
             Error::Unknown(text) => return unknown(text),
             Error::Peer(status) => return *status,
             Error::Refused(reason) => return passed_on(Code::FailedPrecondition, reason),
@@ -122,15 +126,11 @@ impl From<Error> for Status {
             }
             Error::Invalid(_) => return passed_on(Code::InvalidArgument, error.to_string()),
             Error::Unavailable(reason) => return passed_on(Code::Unavailable, reason.to_owned()),
-            other @ (Error::Identity { .. }
+            other @ (Error::Start(_)
             | Error::Io { .. }
-            | Error::Config(_)
             | Error::Backup(_)
             | Error::Repository(_)
             | Error::Unverified(_)
-            | Error::Inconsistent { .. }
-            | Error::Damaged(_)
-            | Error::Unrepairable(_)
             | Error::Internal(_)) => return internal(other.to_string()),
         };
         wire.into()

@@ -22,4 +22,4 @@ pub mod limits;
 pub mod quota;
 pub mod rate_limits;
 
-pub use error::{Error, Result};
+pub use error::{Error, Result, StartError};

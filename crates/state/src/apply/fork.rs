@@ -6,7 +6,7 @@ use kvd_mvcc::{Position, RevKey, Revision};
 
 use super::applier::ApplierParts;
 use super::{backup, follow};
-use crate::error::{Error, Result};
+use crate::error::{Result, StartError};
 
 /// Leaves the history of the backup, and raises the revision by `bump` at the time `seconds`. Returns false
 /// if nothing has changed.
@@ -41,7 +41,7 @@ pub(super) fn fork(
     if bump > 0 {
         let revision = store.current_revision().checked_add_unsigned(bump);
         let revision = revision.filter(|it| *it < i64::MAX / 2).ok_or_else(|| {
-            Error::Config(format!(
+            StartError::Config(format!(
                 "--force-bump-revision={bump} is too large: use 1000000000"
             ))
         })?;

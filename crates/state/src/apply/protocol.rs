@@ -11,7 +11,7 @@ use kvd_mvcc::{Store, Table, Writer};
 
 use super::cluster::members;
 use super::outcome::{Applied, Failure, Outcome};
-use crate::error::{Error, Result};
+use crate::error::{Result, StartError};
 
 const KEY: &[u8] = b"protocolLevel";
 
@@ -33,13 +33,14 @@ pub(crate) fn level_entry(level: u32) -> (Table, Bytes, Bytes) {
 
 /// Refuses a store whose cluster uses a level that this version does not support.
 ///
-/// Errors: [`Error::Config`].
+/// Errors: [`StartError::Config`].
 pub fn check_supported(store: &Store) -> Result<()> {
     match protocol_level(store) {
-        level if level > PROTOCOL_LEVEL => Err(Error::Config(format!(
+        level if level > PROTOCOL_LEVEL => Err(StartError::Config(format!(
             "the cluster uses protocol level {level}, but this version of kvd supports level \
              {PROTOCOL_LEVEL}: update kvd on this member"
-        ))),
+        ))
+        .into()),
         _ => Ok(()),
     }
 }

@@ -58,8 +58,8 @@ struct Claims {
 impl Jwt {
     /// Reads the keys of the settings.
     ///
-    /// Errors: [`Error::Config`] for an unknown method, and for keys that are missing, unusable or
-    /// do not match; [`Error::Io`].
+    /// Errors: [`crate::StartError::Config`] for an unknown method, and for keys that are missing, unusable
+    /// or do not match; [`Error::Io`].
     pub fn load(settings: &JwtSettings) -> Result<Jwt> {
         let algorithm = Algorithm::parse(&settings.sign_method)?;
         let private = settings.private_key.as_deref().map(read).transpose()?;

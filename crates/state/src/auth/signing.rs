@@ -23,7 +23,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::public_key::RSAPublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartError};
 
 /// A signature method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,16 +70,17 @@ const ALGORITHMS: [(&str, Algorithm); 13] = [
 impl Algorithm {
     /// Returns the method with this name.
     ///
-    /// Errors: [`Error::Config`] if there is none.
+    /// Errors: [`StartError::Config`] if there is none.
     pub fn parse(name: &str) -> Result<Algorithm> {
         let row = ALGORITHMS.iter().find(|row| row.0 == name);
         row.map(|row| row.1).ok_or_else(|| {
             let names: Vec<_> = ALGORITHMS.iter().map(|row| row.0).collect();
-            Error::Config(format!(
+            StartError::Config(format!(
                 "auth: invalid auth signature method: --auth-token=jwt takes sign-method={}, not \
                  {name:?}",
                 names.join("|")
             ))
+            .into()
         })
     }
 
@@ -100,7 +101,7 @@ pub struct KeyFile {
 
 impl KeyFile {
     fn refused(&self, what: impl Display) -> Error {
-        Error::Config(format!("auth: {what} in {}", self.path.display()))
+        StartError::Config(format!("auth: {what} in {}", self.path.display())).into()
     }
 }
 
@@ -130,7 +131,7 @@ pub enum Private {
 impl Keys {
     /// Reads the keys in the files. An empty file counts as missing.
     ///
-    /// Errors: [`Error::Config`].
+    /// Errors: [`StartError::Config`].
     pub fn new(
         algorithm: Algorithm,
         private: Option<KeyFile>,
@@ -152,7 +153,7 @@ impl Keys {
             (None, None) => return Err(missing()),
             (Some(of_private), Some(of_file)) if of_private != of_file => {
                 let text = "auth: public and private keys don't match";
-                return Err(Error::Config(text.into()));
+                return Err(StartError::Config(text.into()).into());
             }
             (Some(key), _) | (None, Some(key)) => key,
         };
@@ -291,11 +292,11 @@ impl Hash {
 }
 
 fn missing() -> Error {
-    Error::Config("auth: missing key data".into())
+    StartError::Config("auth: missing key data".into()).into()
 }
 
 fn unsupported() -> Error {
-    Error::Config("auth: invalid auth signature method".into())
+    StartError::Config("auth: invalid auth signature method".into()).into()
 }
 
 /// Returns the content of the first PEM block that holds a key.

@@ -20,7 +20,7 @@ use kvd_base::escape::shell_word;
 use kvd_mvcc::Table;
 
 use crate::apply::RESTORED_FROM;
-use crate::error::{Error, Result};
+use crate::error::{Result, StartError};
 
 /// The facts about a history that decide the choice.
 #[derive(Debug)]
@@ -201,7 +201,7 @@ pub fn forced_successor<'a>(
 
 /// Returns the history that an installation continues, of its `own`. Returns `None` if none has any data.
 ///
-/// Errors: [`Error::Config`] if several have keys, and none has replaced the others.
+/// Errors: [`StartError::Config`] if several have keys, and none has replaced the others.
 pub fn choose_own(own: &[Summary]) -> Result<Option<&str>> {
     if own.iter().all(|history| history.revision <= 1) {
         // A history without keys may have users.
@@ -210,18 +210,18 @@ pub fn choose_own(own: &[Summary]) -> Result<Option<&str>> {
     newest(own).map(Some).ok_or_else(|| {
         let unreadable = own.iter().rev().find_map(|it| it.unreadable.as_ref());
         let cause = unreadable.map_or_else(String::new, |it| format!("a history cannot be read ({it}), and "));
-        Error::Config(format!(
+        StartError::Config(format!(
             "{cause}this --backup-owner has several histories. Choose one with --restore-from and --restore-history, \
              or with deploy/k8s/restore-cluster.sh: {}",
             Vec::from_iter(own.iter().map(Summary::to_string)).join("; ")
-        ))
+        )).into()
     })
 }
 
 /// Checks that no unreadable history has begun after the chosen one, because the flags in `choice` may have
 /// made it. Flags that name the time of its beginning have not.
 ///
-/// Errors: [`Error::Config`], which names those flags.
+/// Errors: [`StartError::Config`], which names those flags.
 pub fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> Result<()> {
     // The restore itself reports a chosen history that cannot be read.
     let older = histories
@@ -242,18 +242,18 @@ pub fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> R
     if choice.contains(&at) {
         return Ok(());
     }
-    Err(Error::Config(format!(
+    Err(StartError::Config(format!(
         "{url} has the newer history {newer}, which may continue the chosen one and cannot be read: \
          {cause}. To lose its changes, choose the last state before it with `--restore-history={chosen} \
          --restore-{at}`, or remove it with `kvutl backup delete {} --history={}`",
         shell_word(url.to_string()),
         shell_word(&newer.name)
-    )))
+    )).into())
 }
 
 /// Checks that the flags in `choice` have not made one of `histories` already. They would lose its changes.
 ///
-/// Errors: [`Error::Config`], which names the flags of the newest state.
+/// Errors: [`StartError::Config`], which names the flags of the newest state.
 pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Result<()> {
     let written = histories.iter().find(|history| history.name == chosen);
     let written = written.map_or(0, |history| history.last_written);
@@ -289,10 +289,10 @@ pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Res
     } else {
         "another ".to_owned()
     };
-    Err(Error::Config(format!(
+    Err(StartError::Config(format!(
         "these flags have restored a cluster before, which went on to revision {revision} of {}. For that \
          state, replace all --restore flags with `--restore-from={destination} --restore-history={name}`. To \
          lose its changes, choose the older state with {flags}--restore-at or --restore-revision",
         time(*last_written)
-    )))
+    )).into())
 }

@@ -15,7 +15,7 @@ use super::damage::Checks;
 use super::{identity, remedies};
 use crate::apply;
 use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartError};
 
 /// Time limit for listing the backup.
 const BACKUP_WAIT: Duration = Duration::from_secs(10);
@@ -31,7 +31,7 @@ pub fn is_pending(config: &Config) -> bool {
 
 /// Checks that the backup has nothing after the entry `last_index`, if it can be read.
 ///
-/// Errors: [`Error::Unrepairable`] with both ways to go on.
+/// Errors: [`StartError::Unrepairable`] with both ways to go on.
 pub async fn check_backup(
     config: &Config,
     store: &Store,
@@ -54,14 +54,14 @@ pub async fn check_backup(
     let Some(revision) = later.map(|it| it.segment.revision).max() else {
         return Ok(());
     };
-    Err(Error::Unrepairable(format!(
+    Err(StartError::Unrepairable(format!(
         "the files of this member were most likely copied while it ran, and its backup is ahead of them, at \
          revision {revision}. To keep those writes, move the data directory away, and run `kvutl restore {} \
          --history={} {}`. To go on without them, start once with --force-new-cluster",
         shell_word(url.to_string()),
         shell_word(history),
         remedies::restore_flags(config, true)
-    )))
+    )).into())
 }
 
 /// Lets the next open go on without the lost writes.

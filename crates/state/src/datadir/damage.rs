@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{identity, remedies, sealed, spare};
 use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartError};
 
 const MARKER: &str = "damaged";
 
@@ -183,7 +183,7 @@ pub enum Found {
 /// Logs and records a finding, so that the next start repairs the member. `has_whole_log` tells if the log
 /// could rebuild the store.
 ///
-/// Errors: [`Error::Unrepairable`] if no other member can help; [`Error::Io`].
+/// Errors: [`StartError::Unrepairable`] if no other member can help; [`Error::Io`].
 pub fn record(
     config: &Config,
     damage: &Damage,
@@ -197,17 +197,18 @@ pub fn record(
     }
     count_finding(config, damage.kind);
     if identity::is_removed(&config.data_dir) {
-        return Err(Error::Unrepairable(format!(
+        return Err(StartError::Unrepairable(format!(
             "{damage}, and the member was removed from its cluster: move its data directory away, and add it again"
-        )));
+        )).into());
     }
     if !can_be_repaired(config) {
         let may_start = found == Found::WhileServing && damage.is_of_read;
         let ways = remedies::ways_out(config, true, has_whole_log(), may_start);
-        return Err(Error::Unrepairable(format!(
+        return Err(StartError::Unrepairable(format!(
             "{damage}; no other member has a copy, and nothing was removed. If the disk has had a \
              passing fault, start the member again. {ways}"
-        )));
+        ))
+        .into());
     }
     let marker = Marker {
         damage: damage.clone(),

@@ -13,14 +13,14 @@ use rustix::io::Errno;
 
 use crate::config::Config;
 use crate::datadir::{identity, remedies};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartError};
 
 /// Mode of the directories. Other users must not read keys and values.
 const MODE: u32 = 0o700;
 
 /// Creates the directories of a member. Makes them durable if the member is new.
 ///
-/// Errors: [`Error::Io`]; [`Error::Identity`] if a new member finds the data of an etcd.
+/// Errors: [`Error::Io`]; [`StartError::Identity`] if a new member finds the data of an etcd.
 pub fn prepare(config: &Config) -> Result<()> {
     let member_dir = config.member_dir();
     let is_new = !identity::path(config).exists();
@@ -124,7 +124,7 @@ pub fn explain(path: &Path, error: io::Error) -> io::Error {
 /// Refuses to create a new member in the data directory of an etcd. The member would start empty
 /// although the directory holds data.
 ///
-/// Errors: [`Error::Identity`].
+/// Errors: [`StartError::Identity`].
 fn refuse_etcds(config: &Config) -> Result<()> {
     let database = config.member_dir().join("snap").join("db");
     if !database.exists() {
@@ -135,10 +135,11 @@ fn refuse_etcds(config: &Config) -> Result<()> {
         remedies::migration(config),
         remedies::stray_snapshot(config)
     );
-    Err(Error::Identity {
+    Err(StartError::Identity {
         path: database,
         what,
-    })
+    }
+    .into())
 }
 
 /// Syncs all directories above `dir` on its file system. Stops at the first one that this user may

@@ -28,7 +28,7 @@ use kvd_raft::Member;
 use sha1::{Digest, Sha1};
 
 use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartError};
 
 const HEADER: &str = "kvd-identity 1";
 
@@ -141,7 +141,7 @@ pub fn path(config: &Config) -> PathBuf {
 
 /// Reads the identity of the member in `data_dir`. Returns `None` if there is no member.
 ///
-/// Errors: [`Error::Identity`] if the file is damaged; [`Error::Io`].
+/// Errors: [`StartError::Identity`] if the file is damaged; [`Error::Io`].
 pub fn load(data_dir: &Path) -> Result<Option<Identity>> {
     read(&data_dir.join("member").join("identity"))
 }
@@ -152,7 +152,7 @@ pub fn load(data_dir: &Path) -> Result<Option<Identity>> {
 /// before the log began, so the first members are returned again. The log ignores them if it has
 /// begun.
 ///
-/// Errors: [`Error::Identity`] if the file is damaged or the member was removed; [`Error::Config`]
+/// Errors: [`StartError::Identity`] if the file is damaged or the member was removed; [`StartError::Config`]
 /// if the first members are invalid.
 pub fn resolve(config: &Config, is_blank: bool) -> Result<Resolved> {
     let path = path(config);
@@ -271,12 +271,12 @@ fn refuse_removed(config: &Config) -> Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(source) => return Err(Error::Io { path, source }),
     };
-    Err(Error::Identity { path, what })
+    Err(StartError::Identity { path, what }.into())
 }
 
 /// Refuses data if the member's name and URLs belong to another member of the cluster.
 ///
-/// Errors: [`Error::Identity`].
+/// Errors: [`StartError::Identity`].
 pub fn check_place(config: &Config, own_id: u64, members: &[MemberRecord]) -> Result<()> {
     let record = members.iter().find(|member| member.id == own_id);
     let here = members.iter().find(|member| {
@@ -287,7 +287,7 @@ pub fn check_place(config: &Config, own_id: u64, members: &[MemberRecord]) -> Re
     };
     match record {
         Some(record) if record.id != other.id && record.name != config.name => {
-            Err(Error::Identity {
+            Err(StartError::Identity {
                 path: path(config),
                 what: format!(
                     "this is the data of member {:x} ({:?}), but --name and \
@@ -295,7 +295,8 @@ pub fn check_place(config: &Config, own_id: u64, members: &[MemberRecord]) -> Re
                  {:?}",
                     record.id, record.name, other.id, other.name
                 ),
-            })
+            }
+            .into())
         }
         _ => Ok(()),
     }
@@ -309,12 +310,13 @@ fn sorted(urls: &[String]) -> Vec<String> {
 
 /// Returns the identity of the member `name` of a new cluster.
 ///
-/// Errors: [`Error::Config`] if the cluster has no such member.
+/// Errors: [`StartError::Config`] if the cluster has no such member.
 pub(crate) fn of_name(members: &[Member], name: &str, token: &str) -> Result<Identity> {
     let Some(member) = members.iter().find(|member| member.name == name) else {
-        return Err(Error::Config(format!(
+        return Err(StartError::Config(format!(
             "couldn't find local name {name:?} in the initial cluster configuration"
-        )));
+        ))
+        .into());
     };
     Ok(Identity {
         cluster_id: cluster_id(members),
@@ -337,7 +339,7 @@ fn interrupted(config: &Config, identity: &Identity) -> Option<Vec<Member>> {
 
 /// Returns the members in `--initial-cluster` with their IDs.
 ///
-/// Errors: [`Error::Config`] if two have the same ID.
+/// Errors: [`StartError::Config`] if two have the same ID.
 pub(crate) fn first_members(
     cluster: &BTreeMap<String, Vec<String>>,
     token: &str,
@@ -346,10 +348,11 @@ pub(crate) fn first_members(
     for (name, urls) in cluster {
         let id = member_id(urls, token);
         if let Some(other) = members.iter().find(|member| member.id == id) {
-            return Err(Error::Config(format!(
+            return Err(StartError::Config(format!(
                 "members {:?} and {name:?} of --initial-cluster have the same peer URLs",
                 other.name
-            )));
+            ))
+            .into());
         }
         members.push(Member {
             id,
@@ -372,11 +375,15 @@ fn read(path: &Path) -> Result<Option<Identity>> {
             });
         }
     };
-    parse(&text).map(Some).ok_or_else(|| Error::Identity {
-        path: path.to_owned(),
-        what: "this version of kvd cannot read the file: restore it from a backup, or start the \
+    parse(&text).map(Some).ok_or_else(|| {
+        StartError::Identity {
+            path: path.to_owned(),
+            what:
+                "this version of kvd cannot read the file: restore it from a backup, or start the \
                member with an empty --data-dir"
-            .to_owned(),
+                    .to_owned(),
+        }
+        .into()
     })
 }
 

@@ -21,7 +21,7 @@ use kvd_raft::wal;
 
 use crate::config::Config;
 use crate::datadir::identity::{self, Identity};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartError};
 
 /// The name of the log's directory inside the member's.
 const INSIDE: &str = "wal";
@@ -39,7 +39,7 @@ pub fn has_begun(config: &Config) -> bool {
 /// Checks that the log is in its directory. `applied` is the last entry in the store. A member that
 /// `has_peers` may have lost it.
 ///
-/// Errors: [`Error::Identity`] if the member has begun and its log is missing, or is older than
+/// Errors: [`StartError::Identity`] if the member has begun and its log is missing, or is older than
 /// the store or than the log that the last start used; [`Error::Io`].
 pub fn check(config: &Config, applied: Option<u64>, has_peers: bool) -> Result<()> {
     let Some(identity) = identity::load(&config.data_dir)? else {
@@ -95,13 +95,13 @@ pub fn check(config: &Config, applied: Option<u64>, has_peers: bool) -> Result<(
         ),
         _ => "Check --wal-dir".to_owned(),
     };
-    Err(Error::Identity {
+    Err(StartError::Identity {
         path: here,
         what: format!(
             "this directory lacks the write-ahead log of the member, which has acknowledged writes. \
              Is its disk mounted? {hint}. Nothing was changed"
         ),
-    })
+    }.into())
 }
 
 /// Writes down where the log of a started member is. A failure is logged, because a full disk must not
@@ -158,13 +158,14 @@ fn check_moved(
         ),
         _ => return Ok(()),
     };
-    Err(Error::Identity {
+    Err(StartError::Identity {
         path: here,
         what: format!(
             "{what}. If this log is the right one all the same, remove {}",
             record_path(config).display()
         ),
-    })
+    }
+    .into())
 }
 
 /// Returns the term of the vote and the last index, or `None` if the log cannot be read.

@@ -17,7 +17,7 @@ use sha1::{Digest, Sha1};
 use super::identity::{Identity, first_8_bytes, write_durably};
 use super::log_location;
 use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartError};
 
 const FILE: &str = "origin";
 /// The origin of a first member that has started without data.
@@ -108,18 +108,19 @@ fn hash(store: &Store) -> Result<u64> {
 
 /// Returns the hash, or `None` if there is no file.
 ///
-/// Errors: [`Error::Io`]; [`Error::Identity`] if the file is damaged.
+/// Errors: [`Error::Io`]; [`StartError::Identity`] if the file is damaged.
 pub fn read(member_dir: &Path) -> Result<Option<u64>> {
     let path = member_dir.join(FILE);
     match kvd_base::directory::read_text(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(source) => Err(Error::Io { path, source }),
-        Ok(text) => u64::from_str_radix(text.trim(), 16)
-            .map(Some)
-            .map_err(|_| Error::Identity {
+        Ok(text) => u64::from_str_radix(text.trim(), 16).map(Some).map_err(|_| {
+            StartError::Identity {
                 path,
                 what: "the file is damaged: remove it if this member has served its cluster before"
                     .to_owned(),
-            }),
+            }
+            .into()
+        }),
     }
 }

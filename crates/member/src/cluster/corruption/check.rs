@@ -8,7 +8,7 @@ use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_mvcc::HashKv;
 use kvd_mvcc::Store;
-use kvd_state::error::{Error, Result};
+use kvd_state::error::{Result, StartError};
 
 use super::peers;
 use super::tally::{HashVerdict, differing, suspect, verdict};
@@ -18,7 +18,7 @@ use crate::replica::off_thread::off_thread;
 /// Compares this member's data with that of its peers before it serves clients. Ignores peers that
 /// do not answer or are at another revision.
 ///
-/// Errors: [`Error::Inconsistent`] if the data of a peer differs.
+/// Errors: [`StartError::Inconsistent`] if the data of a peer differs.
 pub async fn initial(member: &MemberContext) -> Result<()> {
     let own_id = format!("{:x}", member.member_id);
     tracing::info!(
@@ -46,9 +46,10 @@ pub async fn initial(member: &MemberContext) -> Result<()> {
         peers = ids.join(","),
         "found different hash values from remote peers"
     );
-    Err(Error::Inconsistent {
+    Err(StartError::Inconsistent {
         member: member.member_id,
-    })
+    }
+    .into())
 }
 
 /// Runs the periodic check until the task is aborted.

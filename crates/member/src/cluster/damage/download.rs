@@ -10,7 +10,7 @@ use kvd_raft::repair::{self, Intake};
 use kvd_state::config::Config;
 use kvd_state::datadir::identity;
 use kvd_state::datadir::spare::Peer;
-use kvd_state::error::{Error, Result};
+use kvd_state::error::{Error, Result, StartError};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
@@ -44,7 +44,7 @@ pub(super) struct Download<'a> {
 }
 
 impl Download<'_> {
-    /// Errors: [`Error::Unrepairable`] if this member was removed; [`Error::Store`] for faults of its disk.
+    /// Errors: [`StartError::Unrepairable`] if this member was removed; [`Error::Store`] for disk faults.
     pub(super) async fn run(mut self) -> Result<(Replacement, Position)> {
         let dir = self.config.member_dir().join("store");
         let options = self.config.store.clone();
@@ -58,7 +58,7 @@ impl Download<'_> {
         if first.is_removed {
             identity::mark_removed(self.config)?;
             let what = "the member was removed from the cluster while its store was damaged";
-            return Err(Error::Unrepairable(what.to_owned()));
+            return Err(StartError::Unrepairable(what.to_owned()).into());
         }
         if let Some((needed, free)) = first.wanted_bytes.zip(self.request.free_bytes) {
             let action = "fetch the store";

@@ -25,7 +25,7 @@ use kvd_state::config::Config;
 use kvd_state::datadir::damage::{self, Checks, Marker};
 use kvd_state::datadir::spare::{self, Peer};
 use kvd_state::datadir::{identity, origin, remedies};
-use kvd_state::error::{Error, Result};
+use kvd_state::error::{Error, Result, StartError};
 use kvd_telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -96,7 +96,7 @@ pub fn peer_routes(config: &Config) -> Result<Routes> {
 
 /// Repairs the store if that [is needed](is_needed), however long it takes. Adds fetched records to `config`.
 ///
-/// Errors: [`Error::Unrepairable`] if the disk keeps no store, or the member was removed.
+/// Errors: [`StartError::Unrepairable`] if the disk keeps no store, or the member was removed.
 pub fn repair<'a>(
     config: &'a mut Config,
     metrics: &'a Metrics,
@@ -254,7 +254,7 @@ impl<'a> Repair<'a> {
         for peer in self.sources() {
             let error = match self.replace_from(&peer).await {
                 Ok(()) => return Ok(true),
-                Err(error @ Error::Unrepairable(_)) => return Err(error),
+                Err(error @ Error::Start(StartError::Unrepairable(_))) => return Err(error),
                 Err(error) => error,
             };
             lacks_room = is_lack_of_room(&error);
@@ -303,12 +303,12 @@ impl<'a> Repair<'a> {
         if self.marker.repairs < REPAIRS_MAX {
             return Ok(());
         }
-        Err(Error::Unrepairable(format!(
+        Err(StartError::Unrepairable(format!(
             "the disk of this member is bad: {REPAIRS_MAX} repairs in a row have failed their check, the last \
              because {}; replace the disk and the member, or remove {} to try again",
             self.marker.damage,
             Marker::path(&self.fetcher.config).display()
-        )))
+        )).into())
     }
 
     async fn replace_from(&mut self, peer: &Peer) -> Result<()> {

@@ -90,7 +90,7 @@ impl Restore {
     /// Makes the directory. Removes it again if that fails.
     ///
     /// Errors: [`Error::Backup`] if the file is damaged or no snapshot, or a directory is in use;
-    /// [`Error::Config`] if the members are invalid; [`Error::Io`].
+    /// [`crate::StartError::Config`] if the members are invalid; [`Error::Io`].
     pub fn run(&self) -> Result<()> {
         self.run_and(|_, _| Ok(()))
     }
