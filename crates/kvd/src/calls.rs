@@ -60,7 +60,7 @@ impl Rpcs for ThroughGateway {
     }
 
     fn refuse(&self) -> Status {
-        Overload::Memory.refuse().into()
+        Overload::Memory.into_error().into()
     }
 
     fn run_long(

@@ -83,8 +83,8 @@ impl Opening {
             if status.wait_for(|now| now.leader.is_none()).await.is_err() {
                 break;
             }
-            let led = status.wait_for(|now| now.leader.is_some());
-            if timeout(LEADER_WAIT, led).await.is_err() && !self.awaits_root(member) {
+            let election = status.wait_for(|now| now.leader.is_some());
+            if timeout(LEADER_WAIT, election).await.is_err() && !self.awaits_root(member) {
                 warn!(
                     "no leader for {LEADER_WAIT:?}: serving only serializable reads and status; check \
                      that a majority of the members is running and reachable"

@@ -139,7 +139,7 @@ impl Budget {
     /// Errors: `too many requests` if there is none in time.
     pub async fn share(self: &Arc<Self>, id: ClientId, kind: Use, bytes: u64) -> Result<Share> {
         let share = timeout(limits::MEMORY_WAIT, self.wait(id, kind, bytes)).await;
-        Ok(share.map_err(|_| Overload::Memory.refuse())?)
+        Ok(share.map_err(|_| Overload::Memory.into_error())?)
     }
 
     /// Does the same for the answer to a list, but does not wait for more than an idle member has free.
@@ -160,7 +160,7 @@ impl Budget {
             is_too_large =
                 kind == Use::List && is_only_list && bytes > capacity.saturating_sub(state.idle);
         }
-        Overload::Memory.refuse();
+        Overload::Memory.record();
         Err(Error::Peer(Box::new(answer_exceeds_memory())))
     }
 

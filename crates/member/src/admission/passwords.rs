@@ -167,7 +167,7 @@ impl Passwords {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
         if self.places.waiting(client) >= WAITING_MAX {
-            return Err(Overload::Passwords.refuse().into());
+            return Err(Overload::Passwords.into_error().into());
         }
         let turn = self.places.take(client, 1, 1).await;
         // The work goes on if the caller gives up, so it keeps its place until it is done.

@@ -145,6 +145,6 @@ impl RateLimiter {
 
     fn refuse_for_rate(&self) -> Result<()> {
         self.metrics.rate_limit_refusals.inc();
-        Err(Overload::RateLimit.refuse().into())
+        Err(Overload::RateLimit.into_error().into())
     }
 }

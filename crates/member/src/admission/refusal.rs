@@ -31,23 +31,32 @@ pub enum Overload {
 
 impl Overload {
     /// Counts and logs a refusal. Returns the error for the client.
-    pub fn refuse(self) -> WireError {
-        use WireError::{NoMemory, TooManyRequests};
-        let (error, cause, remedy) = match self {
-            Self::Memory => (NoMemory, "memory", "list in pages, or raise --memory-limit"),
-            Self::Streams => (NoMemory, "streams", "raise --memory-limit"),
-            Self::Writes => (NoMemory, "writes", "check the disks and `kvctl top`"),
-            Self::RateLimit => (NoMemory, "rate_limit", "see `kvctl limit list`"),
-            Self::Passwords => (TooManyRequests, "passwords", "reuse tokens"),
-            Self::Proposals => (TooManyRequests, "proposals", "check the disks"),
-            Self::Apply => (TooManyRequests, "apply", "check this member's disk"),
-            Self::Compaction => (TooManyRequests, "compaction", "raise the quota"),
+    pub fn into_error(self) -> WireError {
+        self.record();
+        match self {
+            Self::Memory | Self::Streams | Self::Writes | Self::RateLimit => WireError::NoMemory,
+            Self::Passwords | Self::Proposals | Self::Apply | Self::Compaction => {
+                WireError::TooManyRequests
+            }
+        }
+    }
+
+    /// Counts and logs a refusal.
+    pub fn record(self) {
+        let (cause, remedy) = match self {
+            Self::Memory => ("memory", "list in pages, or raise --memory-limit"),
+            Self::Streams => ("streams", "raise --memory-limit"),
+            Self::Writes => ("writes", "check the disks and `kvctl top`"),
+            Self::RateLimit => ("rate_limit", "see `kvctl limit list`"),
+            Self::Passwords => ("passwords", "reuse tokens"),
+            Self::Proposals => ("proposals", "check the disks"),
+            Self::Apply => ("apply", "check this member's disk"),
+            Self::Compaction => ("compaction", "raise the quota"),
         };
         let count = REFUSALS.with_label_values(&[cause]);
         count.inc();
         if LINES.allows(cause) {
             tracing::warn!(cause, total = count.get(), remedy, "too many requests");
         }
-        error
     }
 }

@@ -48,22 +48,22 @@ impl WriteWindow {
 
     /// Waits for the turn of a proposal of so many bytes. A heavy one takes long to apply.
     ///
-    /// Errors: `too many requests` if the turn does not come within `patience`.
+    /// Errors: `too many requests` if the turn does not come within `max_wait`.
     pub(crate) async fn enter(
         &self,
         client: ClientId,
         bytes: usize,
         is_heavy: bool,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<(Turn, RoundTrip<'_>)> {
         let cost = bytes as u64 + if is_heavy { WINDOW_MIN } else { FIXED_COST };
         // One proposal can be sent while another is synced.
         let weight = cost.min(WINDOW_MIN - 1);
         let turn = match self.turns.try_take(weight) {
             Some(turn) => turn,
-            None => Box::pin(timeout(patience, self.turns.take(client, weight, cost)))
+            None => Box::pin(timeout(max_wait, self.turns.take(client, weight, cost)))
                 .await
-                .map_err(|_| Overload::Writes.refuse())?,
+                .map_err(|_| Overload::Writes.into_error())?,
         };
         let started = (turn.ahead < DRAINED).then(Instant::now);
         let window = self;
@@ -107,9 +107,9 @@ mod tests {
         let window = WriteWindow::new();
         let [sync_millis, in_flight, peak] = [1, 0, 0].map(Cell::new);
         let flood = join_all((0..200).map(async |_| {
-            let patience = Duration::from_secs(7);
+            let max_wait = Duration::from_secs(7);
             while let Ok(_turn) = window
-                .enter(ClientId::default(), 100_000, false, patience)
+                .enter(ClientId::default(), 100_000, false, max_wait)
                 .await
             {
                 in_flight.set(in_flight.get() + 1);

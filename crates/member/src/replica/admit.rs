@@ -14,22 +14,22 @@ use crate::admission::ClientId;
 
 impl MemberContext {
     /// Admits a client's command and has the owner of the data carry it out. Applying it checks the caller's
-    /// permission again. It waits for the turn of `client`. `form` is the result of validating the request.
+    /// permission again. It waits for the turn of `client`. `validation` is the result of checking its form.
     ///
-    /// Errors: in etcd's order, those of `form`, the permission, the quota and the alarms; those of
+    /// Errors: in etcd's order, those of `validation`, the permission, the quota and the alarms; those of
     /// [`MemberContext::propose`] and of the upstream.
     pub async fn submit(
         &self,
         client: ClientId,
         caller: Option<Caller>,
         request: command::Request,
-        form: Result<(), WireError>,
+        validation: Result<(), WireError>,
     ) -> Result<Reply> {
         // Checked before the quota, so that a caller without permission cannot raise the alarm.
         let permit = |view: &View| commands::permit(view, &*self.leases, &request, caller.as_ref());
         if let Err(refusal) = self.authorize(permit).await {
             // As in etcd, a malformed request gets that error first.
-            form?;
+            validation?;
             return Err(refusal);
         }
         let cost = commands::cost(&request);
@@ -38,7 +38,7 @@ impl MemberContext {
         if grows_store {
             self.check_quota(cost).await?;
         }
-        form?;
+        validation?;
         if grows_store {
             self.check_alarms()?;
         }

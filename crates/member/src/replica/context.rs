@@ -326,9 +326,9 @@ impl MemberContext {
         if self.is_stopped() {
             return Err(WireError::ServerStopped.into());
         }
-        let committed = self.raft.status.borrow().commit_index;
-        if committed > self.raft.applied_index() + limits::APPLY_GAP_MAX {
-            return Err(Overload::Apply.refuse().into());
+        let commit_index = self.raft.status.borrow().commit_index;
+        if commit_index > self.raft.applied_index() + limits::APPLY_GAP_MAX {
+            return Err(Overload::Apply.into_error().into());
         }
         let row = commands::row(&request);
         let started = Instant::now();
@@ -363,23 +363,25 @@ impl MemberContext {
         } else {
             0
         };
-        let (request_id, mut waiting) = self.requests.waiters.register();
+        let (request_id, mut pending_result) = self.requests.waiters.register();
         let command = encode(request_id, caller, time, request);
         // The limit is for clients. The member's own commands may hold records that an upstream has accepted.
         if command.len() > self.config.request_bytes_max && row.scope != Scope::Cluster {
             return Err(WireError::RequestIsTooLarge.into());
         }
-        let pending = self.metrics.proposal_started();
+        let pending_gauge = self.metrics.proposal_started();
         let timeout = self.config.request_timeout();
         let deadline = Instant::now() + timeout;
         match self.node.propose(request_id, command, deadline) {
-            Err(kvd_raft::Error::Overloaded) => return Err(Overload::Proposals.refuse().into()),
+            Err(kvd_raft::Error::Overloaded) => {
+                return Err(Overload::Proposals.into_error().into());
+            }
             proposed => proposed?,
         }
-        waiting.keep(turn, deadline);
+        pending_result.keep(turn, deadline);
         ticks::before_limit();
-        let outcome = tokio::time::timeout(timeout, waiting.result()).await;
-        drop(pending);
+        let outcome = tokio::time::timeout(timeout, pending_result.result()).await;
+        drop(pending_gauge);
         match outcome {
             Ok(Err(error @ Error::Proposal(_))) => {
                 self.metrics.proposal_failed();
@@ -403,8 +405,8 @@ impl MemberContext {
             return Err(WireError::ServerStopped.into());
         }
         let _span = traces::span("raft.read_index");
-        let index_here = self.node.own_read_index();
-        if index_here.is_some_and(|index| self.raft.applied_index() >= index) {
+        let local_read_index = self.node.own_read_index();
+        if local_read_index.is_some_and(|index| self.raft.applied_index() >= index) {
             return Ok(());
         }
         let barrier = async {

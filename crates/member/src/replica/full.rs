@@ -132,7 +132,7 @@ impl MemberContext {
                 if self.raft.is_leader() {
                     return Ok(true);
                 }
-                return Err(Overload::Compaction.refuse().into());
+                return Err(Overload::Compaction.into_error().into());
             }
             sleep(COMPACTION_CHECK).await;
         }

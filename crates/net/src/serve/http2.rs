@@ -85,7 +85,7 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
     }
 
     fn note_shed(&self) {
-        Overload::Streams.refuse();
+        Overload::Streams.record();
     }
 }
 

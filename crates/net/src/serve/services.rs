@@ -131,8 +131,11 @@ impl<S: Clone> Services<S, S> {
 impl<G: Serve, H: Serve> Services<G, H> {
     /// Returns the function for the calls with this head, if they are short calls of gRPC.
     pub(super) fn short_call(&self, protocols: Protocols, head: &Request<()>) -> Option<ShortCall> {
-        let short = self.short.as_ref();
-        short.filter(|_| protocols.is_grpc(head))?(head)
+        let find_call = self.short.as_ref()?;
+        if !protocols.is_grpc(head) {
+            return None;
+        }
+        find_call(head)
     }
 
     /// Passes a request to its service.

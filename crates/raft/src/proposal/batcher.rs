@@ -130,26 +130,26 @@ impl Batcher {
     /// Waits for proposals and frames them. Returns a refused batch instead if one comes back
     /// first.
     async fn fill(&mut self, slot: OwnedSemaphorePermit) -> Option<Batch> {
-        let most = self.context.options.batch_commands_max;
-        let mut taken = Vec::new();
+        let commands_max = self.context.options.batch_commands_max;
+        let mut proposals = Vec::new();
         if self.drained.is_empty() {
             tokio::select! {
                 biased;
                 Some(batch) = self.refused.recv() => return Some(batch),
-                count = self.queue.recv_many(&mut taken, most) => if count == 0 {
+                count = self.queue.recv_many(&mut proposals, commands_max) => if count == 0 {
                     // Every handle is dropped, so no proposal will come.
                     std::future::pending::<()>().await;
                 },
             }
         } else {
-            while self.drained.len() + taken.len() < most {
+            while self.drained.len() + proposals.len() < commands_max {
                 let Ok(proposal) = self.queue.try_recv() else {
                     break;
                 };
-                taken.push(proposal);
+                proposals.push(proposal);
             }
         }
-        self.drained.extend(taken);
+        self.drained.extend(proposals);
         self.frame(slot)
     }
 
@@ -158,8 +158,8 @@ impl Batcher {
         let now = Instant::now();
         let commands_max = self.context.options.batch_commands_max;
         let bytes_max = self.context.options.batch_bytes_max;
-        let expected: usize = self.drained.iter().map(framed_len).sum();
-        let mut builder = CommandsBuilder::with_capacity(expected.min(bytes_max));
+        let expected_bytes: usize = self.drained.iter().map(framed_len).sum();
+        let mut builder = CommandsBuilder::with_capacity(expected_bytes.min(bytes_max));
         let mut deadline = now;
         let mut bytes = 0;
         let mut left = 0;

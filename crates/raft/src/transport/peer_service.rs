@@ -122,7 +122,7 @@ impl Peer for PeerService {
             context: self.context.clone(),
             from,
             requests: Some(request.into_inner()),
-            under_way: FuturesOrdered::new(),
+            in_flight: FuturesOrdered::new(),
             carries_entries: false,
             room: None,
         }))
@@ -306,7 +306,7 @@ pub struct Replies {
     from: u64,
     /// `None` once the peer has ended the stream.
     requests: Option<Streaming<pb::AppendRequest>>,
-    under_way: FuturesOrdered<InFlight>,
+    in_flight: FuturesOrdered<InFlight>,
     /// True once the stream has carried entries. Heartbeats have their own stream and never wait
     /// for the disk.
     carries_entries: bool,
@@ -317,7 +317,7 @@ pub struct Replies {
 
 impl Replies {
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
-        while self.under_way.len() < UNANSWERED_MAX {
+        while self.in_flight.len() < UNANSWERED_MAX {
             if self.carries_entries && self.room.is_none() && !self.context.log.has_room() {
                 let log = self.context.log.clone();
                 self.room = Some(Box::pin(async move { log.wait_for_half_room().await }));
@@ -342,7 +342,7 @@ impl Replies {
                     } else {
                         append(self.context.clone(), request)?
                     };
-                    self.under_way.push_back(reply);
+                    self.in_flight.push_back(reply);
                 }
                 Poll::Ready(None) => self.requests = None,
                 Poll::Pending => break,
@@ -421,7 +421,7 @@ impl Stream for Replies {
                 this.requests = None;
                 return Poll::Ready(Some(Err(status)));
             }
-            return match ready!(this.under_way.poll_next_unpin(cx)) {
+            return match ready!(this.in_flight.poll_next_unpin(cx)) {
                 Some(Some(reply)) => Poll::Ready(Some(Ok(reply))),
                 Some(None) => continue,
                 None if this.requests.is_some() => Poll::Pending,

@@ -83,7 +83,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
     let mut ticks = ticks(INTERVAL_LOST.min(context.options.heartbeat));
     let mut probes = tokio::task::JoinSet::new();
     let mut openings = tokio::task::JoinSet::new();
-    let mut under_way = BTreeSet::new();
+    let mut in_flight = BTreeSet::new();
     let mut quorum = Quorum::default();
     let mut last_probes: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
@@ -97,7 +97,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
                 for peer in peers {
                     let interval = if peer.is_connected() { INTERVAL } else { INTERVAL_LOST };
                     let is_due = last_probes.get(&peer.id).is_none_or(|at| at.elapsed() >= interval);
-                    if is_due && under_way.insert((peer.id, Purpose::Control)) {
+                    if is_due && in_flight.insert((peer.id, Purpose::Control)) {
                         last_probes.insert(peer.id, Instant::now());
                         let context = context.clone();
                         probes.spawn(async move { (probe(&context, &peer).await, peer) });
@@ -106,16 +106,16 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
             }
             // A probe does not panic. If one did, its peer would not be probed again.
             Some(Ok((has_answered, peer))) = probes.join_next() => {
-                under_way.remove(&(peer.id, Purpose::Control));
+                in_flight.remove(&(peer.id, Purpose::Control));
                 for purpose in preconnect::missing(&peer) {
                     let key = (peer.id, purpose);
-                    if has_answered && under_way.insert(key) {
+                    if has_answered && in_flight.insert(key) {
                         openings.spawn(preconnect::open(peer.clone(), purpose).map(move |()| key));
                     }
                 }
             }
             Some(Ok(key)) = openings.join_next() => {
-                under_way.remove(&key);
+                in_flight.remove(&key);
             }
         }
     }

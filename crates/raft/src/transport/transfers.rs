@@ -24,7 +24,7 @@ pub(crate) struct Transfers {
 
 #[derive(Debug, Default)]
 struct TransferCounts {
-    under_way: usize,
+    in_flight: usize,
     /// The time of the last installation, or of a later step of a member that lags.
     last_progress: Option<Instant>,
     /// The last value that [`Transfers::note_laggards`] got.
@@ -36,7 +36,7 @@ pub(crate) struct Transfer(Arc<Transfers>);
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        self.0.counts.lock().under_way -= 1;
+        self.0.counts.lock().in_flight -= 1;
     }
 }
 
@@ -44,7 +44,7 @@ impl Transfers {
     /// Begins a transfer. Call this when the peer takes the first bytes, because the log is not
     /// kept for an unreachable peer.
     pub(crate) fn begin(self: &Arc<Self>) -> Transfer {
-        self.counts.lock().under_way += 1;
+        self.counts.lock().in_flight += 1;
         Transfer(self.clone())
     }
 
@@ -71,7 +71,7 @@ impl Transfers {
 
     fn need_log_at(&self, now: Instant) -> bool {
         let counts = self.counts.lock();
-        counts.under_way > 0
+        counts.in_flight > 0
             || counts
                 .last_progress
                 .is_some_and(|at| now.saturating_duration_since(at) < RELEASE_DELAY)

@@ -55,7 +55,7 @@ impl Head {
             host.features.migration.refuse_loop(id)?;
         }
         if self.wants_leader && member.raft.leader() == 0 {
-            Box::pin(leader_check::led(member)).await?;
+            Box::pin(leader_check::wait_for_leader(member)).await?;
         }
         let auth = &member.auth;
         let credentials = Credentials {
@@ -89,9 +89,9 @@ impl Head {
             bill: None,
         };
         if auth.is_enabled() && !matches!(call.rule, Rule::Public | Rule::Open | Rule::Messages) {
-            let identified = call.identify().await;
+            let authentication = call.identify().await;
             count.called_by(call.caller.as_ref());
-            identified?;
+            authentication?;
         }
         Ok(call)
     }

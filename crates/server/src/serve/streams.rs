@@ -131,9 +131,9 @@ where
         let lender = member.budget.loans.to(&opening.peer);
         let keeps_share = head.rpc.path == RANGE_STREAM;
         let requests = opening.decode(incoming::messages(member, head, &opening.peer, body));
-        let opened = open(opening, requests);
+        let pending_replies = open(opening, requests);
         Box::pin(async move {
-            let framed = match opened.await {
+            let framed = match pending_replies.await {
                 Ok(replies) => Framed::new(replies, encoding.map(|_| client), lender.clone()),
                 Err(status) => return status.into_http(),
             };
@@ -149,9 +149,11 @@ where
             let lender = opening.host.member.budget.loans.to(&opening.peer);
             let keeps_share = opening.head.rpc.path == RANGE_STREAM;
             let requests = opening.decode(messages);
-            let opened = open(opening, requests);
+            let pending_replies = open(opening, requests);
             Box::pin(async move {
-                let replies = opened.await?.map_ok(|(reply, _)| for_gateway(reply));
+                let replies = pending_replies
+                    .await?
+                    .map_ok(|(reply, _)| for_gateway(reply));
                 let replies = replies.try_flatten().boxed();
                 if !keeps_share {
                     return Ok(replies);
@@ -216,11 +218,14 @@ impl Opening {
         let opening = async {
             head.check_encoding()?;
             let request = request.await?;
-            let admitted = head.admit(&host, peer, &mut count).await;
-            let mut call = admitted.inspect_err(|_| count.note_refused(|| describe(&request)))?;
+            let mut call = head
+                .admit(&host, peer, &mut count)
+                .await
+                .inspect_err(|_| count.note_refused(|| describe(&request)))?;
             if host.member.rate_limiter.is_on() {
-                let throttled = Box::pin(head.throttle(&call, &[], &mut count)).await;
-                throttled.inspect_err(|_| count.note_throttled(&call, || describe(&request)))?;
+                Box::pin(head.throttle(&call, &[], &mut count))
+                    .await
+                    .inspect_err(|_| count.note_throttled(&call, || describe(&request)))?;
                 call.bill = count.bill.clone().filter(|_| head.rpc.path != OBSERVE);
             }
             let opening = Box::pin(serve(call, request, &mut count));

@@ -194,14 +194,17 @@ impl Route {
                         .map(|_| (handler.describe)(message.clone()));
                     about.unwrap_or_default()
                 };
-                let admitted = head.admit(host, peer, &mut count).await;
-                let mut call = admitted.inspect_err(|_| count.note_refused(describe))?;
+                let mut call = head
+                    .admit(host, peer, &mut count)
+                    .await
+                    .inspect_err(|_| count.note_refused(describe))?;
                 if host.member.rate_limiter.is_on() {
-                    let throttled = Box::pin(head.throttle(&call, &message, &mut count)).await;
-                    throttled.inspect_err(|_| count.note_throttled(&call, describe))?;
+                    Box::pin(head.throttle(&call, &message, &mut count))
+                        .await
+                        .inspect_err(|_| count.note_throttled(&call, describe))?;
                     call.bill.clone_from(&count.bill);
                 }
-                let _decoded = match self.operations(&message)? as u64 * limits::TXN_OP_BYTES {
+                let _memory_share = match self.operations(&message)? as u64 * limits::TXN_OP_BYTES {
                     bytes if bytes <= limits::SHORT_ANSWER_BYTES as u64 => None,
                     bytes => Some(Box::pin(reserve_decoded(&call, bytes)).await?),
                 };

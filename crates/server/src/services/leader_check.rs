@@ -33,7 +33,7 @@ pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
 /// Errors: [`WireError::NoLeader`] if there was none for too long. A member that stops answers
 /// [`WireError::ServerStopped`] instead, because clients then go on at another one. Kubernetes lists all
 /// objects again after "no leader".
-pub(crate) async fn led(member: &MemberContext) -> Result<(), WireError> {
+pub(crate) async fn wait_for_leader(member: &MemberContext) -> Result<(), WireError> {
     let election = member.config.election_timeout;
     let until = member.leaderless.since() + NO_LEADER_MAX * election;
     let mut status = member.node.status();

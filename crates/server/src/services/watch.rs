@@ -271,9 +271,9 @@ impl Session {
                 };
                 self.call.member.wait_readable(freshness).await?;
                 let mut call = self.call.clone();
-                let identified = call.identify().await;
+                let authentication = call.identify().await;
                 let line = call.audit(|| create.about());
-                let created = self.create(identified.map(|()| call), create).await;
+                let created = self.create(authentication.map(|()| call), create).await;
                 let (code, response) = match created {
                     Ok(response) => (Code::Ok, response),
                     Err((code, reason)) => (code, self.refuse(reason)),

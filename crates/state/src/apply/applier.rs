@@ -114,12 +114,12 @@ impl Applier {
         let started = Stopwatch::start();
         let row = commands::row(&request);
         let ApplierParts { auth, leases, .. } = &self.parts;
-        let admitted = auth::admit(auth, leases, &request, command.caller);
+        let authorization = auth::admit(auth, leases, &request, command.caller);
         let (reads, is_brief) = self.plan(&request, is_awaited);
         let result = if is_brief {
-            self.request(request, admitted, entry, reads)
+            self.request(request, authorization, entry, reads)
         } else {
-            kvd_raft::let_others_run(|| self.request(request, admitted, entry, reads))
+            kvd_raft::let_others_run(|| self.request(request, authorization, entry, reads))
         };
         let result = match result {
             Ok(applied) => Ok(applied),
@@ -134,10 +134,10 @@ impl Applier {
         }
         self.parts.writer.end_command(index);
         let took = started.elapsed();
-        let compacted = matches!(result, Err(Error::Store(kvd_mvcc::Error::Compacted { .. })));
+        let is_compacted = matches!(result, Err(Error::Store(kvd_mvcc::Error::Compacted { .. })));
         // As in etcd, a compaction below the compacted revision counts as success.
         self.durations
-            .observe(row, result.is_ok() || compacted, took);
+            .observe(row, result.is_ok() || is_compacted, took);
         self.parts.metrics.applied(row.name, index, took);
         if let Ok(applied) = &result {
             count(&self.parts.metrics, applied);
@@ -167,13 +167,13 @@ impl Applier {
     fn request(
         &mut self,
         request: Request,
-        admitted: Verdict,
+        authorization: Verdict,
         entry: &Committed,
         reads: Reads,
     ) -> Outcome<Applied> {
         let parts = &mut self.parts;
         parts.alarms.admit(&request)?;
-        admitted?;
+        authorization?;
         parts.following.admit(&mut parts.writer, &request)?;
         commands::apply(parts, request, entry, reads)
     }

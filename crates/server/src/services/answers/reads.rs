@@ -102,7 +102,7 @@ pub(crate) fn keep<M: Message>(call: &Call, message: M) -> Result<Answer<M>> {
     }
     let bytes = length + as_json(call, length);
     let share = (call.member.budget).take(call.client(), Use::of_answer(bytes), bytes);
-    let share = share.ok_or_else(|| Overload::Memory.refuse())?;
+    let share = share.ok_or_else(|| Overload::Memory.into_error())?;
     Ok(Answer::Whole(message, Some(share)))
 }
 
