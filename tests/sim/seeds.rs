@@ -192,5 +192,5 @@ fn one(test: &str, clock: &Path, seed: u64, folder: &Path) -> Result<String> {
 }
 
 fn compile(folder: &Path) -> Result<PathBuf> {
-    kvd_tests::shim::compile(folder, "clock", CLOCK)
+    kvd_tests::shim::compile_for_reads(folder, "clock", CLOCK)
 }

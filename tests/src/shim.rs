@@ -26,3 +26,14 @@ pub fn compile(folder: &Path, name: &str, source: &str) -> Result<PathBuf> {
     );
     Ok(library)
 }
+
+/// Does the same for a library that replaces `pread`. A member then uses that call for cached records too.
+///
+/// Errors: those of [`compile`].
+pub fn compile_for_reads(folder: &Path, name: &str, source: &str) -> Result<PathBuf> {
+    compile(
+        folder,
+        name,
+        &[source, include_str!("no_page_cache.c")].concat(),
+    )
+}

@@ -34,6 +34,9 @@ pub enum Error {
     /// [`RangeOptions::bytes_max`]: crate::RangeOptions::bytes_max
     #[error("the range holds more bytes than were asked for")]
     TooLong,
+    /// A read inside [`cached_only`](crate::cached_only) would have to wait for the disk.
+    #[error("the read would wait for the disk")]
+    NotCached,
     /// Stored bytes are damaged.
     #[error("corrupt data in {place}: {problem}")]
     Corrupt {

@@ -86,6 +86,7 @@ pub use options::{
 pub use pin::{Hold, Pin};
 pub use read::{RangeOptions, RangeResult};
 pub use revision::{RevKey, Revision};
+pub use storage::cold::cached_only;
 pub use storage::directory::{engine_of, needs_conversion};
 pub use storage::disk_space::DiskSpace;
 pub use storage::page_cache::Pause;

@@ -117,7 +117,8 @@ pub struct Options {
     pub on_compaction: Option<OnCompaction>,
     /// Called at the first fault of a background thread, and at the first damage that a read finds.
     pub on_fault: Option<OnFault>,
-    /// Set if the owner [mends](crate::Store::mend) damaged records. They then do not fail the store.
+    /// Wraps reads that wait for the disk or for a repair. An owner that sets it must
+    /// [mend](crate::Store::mend) damaged records, which then do not fail the store.
     pub on_wait: Option<OnWait>,
     /// Copies of the damaged records that a [`Recheck`](crate::Recheck) has found.
     pub patches: Vec<(RevKey, Bytes)>,

@@ -87,11 +87,7 @@ impl Fetch for Records {
         if revisions.len() > CACHED_MAX {
             return self.get_all(revisions);
         }
-        let mut records = Vec::with_capacity(revisions.len());
-        for revision in revisions {
-            records.push(self.get(*revision)?);
-        }
-        Ok(records)
+        self.get_and_cache(revisions)
     }
 }
 

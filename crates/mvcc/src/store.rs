@@ -476,13 +476,32 @@ impl Store {
     /// compacted.
     pub fn event_with_prev(&self, event: &Event) -> Bytes {
         let encoded = watch::encode_with_prev(self.parts(), event, 0);
-        encoded.unwrap_or_else(|| event.encoded())
+        encoded.unwrap_or_else(|_| event.encoded())
     }
 
-    /// The same as [`event_with_prev`](Store::event_with_prev), but returns `None` instead of reading a pair
-    /// of more than `bytes_max` bytes, or if that pair is damaged.
-    pub fn event_with_short_prev(&self, event: &Event, bytes_max: usize) -> Option<Bytes> {
+    /// The same as [`event_with_prev`](Store::event_with_prev), for a pair of at most `bytes_max` bytes.
+    ///
+    /// Errors: [`Error::TooLong`], and faults of this member.
+    pub fn event_with_short_prev(&self, event: &Event, bytes_max: usize) -> Result<Bytes> {
         watch::encode_with_prev(self.parts(), event, bytes_max.max(1))
+    }
+
+    /// Loads the previous pairs of the first `events` into the value cache, up to `bytes_max` bytes. Blocks.
+    ///
+    /// Errors: faults of this member.
+    pub fn cache_previous_pairs(&self, events: &[Arc<Event>], bytes_max: usize) -> Result<()> {
+        let parts = self.parts();
+        let mut bytes = 0;
+        let revisions: Vec<Revision> = events
+            .iter()
+            .filter_map(|event| parts.index.get(&event.key(), event.mod_revision() - 1))
+            .map_while(|previous| {
+                bytes += previous.length as usize;
+                (bytes <= bytes_max).then_some(previous.modified)
+            })
+            .collect();
+        parts.records.get_and_cache(&revisions)?;
+        Ok(())
     }
 
     /// Lists the previous pair of each event, without reading it. The events must be in order.

@@ -363,8 +363,8 @@ impl WriteTxn<'_> {
         });
         index.tombstones(&keys, first);
         let mut prev = Vec::with_capacity(revisions.len());
-        for revision in revisions {
-            prev.push(self.fetch(revision)?.ok_or_else(|| {
+        for (record, revision) in self.all(&revisions)?.into_iter().zip(revisions) {
+            prev.push(record.ok_or_else(|| {
                 let place = format!("the record of {revision}");
                 Error::corrupt(place, "the segments do not have it, but the index does")
             })?);
@@ -462,11 +462,13 @@ impl Fetch for WriteTxn<'_> {
     }
 
     fn all(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>> {
-        if self.records.is_empty() {
-            self.writer.store.parts.records.all(revisions)
-        } else {
-            revisions.iter().map(|one| self.fetch(*one)).collect()
+        let mut records = self.writer.store.parts.records.all(revisions)?;
+        for (record, revision) in records.iter_mut().zip(revisions) {
+            if revision.main == self.main {
+                *record = self.fetch(*revision)?;
+            }
         }
+        Ok(records)
     }
 }
 

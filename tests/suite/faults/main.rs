@@ -2,6 +2,7 @@
 #![allow(missing_docs)]
 
 mod backup;
+mod cold_reads;
 mod damage;
 mod defrag;
 mod disk_full;

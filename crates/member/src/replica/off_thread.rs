@@ -1,14 +1,15 @@
-//! Runs long reads of the store away from the threads that serve connections.
+//! Runs long reads, and reads that wait for the disk, away from the threads that serve connections.
 //!
-//! Their threads have a lower priority, because puts and small reads should not wait for them when the
-//! CPUs are busy. Clients take turns at them.
+//! The threads for long reads have a lower priority, because puts and small reads should not wait for them
+//! when the CPUs are busy. Short reads that miss the page cache have a separate queue, so they never wait
+//! behind a list. Clients take turns in both queues.
 
 use std::sync::{Arc, LazyLock};
 
 use kvd_base::tasks::{self, Task};
 use kvd_mvcc::Store;
 use kvd_state::error::{Error, Result};
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 use tokio::task::JoinError;
 
 use super::context::MemberContext;
@@ -23,6 +24,9 @@ const TURN_COST: u64 = 64 * 1024;
 
 /// Places for long reads. More at once would only take time from short requests.
 static PLACES: LazyLock<Arc<Turns>> = LazyLock::new(Turns::for_each_cpu);
+
+/// Places for short reads that wait for the disk. The log's syncs would queue behind more of them.
+static DISK_PLACES: LazyLock<Arc<Turns>> = LazyLock::new(|| Turns::new(32));
 
 /// The threads for long reads.
 static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
@@ -54,12 +58,30 @@ pub async fn in_turn<T: Send + 'static>(
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
+    queue(&PLACES, THREADS.handle().clone(), client, bytes, read).await
+}
+
+/// Runs a short read that has [missed the page cache](kvd_mvcc::cached_only) on a thread that may block.
+pub async fn read_from_disk<T: Send + 'static>(
+    client: ClientId,
+    read: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    queue(&DISK_PLACES, Handle::current(), client, 0, read).await
+}
+
+async fn queue<T: Send + 'static>(
+    places: &'static Arc<Turns>,
+    threads: Handle,
+    client: ClientId,
+    bytes: u64,
+    read: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     // A task of its own, because the caller is not polled while its client does not read. It would keep
-    // its place, and no other long read could begin.
+    // its place, and no other read could begin.
     let mut task = AbortOnDrop(tasks::spawn(async move {
-        let turn = PLACES.take(client, 1, TURN_COST + bytes).await;
+        let turn = places.take(client, 1, TURN_COST + bytes).await;
         // The work goes on if the caller gives up, so it keeps its place until it is done.
-        tasks::spawn_blocking_on(THREADS.handle(), move || {
+        tasks::spawn_blocking_on(&threads, move || {
             let _turn = turn;
             read()
         })

@@ -1,5 +1,6 @@
 //! The files of a store, and the way of a record from memory to them.
 
+pub(crate) mod cold;
 pub(crate) mod convert;
 pub(crate) mod directory;
 pub(crate) mod disk_space;

@@ -232,11 +232,7 @@ impl Records {
     ///
     /// Errors: [`Error::Corrupt`] if the record is damaged, and was not [mended](crate::mend) in time.
     pub(crate) fn get(&self, revision: Revision) -> Result<Option<Bytes>> {
-        let key = revision.key();
-        if let Some(value) = self.write_back.tail.read().get(&key) {
-            return Ok(Some(value));
-        }
-        if let Some(value) = self.write_back.cache.get(&revision) {
+        if let Some(value) = self.get_recent(revision) {
             return Ok(Some(value));
         }
         let mut stored = None;
@@ -247,6 +243,29 @@ impl Records {
             self.write_back.cache.insert(revision, value.clone());
         }
         Ok(stored)
+    }
+
+    /// Returns a pair from the tail or the value cache, or `None` if neither contains it.
+    fn get_recent(&self, revision: Revision) -> Option<Bytes> {
+        let unwritten = self.write_back.tail.read().get(&revision.key());
+        unwritten.or_else(|| self.write_back.cache.get(&revision))
+    }
+
+    /// Does the same as [`get`](Records::get) for each of `revisions`, with overlapping disk reads.
+    pub(crate) fn get_and_cache(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>> {
+        if let [revision] = revisions {
+            return Ok(vec![self.get(*revision)?]);
+        }
+        let mut records = Vec::from_iter(revisions.iter().map(|it| self.get_recent(*it)));
+        let mut missing = Vec::from_iter((0..records.len()).filter(|it| records[*it].is_none()));
+        missing.sort_unstable_by_key(|place| revisions[*place]);
+        let stored = Vec::from_iter(missing.iter().map(|place| revisions[*place]));
+        self.get_stored(&stored, |index, pair| {
+            let pair = Bytes::copy_from_slice(pair);
+            self.write_back.cache.insert(stored[index], pair.clone());
+            records[missing[index]] = Some(pair);
+        })?;
+        Ok(records)
     }
 
     /// Records that another pair has replaced the one put at `revision`.
@@ -311,23 +330,6 @@ impl Records {
             })?;
         }
         Ok(())
-    }
-
-    /// Passes the encoded pairs that the segments have of the ascending `revisions` to `each`.
-    fn get_stored(&self, revisions: &[Revision], mut each: impl FnMut(usize, &[u8])) -> Result<()> {
-        if revisions.is_empty() {
-            return Ok(());
-        }
-        let segments = self.write_back.segments();
-        // Another try passes on only the records that the last one lacked.
-        let mut is_passed = vec![false; revisions.len()];
-        self.write_back.read_mended(&segments, || {
-            segments.get_each(revisions, |position, pair| {
-                if !std::mem::replace(&mut is_passed[position], true) {
-                    each(position, pair);
-                }
-            })
-        })
     }
 
     /// Returns the first records with `from <= revision <= to`, in order: at most `limit`, and not many

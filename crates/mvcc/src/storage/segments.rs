@@ -34,6 +34,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
+pub(crate) use self::read::Source;
 use crate::error::{Error, Result};
 use crate::integrity::local_digest::{Digest, Summary};
 use crate::options::Options;

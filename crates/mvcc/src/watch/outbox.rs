@@ -178,6 +178,23 @@ impl Outbox {
         }
     }
 
+    /// See [`WatchStream::peek_events`](super::WatchStream::peek_events).
+    pub(crate) fn peek_events(
+        &self,
+        limit: usize,
+        filter: impl Fn(i64) -> bool,
+    ) -> Vec<Arc<Event>> {
+        let queue = self.queue.lock();
+        let events = queue
+            .items
+            .iter()
+            .flat_map(|(item, _)| match &item.delivery {
+                Delivery::Events { id, events, .. } if filter(*id) => &events[..],
+                _ => &[],
+            });
+        events.take(limit).cloned().collect()
+    }
+
     /// Number of waiting events.
     pub(crate) fn pending(&self) -> usize {
         let queue = self.queue.lock();

@@ -162,6 +162,11 @@ impl WatchStream {
         }
     }
 
+    /// Returns up to `limit` of the next events of the watchers whose ID passes `filter`. They stay queued.
+    pub fn peek_events(&self, limit: usize, filter: impl Fn(i64) -> bool) -> Vec<Arc<Event>> {
+        self.outbox.peek_events(limit, filter)
+    }
+
     /// Waits for the next delivery. Returns `None` if the store stops. Dropping the future loses
     /// nothing.
     pub async fn next(&self) -> Option<Delivery> {
@@ -201,15 +206,16 @@ impl WatchStream {
     }
 }
 
-/// Returns `event` as `mvccpb.Event` with the previous pair, if that exists. Returns `None` instead of
-/// reading more than `bytes_max` bytes, unless that is 0, and if the read fails.
+/// Returns `event` as `mvccpb.Event` with the previous pair, if that exists.
+///
+/// Errors: those of reading a range of at most `bytes_max` bytes.
 pub(crate) fn encode_with_prev(
     parts: &StoreParts,
     event: &Event,
     bytes_max: usize,
-) -> Option<Bytes> {
+) -> crate::Result<Bytes> {
     if let Some(encoded) = event.cached_with_prev() {
-        return Some(encoded);
+        return Ok(encoded);
     }
     let options = RangeOptions {
         bytes_max,
@@ -221,9 +227,9 @@ pub(crate) fn encode_with_prev(
     let previous = match read::range(&parts.index, view, range, &options, &parts.records) {
         Ok(mut result) => result.kvs.pop(),
         Err(error) if error.is_answer() => None,
-        Err(_) => return None,
+        Err(error) => return Err(error),
     };
-    Some(event.encoded_with_prev(|| previous))
+    Ok(event.encoded_with_prev(|| previous))
 }
 
 impl Drop for WatchStream {

@@ -3,8 +3,8 @@
 //! Writes go through the log and are answered with what apply made of them. Reads wait for the
 //! read barrier, unless they are serializable, and run on the store as it stands here.
 //!
-//! A read that may touch many keys leaves the thread that took the call, so that the other calls
-//! of that thread do not wait for it.
+//! A read that may touch many keys, or that misses the page cache, leaves the thread that took the call, so
+//! that the other calls of that thread do not wait for it.
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/{key,quota}.go`, `server/etcdserver/v3_server.go`.
 
@@ -21,10 +21,9 @@ use kvd_api::pb::kvdcommandpb::command;
 use kvd_api::wire::RangeResponse;
 use kvd_member::admission::budget::Share;
 use kvd_member::limits;
-use kvd_member::replica::context::MemberContext;
-use kvd_member::replica::off_thread::{off_thread, read_off_thread};
+use kvd_member::replica::off_thread::{off_thread, read_from_disk, read_off_thread};
 use kvd_member::replica::upstream::Freshness;
-use kvd_mvcc::RangeOptions;
+use kvd_mvcc::{RangeOptions, Store, cached_only};
 use kvd_state::apply::{self, Applied, Deferred, Work, commands, v2};
 use kvd_state::auth::Held;
 use kvd_state::config::Config;
@@ -73,7 +72,9 @@ async fn local_range(call: &Call, mut request: RangeRequest) -> Result<Answer<Ra
     hide_v2(&member.config, &mut request);
     member.metrics.mvcc_range.inc();
     let is_small = request.range_end.is_empty() || Work::new(true).range(&member.store, &request);
-    if is_small && let Some(response) = read_within(member, &request, limits::SHORT_ANSWER_BYTES)? {
+    if is_small
+        && let Some(response) = read_within(call, &request, limits::SHORT_ANSWER_BYTES).await?
+    {
         // Keys alone are read whatever their size.
         if !request.keys_only || response.encoded_len() <= limits::SHORT_ANSWER_BYTES {
             return Ok(Answer::Whole(response, None));
@@ -82,24 +83,45 @@ async fn local_range(call: &Call, mut request: RangeRequest) -> Result<Answer<Ra
     Box::pin(long_range(call, request, is_small)).await
 }
 
-/// Reads a range on this thread. Returns `None` if it has more than `bytes_max` bytes, unless that is 0.
-fn read_within(
-    member: &MemberContext,
+/// Reads a short range. Returns `None` if it has more than `bytes_max` bytes, unless that is 0.
+async fn read_within(
+    call: &Call,
     request: &RangeRequest,
     bytes_max: usize,
 ) -> Result<Option<RangeResponse>> {
-    let bounds = RangeOptions {
-        bytes_max,
-        ..RangeOptions::default()
-    };
-    match apply::range_within(&member.store, request, bounds) {
-        Err(kvd_mvcc::Error::TooLong) => Ok(None),
+    let response = read_short(call, request, move |store, request| {
+        let bounds = RangeOptions {
+            bytes_max,
+            ..RangeOptions::default()
+        };
+        apply::range_within(store, request, bounds)
+    });
+    match response.await {
+        Err(Error::Store(kvd_mvcc::Error::TooLong)) => Ok(None),
         response => {
             let mut response = response?;
-            header::fill(&mut response.header, member);
+            header::fill(&mut response.header, &call.member);
             Ok(Some(response))
         }
     }
+}
+
+/// Runs `read` on this thread if its pairs are cached, and otherwise on a thread that may wait for the disk.
+async fn read_short<R: Clone + Send + 'static, T: Send + 'static>(
+    call: &Call,
+    request: &R,
+    read: impl Fn(&Store, &R) -> kvd_mvcc::Result<T> + Send + 'static,
+) -> Result<T> {
+    match cached_only(|| read(&call.member.store, request)) {
+        Err(kvd_mvcc::Error::NotCached) => {}
+        result => return Ok(result?),
+    }
+    let store = call.member.store.clone();
+    let request = request.clone();
+    Box::pin(read_from_disk(call.client(), move || {
+        Ok(read(&store, &request)?)
+    }))
+    .await
 }
 
 /// Reads a range whose answer needs a share of the memory, or that takes long.
@@ -119,7 +141,7 @@ async fn long_range(
         } else {
             limits::INLINE_RANGE_BYTES
         };
-        if let Some(response) = read_within(member, &request, bytes_max)? {
+        if let Some(response) = read_within(call, &request, bytes_max).await? {
             return Ok(Answer::Whole(response, share));
         }
     }
@@ -310,7 +332,8 @@ async fn read_only_txn(
         })?;
     let store = &member.store;
     let (response, deferred) = if Work::new(true).txn(store, &request) {
-        (apply::read_only_txn(store, &request)?, Vec::new())
+        let response = read_short(call, &request, apply::read_only_txn).await?;
+        (response, Vec::new())
     } else {
         read_off_thread(store, call.client(), move |store| {
             Ok(apply::deferred_txn(store, &request)?)
@@ -365,7 +388,7 @@ fn hide_v2(config: &Config, request: &mut RangeRequest) {
 /// Waits until the local state may be read: for a linearizable read, until it holds everything that was
 /// acknowledged before the call. An upstream checks the caller's permission for `reads`.
 ///
-/// Errors: those of [`MemberContext::wait_readable`]; [`WireError::NotSupportedForLearner`] on a learner.
+/// Errors: those of `wait_readable`; [`WireError::NotSupportedForLearner`] on a learner.
 async fn prepare_read(
     call: &Call,
     is_serializable: bool,

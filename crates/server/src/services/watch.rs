@@ -15,6 +15,7 @@
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/{watch,interceptor}.go`.
 
+mod events;
 mod permission;
 mod responses;
 
@@ -31,23 +32,21 @@ use kvd_api::pb::etcdserverpb::watch_create_request::FilterType;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kvd_api::wire::WatchResponse;
-use kvd_member::admission::ClientId;
 use kvd_member::admission::loans::Loan;
 use kvd_member::limits;
 use kvd_member::replica::upstream::Freshness;
 use kvd_mvcc::Store;
-use kvd_mvcc::{Delivery, Event, Hold, WatchOptions, WatchStream};
+use kvd_mvcc::{Delivery, Hold, WatchOptions, WatchStream};
 use kvd_state::apply::v2;
 use kvd_state::auth::Held;
 use kvd_telemetry::audit::{About, Describe};
-use kvd_telemetry::busiest::{Client, Load};
 use tokio::sync::watch;
 use tokio_stream::wrappers;
 use tonic::{Code, Status};
 
+use self::events::{EventBatch, Obstacle};
 use self::permission::{auth_refusal, interrupt, permitted};
 use self::responses::Responses;
-use super::answers::events::LongEvents;
 use super::answers::long::Answer;
 use super::call::{Call, Requests};
 use super::leader_check::{LeaderCheck, Replies, every};
@@ -56,8 +55,6 @@ use crate::error::Result;
 
 /// The watch ID of a response that is for no single watcher.
 const NO_WATCHER: i64 = -1;
-/// Events whose pairs before are looked up on the thread of the connection.
-const INLINE_LOOK_UPS: usize = 16;
 /// Memory that a watcher takes besides its keys, in bytes.
 const WATCHER_BYTES: usize = 512;
 /// So often something else than an event is looked for first: a client that reads as fast as events
@@ -124,8 +121,8 @@ enum Happened {
 /// Work that may take long: see [`Session::finish`].
 enum Work {
     Request(WatchRequest),
-    /// Many or large events for the watcher with this ID, complete up to this revision.
-    Events(i64, i64, Arc<[Arc<Event>]>),
+    /// Events that cannot be encoded at once.
+    Events(EventBatch, Obstacle),
 }
 
 /// The next step of a stream.
@@ -235,30 +232,10 @@ impl Session {
     /// Does what takes a while.
     async fn finish(&mut self, work: Work) -> Result<(), Status> {
         match work {
-            Work::Request(request) => self.request(request).await?,
-            Work::Events(id, revision, events) => {
-                let Some(wish) = self.wishes.get(&id) else {
-                    return Ok(());
-                };
-                let count = events.len();
-                let client = ClientId::new(wish.held.user().as_deref(), &self.call.peer);
-                let limit = if wish.fragment {
-                    self.message_max()
-                } else {
-                    usize::MAX
-                };
-                let long = LongEvents::new(&self.call, client, events, wish.prev_kv).await?;
-                self.history = long.history();
-                self.count(id, count, || long.bytes());
-                let empty = WatchResponse {
-                    watch_id: id,
-                    ..self.response(revision)
-                };
-                let responses = long.responses(&self.call, client, &empty, limit)?;
-                self.long.extend(responses);
-            }
+            Work::Request(request) => self.request(request).await,
+            Work::Events(batch, Obstacle::Size) => self.send_long(batch).await,
+            Work::Events(batch, Obstacle::Disk) => self.send_cold(batch).await,
         }
-        Ok(())
     }
 
     async fn request(&mut self, request: WatchRequest) -> Result<(), Status> {
@@ -439,7 +416,13 @@ impl Session {
                 id,
                 revision,
                 events,
-            } => return self.events(id, revision, events),
+            } => {
+                return self.send_events(EventBatch {
+                    id,
+                    revision,
+                    events,
+                });
+            }
             Delivery::Compacted {
                 id,
                 compact_revision,
@@ -455,90 +438,6 @@ impl Session {
             }),
         }
         None
-    }
-
-    fn events(&mut self, id: i64, revision: i64, events: Arc<[Arc<Event>]>) -> Option<Work> {
-        let wish = self.wishes.get_mut(&id)?;
-        wish.progress = wish.progress.map(|_| false);
-        let prev_kv = wish.prev_kv;
-        let fragment = wish.fragment;
-        self.call
-            .member
-            .metrics
-            .debugging_mvcc_events
-            .inc_by(events.len() as u64);
-        let mut room = limits::SHORT_ANSWER_BYTES;
-        if fragment {
-            // Leaves room for the other fields.
-            room = room.min(self.message_max() / 2);
-        }
-        let Some(encoded) = self.encode_short(&events, prev_kv, room) else {
-            return Some(Work::Events(id, revision, events));
-        };
-        self.history = None;
-        self.count(id, encoded.len(), || {
-            encoded.iter().map(|event| event.len() as u64).sum()
-        });
-        self.ready.push_back(WatchResponse {
-            watch_id: id,
-            events: encoded,
-            ..self.response(revision)
-        });
-        None
-    }
-
-    /// Encodes events. Returns `None` if that takes long, or if they do not fit into `room` bytes.
-    fn encode_short(
-        &self,
-        events: &[Arc<Event>],
-        prev_kv: bool,
-        mut room: usize,
-    ) -> Option<Vec<Bytes>> {
-        if events.len()
-            > if prev_kv {
-                INLINE_LOOK_UPS
-            } else {
-                limits::INLINE_RANGE_KEYS
-            }
-        {
-            return None;
-        }
-        // Only a long delivery reads the pairs that a compaction waits to remove.
-        if self.history.is_some()
-            && events.first()?.mod_revision() <= self.call.member.store.compacted_revision()
-        {
-            return None;
-        }
-        let mut encoded = Vec::with_capacity(events.len());
-        for event in events {
-            room = room.checked_sub(event.as_bytes().len())?;
-            let whole = if prev_kv {
-                self.call.member.store.event_with_short_prev(event, room)?
-            } else {
-                event.encoded()
-            };
-            room = room.checked_sub(whole.len() - event.as_bytes().len())?;
-            encoded.push(whole);
-        }
-        Some(encoded)
-    }
-
-    /// Counts the events of a watcher, if someone wants to know the busiest clients.
-    fn count(&self, id: i64, events: usize, bytes: impl FnOnce() -> u64) {
-        let busiest = &self.call.member.busiest;
-        if let Some(wish) = self.wishes.get(&id).filter(|_| busiest.is_on()) {
-            let address = self.call.peer.address;
-            let client = Client {
-                user: wish.held.user(),
-                address: address.map(|it| it.ip()),
-            };
-            let load = Load {
-                events: events as u64,
-                bytes: bytes(),
-                ..Load::default()
-            };
-            busiest.add(&client, &wish.key, load);
-        }
     }
 
     /// Has every watcher that wants it told how far it is, unless it had events in this period.

@@ -87,7 +87,8 @@ async fn a_leader_whose_entry_waits_for_a_record_hands_over() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn members_go_on_with_their_own_files_after_an_outage_of_their_storage() -> Result<()> {
     let mut cluster = filled(2, &[]).await?;
-    let library = shim::compile(cluster.folder(), "bad-reads", include_str!("bad_reads.c"))?;
+    let library =
+        shim::compile_for_reads(cluster.folder(), "bad-reads", include_str!("bad_reads.c"))?;
     let outage = cluster.folder().join("outage");
     stop_all(&mut cluster).await?;
     for member in &mut cluster.members {
@@ -153,7 +154,7 @@ async fn a_single_member_rewrites_damaged_garbage() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_of_the_engine_and_the_log_are_repeated() -> Result<()> {
     let mut cluster = filled(1, &["--scrub-interval=1s"]).await?;
-    let library = shim::compile(
+    let library = shim::compile_for_reads(
         cluster.folder(),
         "flaky-reads",
         include_str!("flaky_reads.c"),

@@ -1,7 +1,7 @@
 //! Reads the segments back from the disk, and compares them with the slots in memory.
 
 use super::Segments;
-use super::read::Plan;
+use super::read::{Plan, Source};
 use super::segment::Segment;
 use crate::error::{Error, Result};
 use crate::storage::page_cache::{Pause, reload};
@@ -63,7 +63,7 @@ impl Segments {
             }
             let mut plan = Plan::default();
             places.iter().for_each(|it| plan.add(0, segment, *it));
-            damage_of(plan.read(self, |_, _, _| {}))?;
+            damage_of(plan.read(self, Source::Disk, |_, _, _| {}))?;
         }
         // A rewrite makes a new footer from the records.
         let damage = damage_of(segment.check_footer())?;

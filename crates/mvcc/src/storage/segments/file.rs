@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IoSliceMut};
+use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{Advice, FsWord, MemfdFlags, fadvise, fstatfs, memfd_create};
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
 use crate::backend::read_error;
 use crate::error::{Error, Result};
@@ -21,6 +23,8 @@ use crate::storage::page_cache::evict;
 const EXTENSION: &str = ".seg";
 /// The unit in which a disk fails to read.
 const PAGE_BYTES: usize = 4096;
+/// The type of tmpfs in `statfs`.
+const TMPFS: FsWord = 0x0102_1994;
 
 /// The folder of the segments.
 pub(super) struct Folder {
@@ -35,6 +39,8 @@ pub(super) struct SegmentFile {
     pub(super) id: u64,
     pub(super) path: PathBuf,
     file: File,
+    /// Set once the file is known to be on a tmpfs, which lacks `RWF_NOWAIT` but has no disk to wait for.
+    is_in_memory: AtomicBool,
 }
 
 impl Folder {
@@ -101,7 +107,7 @@ impl Folder {
         {
             tracing::debug!(%error, "a segment does not get the owner of its folder");
         }
-        Ok(Arc::new(SegmentFile { id, path, file }))
+        Ok(Arc::new(SegmentFile::new(id, path, file)))
     }
 
     /// Opens a file.
@@ -114,7 +120,7 @@ impl Folder {
             .write(self.access == Access::Write)
             .open(&path);
         let file = opened.map_err(|error| read_error(&path, error))?;
-        Ok(Arc::new(SegmentFile { id, path, file }))
+        Ok(Arc::new(SegmentFile::new(id, path, file)))
     }
 
     /// Removes a file if it exists.
@@ -146,6 +152,42 @@ impl Folder {
 }
 
 impl SegmentFile {
+    fn new(id: u64, path: PathBuf, file: File) -> SegmentFile {
+        SegmentFile {
+            id,
+            path,
+            file,
+            is_in_memory: AtomicBool::new(false),
+        }
+    }
+
+    /// Fills `buffer` from the page cache. Returns false if some bytes are not cached, if the file system
+    /// cannot tell, or if the read fails.
+    pub(super) fn read_cached(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        if !self.is_in_memory.load(Ordering::Relaxed) {
+            let buffers = &mut [IoSliceMut::new(buffer)];
+            match preadv2(&self.file, buffers, offset, ReadWriteFlags::NOWAIT) {
+                Err(Errno::OPNOTSUPP) if fstatfs(&self.file).is_ok_and(|it| it.f_type == TMPFS) => {
+                    self.is_in_memory.store(true, Ordering::Relaxed);
+                }
+                length => return length == Ok(buffer.len()),
+            }
+        }
+        self.file.read_exact_at(buffer, offset).is_ok()
+    }
+
+    /// Asks the kernel to load these bytes into the page cache, without waiting for them.
+    pub(super) fn prefetch(&self, offset: u64, length: u64) {
+        if let Err(error) = fadvise(
+            &self.file,
+            offset,
+            NonZeroU64::new(length),
+            Advice::WillNeed,
+        ) {
+            tracing::trace!(%error, "cannot prefetch from a segment");
+        }
+    }
+
     /// Fills `buffer` from `offset` on. Repeats a failed read once.
     ///
     /// Errors: [`Error::Corrupt`] if the file is too short or the disk cannot read it.

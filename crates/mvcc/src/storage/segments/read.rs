@@ -2,6 +2,9 @@
 //!
 //! A reader plans its reads under the lock of the list, and reads without it. The plan keeps the files open,
 //! so a rewrite at the same time does no harm.
+//!
+//! A cloud disk needs about 1 ms per read, but serves many reads at once. So a reader that waits for the disk
+//! prefetches the next extents of its plan. The window is small, because the log's syncs queue behind it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,6 +23,19 @@ use crate::revision::Revision;
 const GAP_BYTES: u64 = 2048;
 /// Length of a read after which the next one begins.
 const READ_BYTES: u64 = 128 << 10;
+/// Maximum number of extents that one reader has in flight.
+const WINDOW_EXTENTS: usize = 32;
+/// Maximum number of bytes that one reader has in flight, unless a single record is larger.
+const WINDOW_BYTES: u64 = 512 << 10;
+
+/// Where a read may get its bytes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// Only from the page cache. The read fails with [`Error::NotCached`] rather than wait.
+    PageCache,
+    /// From the disk if necessary.
+    Disk,
+}
 
 /// The reads for some records, in order of revision.
 #[derive(Default)]
@@ -34,6 +50,24 @@ struct Extent {
     file: Arc<SegmentFile>,
     bytes: Range<u64>,
     records: usize,
+}
+
+impl Extent {
+    fn length(&self) -> u64 {
+        self.bytes.end - self.bytes.start
+    }
+}
+
+/// Returns how many of the next extents, which have these `lengths`, may be in flight together.
+fn window(lengths: impl Iterator<Item = u64>) -> usize {
+    let mut bytes = 0;
+    lengths
+        .take(WINDOW_EXTENTS)
+        .take_while(|length| {
+            bytes += length;
+            bytes <= WINDOW_BYTES
+        })
+        .count()
 }
 
 impl Plan {
@@ -66,30 +100,42 @@ impl Plan {
     pub(super) fn read(
         self,
         segments: &Segments,
+        source: Source,
         mut each: impl FnMut(usize, Summary, &[u8]),
     ) -> Result<()> {
         let mut buffer = Vec::new();
         let mut records = self.records.into_iter();
         let mut outcome = Ok(());
-        for Extent {
-            file,
-            bytes,
-            records: count,
-        } in self.extents
-        {
-            let length = (bytes.end - bytes.start) as usize;
+        let mut last_prefetched = 0;
+        for (current, extent) in self.extents.iter().enumerate() {
+            let Extent { file, bytes, .. } = extent;
+            let length = extent.length() as usize;
             if buffer.len() < length {
                 buffer = vec![0; length];
             }
-            let is_read = file.read(bytes.start, &mut buffer[..length]).is_ok();
-            for (number, offset, summary) in records.by_ref().take(count) {
+            let is_read = match source {
+                Source::PageCache => file.read_cached(bytes.start, &mut buffer[..length]),
+                Source::Disk => {
+                    let end = current + window(self.extents[current..].iter().map(Extent::length));
+                    last_prefetched = last_prefetched.max(current);
+                    for next in self.extents[..end].iter().skip(last_prefetched + 1) {
+                        next.file.prefetch(next.bytes.start, next.length());
+                        last_prefetched += 1;
+                    }
+                    file.read(bytes.start, &mut buffer[..length]).is_ok()
+                }
+            };
+            for (number, offset, summary) in records.by_ref().take(extent.records) {
                 let start = (offset - bytes.start) as usize;
                 let record = &buffer[start..start + HEADER + summary.length as usize];
-                if is_read && let Ok(pair) = check_record(&file, summary, record) {
+                if is_read && let Ok(pair) = check_record(file, summary, record) {
                     each(number, summary, pair);
                     continue;
                 }
-                match segments.read_suspect(&file, offset, summary) {
+                if source == Source::PageCache {
+                    return Err(Error::NotCached);
+                }
+                match segments.read_suspect(file, offset, summary) {
                     Ok(Some(pair)) => each(number, summary, &pair),
                     Ok(None) => {}
                     Err(error @ Error::Corrupt { .. }) => outcome = outcome.and(Err(error)),
@@ -148,6 +194,7 @@ impl Segments {
     pub(crate) fn get_each(
         &self,
         revisions: &[Revision],
+        source: Source,
         mut each: impl FnMut(usize, &[u8]),
     ) -> Result<()> {
         let mut plan = Plan::default();
@@ -168,7 +215,7 @@ impl Segments {
             }
         }
         drop(list);
-        plan.read(self, |position, _, pair| each(position, pair))
+        plan.read(self, source, |position, _, pair| each(position, pair))
     }
 
     /// Returns a page of the live records with `from <= revision <= to`. Only an empty one means that there
@@ -192,7 +239,7 @@ impl Segments {
         }
         let planned = plan.records.len();
         let mut records = Vec::with_capacity(planned);
-        plan.read(self, |_, summary, pair| {
+        plan.read(self, Source::Disk, |_, summary, pair| {
             records.push((summary, Bytes::copy_from_slice(pair)))
         })?;
         if records.is_empty() && planned > 0 {
@@ -248,4 +295,18 @@ fn live(
     slots
         .take_while(move |(segment, place)| segment.revision(&segment.slots[*place]) <= to)
         .filter(|(segment, place)| !segment.slots[*place].is_dead())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter::repeat;
+
+    use super::*;
+
+    #[test]
+    fn the_window_is_bounded_in_extents_and_bytes() {
+        assert_eq!(window(repeat(100)), WINDOW_EXTENTS);
+        assert_eq!(window(repeat(WINDOW_BYTES / 4)), 4);
+        assert_eq!(window([100, WINDOW_BYTES].into_iter()), 1);
+    }
 }

@@ -13,13 +13,13 @@ use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::Use;
 use kvd_member::admission::loans::Loan;
 use kvd_member::limits;
-use kvd_member::replica::off_thread::in_turn;
-use kvd_mvcc::{Event, Hold, LongRange};
+use kvd_member::replica::off_thread::{in_turn, read_from_disk};
+use kvd_mvcc::{Event, Hold, LongRange, cached_only};
 use prost::Message;
 
 use super::fragments::fragments;
 use super::long::{Answer, Pieces, begin_field, cuts, field_length, read_lent};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::services::call::Call;
 
 /// Number of the field `events` in a `WatchResponse`.
@@ -144,13 +144,7 @@ impl LongEvents {
                     let share = budget
                         .wait(client, Use::Events, bytes as u64 * copies)
                         .await;
-                    let is_brief = cut.len() <= INLINE_PAIRS && bytes <= limits::INLINE_RANGE_BYTES;
-                    let piece = if is_brief || long.previous.is_none() {
-                        long.encode(cut, bytes)
-                    } else {
-                        in_turn(client, bytes as u64, move || long.encode(cut, bytes)).await
-                    };
-                    Ok(share.attach(piece?))
+                    Ok(share.attach(long.piece(client, cut, bytes).await?))
                 }
             });
             let pieces = stream::iter([Ok(Bytes::from(head))]).chain(pieces);
@@ -158,6 +152,25 @@ impl LongEvents {
         };
         let parts = fragments(empty, long.lengths.iter().copied(), fragment_limit);
         parts.into_iter().map(respond).collect()
+    }
+
+    /// Runs [`encode`](LongEvents::encode) on this thread if it is brief and needs no disk read.
+    async fn piece(
+        self: Arc<Self>,
+        client: ClientId,
+        places: Range<usize>,
+        bytes: usize,
+    ) -> Result<Vec<u8>> {
+        let is_brief = places.len() <= INLINE_PAIRS && bytes <= limits::INLINE_RANGE_BYTES;
+        if !is_brief && self.previous.is_some() {
+            return in_turn(client, bytes as u64, move || self.encode(places, bytes)).await;
+        }
+        match cached_only(|| self.encode(places.clone(), bytes)) {
+            Err(Error::Store(kvd_mvcc::Error::NotCached)) => {
+                read_from_disk(client, move || self.encode(places, bytes)).await
+            }
+            piece => piece,
+        }
     }
 
     /// Encodes the events at `places`, which have so many `bytes`.

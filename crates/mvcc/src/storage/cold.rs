@@ -1,0 +1,78 @@
+//! Keeps reads that miss the page cache away from threads that must not wait for the disk.
+//!
+//! Every lookup in the segments tries the page cache first. After a miss, a reader inside [`cached_only`]
+//! fails, so that its caller can repeat the read on another thread. Any other reader, such as the one that
+//! applies the log, waits inside [`Options::on_wait`](crate::Options::on_wait).
+
+use std::cell::Cell;
+
+use crate::error::{Error, Result};
+use crate::revision::Revision;
+use crate::storage::records::Records;
+use crate::storage::segments::{Segments, Source};
+
+thread_local! {
+    static IS_CACHED_ONLY: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Restores the thread's previous mode, also after a panic.
+struct RestoreMode(bool);
+
+impl Drop for RestoreMode {
+    fn drop(&mut self) {
+        IS_CACHED_ONLY.set(self.0);
+    }
+}
+
+/// Runs `read`, whose lookups of pairs fail with [`Error::NotCached`] instead of waiting for the disk.
+pub fn cached_only<T>(read: impl FnOnce() -> T) -> T {
+    let _restore = RestoreMode(IS_CACHED_ONLY.replace(true));
+    read()
+}
+
+impl Records {
+    /// Passes the pairs that the segments contain at the ascending `revisions` to `each`, with their
+    /// positions in `revisions`.
+    pub(super) fn get_stored(
+        &self,
+        revisions: &[Revision],
+        mut each: impl FnMut(usize, &[u8]),
+    ) -> Result<()> {
+        if revisions.is_empty() {
+            return Ok(());
+        }
+        let segments = self.write_back.segments();
+        let mut next = 0;
+        let mut result = segments.get_each(revisions, Source::PageCache, |position, pair| {
+            next = position + 1;
+            each(position, pair);
+        });
+        if matches!(result, Err(Error::NotCached)) && !IS_CACHED_ONLY.get() {
+            let on_wait = self.write_back.options.on_wait.unwrap_or(|wait| wait());
+            on_wait(&mut || {
+                result =
+                    self.get_from_disk(&segments, &revisions[next..], &mut |position, pair| {
+                        each(next + position, pair);
+                    });
+            });
+        }
+        result
+    }
+
+    fn get_from_disk(
+        &self,
+        segments: &Segments,
+        revisions: &[Revision],
+        each: &mut dyn FnMut(usize, &[u8]),
+    ) -> Result<()> {
+        // A retry after a repair passes on only the records that were missing.
+        let mut is_passed = vec![false; revisions.len()];
+        self.write_back.read_mended(segments, || {
+            segments.get_each(revisions, Source::Disk, |position, pair| {
+                if !std::mem::replace(&mut is_passed[position], true) {
+                    each(position, pair);
+                }
+            })
+        })
+    }
+}

@@ -1,0 +1,181 @@
+//! Turns the events of a delivery into responses.
+//!
+//! A few small events are encoded at once. Many or large ones are sent [in pieces](LongEvents). If a previous
+//! pair is not cached, another thread loads it together with those of the queued events, so the rate of a
+//! stream is not limited by the latency of the disk.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvd_api::wire::WatchResponse;
+use kvd_member::admission::ClientId;
+use kvd_member::limits;
+use kvd_member::replica::off_thread::read_from_disk;
+use kvd_mvcc::{Event, cached_only};
+use kvd_telemetry::busiest::{Client, Load};
+use tonic::Status;
+
+use super::{Session, Work};
+use crate::services::answers::events::LongEvents;
+
+/// Maximum number of previous pairs that are looked up for a response that is encoded at once.
+const INLINE_LOOK_UPS: usize = 16;
+/// Maximum number of queued events whose previous pairs are loaded in advance.
+const LOOK_AHEAD: usize = 128;
+
+/// Events for the watcher `id`, complete up to `revision`.
+pub(super) struct EventBatch {
+    pub(super) id: i64,
+    pub(super) revision: i64,
+    pub(super) events: Arc<[Arc<Event>]>,
+}
+
+/// The reason why events cannot be encoded at once.
+pub(super) enum Obstacle {
+    /// They must be sent in pieces.
+    Size,
+    /// A previous pair must be read from the disk.
+    Disk,
+}
+
+impl Session {
+    /// Queues the response for `batch`, or returns the work that is needed for it.
+    pub(super) fn send_events(&mut self, batch: EventBatch) -> Option<Work> {
+        let metrics = &self.call.member.metrics;
+        metrics
+            .debugging_mvcc_events
+            .inc_by(batch.events.len() as u64);
+        let obstacle = self.send_short(&batch).err()?;
+        Some(Work::Events(batch, obstacle))
+    }
+
+    fn send_short(&mut self, batch: &EventBatch) -> Result<(), Obstacle> {
+        let Some(wish) = self.wishes.get_mut(&batch.id) else {
+            return Ok(());
+        };
+        wish.progress = wish.progress.map(|_| false);
+        let prev_kv = wish.prev_kv;
+        let mut room = limits::SHORT_ANSWER_BYTES;
+        if wish.fragment {
+            // Leaves room for the other fields.
+            room = room.min(self.message_max() / 2);
+        }
+        let events = self.encode_short(&batch.events, prev_kv, room)?;
+        self.history = None;
+        self.count(batch.id, events.len(), || {
+            events.iter().map(|event| event.len() as u64).sum()
+        });
+        self.ready.push_back(WatchResponse {
+            watch_id: batch.id,
+            events,
+            ..self.response(batch.revision)
+        });
+        Ok(())
+    }
+
+    /// Encodes events if that is quick, and if they fit into `room` bytes.
+    fn encode_short(
+        &self,
+        events: &[Arc<Event>],
+        prev_kv: bool,
+        mut room: usize,
+    ) -> Result<Vec<Bytes>, Obstacle> {
+        let store = &self.call.member.store;
+        let events_max = if prev_kv {
+            INLINE_LOOK_UPS
+        } else {
+            limits::INLINE_RANGE_KEYS
+        };
+        // Only a long delivery reads the pairs that a compaction waits to remove.
+        let needs_history = self.history.is_some()
+            && events
+                .first()
+                .is_some_and(|event| event.mod_revision() <= store.compacted_revision());
+        if events.len() > events_max || needs_history {
+            return Err(Obstacle::Size);
+        }
+        let mut encoded = Vec::with_capacity(events.len());
+        for event in events {
+            let pair_room = room
+                .checked_sub(event.as_bytes().len())
+                .ok_or(Obstacle::Size)?;
+            let whole = if prev_kv {
+                match cached_only(|| store.event_with_short_prev(event, pair_room)) {
+                    Ok(whole) => whole,
+                    Err(kvd_mvcc::Error::NotCached) => return Err(Obstacle::Disk),
+                    // A long delivery reports faults to the client.
+                    Err(_) => return Err(Obstacle::Size),
+                }
+            } else {
+                event.encoded()
+            };
+            room = room.checked_sub(whole.len()).ok_or(Obstacle::Size)?;
+            encoded.push(whole);
+        }
+        Ok(encoded)
+    }
+
+    /// Loads the previous pairs of `batch` and of the next events, and queues the response.
+    pub(super) async fn send_cold(&mut self, batch: EventBatch) -> Result<(), Status> {
+        let store = self.call.member.store.clone();
+        // A compaction during the wait must not remove the pairs.
+        let hold = store.previous_pairs(&batch.events).hold;
+        self.history = Some(Arc::new(self.call.lender().watch_history(hold)));
+        let mut events = batch.events.to_vec();
+        events.extend(self.watches.peek_events(LOOK_AHEAD, |id| {
+            self.wishes.get(&id).is_some_and(|wish| wish.prev_kv)
+        }));
+        let result = read_from_disk(self.call.client(), move || {
+            Ok(store.cache_previous_pairs(&events, limits::EVENTS_PIECE_BYTES)?)
+        })
+        .await;
+        self.check_deliverable()?;
+        // An error may concern a later event. The long delivery reads again, and reports its own errors.
+        if result.is_ok() && self.send_short(&batch).is_ok() {
+            return Ok(());
+        }
+        self.send_long(batch).await
+    }
+
+    /// Queues responses that are encoded while they are sent.
+    pub(super) async fn send_long(&mut self, batch: EventBatch) -> Result<(), Status> {
+        let Some(wish) = self.wishes.get(&batch.id) else {
+            return Ok(());
+        };
+        let count = batch.events.len();
+        let client = ClientId::new(wish.held.user().as_deref(), &self.call.peer);
+        let limit = if wish.fragment {
+            self.message_max()
+        } else {
+            usize::MAX
+        };
+        let long = LongEvents::new(&self.call, client, batch.events, wish.prev_kv).await?;
+        self.history = long.history();
+        self.count(batch.id, count, || long.bytes());
+        let empty = WatchResponse {
+            watch_id: batch.id,
+            ..self.response(batch.revision)
+        };
+        self.long
+            .extend(long.responses(&self.call, client, &empty, limit)?);
+        Ok(())
+    }
+
+    /// Counts the events of a watcher, if someone wants to know the busiest clients.
+    fn count(&self, id: i64, events: usize, bytes: impl FnOnce() -> u64) {
+        let busiest = &self.call.member.busiest;
+        if let Some(wish) = self.wishes.get(&id).filter(|_| busiest.is_on()) {
+            let address = self.call.peer.address;
+            let client = Client {
+                user: wish.held.user(),
+                address: address.map(|it| it.ip()),
+            };
+            let load = Load {
+                events: events as u64,
+                bytes: bytes(),
+                ..Load::default()
+            };
+            busiest.add(&client, &wish.key, load);
+        }
+    }
+}

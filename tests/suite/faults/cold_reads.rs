@@ -1,0 +1,151 @@
+//! A read that waits for the disk delays no other request, not even on the same connection.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures_util::stream;
+use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
+use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
+use kvd_api::pb::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+    WatchRequest, request_op,
+};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::{printed, shim, wait};
+use prost::Message;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+
+const SOON: Duration = Duration::from_secs(30);
+/// Number of keys, from `k10` on. The events of a deletion of all are too many to be encoded at once.
+const KEYS: usize = 40;
+
+/// One member whose values are only on a disk that hangs.
+struct HungDisk {
+    cluster: Cluster,
+    channel: Channel,
+    hang_file: PathBuf,
+}
+
+impl HungDisk {
+    async fn start() -> Result<HungDisk> {
+        let mut cluster = Cluster::start(1, &[]).await?;
+        let library =
+            shim::compile_for_reads(cluster.folder(), "hung-reads", include_str!("hung_reads.c"))?;
+        let hang_file = cluster.folder().join("hang");
+        let member = &mut cluster.members[0];
+        for number in 10..10 + KEYS {
+            member.kv().await?.put(put(format!("k{number}"))).await?;
+        }
+        member.terminate(SOON).await?;
+        member.set_variable("LD_PRELOAD", library.display());
+        member.set_variable("HANG", hang_file.display());
+        cluster.restart(0).await?;
+        fs::write(&hang_file, "")?;
+        let channel = cluster.members[0].channel().await?;
+        Ok(HungDisk {
+            cluster,
+            channel,
+            hang_file,
+        })
+    }
+
+    fn kv(&self) -> KvClient<Channel> {
+        KvClient::new(self.channel.clone())
+    }
+
+    /// Waits until so many reads hang at once. Then it writes, reads and compacts, and ends the hang.
+    async fn serve_others_while(&self, reads: u64) -> Result<()> {
+        wait::until("hanging reads", SOON, || async {
+            ensure!(fs::metadata(&self.hang_file)?.len() >= reads);
+            Ok(())
+        })
+        .await?;
+        timeout(SOON, self.kv().put(put("other".into()))).await??;
+        ensure!(
+            timeout(SOON, self.kv().range(get("other")))
+                .await??
+                .get_ref()
+                .count
+                == 1
+        );
+        printed::at(&self.cluster.members[0], "kvctl compaction now")?;
+        Ok(fs::remove_file(&self.hang_file)?)
+    }
+}
+
+fn put(key: String) -> PutRequest {
+    PutRequest {
+        key: key.into(),
+        value: "cold value".into(),
+        ..PutRequest::default()
+    }
+}
+
+fn get(key: &'static str) -> RangeRequest {
+    RangeRequest {
+        key: key.into(),
+        ..RangeRequest::default()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gets_and_transactions_wait_for_the_disk_side_by_side() -> Result<()> {
+    let disk = HungDisk::start().await?;
+    let request = Some(request_op::Request::RequestRange(get("k11")));
+    let txn = TxnRequest {
+        success: vec![RequestOp { request }],
+        ..TxnRequest::default()
+    };
+    let (range, txn, ()) = tokio::try_join!(
+        async { anyhow::Ok(disk.kv().range(get("k10")).await?) },
+        async { anyhow::Ok(disk.kv().txn(txn).await?) },
+        disk.serve_others_while(2),
+    )?;
+    for answer in [
+        range.get_ref().encode_to_vec(),
+        txn.get_ref().encode_to_vec(),
+    ] {
+        ensure!(String::from_utf8_lossy(&answer).contains("cold value"));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cold_previous_values_delay_no_write_and_survive_a_compaction() -> Result<()> {
+    for (range_end, count) in [("", 1), ("l", KEYS)] {
+        let disk = HungDisk::start().await?;
+        let create = WatchCreateRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            prev_kv: true,
+            ..WatchCreateRequest::default()
+        };
+        let request_union = Some(RequestUnion::CreateRequest(create));
+        let requests = stream::iter([WatchRequest { request_union }]);
+        let mut watch = WatchClient::new(disk.channel.clone())
+            .watch(requests)
+            .await?
+            .into_inner();
+        ensure!(watch.message().await?.context("a response")?.created);
+        let delete = DeleteRangeRequest {
+            key: "k10".into(),
+            range_end: range_end.into(),
+            prev_kv: false,
+        };
+        timeout(SOON, disk.kv().delete_range(delete)).await??;
+        disk.serve_others_while(1).await?;
+        let events = timeout(SOON, watch.message())
+            .await??
+            .context("events")?
+            .decode_events()?;
+        ensure!(events.len() == count);
+        for event in events {
+            ensure!(event.prev_kv.context("the previous pair")?.value == "cold value");
+        }
+    }
+    Ok(())
+}
