@@ -133,6 +133,8 @@ fn a_learner_follows_is_promoted_votes_and_is_removed() {
         matches!(refused, Err(Error::NotLeader { leader: Some(2) })),
         "{refused:?}"
     );
+    // The old leader may publish the result of the election before the new one does.
+    assert_eq!(cluster.leader(), place);
     learner.change(Change::Remove(1)).expect("removed");
     eventually("it is alone", || {
         (learner.status().voters == [2]).then_some(())
