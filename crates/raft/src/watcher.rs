@@ -1,7 +1,7 @@
 //! Publishes a node's status, and has its log [purged](crate::log_store::purge).
 //!
-//! openraft reports changes of leadership and membership at once. Everything else is read at
-//! intervals, so that writing an entry does not wake this task.
+//! Changes of leadership and membership are published at once. Everything else is read at intervals, so that
+//! writing an entry does not wake the tasks that subscribe to the status.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,8 @@ use openraft::RaftMetrics;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
+use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
 
 use crate::adapter::type_config::TypeConfig;
 use crate::context::NodeContext;
@@ -25,17 +27,17 @@ const TICK: Duration = Duration::from_millis(100);
 /// Runs until openraft stops, or the task is cancelled.
 pub(crate) async fn watch(context: Arc<NodeContext>) {
     let mut changes = context.raft().server_metrics();
+    let mut last_seen = changes.borrow_watched().clone();
     let mut ticks = ticks(TICK.min(context.options.heartbeat * 2));
     let mut signalled = 0;
     loop {
         let running = tokio::select! {
-            changed = changes.changed() => changed.is_ok(),
+            running = next_change(&context, &mut changes, &mut last_seen) => running,
             _ = ticks.tick() => {
                 purge::check(&context).await;
                 true
             }
         };
-        changes.borrow_and_update();
         refresh(&context);
         context.status.send_if_modified(|status| {
             std::mem::replace(&mut signalled, status.applied_index) != status.applied_index
@@ -44,6 +46,35 @@ pub(crate) async fn watch(context: Arc<NodeContext>) {
             return stopped(&context);
         }
     }
+}
+
+/// Waits until the leadership or the membership differs from `last_seen`. Returns false if openraft stops.
+async fn next_change(
+    context: &NodeContext,
+    changes: &mut WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    last_seen: &mut RaftServerMetrics<TypeConfig>,
+) -> bool {
+    loop {
+        if changes.changed().await.is_err() {
+            return false;
+        }
+        let metrics = changes.borrow_and_update();
+        // This time changes with every message from the leader.
+        last_seen.last_leader_contact = metrics.last_leader_contact;
+        if *last_seen != *metrics {
+            last_seen.clone_from(&metrics);
+            break;
+        }
+    }
+    // The status comes from the full metrics, which openraft sends a moment later, perhaps on another thread.
+    let mut full = context.raft().metrics();
+    let is_current = {
+        let full = full.borrow_and_update();
+        let server = changes.borrow_watched();
+        full.current_leader == server.current_leader
+            && full.membership_config.log_id() == server.membership_config.log_id()
+    };
+    is_current || full.changed().await.is_ok()
 }
 
 /// Publishes openraft's current state if it differs from the published one.
