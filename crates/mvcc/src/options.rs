@@ -96,7 +96,7 @@ pub struct Options {
     pub engine_cache_bytes: usize,
     /// Size at which a segment of a small store is full, in bytes. Larger stores have larger segments.
     pub segment_bytes_min: u64,
-    /// Maximum time until a committed unit is flushed.
+    /// Time until a committed unit is flushed. A trickle of small changes extends it up to tenfold.
     pub flush_interval: Duration,
     /// Number of unflushed bytes that start a flush before `flush_interval` has passed.
     pub flush_bytes: usize,

@@ -5,6 +5,10 @@
 //! [`Options::flush_bytes`](crate::Options::flush_bytes) or
 //! [`Options::flush_interval`](crate::Options::flush_interval), at the end of a unit.
 //!
+//! A commit writes far more bytes than a few small changes contain, which wears out flash storage. So while
+//! changes [trickle in](Tail::trickle), the commit waits for up to [`TRICKLE_INTERVALS`] intervals. It is
+//! never later than one interval after the last change.
+//!
 //! After each flush the log may be purged up to the position of the flush *before* it. If the last
 //! flush turns out to be bad, the log still has its changes.
 //!
@@ -12,7 +16,7 @@
 //! a failed write the content of the disk is unknown, but the log has everything.
 
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::error::{Error, Result, catch_panic};
 use crate::storage::pipeline::{Control, WriteBack};
@@ -26,6 +30,8 @@ const CHUNK: ChunkLimit = ChunkLimit {
 /// Amount of waiting changes at which the thread writes without a request.
 const WRITE_CHANGES: usize = 1000;
 const WRITE_BYTES: usize = 1 << 20;
+/// Maximum number of flush intervals for which a trickle of changes delays a commit.
+const TRICKLE_INTERVALS: u32 = 10;
 
 enum Task {
     Write,
@@ -165,7 +171,13 @@ impl WriteBack {
                 self.wake.wait(&mut control);
                 continue;
             }
-            let deadline = *since.get_or_insert_with(Instant::now) + self.options.flush_interval;
+            let first = *since.get_or_insert_with(Instant::now);
+            let trickle = if written > control.durable_count {
+                None
+            } else {
+                self.tail.read().trickle()
+            };
+            let deadline = flush_deadline(first, trickle, self.options.flush_interval);
             if Instant::now() >= deadline {
                 return Task::Flush;
             }
@@ -236,4 +248,23 @@ impl WriteBack {
 
 fn is_due(tail: &Tail) -> bool {
     tail.closed_changes() >= WRITE_CHANGES || tail.closed_bytes() >= WRITE_BYTES
+}
+
+/// Returns when to commit the changes since `first`. If they are a trickle, `last` is the time of the newest.
+fn flush_deadline(first: Instant, last: Option<Instant>, interval: Duration) -> Instant {
+    (last.unwrap_or(first) + interval).min(first + interval * TRICKLE_INTERVALS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_trickle_delays_the_commit_for_a_limited_time() {
+        let first = Instant::now();
+        let at = |seconds| first + Duration::from_secs(seconds);
+        let deadlines = [None, Some(at(3)), Some(at(60))]
+            .map(|last| flush_deadline(first, last, Duration::from_secs(1)));
+        assert_eq!(deadlines, [at(1), at(4), at(10)]);
+    }
 }

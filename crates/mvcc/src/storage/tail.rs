@@ -11,6 +11,7 @@
 //! deletions are in the chunk that ends their unit.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use bytes::Bytes;
 
@@ -67,6 +68,7 @@ pub(crate) struct Tail {
     /// Size of the closed units.
     closed_bytes: usize,
     closed_changes: usize,
+    last_commit: Option<Instant>,
     revision: Revision,
 }
 
@@ -128,7 +130,20 @@ impl Tail {
     /// Closes the unit.
     pub(crate) fn commit(&mut self, position: Position) {
         self.open.position = Some(position);
+        self.last_commit = Some(Instant::now());
         self.close();
+    }
+
+    /// Returns the time of the last commit if the closed units are few and small, and free no space.
+    pub(crate) fn trickle(&self) -> Option<Instant> {
+        const UNITS_MAX: usize = 200;
+        const BYTES_MAX: usize = 256 << 10;
+        let is_small = self.closed.len() <= UNITS_MAX && self.closed_bytes <= BYTES_MAX;
+        if is_small && self.closed.iter().all(|unit| unit.deletes.is_empty()) {
+            self.last_commit
+        } else {
+            None
+        }
     }
 
     /// Adds changes that are not the writer's. They join the open unit if there is one. Otherwise
