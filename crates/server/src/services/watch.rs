@@ -73,7 +73,7 @@ pub(crate) async fn watch(
 
 /// The options of a watcher.
 #[derive(Clone, Debug)]
-struct Wish {
+struct WatcherOptions {
     key: Bytes,
     range_end: Bytes,
     /// On whose behalf.
@@ -91,24 +91,24 @@ struct Session {
     call: Call,
     watches: WatchStream,
     /// Everything that happens besides. Each part is asked only when it has something to say.
-    rare: SelectAll<BoxStream<'static, Happened>>,
+    rare: SelectAll<BoxStream<'static, Input>>,
     /// Counts what was asked for: see [`RARE_TURN`].
     turn: u32,
     /// Tells of changes of auth.
     auth_changes: watch::Receiver<u64>,
-    wishes: HashMap<i64, Wish>,
+    watchers: HashMap<i64, WatcherOptions>,
     /// Responses that are made and not yet taken.
     ready: VecDeque<WatchResponse>,
     /// Long responses, which come after those.
     long: VecDeque<Answer<WatchResponse>>,
     /// Lasts from a long delivery until the next one has its own, so that no compaction passes between them.
     history: Option<Arc<Loan<Vec<Hold>>>>,
-    /// Size of the keys of the `wishes`.
+    /// Size of the keys of the `watchers`.
     key_bytes: usize,
 }
 
 /// An occurrence that a session reacts to.
-enum Happened {
+enum Input {
     Request(Result<WatchRequest, Status>),
     Delivery(Option<Delivery>),
     Progress,
@@ -138,19 +138,19 @@ impl Session {
         let auth_changes = member.auth.changes();
         let mut rare = SelectAll::new();
         // The client may still want to hear when it has nothing more to say.
-        rare.push(requests.map(Happened::Request).boxed());
+        rare.push(requests.map(Input::Request).boxed());
         let changes = wrappers::WatchStream::from_changes(auth_changes.clone());
-        rare.push(changes.map(|_| Happened::AuthChanged).boxed());
+        rare.push(changes.map(|_| Input::AuthChanged).boxed());
         let ticks = every(period + jitter(&member.store, period));
         let ticks = stream::unfold(ticks, |mut ticks| async move {
             ticks.tick().await;
-            Some((Happened::Progress, ticks))
+            Some((Input::Progress, ticks))
         });
         rare.push(ticks.boxed());
         let ties = wrappers::WatchStream::from_changes(member.tie.is_on.subscribe());
-        rare.push(ties.map(|_| Happened::Tie).boxed());
+        rare.push(ties.map(|_| Input::Tie).boxed());
         if let Some(leader) = LeaderCheck::wanted(&call) {
-            let lost = leader.lost().map(|()| Happened::LeaderLost);
+            let lost = leader.lost().map(|()| Input::LeaderLost);
             rare.push(stream::once(lost).boxed());
         }
         Session {
@@ -158,7 +158,7 @@ impl Session {
             rare,
             turn: 0,
             auth_changes,
-            wishes: HashMap::new(),
+            watchers: HashMap::new(),
             ready: VecDeque::new(),
             long: VecDeque::new(),
             history: None,
@@ -176,31 +176,31 @@ impl Session {
             if let Some(response) = self.long.pop_front() {
                 return Poll::Ready(Ok(Step::Response(response)));
             }
-            let Poll::Ready(happened) = self.poll_happens(context) else {
+            let Poll::Ready(input) = self.poll_input(context) else {
                 self.history = None;
                 return Poll::Pending;
             };
-            let work = match happened {
-                Happened::Delivery(Some(delivery)) => {
+            let work = match input {
+                Input::Delivery(Some(delivery)) => {
                     self.check_deliverable()?;
                     self.delivery(delivery)
                 }
-                Happened::Delivery(None) => {
+                Input::Delivery(None) => {
                     return Poll::Ready(Err(WireError::ServerStopped.into()));
                 }
-                Happened::Request(Ok(request)) => Some(Work::Request(request)),
-                Happened::Request(Err(status)) if status.code() == Code::Cancelled => {
+                Input::Request(Ok(request)) => Some(Work::Request(request)),
+                Input::Request(Err(status)) if status.code() == Code::Cancelled => {
                     return Poll::Ready(Err(WireError::WatchCanceled.into()));
                 }
-                Happened::Request(Err(status)) => return Poll::Ready(Err(status)),
-                Happened::LeaderLost => return Poll::Ready(Err(WireError::NoLeader.into())),
-                Happened::Tie => return Poll::Ready(Err(WireError::CorruptCluster.into())),
-                Happened::AuthChanged => {
+                Input::Request(Err(status)) => return Poll::Ready(Err(status)),
+                Input::LeaderLost => return Poll::Ready(Err(WireError::NoLeader.into())),
+                Input::Tie => return Poll::Ready(Err(WireError::CorruptCluster.into())),
+                Input::AuthChanged => {
                     self.for_all_watchers(Session::check_permissions)?;
                     None
                 }
-                Happened::Progress => {
-                    self.for_all_watchers(Session::tell_progress);
+                Input::Progress => {
+                    self.for_all_watchers(Session::request_due_progress);
                     None
                 }
             };
@@ -213,18 +213,18 @@ impl Session {
     /// Returns the next occurrence. Deliveries of events come first, because nearly all occurrences
     /// are deliveries. Once in [`RARE_TURN`] polls the others come first, so that they are not
     /// starved.
-    fn poll_happens(&mut self, context: &mut Context<'_>) -> Poll<Happened> {
+    fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<Input> {
         self.turn = self.turn.wrapping_add(1);
         if self.turn.is_multiple_of(RARE_TURN)
-            && let Poll::Ready(Some(happened)) = self.rare.poll_next_unpin(context)
+            && let Poll::Ready(Some(input)) = self.rare.poll_next_unpin(context)
         {
-            return Poll::Ready(happened);
+            return Poll::Ready(input);
         }
         if let Poll::Ready(delivery) = self.watches.poll_next(context) {
-            return Poll::Ready(Happened::Delivery(delivery));
+            return Poll::Ready(Input::Delivery(delivery));
         }
         match self.rare.poll_next_unpin(context) {
-            Poll::Ready(Some(happened)) => Poll::Ready(happened),
+            Poll::Ready(Some(input)) => Poll::Ready(input),
             Poll::Ready(None) | Poll::Pending => Poll::Pending,
         }
     }
@@ -327,7 +327,7 @@ impl Session {
         }
         match self.watches.watch(options) {
             Ok(made) => {
-                let wish = Wish {
+                let watcher = WatcherOptions {
                     key: request.key,
                     range_end: request.range_end,
                     held,
@@ -335,7 +335,7 @@ impl Session {
                     fragment: request.fragment,
                     progress: request.progress_notify.then_some(true),
                 };
-                self.wishes.insert(made.id, wish);
+                self.watchers.insert(made.id, watcher);
                 self.key_bytes = key_bytes;
                 Ok(WatchResponse {
                     watch_id: made.id,
@@ -349,14 +349,14 @@ impl Session {
 
     /// Removes the options of a watcher.
     fn forget(&mut self, id: i64) {
-        if let Some(wish) = self.wishes.remove(&id) {
-            self.key_bytes -= wish.key.len() + wish.range_end.len();
+        if let Some(watcher) = self.watchers.remove(&id) {
+            self.key_bytes -= watcher.key.len() + watcher.range_end.len();
         }
     }
 
     /// Runs `work`, which visits all watchers. Lets other tasks run if they are many.
     fn for_all_watchers<T>(&mut self, work: fn(&mut Session) -> T) -> T {
-        if self.wishes.len() <= limits::INLINE_RANGE_KEYS {
+        if self.watchers.len() <= limits::INLINE_RANGE_KEYS {
             work(self)
         } else {
             kvd_raft::let_others_run(|| work(self))
@@ -369,15 +369,15 @@ impl Session {
     fn check_permissions(&mut self) -> Result<(), Status> {
         let auth = &self.call.member.auth;
         let mut forbidden = None;
-        for wish in self.wishes.values() {
-            let Err(refusal) = wish.held.check(auth, &wish.key, &wish.range_end) else {
+        for watcher in self.watchers.values() {
+            let Err(refusal) = watcher.held.check(auth, &watcher.key, &watcher.range_end) else {
                 continue;
             };
-            if let Some(mut line) = self.call.audit(|| About::of_key("watch", &wish.key)) {
-                line.called_by(wish.held.user());
+            if let Some(mut line) = self.call.audit(|| About::of_key("watch", &watcher.key)) {
+                line.called_by(watcher.held.user());
                 line.answered(refusal.code());
             }
-            forbidden = Some((&wish.held, refusal));
+            forbidden = Some((&watcher.held, refusal));
         }
         match forbidden {
             Some((held, refusal)) => Err(interrupt(&self.call, held, refusal)),
@@ -441,12 +441,12 @@ impl Session {
     }
 
     /// Has every watcher that wants it told how far it is, unless it had events in this period.
-    fn tell_progress(&mut self) {
-        for (id, wish) in &mut self.wishes {
-            if wish.progress == Some(true) {
+    fn request_due_progress(&mut self) {
+        for (id, watcher) in &mut self.watchers {
+            if watcher.progress == Some(true) {
                 self.watches.request_progress(*id);
             }
-            wish.progress = wish.progress.map(|_| true);
+            watcher.progress = watcher.progress.map(|_| true);
         }
     }
 
@@ -467,7 +467,7 @@ impl Drop for Session {
     fn drop(&mut self) {
         self.for_all_watchers(|session| {
             session.watches.cancel_all();
-            session.wishes.clear();
+            session.watchers.clear();
         });
     }
 }

@@ -50,13 +50,13 @@ impl Session {
     }
 
     fn send_short(&mut self, batch: &EventBatch) -> Result<(), Obstacle> {
-        let Some(wish) = self.wishes.get_mut(&batch.id) else {
+        let Some(watcher) = self.watchers.get_mut(&batch.id) else {
             return Ok(());
         };
-        wish.progress = wish.progress.map(|_| false);
-        let prev_kv = wish.prev_kv;
+        watcher.progress = watcher.progress.map(|_| false);
+        let prev_kv = watcher.prev_kv;
         let mut room = limits::SHORT_ANSWER_BYTES;
-        if wish.fragment {
+        if watcher.fragment {
             // Leaves room for the other fields.
             room = room.min(self.message_max() / 2);
         }
@@ -123,7 +123,9 @@ impl Session {
         self.history = Some(Arc::new(self.call.lender().watch_history(hold)));
         let mut events = batch.events.to_vec();
         events.extend(self.watches.peek_events(LOOK_AHEAD, |id| {
-            self.wishes.get(&id).is_some_and(|wish| wish.prev_kv)
+            self.watchers
+                .get(&id)
+                .is_some_and(|watcher| watcher.prev_kv)
         }));
         let result = read_from_disk(self.call.client(), move || {
             Ok(store.cache_previous_pairs(&events, limits::EVENTS_PIECE_BYTES)?)
@@ -139,17 +141,17 @@ impl Session {
 
     /// Queues responses that are encoded while they are sent.
     pub(super) async fn send_long(&mut self, batch: EventBatch) -> Result<(), Status> {
-        let Some(wish) = self.wishes.get(&batch.id) else {
+        let Some(watcher) = self.watchers.get(&batch.id) else {
             return Ok(());
         };
         let count = batch.events.len();
-        let client = ClientId::new(wish.held.user().as_deref(), &self.call.peer);
-        let limit = if wish.fragment {
+        let client = ClientId::new(watcher.held.user().as_deref(), &self.call.peer);
+        let limit = if watcher.fragment {
             self.message_max()
         } else {
             usize::MAX
         };
-        let long = LongEvents::new(&self.call, client, batch.events, wish.prev_kv).await?;
+        let long = LongEvents::new(&self.call, client, batch.events, watcher.prev_kv).await?;
         self.history = long.history();
         self.count(batch.id, count, || long.bytes());
         let empty = WatchResponse {
@@ -164,10 +166,10 @@ impl Session {
     /// Counts the events of a watcher, if someone wants to know the busiest clients.
     fn count(&self, id: i64, events: usize, bytes: impl FnOnce() -> u64) {
         let busiest = &self.call.member.busiest;
-        if let Some(wish) = self.wishes.get(&id).filter(|_| busiest.is_on()) {
+        if let Some(watcher) = self.watchers.get(&id).filter(|_| busiest.is_on()) {
             let address = self.call.peer.address;
             let client = Client {
-                user: wish.held.user(),
+                user: watcher.held.user(),
                 address: address.map(|it| it.ip()),
             };
             let load = Load {
@@ -175,7 +177,7 @@ impl Session {
                 bytes: bytes(),
                 ..Load::default()
             };
-            busiest.add(&client, &wish.key, load);
+            busiest.add(&client, &watcher.key, load);
         }
     }
 }
