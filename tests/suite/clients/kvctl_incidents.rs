@@ -277,7 +277,7 @@ async fn the_doctor_tells_what_a_member_that_has_not_joined_waits_for() -> Resul
     wait::until("the finding", LONG, || async {
         let (is_ok, text) = run(&half.members[0], "doctor --command-timeout=500ms")?;
         let problem =
-            "has not joined the cluster: it waits for a majority of the members\n  Start the other";
+            "has not joined the cluster: it is waiting for a majority of the members\n  Start the other";
         ensure!(!is_ok && text.contains(problem), "{text}");
         ensure!(!text.contains("deadline exceeded"), "{text}");
         Ok(())
