@@ -13,10 +13,12 @@ use kvd_api::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
     WatchRequest, request_op,
 };
+use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::{printed, shim, wait};
 use prost::Message;
 use tokio::time::timeout;
+use tonic::Streaming;
 use tonic::transport::Channel;
 
 const SOON: Duration = Duration::from_secs(30);
@@ -55,6 +57,27 @@ impl HungDisk {
 
     fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone())
+    }
+
+    /// Opens one stream with a watcher of all keys for each value of `prev_kv`.
+    async fn watch(&self, prev_kv: &[bool]) -> Result<Streaming<WatchResponse>> {
+        let requests = Vec::from_iter(prev_kv.iter().map(|&prev_kv| {
+            let create = WatchCreateRequest {
+                key: "k".into(),
+                range_end: "l".into(),
+                prev_kv,
+                ..WatchCreateRequest::default()
+            };
+            WatchRequest {
+                request_union: Some(RequestUnion::CreateRequest(create)),
+            }
+        }));
+        let mut client = WatchClient::new(self.channel.clone());
+        let mut watch = client.watch(stream::iter(requests)).await?.into_inner();
+        for _ in prev_kv {
+            ensure!(watch.message().await?.context("a response")?.created);
+        }
+        Ok(watch)
     }
 
     /// Waits until so many reads hang at once. Then it writes, reads and compacts, and ends the hang.
@@ -118,19 +141,7 @@ async fn gets_and_transactions_wait_for_the_disk_side_by_side() -> Result<()> {
 async fn cold_previous_values_delay_no_write_and_survive_a_compaction() -> Result<()> {
     for (range_end, count) in [("", 1), ("l", KEYS)] {
         let disk = HungDisk::start().await?;
-        let create = WatchCreateRequest {
-            key: "k".into(),
-            range_end: "l".into(),
-            prev_kv: true,
-            ..WatchCreateRequest::default()
-        };
-        let request_union = Some(RequestUnion::CreateRequest(create));
-        let requests = stream::iter([WatchRequest { request_union }]);
-        let mut watch = WatchClient::new(disk.channel.clone())
-            .watch(requests)
-            .await?
-            .into_inner();
-        ensure!(watch.message().await?.context("a response")?.created);
+        let mut watch = disk.watch(&[true]).await?;
         let delete = DeleteRangeRequest {
             key: "k10".into(),
             range_end: range_end.into(),
@@ -146,6 +157,22 @@ async fn cold_previous_values_delay_no_write_and_survive_a_compaction() -> Resul
         for event in events {
             ensure!(event.prev_kv.context("the previous pair")?.value == "cold value");
         }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plain_watcher_on_the_same_stream_costs_no_previous_values() -> Result<()> {
+    let disk = HungDisk::start().await?;
+    let mut watch = disk.watch(&[true, false]).await?;
+    for number in 10..15 {
+        disk.kv().put(put(format!("k{number}"))).await?;
+    }
+    disk.serve_others_while(1).await?;
+    for _ in 0..10 {
+        let response = timeout(SOON, watch.message()).await??.context("events")?;
+        let wants_previous = response.watch_id == 0;
+        ensure!(response.decode_events()?[0].prev_kv.is_some() == wants_previous);
     }
     Ok(())
 }

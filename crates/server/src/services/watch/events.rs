@@ -61,7 +61,11 @@ impl Session {
             room = room.min(self.message_max() / 2);
         }
         let events = self.encode_short(&batch.events, prev_kv, room)?;
-        self.history = None;
+        if prev_kv {
+            self.history = None;
+        } else {
+            self.release_unneeded_history();
+        }
         self.count(batch.id, events.len(), || {
             events.iter().map(|event| event.len() as u64).sum()
         });
@@ -87,7 +91,8 @@ impl Session {
             limits::INLINE_RANGE_KEYS
         };
         // Only a long delivery reads the pairs that a compaction waits to remove.
-        let needs_history = self.history.is_some()
+        let needs_history = prev_kv
+            && self.history.is_some()
             && events
                 .first()
                 .is_some_and(|event| event.mod_revision() <= store.compacted_revision());
@@ -115,6 +120,22 @@ impl Session {
         Ok(encoded)
     }
 
+    /// Returns up to `limit` queued events whose watchers want the previous pair.
+    fn queued_with_previous(&self, limit: usize) -> Vec<Arc<Event>> {
+        self.watches.peek_events(limit, |id| {
+            self.watchers
+                .get(&id)
+                .is_some_and(|watcher| watcher.prev_kv)
+        })
+    }
+
+    /// Lets compactions continue, unless a queued event needs its previous pair.
+    fn release_unneeded_history(&mut self) {
+        if self.history.is_some() && self.queued_with_previous(1).is_empty() {
+            self.history = None;
+        }
+    }
+
     /// Loads the previous pairs of `batch` and of the next events, and queues the response.
     pub(super) async fn send_cold(&mut self, batch: EventBatch) -> Result<(), Status> {
         let store = self.call.member.store.clone();
@@ -122,11 +143,7 @@ impl Session {
         let hold = store.previous_pairs(&batch.events).hold;
         self.history = Some(Arc::new(self.call.lender().watch_history(hold)));
         let mut events = batch.events.to_vec();
-        events.extend(self.watches.peek_events(LOOK_AHEAD, |id| {
-            self.watchers
-                .get(&id)
-                .is_some_and(|watcher| watcher.prev_kv)
-        }));
+        events.extend(self.queued_with_previous(LOOK_AHEAD));
         let result = read_from_disk(self.call.client(), move || {
             Ok(store.cache_previous_pairs(&events, limits::EVENTS_PIECE_BYTES)?)
         })
@@ -152,7 +169,10 @@ impl Session {
             usize::MAX
         };
         let long = LongEvents::new(&self.call, client, batch.events, watcher.prev_kv).await?;
-        self.history = long.history();
+        match long.history() {
+            Some(history) => self.history = Some(history),
+            None => self.release_unneeded_history(),
+        }
         self.count(batch.id, count, || long.bytes());
         let empty = WatchResponse {
             watch_id: batch.id,
