@@ -2,7 +2,7 @@
 //!
 //! The threads for long reads have a lower priority, because puts and small reads should not wait for them
 //! when the CPUs are busy. Short reads that miss the page cache have a separate queue, so they never wait
-//! behind a list. Clients take turns in both queues.
+//! behind a list. Clients take turns in each queue.
 
 use std::sync::{Arc, LazyLock};
 
@@ -24,6 +24,9 @@ const TURN_COST: u64 = 64 * 1024;
 
 /// Places for long reads. More at once would only take time from short requests.
 static PLACES: LazyLock<Arc<Turns>> = LazyLock::new(Turns::for_each_cpu);
+
+/// Places for decoding and compressing long messages.
+static CODEC_PLACES: LazyLock<Arc<Turns>> = LazyLock::new(Turns::for_each_cpu);
 
 /// Places for short reads that wait for the disk. The log's syncs would queue behind more of them.
 static DISK_PLACES: LazyLock<Arc<Turns>> = LazyLock::new(|| Turns::new(32));
@@ -59,6 +62,15 @@ pub async fn in_turn<T: Send + 'static>(
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     queue(&PLACES, THREADS.handle().clone(), client, bytes, read).await
+}
+
+/// Does the same for `work` on a message, which reads no file and so must not wait behind the disk.
+pub async fn transcode<T: Send + 'static>(
+    client: ClientId,
+    bytes: u64,
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    queue(&CODEC_PLACES, THREADS.handle().clone(), client, bytes, work).await
 }
 
 /// Runs a short read that has [missed the page cache](kvd_mvcc::cached_only) on a thread that may block.

@@ -18,7 +18,7 @@ use kvd_member::admission::budget::{Budget, Share, Use};
 use kvd_member::admission::loans::{Lender, Resource};
 use kvd_member::limits::SHORT_REQUEST_BYTES;
 use kvd_member::replica::context::MemberContext;
-use kvd_member::replica::off_thread::in_turn;
+use kvd_member::replica::off_thread::transcode;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
@@ -124,7 +124,7 @@ impl Reader {
             Some(packed) => packed,
             None => self.bytes(length).await?,
         };
-        let inflated = in_turn(self.client, limit as u64, move || {
+        let inflated = transcode(self.client, limit as u64, move || {
             Ok(inflate(&packed, limit))
         });
         let message = inflated

@@ -20,7 +20,7 @@ use kvd_api::unread;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::loans::Lender;
 use kvd_member::limits::SHORT_REQUEST_BYTES;
-use kvd_member::replica::off_thread::in_turn;
+use kvd_member::replica::off_thread::transcode;
 use prost::Message;
 use tonic::Status;
 
@@ -48,7 +48,7 @@ pub(super) fn frame(
 pub(super) async fn compress(client: ClientId, framed: Bytes) -> Result<Bytes, Status> {
     let length = framed.len();
     if length > SHORT_REQUEST_BYTES {
-        let compressing = in_turn(client, length as u64, move || Ok(gzip(framed)));
+        let compressing = transcode(client, length as u64, move || Ok(gzip(framed)));
         return compressing.await?;
     }
     gzip(framed)

@@ -16,7 +16,7 @@ use kvd_http2::Quick;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Share, Use};
 use kvd_member::admission::loans::Lender;
-use kvd_member::replica::off_thread::in_turn;
+use kvd_member::replica::off_thread::transcode;
 use kvd_telemetry::audit::Pending;
 use kvd_telemetry::traces::Tracer;
 use tonic::body::Body;
@@ -122,7 +122,7 @@ impl ClientPort {
         bytes: u64,
         work: Box<dyn FnOnce() + Send>,
     ) -> BoxFuture<'static, Result<(), Status>> {
-        let running = in_turn(ClientId::new(None, peer), bytes, move || {
+        let running = transcode(ClientId::new(None, peer), bytes, move || {
             work();
             Ok(())
         });

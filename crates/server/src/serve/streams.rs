@@ -14,7 +14,7 @@ use kvd_api::error::{deadline_exceeded, undecodable};
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::PAGE_MAX;
 use kvd_member::limits;
-use kvd_member::replica::off_thread::in_turn;
+use kvd_member::replica::off_thread::transcode;
 use kvd_state::auth::Rule;
 use kvd_telemetry::audit::{About, Describe};
 use kvd_telemetry::metrics::Method;
@@ -193,7 +193,7 @@ impl Opening {
                     if length <= limits::SHORT_REQUEST_BYTES {
                         decode()
                     } else {
-                        Box::pin(in_turn(client, length as u64, move || Ok(decode()))).await?
+                        Box::pin(transcode(client, length as u64, move || Ok(decode()))).await?
                     }
                 }
             })

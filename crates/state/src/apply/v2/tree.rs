@@ -101,11 +101,11 @@ pub(super) fn ancestors(path: &Bytes) -> impl Iterator<Item = Bytes> {
 pub fn existed(store: &Store, path: &Bytes, revision: i64) -> Result<bool, Error> {
     let options = RangeOptions {
         revision,
-        keys_only: true,
+        count_only: true,
         ..RangeOptions::default()
     };
     let result = store.range(&keys::node_key(path), &[], &options)?;
-    Ok(!result.kvs.is_empty())
+    Ok(result.count > 0)
 }
 
 /// Returns true if a directory has no nodes, not even hidden ones.
