@@ -71,18 +71,11 @@ pub struct RangeResult {
 
 /// The source of a range's records.
 pub(crate) trait Fetch {
-    /// Returns the record of a revision, or `None` if it is compacted.
-    fn one(&self, revision: Revision) -> Result<Option<Bytes>>;
-
-    /// Returns the records of `revisions`, in the same order.
+    /// Returns the records of `revisions`, in the same order, with `None` for a compacted one.
     fn all(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>>;
 }
 
 impl Fetch for Records {
-    fn one(&self, revision: Revision) -> Result<Option<Bytes>> {
-        self.get(revision)
-    }
-
     fn all(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>> {
         if revisions.len() > CACHED_MAX {
             return self.get_all(revisions);
@@ -274,18 +267,18 @@ fn keys_only(
     let buffer = buffer.freeze();
     let mut kvs = Vec::with_capacity(ends.len());
     let mut start = 0;
-    for (end, unknown) in ends {
+    // The index has only the current lease of each key. Older ones are in the records.
+    let older: Vec<Revision> = ends.iter().filter_map(|(_, revision)| *revision).collect();
+    let mut leases = match leases_at(&older, records)? {
+        Ok(leases) => leases.into_iter(),
+        Err(compacted) => return Ok(Err(compacted)),
+    };
+    for (end, older_revision) in ends {
         let mut kv = buffer.slice(start..end);
         start = end;
-        if let Some(revision) = unknown {
-            let Some(record) = records.one(revision)? else {
-                return Ok(Err(revision));
-            };
-            let record = KeyValue::decode(record).map_err(|error| {
-                Error::corrupt(format!("the record of {revision}"), error.to_string())
-            })?;
+        if let Some(lease) = older_revision.and_then(|_| leases.next()) {
             let mut whole = BytesMut::from(kv);
-            encode_lease(record.lease, &mut whole);
+            encode_lease(lease, &mut whole);
             kv = whole.freeze();
         }
         kvs.push(kv);
@@ -295,6 +288,25 @@ fn keys_only(
         count,
         revision: current,
     }))
+}
+
+/// Returns the leases of the pairs that were put at `revisions`.
+fn leases_at(revisions: &[Revision], records: &impl Fetch) -> Result<Attempt<Vec<i64>>> {
+    /// Number of overlapping reads. Their values are in memory together.
+    const BATCH: usize = 8;
+    let mut leases = Vec::with_capacity(revisions.len());
+    for batch in revisions.chunks(BATCH) {
+        for (record, revision) in records.all(batch)?.into_iter().zip(batch) {
+            let Some(record) = record else {
+                return Ok(Err(*revision));
+            };
+            let pair = KeyValue::decode(record).map_err(|error| {
+                Error::corrupt(format!("the record of {revision}"), error.to_string())
+            })?;
+            leases.push(pair.lease);
+        }
+    }
+    Ok(Ok(leases))
 }
 
 /// Writes a `KeyValue` without value and lease.

@@ -457,10 +457,6 @@ impl WriteTxn<'_> {
 }
 
 impl Fetch for WriteTxn<'_> {
-    fn one(&self, revision: Revision) -> Result<Option<Bytes>> {
-        self.fetch(revision)
-    }
-
     fn all(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>> {
         let mut records = self.writer.store.parts.records.all(revisions)?;
         for (record, revision) in records.iter_mut().zip(revisions) {
