@@ -97,7 +97,7 @@ async fn round(run: &mut Run, number: usize, recovery: Recovery) -> Result<usize
         net.set((places[from], places[to]), cut);
         for _ in 0..PUTS {
             let key = Bytes::from(format!("once/{number}/{}", puts.len()));
-            puts.push((key.clone(), put(channel.clone(), key)));
+            puts.push((key.clone(), put(channel.clone(), key, 0)));
             sleep(Duration::from_millis(run.random.random_range(1..30))).await;
         }
     }
@@ -141,20 +141,22 @@ async fn round(run: &mut Run, number: usize, recovery: Recovery) -> Result<usize
 /// Writes enough `entries` for a snapshot, and goes on writing until the logs are purged.
 async fn purge_logs(channel: Channel, entries: u64) -> Result<()> {
     let end = Instant::now() + PURGE;
-    let write = || put(channel.clone(), Bytes::from_static(b"filler"));
+    let key = Bytes::from_static(b"filler");
     for _ in 0..entries {
-        write().await??;
+        put(channel.clone(), key.clone(), 0).await??;
     }
     while Instant::now() < end {
-        write().await??;
+        // A trickle of small values would be flushed only every ten seconds.
+        put(channel.clone(), key.clone(), 100 << 10).await??;
         sleep(TICK).await;
     }
     Ok(())
 }
 
-fn put(channel: Channel, key: Bytes) -> JoinHandle<Result<()>> {
+fn put(channel: Channel, key: Bytes, value_bytes: usize) -> JoinHandle<Result<()>> {
     let request = PutRequest {
         key,
+        value: vec![0; value_bytes].into(),
         ..PutRequest::default()
     };
     tokio::spawn(async move {
