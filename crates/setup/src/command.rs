@@ -103,7 +103,10 @@ fn note_ignored(file: &mut Assignments, command_line: &Assignments, environment:
         .written()
         .map(|name| (format!("--{name}"), name));
     for (ignored, name) in flags.chain(env::given(environment)) {
-        if !matches!(name, "config-file" | "config") {
+        if matches!(name, "restore-from" | "follow") && file.get(name).is_empty() {
+            // Without these, the member would serve an empty store in place of the expected data.
+            file.note_misspelled(&ignored, &format!("{name} in the config file"));
+        } else if !matches!(name, "config-file" | "config") {
             file.note(move || {
                 warn!("{ignored} is ignored because a config file is given: set it in that file");
             });

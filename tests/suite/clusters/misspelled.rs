@@ -126,3 +126,19 @@ async fn both_kinds_of_restore_start_with_a_warning() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_refuses_a_restore_that_the_config_file_overrides() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &["--restore-from=file:///backup"])?;
+    let member = &cluster.members[0];
+    let file = cluster.folder().join("kvd.json");
+    let settings = serde_json::json!({
+        "data-dir": member.data_dir(),
+        "listen-client-urls": member.client_url(),
+        "advertise-client-urls": member.client_url(),
+        "listen-peer-urls": member.peer_url(),
+    });
+    fs::write(&file, settings.to_string())?;
+    cluster.members[0].add_arguments(&[&format!("--config-file={}", file.display())]);
+    expect_refusal(&mut cluster, "write restore-from in the config file").await
+}
