@@ -92,14 +92,13 @@ impl Holder {
     pub async fn run(mut self, goal: Arc<Goal>) -> Result<EndedLeases> {
         let mut ended = EndedLeases::default();
         for turn in 0.. {
+            if goal.is_over() {
+                break;
+            }
+            // Each attempt has its own key: a put that timed out may attach its key to the older lease later.
             let key = Bytes::from(format!("lease/{}/{turn}", self.number));
-            let held = loop {
-                if goal.is_over() {
-                    return Ok(ended);
-                }
-                if let Some(held) = self.grant(&key).await {
-                    break held;
-                }
+            let Some(held) = self.grant(&key).await else {
+                continue;
             };
             let renewals = self.random.random_range(0..3);
             let held = self.renew(held, renewals).await;
