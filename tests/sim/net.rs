@@ -151,12 +151,14 @@ enum Packet {
 
 impl Stream {
     fn send(&self, net: &Net, packet: Packet) {
+        // Reading the clock may switch threads, and a member that is then killed must not hold a lock.
+        let now = Instant::now();
         let mut flow = lock(&self.flow);
         let last = flow.packets.back().map(|(at, _)| *at);
         let at = match last {
             Some(None) => None,
-            Some(Some(last)) => net.arrival(self.pair).map(|at| at.max(last)),
-            None => net.arrival(self.pair),
+            Some(Some(last)) => net.arrival(self.pair, now).map(|at| at.max(last)),
+            None => net.arrival(self.pair, now),
         };
         if let Packet::Data(data) = &packet {
             flow.bytes += data.len();
@@ -183,8 +185,8 @@ impl Stream {
     }
 
     fn read(&self, context: &Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let mut flow = lock(&self.flow);
         let now = Instant::now();
+        let mut flow = lock(&self.flow);
         let mut took = false;
         while buffer.remaining() > 0 && !flow.broken {
             let Some((Some(at), packet)) = flow.packets.front_mut() else {
@@ -409,6 +411,7 @@ impl Net {
 
     /// Changes the link of one direction. The end of a cut delivers the packets that it held up.
     pub fn set(&self, pair: (Place, Place), link: Link) {
+        let now = Instant::now();
         let mut state = lock(&self.state);
         let before = state.links.insert(pair, link);
         let Some(since) = before.and_then(|before| before.cut) else {
@@ -417,7 +420,6 @@ impl Net {
         if link.cut.is_some() {
             return;
         }
-        let now = Instant::now();
         let longest = (now - since).clamp(RETRANSMISSION, RETRANSMISSION_MAX);
         state.streams.retain(|stream| stream.strong_count() > 0);
         let held: Vec<(Arc<Stream>, Instant)> = state
@@ -442,13 +444,13 @@ impl Net {
     }
 
     /// Returns the time at which a packet sent now arrives, or `None` while the direction is cut.
-    fn arrival(&self, pair: (Place, Place)) -> Option<Instant> {
+    fn arrival(&self, pair: (Place, Place), now: Instant) -> Option<Instant> {
         let mut state = lock(&self.state);
         let link = state.links.get(&pair).copied().unwrap_or_default();
         if link.cut.is_some() {
             return None;
         }
-        let mut at = Instant::now() + link.latency + link.jitter.mul_f64(state.random.random());
+        let mut at = now + link.latency + link.jitter.mul_f64(state.random.random());
         let mut again = RETRANSMISSION.max(2 * link.latency);
         while state.random.random_bool(link.loss) {
             at += again;
@@ -466,8 +468,8 @@ impl Net {
         card: Arc<Card>,
     ) -> io::Result<Socket> {
         let begun = Instant::now();
-        let there = self.arrival((from, to));
-        let back = self.arrival((to, from));
+        let there = self.arrival((from, to), begun);
+        let back = self.arrival((to, from), begun);
         let link = lock(&self.state).links.get(&(from, to)).copied();
         let is_dropped = link.is_some_and(|link| link.drops_dials);
         let taken = match (there, back) {
