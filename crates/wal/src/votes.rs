@@ -91,7 +91,7 @@ impl std::fmt::Display for Doubt {
     }
 }
 
-/// Whether a sync mark must survive a power cut.
+/// Specifies whether a sync mark must survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Durability {
     /// The mark may stay in the page cache.

@@ -110,7 +110,7 @@ impl Written {
 /// A segment, and the highest index of any entry ever written to it.
 type Filled = (Arc<Segment>, Option<u64>);
 
-/// Whether the log stays open after a write.
+/// Specifies whether the log stays open after a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LogState {
     /// More writes may follow.
