@@ -130,6 +130,7 @@ impl History {
     ) -> Result<Restored<T>, E> {
         let mut planner = self.planner.clone();
         let mut skipped: Vec<String> = Vec::new();
+        let mut only_keys_mismatch = true;
         loop {
             let error = match self.plan(&planner, target, runtime) {
                 Ok((plan, mut warnings)) => {
@@ -153,7 +154,16 @@ impl History {
                     }
                 }
                 Err(Error::Unreachable(reason)) => {
-                    skipped.push(reason);
+                    // The planner reports skipped segments as missing, which is untrue if a key opens them.
+                    if skipped.is_empty() || !only_keys_mismatch {
+                        skipped.push(reason);
+                    } else if let Some(ranges) =
+                        planner.with_keys(self.repository.keys()).describe_ranges()
+                    {
+                        skipped.push(format!(
+                            "Alternatively, choose one of these with --revision: {ranges}"
+                        ));
+                    }
                     return Err(Error::Unreachable(skipped.join("\n")).into());
                 }
                 Err(error) => error.into(),
@@ -163,6 +173,8 @@ impl History {
             else {
                 return Err(error);
             };
+            only_keys_mismatch &=
+                matches!(unusable, Error::WrongKey { .. } | Error::Unencrypted(_));
             skipped.push(unusable.to_string());
             planner = planner.without([id]);
         }

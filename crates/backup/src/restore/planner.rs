@@ -292,16 +292,21 @@ impl Planner {
         }
     }
 
-    fn unreachable(&self, revision: Option<i64>, newest: i64) -> Error {
+    /// Lists the [`Planner::record_ranges`] for an error message. Returns `None` if there are none.
+    pub(crate) fn describe_ranges(&self) -> Option<String> {
         let ranges = self.record_ranges().into_iter();
         let ranges: Vec<String> = ranges
             .map(|(first, last)| format!("{first} to {last}"))
             .collect();
-        if ranges.is_empty() {
+        (!ranges.is_empty()).then(|| ranges.join(", "))
+    }
+
+    fn unreachable(&self, revision: Option<i64>, newest: i64) -> Error {
+        let Some(ranges) = self.describe_ranges() else {
             return Error::Unreachable(
                 "there is no usable full backup, so nothing can be restored".to_owned(),
             );
-        }
+        };
         let reason = if revision > Some(newest) {
             "the backup ends before it"
         } else {
@@ -312,8 +317,7 @@ impl Planner {
             None => format!("the newest state, revision {newest}, cannot be restored"),
         };
         Error::Unreachable(format!(
-            "{what}: {reason}. Choose one of these with --revision: {}",
-            ranges.join(", ")
+            "{what}: {reason}. Choose one of these with --revision: {ranges}"
         ))
     }
 

@@ -207,6 +207,10 @@ async fn an_encrypted_backup_needs_its_key() -> Result<()> {
     for point in [&[][..], &["--backup-key-file", &other]] {
         let error = refused(&url, point, &dir, &[])?;
         ensure!(error.contains("--backup-key-file"), "{error}");
+        ensure!(
+            !error.contains("be restored") && !error.contains("--revision"),
+            "{error}"
+        );
     }
     restore(&url, &["--backup-key-file", &key], &dir, &[])?;
     ensure!(read(&dir, "a")?.1.as_deref() == Some("visible"));

@@ -48,6 +48,10 @@ async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_comp
     let first = format!("--revision={}", revisions[0]);
     let error = refused(URL, &[&first, &file("c")?], &dir, &variables)?;
     ensure!(error.contains("is encrypted with the key "), "{error}");
+    ensure!(
+        !error.contains("missing") && error.contains("Alternatively, choose"),
+        "{error}"
+    );
     restore(URL, &[&first, &file("c")?, &file("a")?], &dir, &variables)?;
     ensure!(read(&dir, "a")?.1.as_deref() == Some("a"));
 
