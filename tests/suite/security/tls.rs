@@ -246,7 +246,7 @@ async fn a_members_certificate_must_fit_its_address_and_name() -> Result<()> {
     );
     wait_log(
         &cluster,
-        "certificate is valid for 10.255.255.1, not 127.0.0.1",
+        "certificate is valid for 10.255.255.1, not 127.0.0.1: add the caller's address",
     )
     .await?;
     let skipping = setup

@@ -15,6 +15,10 @@ use super::live::Live;
 use super::registry::{Closing, End, Open, Registration};
 use super::san;
 
+/// Advice for a caller whose certificate does not match its address.
+const SAN_REMEDY: &str = "add the caller's address to its certificate's subjectAltName, or set \
+    --peer-skip-client-san-verification (--skip-client-san-verification for a metrics port)";
+
 /// The client of a handshake, and the rules for it.
 #[derive(Clone, Copy, Debug)]
 pub struct Client {
@@ -160,7 +164,7 @@ impl Live {
             && let Some(address) = client.from
             && let Err(error) = san::check(&certificate, address.ip()).await
         {
-            return Err(reject(&certificate, error));
+            return Err(reject(&certificate, format!("{error}: {SAN_REMEDY}")));
         }
         Ok(Accepted {
             stream,

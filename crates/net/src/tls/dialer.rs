@@ -165,7 +165,12 @@ impl PeerDialer {
             None => tasks::spawn_blocking(move || material.dialling()).await?,
         };
         let dialling = result.map_err(io::Error::other)?;
-        let stream = PlainDialer.dial_with(to, vec![plain], hints).await?;
+        let stream = PlainDialer::connect(plain, hints)
+            .await
+            .map_err(|error| match address {
+                Some(address) => named(&address.to_string(), &error),
+                None => error,
+            })?;
         let connecting = TlsConnector::from(dialling.config).connect(name.clone(), stream);
         let stream = match timeout(HANDSHAKE, connecting).await {
             Ok(Ok(stream)) => stream,

@@ -63,6 +63,13 @@ impl fmt::Debug for dyn Dialer {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PlainDialer;
 
+impl PlainDialer {
+    /// Connects to one URL. Errors omit the URL, so that a TLS dialer can report its own instead.
+    pub fn connect(url: String, hints: Hints) -> Dialing {
+        Box::pin(async move { connect(&url, &hints).await })
+    }
+}
+
 impl Dialer for PlainDialer {
     fn dial(&self, to: u64, urls: Vec<String>) -> Dialing {
         self.dial_with(to, urls, Hints::default())
