@@ -36,6 +36,7 @@ use axum::routing::any;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use kvd_api::pb::etcdserverpb::StatusRequest;
+use tokio::time::timeout;
 
 use crate::audit;
 use crate::login::{STATUS, basic_credentials};
@@ -62,6 +63,10 @@ struct Rest {
 
 impl Rest {
     async fn open_session(&self, head: Parts, transcoder: Transcoder) -> Result<Session> {
+        // The RPCs would wait indefinitely for a new cluster to form, and HTTP clients send no deadline.
+        timeout(self.member.request_timeout(), self.member.opened())
+            .await
+            .map_err(|_| Problem::not_ready())?;
         Session::open(
             head,
             transcoder,
@@ -141,11 +146,7 @@ pub(crate) fn defer_event_source(head: &Parts) -> Option<Response> {
     if !head.uri.path().starts_with(PATH) || !watch::is_event_source(head) {
         return None;
     }
-    let problem = Problem::new(
-        StatusCode::SERVICE_UNAVAILABLE,
-        "this member is not ready: try again, or see /readyz for the reason",
-    );
-    let response = watch::refuse_event_source(head, problem);
+    let response = watch::refuse_event_source(head, Problem::not_ready());
     Some(browser::protect(
         response,
         Some(HeaderValue::from_static("*")),

@@ -71,6 +71,30 @@ async fn a_member_without_a_quorum_answers_probes_then_what_needs_no_leader() ->
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_founder_without_its_peer_logs_the_cause_and_refuses_http_requests() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &["--election-timeout=500"])?;
+    let absent = Port::reserve()?;
+    let url = format!("https://127.0.0.1:{}", absent.number());
+    let founders = format!("{},absent={url}", cluster.initial_cluster());
+    cluster.members[0].start(&founders)?;
+    let member = &cluster.members[0];
+    wait::until("the refusal and its cause", SOON, || async {
+        let reply = http::get(&member.client_address(), "/v1/kv/a")?;
+        ensure!(
+            reply.status == 503 && reply.body.contains("see /readyz"),
+            "{reply:?}"
+        );
+        let log = member.log();
+        ensure!(
+            log.contains(&format!("cannot connect: {url}: Connection refused")),
+            "{log}"
+        );
+        Ok(())
+    })
+    .await
+}
+
 /// Returns the arguments of a single member on two ports.
 fn alone(client: &Port, peer: &Port) -> Vec<String> {
     let client = format!("http://127.0.0.1:{}", client.number());

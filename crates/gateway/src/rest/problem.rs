@@ -37,6 +37,13 @@ impl Problem {
         Problem::new(StatusCode::BAD_REQUEST, message)
     }
 
+    pub(super) fn not_ready() -> Problem {
+        Problem::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "this member is not ready: try again, or see /readyz for the reason",
+        )
+    }
+
     pub(super) fn no_such_key() -> Problem {
         Problem::new(
             StatusCode::NOT_FOUND,
