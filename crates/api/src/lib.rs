@@ -40,7 +40,7 @@ pub const ETCD_VERSION: &str = "3.7.4";
 /// | 4 | nothing: it marks a finalized upgrade from 0.2.0 |
 pub const PROTOCOL_LEVEL: u32 = 4;
 
-/// The highest protocol level of the release before. A cluster passes it only when its upgrade is finalized.
+/// The protocol level before [`PROTOCOL_LEVEL`] was last raised. A cluster exceeds it only by finalizing.
 pub const ROLLBACK_LEVEL: u32 = 3;
 
 /// The serialised descriptors of every public service, for reflection and the JSON gateway.

@@ -129,7 +129,7 @@ async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_si
 #[ignore = "needs KVD_RELEASED"]
 async fn a_member_of_the_last_release_keeps_the_lock() -> Result<()> {
     let (mut source, mut copy) = with_users(None).await?;
-    // Only a cluster that the last release has founded can return to it.
+    // The last release founds the cluster, so that it supports the protocol level.
     copy.members[0].kill()?;
     std::fs::remove_dir_all(copy.members[0].data_dir())?;
     copy.members[0].set_program(Some(&programs::released()?.join("kvd")));

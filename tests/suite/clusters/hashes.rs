@@ -44,12 +44,12 @@ async fn the_hash_has_no_compacted_record_before_the_flush() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_RELEASED"]
-async fn a_leader_raises_no_alarm_about_a_released_member_without_keys() -> Result<()> {
+#[ignore = "needs KVD_OLDER"]
+async fn a_leader_raises_no_alarm_about_an_older_member_without_keys() -> Result<()> {
     let mut cluster = Cluster::prepare(3, &["--election-timeout=5000"])?;
-    // A released leader also compares its hash with its own earlier one, which no peer can prevent.
+    // An older leader also compares its hash with its own earlier one, which no peer can prevent.
     cluster.members[0].add_arguments(&["--corrupt-check-time=10ms"]);
-    cluster.members[2].set_program(Some(&programs::released()?.join("kvd")));
+    cluster.members[2].set_program(Some(&programs::older()?.join("kvd")));
     cluster.start_all().await?;
     cluster.move_leader(0).await?;
     let leader = &cluster.members[0];
@@ -68,11 +68,11 @@ async fn a_leader_raises_no_alarm_about_a_released_member_without_keys() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_RELEASED"]
-async fn a_released_leader_gets_a_hash_only_while_there_are_keys() -> Result<()> {
+#[ignore = "needs KVD_OLDER"]
+async fn an_older_leader_gets_a_hash_only_while_there_are_keys() -> Result<()> {
     let mut cluster = Cluster::prepare(2, &["--election-timeout=5000"])?;
     cluster.members[1].add_arguments(&["--corrupt-check-time=50ms"]);
-    cluster.members[1].set_program(Some(&programs::released()?.join("kvd")));
+    cluster.members[1].set_program(Some(&programs::older()?.join("kvd")));
     cluster.start_all().await?;
     cluster.move_leader(0).await?;
     empty_and_compact(&cluster, 1).await?;

@@ -156,7 +156,7 @@ impl Client {
         reply.await
     }
 
-    /// Finalizes the upgrade, which ends the way back to the release before.
+    /// Finalizes the upgrade, which prevents a rollback to a release with a lower protocol level.
     ///
     /// Errors: a member is not upgraded, or does not answer.
     pub async fn finalize_upgrade(&self) -> Result<UpgradeStatus> {

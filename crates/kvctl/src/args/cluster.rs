@@ -26,7 +26,7 @@ pub(crate) enum AutopilotCommand {
 pub(crate) enum UpgradeCommand {
     /// Prints whether the last kvd upgrade can be rolled back, and for how long
     Status(Ignored),
-    /// Finalizes the upgrade, after which you cannot roll back to the previous release
+    /// Finalizes the upgrade, after which you cannot roll back to a release with a lower protocol level
     Finalize(Ignored),
 }
 

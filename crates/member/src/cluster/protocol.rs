@@ -1,7 +1,7 @@
 //! Raises the cluster's protocol level, if all members support it: at its founding, when a command needs it,
 //! and to finalize an upgrade.
 //!
-//! An upgrade is *finalized* when the cluster has the newest level, which the release before refuses. Each
+//! An upgrade is *finalized* when the cluster has the newest level, which releases below it refuse. Each
 //! member counts the wait from its own start. So the wait needs no stored time, and begins again after a
 //! rollback.
 
@@ -183,7 +183,7 @@ async fn raise(member: &MemberContext, standings: &[Standing], level: u32) -> Re
     if apply::protocol_level(&member.store) >= level {
         tracing::info!(
             level,
-            "raised the protocol level; older versions of kvd can no longer join"
+            "raised the protocol level; kvd releases with a lower level can no longer join"
         );
     }
     Ok(())

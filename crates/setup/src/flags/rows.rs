@@ -387,8 +387,8 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Own, "auto-disarm-nospace", Bool, "true", Works,
         "Automatically clear this member's NOSPACE alarm once there is enough space again."),
     row(Own, "auto-finalize-upgrade-after", Duration, "24h", Works,
-        "Finalize an upgrade this long after the last member has started. A finalized upgrade cannot \
-         be rolled back. If any member sets 0, the cluster waits for kvctl upgrade finalize."),
+        "Finalize an upgrade this long after the last member has started. Finalizing prevents a rollback \
+         to a lower protocol level. If any member sets 0, the cluster waits for kvctl upgrade finalize."),
     row(Own, "memory-limit", Size, "0", Works,
         "Memory usage (in bytes) above which large requests and responses are delayed, and then fail \
          with 'too many requests' (0 means 80% of the container's or machine's memory). The NOSPACE \

@@ -16,6 +16,8 @@ fn backups_of_every_release_restore() -> Result<()> {
         ("6ceb49b", "encrypted", 214_053_596),
         ("c068d1a", "plain", 3_164_953_831),
         ("c068d1a", "encrypted", 294_779_145),
+        ("75f6d79", "plain", 3_103_185_315),
+        ("75f6d79", "encrypted", 1_795_024_842),
     ] {
         let folder = tempfile::tempdir()?;
         let archive = Path::new(env!("CARGO_MANIFEST_DIR"))

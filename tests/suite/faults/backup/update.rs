@@ -1,4 +1,5 @@
 //! A cluster of an earlier version (`KVD_RELEASED`) gets a rolling upgrade, with an old or a new backup.
+//! Only an upgrade from a lower protocol level (`KVD_OLDER`) has to be finalized.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,6 +11,8 @@ use kvd_tests::{programs, wait};
 use serde_json::json;
 
 use super::{SOON, kvctl, open, restore, wait_fresh};
+
+const FINALIZED: &str = "finalized: only releases that support protocol level 4";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
@@ -106,15 +109,12 @@ async fn wait_upgrade_status(cluster: &Cluster, text: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
-async fn an_upgrade_can_be_rolled_back_until_it_is_finalized() -> Result<()> {
+async fn an_upgrade_within_one_protocol_level_can_always_be_rolled_back() -> Result<()> {
     let old = programs::released()?.join("kvd");
     let destination = tempfile::tempdir()?;
     let to = format!("--backup-to=file://{}", destination.path().display());
     let mut cluster =
         Cluster::start_program(Some(&old), 3, &[&to, "--backup-interval=200ms"]).await?;
-    restart_with(&mut cluster, 0, None).await?;
-    wait_upgrade_status(&cluster, "supports level 3").await?;
-    ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"]).is_err());
     for program in [None, Some(&*old), None] {
         for index in 0..3 {
             restart_with(&mut cluster, index, program).await?;
@@ -123,17 +123,34 @@ async fn an_upgrade_can_be_rolled_back_until_it_is_finalized() -> Result<()> {
         wait_fresh(&cluster.members[0]).await?;
         kvctl(&cluster.members[0], &["backup", "verify"])?;
     }
+    wait_upgrade_status(&cluster, FINALIZED).await?;
+    ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"])?.starts_with(FINALIZED));
+    restart_with(&mut cluster, 0, Some(&old)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_OLDER"]
+async fn an_operator_can_finalize_once_all_members_are_upgraded() -> Result<()> {
+    let old = programs::older()?.join("kvd");
+    let mut cluster = Cluster::start_program(Some(&old), 3, &[]).await?;
+    restart_with(&mut cluster, 0, None).await?;
+    wait_upgrade_status(&cluster, "supports level 0").await?;
+    ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"]).is_err());
+    for index in 1..3 {
+        restart_with(&mut cluster, index, None).await?;
+    }
+    wait_upgrade_status(&cluster, "All members are upgraded").await?;
+    // A quota raises the level, but must not finalize the upgrade.
+    kvctl(&cluster.members[0], &["quota", "set", "a/", "--keys=5"])?;
     wait_upgrade_status(&cluster, "or wait 23h").await?;
-    ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"])?.starts_with("finalized"));
-    ensure!(restart_with(&mut cluster, 0, Some(&old)).await.is_err());
-    ensure!(cluster.members[0].log().contains("uses protocol level 4"));
+    ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"])?.starts_with(FINALIZED));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_RELEASED"]
+#[ignore = "needs KVD_OLDER"]
 async fn an_upgrade_is_finalized_by_itself_unless_a_member_forbids_it() -> Result<()> {
-    let old = programs::released()?.join("kvd");
+    let old = programs::older()?.join("kvd");
     let mut cluster = Cluster::start_program(Some(&old), 3, &[]).await?;
     for (index, wait) in ["0", "1ms", "1ms"].into_iter().enumerate() {
         cluster.members[index].add_arguments(&["--auto-finalize-upgrade-after", wait]);
@@ -143,13 +160,13 @@ async fn an_upgrade_is_finalized_by_itself_unless_a_member_forbids_it() -> Resul
     wait_upgrade_status(&cluster, "--auto-finalize-upgrade-after=0").await?;
     cluster.members[0].add_arguments(&["--auto-finalize-upgrade-after=1s"]);
     restart_with(&mut cluster, 0, None).await?;
-    wait_upgrade_status(&cluster, "the release before cannot run").await
+    wait_upgrade_status(&cluster, FINALIZED).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_RELEASED"]
+#[ignore = "needs KVD_OLDER"]
 async fn a_founder_that_starts_empty_during_an_upgrade_does_not_finalize_it() -> Result<()> {
-    let old = programs::released()?.join("kvd");
+    let old = programs::older()?.join("kvd");
     let mut cluster = Cluster::prepare(3, &[])?;
     let founders = cluster.initial_cluster().to_owned();
     for member in &mut cluster.members[..2] {

@@ -51,17 +51,17 @@ async fn a_replaced_key_survives_a_compaction_and_a_restart() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_RELEASED"]
-async fn released_members_that_lose_the_key_outvote_nobody_and_get_it_with_their_upgrade()
--> Result<()> {
+#[ignore = "needs KVD_OLDER"]
+async fn older_members_that_lose_the_key_outvote_nobody_and_get_it_with_their_upgrade() -> Result<()>
+{
     const CHECKED: &str = "finished peer corruption check";
     let mut cluster = Cluster::prepare(3, &["--election-timeout=3000"])?;
     for member in &mut cluster.members[..2] {
-        member.set_program(Some(&programs::released()?.join("kvd")));
+        member.set_program(Some(&programs::older()?.join("kvd")));
     }
     cluster.start_all().await?;
     replace_and_compact(&cluster).await?;
-    // The released members forget the key at their start.
+    // The older members forget the key at their start.
     for member in &mut cluster.members {
         member.terminate(SOON).await?;
         member.add_arguments(&["--corrupt-check-time=100ms"]);

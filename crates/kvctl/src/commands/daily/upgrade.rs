@@ -41,7 +41,10 @@ pub(crate) async fn upgrade(
 
 fn describe(status: &UpgradeStatus) -> String {
     if status.finalized {
-        return "finalized: the release before cannot run in this cluster".to_owned();
+        return format!(
+            "finalized: only releases that support protocol level {} can run in this cluster",
+            status.protocol_level
+        );
     }
     let next = match status.finalizes_in_seconds {
         Some(seconds) => format!(
