@@ -92,7 +92,7 @@ fix:
 	@if command -v typos >/dev/null; then typos --write-changes; fi
 
 # Clients that others wrote, and the quick starts of the manual.
-# Wants protoc, etcdctl (Debian: protobuf-compiler, etcd-client), jq, Go, Maven, pip and Chromium.
+# Requires protoc, etcdctl (Debian: protobuf-compiler, etcd-client), jq, Go, Maven, pip and Chromium.
 foreign:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test foreign -- --ignored $(TEST_ARGS)
@@ -154,7 +154,7 @@ elections: programs
 		KVD_ELECTIONS_SECONDS=$$(($(or $(MINUTES),60) * 60)) KVD_SEED=$(RUN_SEED) \
 		$(CARGO) test -p kvd-tests --test slow_network -- --nocapture --ignored elections::
 
-# Manifests and chart on a real Kubernetes cluster on this machine, as root. Wants containerd, runc,
+# Manifests and chart on a real Kubernetes cluster on this machine, as root. Requires containerd, runc,
 # containernetworking-plugins, iptables, conntrack, busybox-static, nginx-light, etcd-client, etcd-server, and in PATH the
 # programs of conda-forge's kubernetes-server, kubernetes-node, kubernetes-client, kubernetes-helm and coredns.
 # Then kubeadm installs two control planes on kvd.
@@ -176,7 +176,7 @@ hogs:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test clients -- --nocapture --ignored hogs::
 
-# The same scenes and random requests on kvd and on etcd 3.7: make parity ETCD=FOLDER/etcd. Wants strace.
+# The same scenes and random requests on kvd and on etcd 3.7: make parity ETCD=FOLDER/etcd. Requires strace.
 parity:
 	@test -x "$(filter %/etcd,$(abspath $(ETCD)))" || \
 		{ echo "name the program etcd of version 3.7: make parity ETCD=FOLDER/etcd"; exit 1; }
