@@ -20,7 +20,7 @@ use kvd_state::error::Result;
 use tokio::time::{Instant, sleep};
 
 use crate::Migration;
-use crate::copy::lease_copy::{LEVEL, Sample, sample};
+use crate::copy::lease_copy::{LEVEL, Sample, list_ids, sample};
 use crate::steps::{failed, source_error};
 
 /// Time between two looks at the suspects.
@@ -46,14 +46,7 @@ pub(crate) async fn wait_quiet(
     let started = Instant::now();
     // All times are seconds since the start.
     let clock = |time: Instant| (time - started).as_secs_f64();
-    let mut suspects: Vec<i64> = client
-        .leases()
-        .await
-        .map_err(source_error)?
-        .leases
-        .iter()
-        .map(|it| it.id)
-        .collect();
+    let mut suspects = list_ids(client).await?;
     // The term of each lease's first sample, and the earliest deadline that its samples prove.
     let mut deadlines: HashMap<i64, (u64, f64)> = HashMap::new();
     while !suspects.is_empty() {
@@ -114,8 +107,7 @@ pub(crate) async fn renewed_since(
     client: &Client,
     since: Instant,
 ) -> Result<Vec<Sample>> {
-    let listed = client.leases().await.map_err(source_error)?.leases;
-    let mut ids: Vec<i64> = listed.iter().map(|it| it.id).collect();
+    let mut ids = list_ids(client).await?;
     ids.retain(|id| migration.member.leases.contains(*id));
     let mut samples = sample(client, ids).await?;
     samples.retain(|it| it.answer.ttl > 0 && estimate_age(it) < since.elapsed().as_secs_f64());

@@ -44,6 +44,12 @@ pub(crate) struct Sample {
     pub(crate) answered_at: Instant,
 }
 
+/// Asks for the IDs of all leases.
+pub(crate) async fn list_ids(client: &Client) -> Result<Vec<i64>> {
+    let response = client.leases().await.map_err(source_error)?;
+    Ok(response.leases.iter().map(|lease| lease.id).collect())
+}
+
 /// Asks for the remaining times of leases.
 pub(crate) async fn sample(client: &Client, ids: Vec<i64>) -> Result<Vec<Sample>> {
     let samples = stream::iter(ids).map(|id| async move {
@@ -108,14 +114,7 @@ pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize
     let stored = stored_leases(&migration.member.store);
     // The list is local to the member. After this read it has all leases that were copied.
     divergence::confirm(migration, client).await?;
-    let listed: HashSet<i64> = client
-        .leases()
-        .await
-        .map_err(source_error)?
-        .leases
-        .iter()
-        .map(|it| it.id)
-        .collect();
+    let listed: HashSet<i64> = list_ids(client).await?.into_iter().collect();
     let known: HashSet<i64> = stored
         .iter()
         .filter(|it| it.ttl > ENDED_TTL)
