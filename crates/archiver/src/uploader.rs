@@ -187,7 +187,7 @@ impl Uploader {
             }
             self.upload_delta(&state, false).await?;
         }
-        Err(Error::Unverified(
+        Err(Error::Internal(
             "this member cannot upload its last changes".to_owned(),
         ))
     }

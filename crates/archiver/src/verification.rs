@@ -228,7 +228,7 @@ async fn compare_current(uploader: &Uploader) -> Result<Plan> {
             return Ok(plan);
         }
     }
-    Err(Error::Unverified(
+    Err(Error::Internal(
         "the backup had no state that this member could compare; try again".to_owned(),
     ))
 }

@@ -10,6 +10,9 @@ use tonic::{Code, Status};
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// An error of a member. Errors that only a start or a restore can raise are in [`StartError`].
+///
+/// A variant that contains only a message selects the gRPC code. The message is written where the error
+/// occurs, and is meant for people.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An error that etcd's clients know by its text.
@@ -24,16 +27,14 @@ pub enum Error {
     /// The proposal got no result. It may or may not be applied.
     #[error("proposal failed: {0:?}")]
     Proposal(ProposeFailure),
-    /// A snapshot file cannot be written, is damaged or cannot be restored with these options.
+    /// A snapshot file or a backup cannot be written, is damaged or cannot be restored with these options.
+    /// Code Internal. Unlike [`Error::Internal`], it makes a verification count as failed.
     #[error("{0}")]
     Backup(String),
-    /// The continuous backup cannot be verified, for a reason that says nothing about it.
-    #[error("{0}")]
-    Unverified(String),
     /// The continuous backup cannot be written or read.
     #[error(transparent)]
     Repository(#[from] kvd_backup::Error),
-    /// The cluster is not in the state that the request needs.
+    /// The cluster is not in the state that the request needs. Code FailedPrecondition.
     #[error("{0}")]
     Refused(String),
     /// A write would exceed the quota of a prefix.
@@ -44,10 +45,10 @@ pub enum Error {
         /// The limit and its usage.
         reason: String,
     },
-    /// A field of the request is wrong. The text has the remedy.
+    /// A field of the request is wrong. The text has the remedy. Code InvalidArgument.
     #[error("kvd: {0}")]
     Invalid(String),
-    /// The member cannot serve the request for a while.
+    /// The member cannot serve the request for a while. Code Unavailable.
     #[error("{0}")]
     Unavailable(&'static str),
     /// An answer that etcd gives with code Unknown.
@@ -65,7 +66,7 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// An invariant of this member does not hold.
+    /// This member has failed at its own work, or one of its invariants does not hold. Code Internal.
     #[error("{0}")]
     Internal(String),
     /// The member cannot start.
@@ -130,7 +131,6 @@ impl From<Error> for Status {
             | Error::Io { .. }
             | Error::Backup(_)
             | Error::Repository(_)
-            | Error::Unverified(_)
             | Error::Internal(_)) => return internal(other.to_string()),
         };
         wire.into()
