@@ -83,7 +83,9 @@ impl Cluster {
     /// Returns the index of the leader, if there is one.
     pub fn leader(&self) -> Option<usize> {
         let leader = self.world.ledger.leader()?;
-        self.machines.iter().position(|it| it.id() == Some(leader))
+        self.machines
+            .iter()
+            .position(|it| it.id() == Some(leader.0))
     }
 
     /// Ends the effects that `is_over` selects. Starts no member.

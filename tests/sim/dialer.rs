@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::Result;
+use kvd_base::ids::MemberId;
 use kvd_client::Client;
 use kvd_migration::SourceCluster;
 use kvd_raft::{Connection, Dialer, Dialing};
@@ -58,7 +59,7 @@ impl SimDialer {
 }
 
 impl Dialer for SimDialer {
-    fn dial(&self, _: u64, mut urls: Vec<String>) -> Dialing {
+    fn dial(&self, _: MemberId, mut urls: Vec<String>) -> Dialing {
         let connecting = self.clone().connect(urls.pop().unwrap_or_default(), 0);
         Box::pin(async move { Ok(Box::new(connecting.await?) as Box<dyn Connection>) })
     }

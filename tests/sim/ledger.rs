@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 
 use kvd_api::pb::etcdserverpb::Member;
+use kvd_base::ids::{LogIndex, MemberId, Term};
 use kvd_member::replica::context::MemberContext;
 use kvd_raft::{Role, Status};
 use kvd_state::apply;
@@ -15,15 +16,15 @@ use crate::net::{Place, lock};
 /// Leaders and committed entries of all members, and the violations of Raft among them.
 #[derive(Default)]
 pub struct Ledger {
-    leaders: Mutex<HashMap<u64, u64>>,
+    leaders: Mutex<HashMap<Term, MemberId>>,
     /// The highest applied index, and the list of members at it.
-    members: Mutex<(u64, Vec<Member>)>,
+    members: Mutex<(LogIndex, Vec<Member>)>,
     pub faults: Mutex<Vec<String>>,
     pub committed: Mutex<Committed>,
 }
 
 impl Ledger {
-    fn leads(&self, term: u64, member: u64) {
+    fn leads(&self, term: Term, member: MemberId) {
         let first = *lock(&self.leaders).entry(term).or_insert(member);
         if first != member {
             let fault = format!("term {term} has two leaders: {first:x} and {member:x}");
@@ -47,7 +48,7 @@ impl Ledger {
     }
 
     /// Returns the highest index that any member has applied.
-    pub fn applied_index(&self) -> u64 {
+    pub fn applied_index(&self) -> LogIndex {
         lock(&self.members).0
     }
 
@@ -62,7 +63,7 @@ impl Ledger {
     }
 
     /// Returns the ID of the newest leader.
-    pub fn leader(&self) -> Option<u64> {
+    pub fn leader(&self) -> Option<MemberId> {
         let leaders = lock(&self.leaders);
         leaders.iter().max().map(|(_, member)| *member)
     }

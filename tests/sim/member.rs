@@ -509,7 +509,7 @@ fn run(mut start: Start) -> Result<String> {
         }
         let server = Server::start(start.config, start.features, metrics).await?;
         let member = server.member();
-        *lock(&start.report.ids) = Some((member.cluster_id, member.member_id));
+        *lock(&start.report.ids) = Some((member.cluster_id, member.member_id.0));
         forced::record(&member.config)?;
         let peers = peer_routes(member);
         let peer_port = start.net.listen(start.number, Arc::clone(&start.card));

@@ -25,7 +25,7 @@ impl Uploader {
         let mut next_listing: Option<Instant> = None;
         loop {
             let now = Instant::now();
-            if self.member.raft.leader() != 0 {
+            if self.member.raft.leader().is_some() {
                 self.backup.status.ends.lock().clear();
                 next_listing = None;
             } else if *next_listing.get_or_insert(now) < now {

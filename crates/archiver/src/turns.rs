@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_api::standing::MemberStatus;
+use kvd_base::ids::MemberId;
 use kvd_member::cluster::members;
 use tokio::time::Instant;
 
@@ -35,44 +36,50 @@ impl Uploader {
     }
 
     /// Returns the voters whose turn is before that of this member, or `None` if it has no vote.
-    pub(crate) fn before(&self, state: &BackupState) -> Option<Vec<u64>> {
+    pub(crate) fn before(&self, state: &BackupState) -> Option<Vec<MemberId>> {
         let status = self.member.status();
         let mut order = status.voters.clone();
-        order.sort_by_key(|id| (status.leader == Some(*id), *id != state.member, *id));
+        order.sort_by_key(|id| {
+            (
+                status.leader == Some(*id),
+                *id != MemberId(state.member),
+                *id,
+            )
+        });
         let place = order.iter().position(|id| *id == self.member.member_id)?;
         order.truncate(place);
         Some(order)
     }
 
     /// Returns true if the members before this one had enough time since `since`.
-    pub(crate) fn had_their_turns(&self, before: &[u64], since: Instant) -> bool {
+    pub(crate) fn had_their_turns(&self, before: &[MemberId], since: Instant) -> bool {
         let turns = u32::try_from(before.len()).unwrap_or(u32::MAX);
         let turn = (self.settings.interval * TURN).max(TURN_MIN);
         since.elapsed() >= turn.saturating_mul(turns)
     }
 
     /// Returns true if none of these members answers and takes part in the backup.
-    pub(crate) async fn are_away(&self, members: &[u64]) -> bool {
+    pub(crate) async fn are_away(&self, members: &[MemberId]) -> bool {
         self.is_none(members, |answer| answer.backup.is_some())
             .await
     }
 
     /// Returns true if none of these members can upload the next changes.
-    pub(crate) async fn cannot_upload(&self, members: &[u64]) -> bool {
+    pub(crate) async fn cannot_upload(&self, members: &[MemberId]) -> bool {
         self.is_none(members, |answer| {
             answer.backup.is_some() && !answer.backup_is_stuck
         })
         .await
     }
 
-    async fn is_none(&self, members: &[u64], wanted: impl Fn(&MemberStatus) -> bool) -> bool {
+    async fn is_none(&self, members: &[MemberId], wanted: impl Fn(&MemberStatus) -> bool) -> bool {
         if members.is_empty() {
             return true;
         }
         let standings = members::standings(&self.member).await.unwrap_or_default();
         !standings
             .iter()
-            .filter(|standing| members.contains(&standing.member.id))
+            .filter(|standing| members.contains(&MemberId(standing.member.id)))
             .any(|standing| standing.answer.as_ref().is_ok_and(&wanted))
     }
 }

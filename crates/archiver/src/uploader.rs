@@ -15,6 +15,7 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{BackupState, SetClusterVersion};
 use kvd_backup::{Head, Repository, Segment};
 use kvd_base::clock::unix_seconds;
+use kvd_base::ids::MemberId;
 use kvd_member::cluster::members;
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::off_thread::blocking;
@@ -69,14 +70,14 @@ pub(crate) fn head(state: &BackupState) -> Head {
 }
 
 /// Returns the state after `member` has added `segment`.
-fn continued(state: &BackupState, segment: &Segment, member: u64) -> BackupState {
+fn continued(state: &BackupState, segment: &Segment, member: MemberId) -> BackupState {
     BackupState {
         link: segment.id,
         index: segment.index,
         revision: segment.revision,
         seconds: segment.seconds,
         uploaded: unix_seconds(),
-        member,
+        member: member.0,
         ..state.clone()
     }
 }
@@ -144,7 +145,9 @@ impl Uploader {
             return Ok(()); // another upload was faster
         }
         // A folder may be a disk of each member. Then the deltas would go to different ones.
-        if state.member != self.member.member_id && !self.has_history(&state.history).await? {
+        if MemberId(state.member) != self.member.member_id
+            && !self.has_history(&state.history).await?
+        {
             tracing::warn!(
                 history = state.history,
                 member = format!("{:x}", state.member),
@@ -204,7 +207,7 @@ impl Uploader {
         if !self.member.store.has_changed(state.revision, state.index) {
             return Ok(());
         }
-        if state.member != self.member.member_id
+        if MemberId(state.member) != self.member.member_id
             && !self.repository.histories().await?.contains(&state.history)
         {
             return Err(Error::Backup(format!(

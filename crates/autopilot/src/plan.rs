@@ -5,13 +5,15 @@
 
 use std::time::Duration;
 
+use kvd_base::ids::MemberId;
+
 use crate::name;
 
 /// A member, as the leader sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// Its ID.
-    pub id: u64,
+    pub id: MemberId,
     /// Its name. Empty until it has been started.
     pub name: String,
     /// Its URLs for peers.
@@ -179,7 +181,7 @@ pub struct Action {
     /// The type of change.
     pub kind: Kind,
     /// The member's ID.
-    pub id: u64,
+    pub id: MemberId,
     /// The reason.
     pub why: String,
 }
@@ -190,7 +192,7 @@ pub struct Plan {
     /// The next action, if any.
     pub next: Option<Action>,
     /// Members that are skipped, with the reason.
-    pub held: Vec<(u64, String)>,
+    pub held: Vec<(MemberId, String)>,
 }
 
 /// Decides what the leader does next.
@@ -347,7 +349,7 @@ fn learner(policy: &Policy, member: &Member) -> Option<Result<Action, String>> {
 
 /// Returns a reason to wait if another member than `id` waits for its vote. `id` itself does not
 /// count: if it died before it got its vote, it is in no quorum and may be removed.
-fn change_under_way(view: &View, id: u64) -> Option<String> {
+fn change_under_way(view: &View, id: MemberId) -> Option<String> {
     let mut others = view.members.iter().filter(|member| member.id != id);
     let joining = others.find(|member| !member.learner && !member.votes)?;
     Some(format!("{} must get its vote first", joining.called()))
@@ -406,7 +408,7 @@ fn check_removal(view: &View, member: &Member, least: usize) -> Result<(), Strin
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applicant {
     /// The ID that it would get. It is derived from its disk.
-    pub id: u64,
+    pub id: MemberId,
     /// Its name.
     pub name: String,
     /// Its URLs for peers.

@@ -1,10 +1,11 @@
-//! Helpers below gRPC and the store: files, the clock, tasks, escaping, rates, URLs and Go's formats.
+//! Helpers below gRPC and the store: IDs, files, the clock, tasks, escaping, rates, URLs and Go's formats.
 
 pub mod amounts;
 pub mod clock;
 pub mod directory;
 pub mod escape;
 pub mod go;
+pub mod ids;
 pub mod log_limit;
 pub mod secret;
 pub mod seed;

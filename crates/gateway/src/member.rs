@@ -9,6 +9,7 @@ use kvd_api::call::PeerInfo;
 use kvd_api::folders::{FolderQuery, Folders, LevelQuery};
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::standing::Standing;
+use kvd_base::ids::MemberId;
 
 use crate::audit::HttpCall;
 
@@ -90,10 +91,10 @@ pub trait Member: Send + Sync + 'static {
     fn alarms(&self) -> Vec<AlarmType>;
 
     /// This member's ID.
-    fn id(&self) -> u64;
+    fn id(&self) -> MemberId;
 
-    /// The leader's member ID, or 0 if there is no leader.
-    fn leader(&self) -> u64;
+    /// The leader's member ID, or `None` if there is no leader.
+    fn leader(&self) -> Option<MemberId>;
 
     /// Returns true if this member has no vote.
     fn is_learner(&self) -> bool;
@@ -122,7 +123,7 @@ pub trait Member: Send + Sync + 'static {
 
     /// Returns the time since another member has last answered, or `None` if it has not since this one
     /// started.
-    fn silence(&self, id: u64) -> Option<Duration>;
+    fn silence(&self, id: MemberId) -> Option<Duration>;
 
     /// Returns this member's metrics of the last hour.
     fn history(&self) -> serde_json::Value;
@@ -134,7 +135,7 @@ pub trait Member: Send + Sync + 'static {
     fn cluster_id(&self) -> u64;
 
     /// Returns true if the member with this ID was removed from the cluster.
-    fn is_removed(&self, id: u64) -> bool;
+    fn is_removed(&self, id: MemberId) -> bool;
 
     /// Counts keys by folder in a turn of the client at `peer`, confirmed by a quorum.
     fn folders(

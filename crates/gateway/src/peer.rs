@@ -10,6 +10,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use kvd_api::pb::etcdserverpb;
+use kvd_base::ids::MemberId;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -66,7 +67,7 @@ pub(crate) async fn members(
     }
     let is_own = id_in(&headers, &CLUSTER_ID).is_none_or(|id| id == member.cluster_id());
     let mut response = match id_in(&headers, &FROM_MEMBER) {
-        Some(id) if is_own && member.is_removed(id) => error::removed(),
+        Some(id) if is_own && member.is_removed(MemberId(id)) => error::removed(),
         _ => match serde_json::to_string(&infos(member.members())) {
             Ok(body) => json_page(body + "\n"),
             Err(error) => return Error::BadReply(error.to_string()).into_response(),

@@ -12,6 +12,7 @@ use kvd_api::folders::{FolderQuery, Folders, LevelQuery};
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::pb::kvdcommandpb::{V2Event, V2Reply, V2Request};
 use kvd_api::standing::Standing;
+use kvd_base::ids::{LogIndex, MemberId, Term};
 use kvd_gateway::{Check, HttpCall, Member, Probe, ProcessStats, V2, V2Watching, Versions};
 use kvd_member::admission::ClientId;
 use kvd_member::cluster::members;
@@ -94,11 +95,11 @@ impl Member for ServedMember {
             .collect()
     }
 
-    fn id(&self) -> u64 {
+    fn id(&self) -> MemberId {
         self.member.member_id
     }
 
-    fn leader(&self) -> u64 {
+    fn leader(&self) -> Option<MemberId> {
         self.member.raft.leader()
     }
 
@@ -149,7 +150,7 @@ impl Member for ServedMember {
         Box::pin(async { members::standings(&self.member).await.map_err(text) })
     }
 
-    fn silence(&self, id: u64) -> Option<Duration> {
+    fn silence(&self, id: MemberId) -> Option<Duration> {
         self.member.node.silence(id)
     }
 
@@ -165,7 +166,7 @@ impl Member for ServedMember {
         self.member.cluster_id
     }
 
-    fn is_removed(&self, id: u64) -> bool {
+    fn is_removed(&self, id: MemberId) -> bool {
         apply::is_removed(&self.member.store, id)
     }
 
@@ -389,11 +390,11 @@ impl V2 for ServedMember {
             .charge_answer(&v2_sender(peer, as_root), bytes);
     }
 
-    fn raft(&self) -> (u64, u64) {
+    fn raft(&self) -> (LogIndex, Term) {
         self.v2.raft()
     }
 
-    fn is_removed(&self, member_id: u64) -> bool {
+    fn is_removed(&self, member_id: MemberId) -> bool {
         apply::is_removed(&self.member.store, member_id)
     }
 

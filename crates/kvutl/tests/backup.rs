@@ -13,6 +13,7 @@ use std::process::{Command, Output};
 
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::LeaseRecord;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_base::seed::seed;
 use kvd_mvcc::{EngineKind, Options, Position, Store, Table, Writer};
 use kvd_raft::Member;
@@ -25,7 +26,7 @@ const OPERATIONS: u64 = 10_000;
 
 fn members() -> Vec<Member> {
     let member = |id: u64| Member {
-        id,
+        id: MemberId(id),
         name: format!("m{id}"),
         peer_urls: vec![format!("http://127.0.0.1:{}", 12_000 + id)],
         voter: true,
@@ -47,12 +48,12 @@ impl Source {
             ..Options::default()
         };
         let (store, writer) = kvd_mvcc::open(&dir.join("store"), options).unwrap();
-        let seeded = kvd_raft::seed_log(&dir.join("wal"), 9, 1, &members()).unwrap();
+        let seeded = kvd_raft::seed_log(&dir.join("wal"), 9, MemberId(1), &members()).unwrap();
         Source {
             store,
             writer,
             position: Position {
-                index: seeded.index,
+                index: seeded.index.0,
                 bytes: seeded.bytes,
             },
         }
@@ -238,7 +239,7 @@ fn ten_thousand_operations_come_back_with_the_same_hashes() {
     }
     assert_eq!(restored.leased_keys(), source.store.leased_keys());
     let place = kvd_raft::read_position(restored.applied().unwrap().bytes).unwrap();
-    assert_eq!((place.index, place.members.len()), (2, 2));
+    assert_eq!((place.index, place.members.len()), (LogIndex(2), 2));
 }
 
 /// `hashkv` comes last, because etcdutl changes the file.

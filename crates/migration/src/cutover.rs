@@ -19,6 +19,7 @@ use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{Follow, FollowCopy, FollowState, LeaseRecord};
 use kvd_api::pb::kvdpb::TakeOverRequest;
+use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use kvd_client::Client;
 use kvd_member::cluster::members;
@@ -90,7 +91,7 @@ async fn wait_for_members(migration: &Migration) -> Result<()> {
     let waits = apply::members(&migration.member.store)?
         .into_iter()
         .map(|record| {
-            members::ask_until(&migration.member, record.id, |it| {
+            members::ask_until(&migration.member, MemberId(record.id), |it| {
                 it.is_none_or(|it| !it.needs_old_cluster)
             })
         });
@@ -304,10 +305,10 @@ async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
 async fn leases(client: &Client, ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRecord>> {
     let mut records = Vec::new();
     let mut unknown = Vec::new();
-    for lease in client.leases().await.map_err(source_error)?.leases {
-        match ttls.get(&lease.id) {
-            Some(ttl) => records.push(lease_copy::record(lease.id, *ttl)),
-            None => unknown.push(lease.id),
+    for id in lease_copy::list_ids(client).await? {
+        match ttls.get(&id) {
+            Some(ttl) => records.push(lease_copy::record(id, *ttl)),
+            None => unknown.push(id),
         }
     }
     records.extend(lease_copy::records(client, unknown).await?);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvd_base::ids::MemberId;
 use kvd_base::log_limit::LogLimit;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
@@ -80,7 +81,7 @@ impl NodeContext {
     }
 
     /// Returns the member `id`, or `None` if it is not in the membership.
-    pub(crate) fn peer(&self, id: u64) -> Option<Arc<Peer>> {
+    pub(crate) fn peer(&self, id: MemberId) -> Option<Arc<Peer>> {
         let receiver = self.raft.server_metrics();
         let metrics = receiver.borrow_watched();
         let node = metrics.membership_config.membership().get_node(&id)?;
@@ -88,7 +89,7 @@ impl NodeContext {
     }
 
     /// Returns the election timeout of the member `id`, or `None` if it has not reported one.
-    pub(crate) fn election_timeout_of(&self, id: u64) -> Option<Duration> {
+    pub(crate) fn election_timeout_of(&self, id: MemberId) -> Option<Duration> {
         if id == self.options.member_id {
             return Some(self.options.election);
         }

@@ -1,5 +1,7 @@
 //! The errors of this crate.
 
+use kvd_base::ids::{LogIndex, MemberId};
+
 use crate::wal;
 
 /// Result with this crate's [`Error`].
@@ -12,7 +14,7 @@ pub enum Error {
     #[error("this member is not the leader (the leader is {leader:?})")]
     NotLeader {
         /// The leader that this member knows.
-        leader: Option<u64>,
+        leader: Option<MemberId>,
     },
     /// No leader was known until the deadline.
     #[error("the cluster has no leader")]
@@ -58,9 +60,9 @@ pub enum Error {
     )]
     StoreBehindLog {
         /// The state machine's last entry.
-        applied: Option<u64>,
+        applied: Option<LogIndex>,
         /// The last purged entry.
-        purged: u64,
+        purged: LogIndex,
     },
     /// An option, a peer URL, or the state machine's stored position cannot be used.
     #[error("{0}")]

@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::stream;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_base::tasks;
 use openraft::RaftTypeConfig;
 use openraft::entry::RaftEntry;
@@ -99,8 +100,8 @@ impl LogStore {
         if let Some(purged) =
             purged.filter(|purged| Some(purged.index) > applied.map(|id| id.index))
         {
-            let applied = applied.map(|id| id.index);
-            let purged = purged.index;
+            let applied = applied.map(|id| LogIndex(id.index));
+            let purged = LogIndex(purged.index);
             return Err(Error::StoreBehindLog { applied, purged });
         }
         let Some(applied) = applied else {
@@ -523,7 +524,7 @@ pub(crate) fn id_out(id: LogId) -> wal::LogId {
 pub(crate) fn vote_in(vote: wal::Vote) -> Vote {
     let leader_id = LeaderId {
         term: vote.term,
-        voted_for: vote.node,
+        voted_for: MemberId(vote.node),
     };
     Vote {
         leader_id,
@@ -535,7 +536,7 @@ fn vote_out(vote: &Vote) -> wal::Vote {
     let leader = vote.leader_id;
     wal::Vote {
         term: leader.term,
-        node: leader.voted_for,
+        node: leader.voted_for.0,
         committed: vote.committed,
     }
 }

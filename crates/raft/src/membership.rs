@@ -8,13 +8,15 @@ pub(crate) mod change;
 pub(crate) mod force;
 pub(crate) mod promoter;
 
+use kvd_base::ids::MemberId;
+
 use crate::adapter::type_config::{Membership, PeerNode};
 
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The member's ID, never reused.
-    pub id: u64,
+    pub id: MemberId,
     /// Its human-readable name. May be empty until the member has started.
     pub name: String,
     /// Its URLs for peers, tried in order.
@@ -59,7 +61,7 @@ pub(crate) fn next_vote_raises_quorum(membership: &Membership) -> bool {
 }
 
 /// Lists the members that were given a vote and have not caught up, ascending.
-pub(crate) fn pending(membership: &Membership) -> Vec<u64> {
+pub(crate) fn pending(membership: &Membership) -> Vec<MemberId> {
     let (_, others) = split(membership);
     others
         .into_iter()
@@ -68,8 +70,8 @@ pub(crate) fn pending(membership: &Membership) -> Vec<u64> {
 }
 
 /// Lists the IDs of voters and of learners, each ascending.
-pub(crate) fn split(membership: &Membership) -> (Vec<u64>, Vec<u64>) {
-    let voters: Vec<u64> = match membership.get_joint_config().last() {
+pub(crate) fn split(membership: &Membership) -> (Vec<MemberId>, Vec<MemberId>) {
+    let voters: Vec<MemberId> = match membership.get_joint_config().last() {
         Some(config) => config.iter().copied().collect(),
         None => Vec::new(),
     };
@@ -96,23 +98,34 @@ mod tests {
 
     #[test]
     fn a_member_with_a_vote_is_listed_as_voter_before_it_has_caught_up() {
-        let nodes = BTreeMap::from([(1, node(false)), (2, node(false)), (3, node(true))]);
-        let membership = Membership::new(vec![BTreeSet::from([1])], nodes).expect("valid");
+        let nodes = BTreeMap::from([
+            (MemberId(1), node(false)),
+            (MemberId(2), node(false)),
+            (MemberId(3), node(true)),
+        ]);
+        let membership =
+            Membership::new(vec![BTreeSet::from([MemberId(1)])], nodes).expect("valid");
         let voters: Vec<(u64, bool)> = to_members(&membership)
             .iter()
-            .map(|member| (member.id, member.voter))
+            .map(|member| (member.id.0, member.voter))
             .collect();
         assert_eq!(voters, [(1, true), (2, true), (3, false)]);
-        assert_eq!(pending(&membership), [2]);
-        assert_eq!(split(&membership), (vec![1], vec![2, 3]));
+        assert_eq!(pending(&membership), [MemberId(2)]);
+        assert_eq!(
+            split(&membership),
+            (vec![MemberId(1)], vec![MemberId(2), MemberId(3)])
+        );
     }
 
     #[test]
     fn a_leaving_voter_is_not_listed_while_voters_change() {
-        let nodes = BTreeMap::from([(1, node(false)), (2, node(false))]);
-        let configs = vec![BTreeSet::from([1, 2]), BTreeSet::from([1])];
+        let nodes = BTreeMap::from([(MemberId(1), node(false)), (MemberId(2), node(false))]);
+        let configs = vec![
+            BTreeSet::from([MemberId(1), MemberId(2)]),
+            BTreeSet::from([MemberId(1)]),
+        ];
         let membership = Membership::new(configs, nodes).expect("valid");
-        let ids: Vec<u64> = to_members(&membership).iter().map(|m| m.id).collect();
+        let ids: Vec<u64> = to_members(&membership).iter().map(|m| m.id.0).collect();
         assert_eq!(ids, [1]);
     }
 }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
+use kvd_base::ids::{LogIndex, MemberId, Term};
 use kvd_base::log_limit::LogLimit;
 use kvd_base::tasks;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -185,13 +186,14 @@ impl Node {
     ///
     /// Errors: [`Error::NoLeader`] or [`Error::Timeout`] after five seconds and two election
     /// timeouts, [`Error::Stopped`]. Source: Raft thesis, section 6.4.
-    pub async fn read_index(&self) -> Result<u64> {
-        self.parts.read_index.get(&self.parts.context).await
+    pub async fn read_index(&self) -> Result<LogIndex> {
+        let index = self.parts.read_index.get(&self.parts.context).await?;
+        Ok(LogIndex(index))
     }
 
     /// Returns the read index if this member needs no other to confirm it, because it is the only one.
-    pub fn own_read_index(&self) -> Option<u64> {
-        read_index::of_sole_voter(&self.parts.context)
+    pub fn own_read_index(&self) -> Option<LogIndex> {
+        read_index::of_sole_voter(&self.parts.context).map(LogIndex)
     }
 
     /// Subscribes to the node's status. A change of its indexes is signalled up to 128 ms later.
@@ -199,9 +201,10 @@ impl Node {
         self.parts.context.status.subscribe()
     }
 
-    /// Returns the last entry of the log, committed or not.
-    pub fn last_entry(&self) -> Option<wal::LogId> {
-        self.parts.context.log.last()
+    /// Returns the term and index of the last log entry, committed or not.
+    pub fn last_entry(&self) -> Option<(Term, LogIndex)> {
+        let last = self.parts.context.log.last()?;
+        Some((Term(last.term), LogIndex(last.index)))
     }
 
     /// Returns the status with every index up to date.
@@ -215,7 +218,7 @@ impl Node {
     ///
     /// Errors: [`Error::NotLeader`], [`Error::Membership`] if no other member can lead, and
     /// [`Error::Timeout`] after two election timeouts, or at once if `to` is down.
-    pub fn transfer_leadership(&self, to: Option<u64>) -> BoxFuture<'_, Result<u64>> {
+    pub fn transfer_leadership(&self, to: Option<MemberId>) -> BoxFuture<'_, Result<MemberId>> {
         Box::pin(transfer::transfer_leadership(&self.parts.context, to))
     }
 
@@ -231,13 +234,17 @@ impl Node {
     /// Errors: after [`Error::NotLeader`] and [`Error::Superseded`] nothing was written, so read
     /// the membership again and retry. [`Error::Membership`] means that the change is impossible.
     /// After [`Error::LeaderChanged`] and [`Error::Timeout`] the change may still take effect.
-    pub fn change<'a>(&'a self, basis: &'a Basis, change: Change) -> BoxFuture<'a, Result<u64>> {
+    pub fn change<'a>(
+        &'a self,
+        basis: &'a Basis,
+        change: Change,
+    ) -> BoxFuture<'a, Result<LogIndex>> {
         Box::pin(change::change(&self.parts.context, basis, change))
     }
 
     /// Returns a handle to a peer's port, for services of the application there. Returns `None` if
     /// `id` is not a member.
-    pub fn peer(&self, id: u64) -> Option<PeerHandle> {
+    pub fn peer(&self, id: MemberId) -> Option<PeerHandle> {
         self.parts.context.peer(id).map(PeerHandle::new)
     }
 
@@ -260,12 +267,12 @@ impl Node {
     }
 
     /// Returns the time since which a peer has been reachable, or `None` if it is unreachable.
-    pub fn connected_since(&self, id: u64) -> Option<std::time::Instant> {
+    pub fn connected_since(&self, id: MemberId) -> Option<std::time::Instant> {
         self.parts.context.peers.connected_since(id)
     }
 
     /// Returns true if one of the connections to a peer cannot be opened, although the peer answers probes.
-    pub fn has_blocked_connection(&self, id: u64) -> bool {
+    pub fn has_blocked_connection(&self, id: MemberId) -> bool {
         let peer = self.parts.context.peer(id);
         peer.is_some_and(|it| it.failures.is_any_blocked())
     }
@@ -280,12 +287,12 @@ impl Node {
                 self.connected_since(**id)
                     .is_some_and(|since| since.elapsed() >= time)
             })
-            .filter_map(|id| context.peer(*id)?.report())
-            .any(|report| report.unreachable.contains(&context.options.member_id))
+            .filter_map(|id| context.peer(*id)?.unreachable_members())
+            .any(|unreachable| unreachable.contains(&context.options.member_id))
     }
 
     /// Returns the time since a peer has last answered, or `None` if it never has.
-    pub fn silence(&self, id: u64) -> Option<std::time::Duration> {
+    pub fn silence(&self, id: MemberId) -> Option<std::time::Duration> {
         self.parts.context.peers.silence(id)
     }
 
@@ -295,7 +302,7 @@ impl Node {
     }
 
     /// Offers a snapshot to the member `to`, which [repairs](crate::repair) itself. Does nothing for others.
-    pub fn offer_snapshot(&self, to: u64, transfer_id: u64, source: Box<dyn SnapshotSource>) {
+    pub fn offer_snapshot(&self, to: MemberId, transfer_id: u64, source: Box<dyn SnapshotSource>) {
         if let Some(peer) = self.parts.context.peer(to) {
             self.parts.supplies.begin(peer, transfer_id, source);
         }
@@ -305,7 +312,7 @@ impl Node {
     /// the checksum if the transfer fails.
     pub fn offered_parts(
         &self,
-        to: u64,
+        to: MemberId,
         transfer_id: u64,
         offset: u64,
     ) -> Option<mpsc::Receiver<Part>> {
@@ -325,21 +332,21 @@ impl Node {
 
     /// Returns the last log index that a member is known to have. Returns `None` unless this member
     /// leads.
-    pub fn matched_index(&self, id: u64) -> Option<u64> {
+    pub fn matched_index(&self, id: MemberId) -> Option<LogIndex> {
         let receiver = self.parts.context.raft().metrics();
         let metrics = receiver.borrow_watched();
         let progress = metrics.replication.as_ref()?;
         let matched = progress.get(&id).copied().flatten();
-        Some(matched.map_or(0, |matched| matched.index))
+        Some(LogIndex(matched.map_or(0, |matched| matched.index)))
     }
 
     /// Returns the highest term in which this member has voted or followed. It never again votes
     /// for a leader of an earlier term, even after a restart.
     ///
     /// Errors: [`Error::Stopped`].
-    pub async fn promised_term(&self) -> Result<u64> {
+    pub async fn promised_term(&self) -> Result<Term> {
         let raft = self.parts.context.raft();
-        let term = raft.with_raft_state(|state| state.vote_ref().leader_id.term);
+        let term = raft.with_raft_state(|state| Term(state.vote_ref().leader_id.term));
         term.await.map_err(|fatal| Error::Stopped {
             fault: Some(fatal.to_string()),
         })
@@ -476,7 +483,7 @@ async fn open_log(
         .transpose()
         .map_err(Error::position)?;
     let is_forced = options.force_new_cluster.is_some();
-    let mut wal = wal::Options::new(&options.wal_dir, options.cluster_id, options.member_id);
+    let mut wal = wal::Options::new(&options.wal_dir, options.cluster_id, options.member_id.0);
     wal.vote_copy = Some(options.vote_copy.clone());
     wal.has_begun = options.has_begun;
     wal.stored = position
@@ -551,7 +558,7 @@ async fn restore_first_entry(log: &LogStore, bootstrap: Option<&[Member]>) -> Re
     let Some(members) = bootstrap.filter(|_| has_begun && log.last().is_none()) else {
         return Ok(());
     };
-    let nodes: BTreeMap<u64, PeerNode> = members.iter().map(|m| (m.id, m.node())).collect();
+    let nodes: BTreeMap<MemberId, PeerNode> = members.iter().map(|m| (m.id, m.node())).collect();
     let membership = Membership::new(vec![nodes.keys().copied().collect()], nodes)
         .map_err(|error| Error::Membership(error.to_string()))?;
     let written = log
@@ -566,7 +573,7 @@ async fn initialize(context: &NodeContext, members: &[Member]) -> Result<()> {
         let what = format!("a new cluster cannot begin with learner {:x}", learner.id);
         return Err(Error::Membership(what));
     }
-    let nodes: BTreeMap<u64, PeerNode> = members.iter().map(|m| (m.id, m.node())).collect();
+    let nodes: BTreeMap<MemberId, PeerNode> = members.iter().map(|m| (m.id, m.node())).collect();
     match context.raft().initialize(nodes).await {
         // The log is not empty: this is a restart.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
+use kvd_base::ids::MemberId;
+
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::events::Events;
@@ -18,7 +20,7 @@ use crate::wal::StallLimits;
 #[derive(Clone)]
 pub struct Options {
     /// This member's ID, never reused.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// The cluster's ID. Traffic of other clusters is refused.
     pub cluster_id: u64,
     /// The hash of the state that this member was restored from. Peers with another one are refused.
@@ -91,7 +93,7 @@ pub struct Options {
 pub type OnFailed = Arc<dyn Fn(&[u64], ProposeFailure) + Send + Sync>;
 
 /// See [`Options::is_removed`]. Must not block.
-pub type IsRemoved = Arc<dyn Fn(u64) -> bool + Send + Sync>;
+pub type IsRemoved = Arc<dyn Fn(MemberId) -> bool + Send + Sync>;
 
 /// See [`Options::protocol_level`]. Must not block.
 pub type ProtocolLevel = Arc<dyn Fn() -> u32 + Send + Sync>;
@@ -116,7 +118,7 @@ pub enum ProposeFailure {
 impl Options {
     /// Refuses values that cannot work.
     pub(crate) fn validate(&self) -> Result<()> {
-        if self.member_id == 0 {
+        if self.member_id == MemberId::NONE {
             return refuse("member_id", "must not be 0");
         }
         if self.heartbeat.as_millis() == 0 {

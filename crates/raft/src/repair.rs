@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
+use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -29,7 +30,7 @@ type Opened = (u64, mpsc::Sender<Part>);
 
 /// The last transfer to each member, with its ID.
 #[derive(Default)]
-pub(crate) struct Supplies(Mutex<HashMap<u64, (u64, mpsc::Sender<Opened>)>>);
+pub(crate) struct Supplies(Mutex<HashMap<MemberId, (u64, mpsc::Sender<Opened>)>>);
 
 impl Supplies {
     /// Ends the last transfer to `peer`, and begins another.
@@ -39,7 +40,12 @@ impl Supplies {
         tasks::spawn(supply(peer, source, streams));
     }
 
-    pub(crate) fn stream(&self, to: u64, id: u64, offset: u64) -> Option<mpsc::Receiver<Part>> {
+    pub(crate) fn stream(
+        &self,
+        to: MemberId,
+        id: u64,
+        offset: u64,
+    ) -> Option<mpsc::Receiver<Part>> {
         let supplies = self.0.lock();
         let (_, opener) = supplies.get(&to).filter(|(latest, _)| *latest == id)?;
         let (parts, stream) = mpsc::channel(1);
@@ -84,11 +90,11 @@ async fn supply(
     }
 }
 
-/// Returns a channel for a long transfer from the peer at `urls`. `id` is 0 if it is unknown. `timers` are
-/// the heartbeat interval and the election timeout.
+/// Returns a channel for a long transfer from the peer at `urls`. `id` is `NONE` if it is unknown.
+/// `timers` are the heartbeat interval and the election timeout.
 pub fn connect(
     dialer: &Arc<dyn Dialer>,
-    id: u64,
+    id: MemberId,
     urls: &[String],
     timers: (Duration, Duration),
 ) -> Channel {

@@ -6,6 +6,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvd_base::ids::{LogIndex, Term};
 
 use crate::membership::Member;
 use crate::proposal::commands::Commands;
@@ -70,7 +71,7 @@ pub type Loaded = Box<dyn Any + Send>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Position {
     /// The index of the last entry applied.
-    pub index: u64,
+    pub index: LogIndex,
     /// Opaque bytes to store and to return from [`StateMachine::position`].
     pub bytes: Bytes,
 }
@@ -79,9 +80,9 @@ pub struct Position {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
     /// Its log index.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term of the leader that wrote it.
-    pub term: u64,
+    pub term: Term,
     /// Its content.
     pub payload: Payload,
 }

@@ -1,5 +1,7 @@
 //! A member's view of itself and its cluster.
 
+use kvd_base::ids::{LogIndex, MemberId, Term};
+
 /// A member's view, published on every change of leadership and after every apply.
 ///
 /// On the watch channel, `last_index`, `commit_index`, `snapshot_index` and `purged_index` may lag
@@ -7,25 +9,25 @@
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Status {
     /// The highest term seen.
-    pub term: u64,
+    pub term: Term,
     /// The leader of this term, if known.
-    pub leader: Option<u64>,
+    pub leader: Option<MemberId>,
     /// This member's role.
     pub role: Role,
     /// The last entry in the log, durable or not.
-    pub last_index: u64,
+    pub last_index: LogIndex,
     /// The last entry known to be on a quorum.
-    pub commit_index: u64,
+    pub commit_index: LogIndex,
     /// The last entry given to the state machine.
-    pub applied_index: u64,
+    pub applied_index: LogIndex,
     /// The position of the last snapshot: entries up to it may be purged.
-    pub snapshot_index: u64,
+    pub snapshot_index: LogIndex,
     /// The last entry that is no longer in the log.
-    pub purged_index: u64,
+    pub purged_index: LogIndex,
     /// The members that vote, ascending.
-    pub voters: Vec<u64>,
+    pub voters: Vec<MemberId>,
     /// The members without a vote, ascending.
-    pub learners: Vec<u64>,
+    pub learners: Vec<MemberId>,
     /// True if this member was removed from the cluster. It never becomes a member again.
     pub removed: bool,
     /// Data that this member once had on disk and has lost, if a peer has noticed. Its votes and

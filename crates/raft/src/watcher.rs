@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvd_base::ids::{LogIndex, MemberId, Term};
 use openraft::Instant;
 use openraft::RaftMetrics;
 use openraft::ServerState;
@@ -29,7 +30,7 @@ pub(crate) async fn watch(context: Arc<NodeContext>) {
     let mut changes = context.raft().server_metrics();
     let mut last_seen = changes.borrow_watched().clone();
     let mut ticks = ticks(TICK.min(context.options.heartbeat * 2));
-    let mut signalled = 0;
+    let mut signalled = LogIndex(0);
     loop {
         let running = tokio::select! {
             running = next_change(&context, &mut changes, &mut last_seen) => running,
@@ -145,10 +146,10 @@ pub(crate) fn current(context: &NodeContext) -> Status {
     let fault = fault(context, metrics);
     let damage = context.log.damage();
     Status {
-        term: metrics.current_term,
+        term: Term(metrics.current_term),
         leader,
         role,
-        last_index: metrics.last_log_index.unwrap_or(0),
+        last_index: LogIndex(metrics.last_log_index.unwrap_or(0)),
         commit_index: index_or_zero(metrics.local_committed),
         applied_index: index_or_zero(metrics.last_applied),
         snapshot_index: index_or_zero(metrics.snapshot),
@@ -165,8 +166,8 @@ pub(crate) fn current(context: &NodeContext) -> Status {
     }
 }
 
-fn index_or_zero(log_id: Option<crate::adapter::type_config::LogId>) -> u64 {
-    log_id.map_or(0, |id| id.index)
+fn index_or_zero(log_id: Option<crate::adapter::type_config::LogId>) -> LogIndex {
+    LogIndex(log_id.map_or(0, |id| id.index))
 }
 
 /// Returns the reason why openraft has stopped itself, in the words of the part that failed.
@@ -183,8 +184,8 @@ fn fault(context: &NodeContext, metrics: &RaftMetrics<TypeConfig>) -> Option<Str
 fn is_live(
     context: &NodeContext,
     metrics: &RaftMetrics<TypeConfig>,
-    leader: u64,
-    voters: &[u64],
+    leader: MemberId,
+    voters: &[MemberId],
 ) -> bool {
     // A sole voter is its own quorum. No other member's answer renews its time.
     if voters == [context.options.member_id] && leader == context.options.member_id {

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use kvd_base::clock::unix_seconds;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_base::tasks;
 use kvd_member::cluster::damage::mend::{self, Fetcher};
 use kvd_member::limits;
@@ -60,7 +61,7 @@ pub(crate) async fn open(
                     &config,
                     &store,
                     (&backup.to, &backup.repository),
-                    last_index,
+                    LogIndex(last_index),
                 )
                 .await?;
             }
@@ -119,7 +120,7 @@ async fn assemble(
     defragment_at_start(&config, &store).await?;
     forced::resolve_unrecorded(&mut config, &apply::members(&store)?).await?;
     let waiters = Arc::new(Waiters::default());
-    let (applied_sender, applied) = watch::channel(0);
+    let (applied_sender, applied) = watch::channel(LogIndex(0));
     let alarms = Arc::new(Alarms::restore(&store)?);
     let following = kvd_migration::restore_state(settings.source.is_some(), &store)?;
     let leases = Arc::new(Leases::restore(&store)?);
@@ -235,7 +236,7 @@ async fn open_store(
         // A compaction that waits for the backup goes on at once if the backup has everything.
         store.note_backup(state.index, state.revision);
     }
-    let applied = store.applied().map(|position| position.index);
+    let applied = store.applied().map(|position| LogIndex(position.index));
     let has_peers = apply::members(&store)?.len() > 1 || !spare::peers(config).is_empty();
     log_location::check(config, applied, has_peers)?;
     directories::create(&[&config.wal_path()], false)?;
@@ -288,9 +289,9 @@ fn known_peers(config: &Config, identity: &Identity) -> Vec<kvd_raft::Member> {
     let peers = spare::peers(config)
         .into_iter()
         .map(|peer| kvd_raft::Member {
-            id: match peer.id {
+            id: match MemberId(peer.id) {
                 // The ID that it has if it is a founder. Any other member refuses the question.
-                0 => identity::member_id(&peer.urls, &identity.token),
+                MemberId::NONE => identity::member_id(&peer.urls, &identity.token),
                 id => id,
             },
             name: String::new(),

@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use kvd_api::pb::kvdcommandpb::PublishMember;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_archiver::Backup;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_base::tasks::spawn_blocking;
 use kvd_member::cluster::corruption;
 use kvd_member::cluster::damage::Monitor;
@@ -145,7 +146,7 @@ impl Server {
                     last_logged = Instant::now();
                     tracing::warn!(
                         %error,
-                        leader = format!("{:x}", self.member.raft.leader()),
+                        leader = format!("{:x}", self.member.raft.leader().unwrap_or(MemberId::NONE)),
                         "cannot publish this member yet: no quorum is reachable, or it has not \
                          caught up; check that the other members are running and that \
                          --initial-cluster lists them"
@@ -180,7 +181,7 @@ impl Server {
         let config = &self.member.config;
         identity::check_place(config, member.member_id, &apply::members(&member.store)?)?;
         let request = Request::PublishMember(PublishMember {
-            member_id: member.member_id,
+            member_id: member.member_id.0,
             name: config.name.clone(),
             client_urls: config.client_urls.clone(),
         });
@@ -195,7 +196,7 @@ impl Server {
                 &self.member.config,
                 damage,
                 damage::Found::WhileServing,
-                || self.member.status().purged_index == 0,
+                || self.member.status().purged_index == LogIndex(0),
             )
         {
             return Ending::Failed(error.to_string());

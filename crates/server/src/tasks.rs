@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::SetClusterVersion;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_base::ids::{MemberId, Term};
 use kvd_member::cluster::damage::{self, Monitor};
 use kvd_member::cluster::lease::expiry_loop;
 use kvd_member::cluster::removal::{outdated, removed};
@@ -156,7 +157,7 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
         // While a member installs the store of its leader, it does not hear the leader.
         let is_deaf = now.leader.is_none() && member.node.received_percent().is_some();
         if now.leader != leader && !is_deaf {
-            member.metrics.v2.leads(now.leader.unwrap_or(0));
+            member.metrics.v2.leads(now.leader);
             tracing::info!(
                 "{}",
                 election(member.member_id, leader, now.leader, now.term)
@@ -186,7 +187,12 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
 
 /// Describes a change of the leader. The words are etcd's, because scripts count them (raft
 /// `node.go`).
-fn election(own_id: u64, before: Option<u64>, now: Option<u64>, term: u64) -> String {
+fn election(
+    own_id: MemberId,
+    before: Option<MemberId>,
+    now: Option<MemberId>,
+    term: Term,
+) -> String {
     match (before, now) {
         (None, Some(now)) => format!("raft.node: {own_id:x} elected leader {now:x} at term {term}"),
         (Some(before), Some(now)) => {
@@ -195,7 +201,7 @@ fn election(own_id: u64, before: Option<u64>, now: Option<u64>, term: u64) -> St
             )
         }
         (before, None) => {
-            let before = before.unwrap_or(0);
+            let before = before.unwrap_or(MemberId::NONE);
             format!("raft.node: {own_id:x} lost leader {before:x} at term {term}")
         }
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvd_base::ids::MemberId;
 use kvd_raft::Dialer;
 use kvd_raft::disk::Disk;
 use kvd_raft::wal::StallLimits;
@@ -28,7 +29,7 @@ pub struct Join {
     /// The cluster's ID.
     pub cluster_id: u64,
     /// The ID of the joining member.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// The peer URLs of the other members.
     pub peers: Vec<String>,
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use kvd_api::error::{WireError, internal, passed_on, unknown};
+use kvd_base::ids::MemberId;
 use kvd_raft::ProposeFailure;
 use tonic::{Code, Status};
 
@@ -89,7 +90,7 @@ pub enum StartError {
     #[error("{member:x} found data inconsistency with peers")]
     Inconsistent {
         /// The ID of this member.
-        member: u64,
+        member: MemberId,
     },
     /// The data is damaged, and the next start repairs it.
     #[error("{0}")]

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::{LeaseRecord, Renewals};
 use kvd_api::pb::kvdpeerpb::LeaseRecallReply;
+use kvd_base::ids::Term;
 use kvd_mvcc::{Expiry, LeaseChange, Lessor, Store, Table};
 use parking_lot::Mutex;
 use prost::Message;
@@ -43,7 +44,7 @@ struct LeaseState {
     /// This member's notes about renewals.
     memory: Memory,
     /// The latest term whose leader asked for the notes. Renewals of earlier leaders are refused.
-    asked_by: u64,
+    asked_by: Term,
     reigns: Reigns,
     /// The deadlines. Set while this member leads and manages the leases.
     primary: Option<Primary>,
@@ -57,7 +58,7 @@ impl Default for LeaseState {
         LeaseState {
             lessor: Lessor::default(),
             memory: Memory::new(Instant::now()),
-            asked_by: 0,
+            asked_by: Term(0),
             reigns: Reigns::default(),
             primary: None,
             free_permits: HashMap::new(),
@@ -67,7 +68,7 @@ impl Default for LeaseState {
 }
 
 struct Primary {
-    term: u64,
+    term: Term,
     /// True if a quorum notes each renewal before it is answered.
     has_notes: bool,
     /// The deadlines, in the time of `clock`.
@@ -168,14 +169,14 @@ impl Leases {
         let term = match position.map(kvd_raft::read_position) {
             Some(Ok(place)) => place.term,
             // Raft reports a damaged position. Without a term every lease gets its whole TTL.
-            Some(Err(_)) | None => 0,
+            Some(Err(_)) | None => Term(0),
         };
         let mut state = self.state.lock();
         state.permits.retain(|id, _| lessor.get(*id).is_some());
         state.lessor = lessor;
         state.memory = Memory::new(Instant::now());
         state.reigns.enter(term);
-        self.term.store(term, Ordering::Relaxed);
+        self.term.store(term.0, Ordering::Relaxed);
         // Only followers install snapshots, and the next leader makes its own deadlines.
         state.primary = None;
         Ok(())
@@ -203,8 +204,8 @@ impl Leases {
     }
 
     /// Records the term of an entry that is about to be applied.
-    pub fn enter(&self, term: u64) {
-        if self.term.swap(term, Ordering::Relaxed) != term {
+    pub fn enter(&self, term: Term) {
+        if self.term.swap(term.0, Ordering::Relaxed) != term.0 {
             self.state.lock().reigns.enter(term);
         }
     }
@@ -216,7 +217,7 @@ impl Leases {
     }
 
     /// Records the declaration of the leader of `term` about the notes on its renewals.
-    pub fn declare(&self, term: u64, renewals: Renewals) {
+    pub fn declare(&self, term: Term, renewals: Renewals) {
         let mut state = self.state.lock();
         match renewals {
             Renewals::Same => {}
@@ -225,13 +226,13 @@ impl Leases {
                 state.reigns.noted = term;
                 state.memory = Memory::new(Instant::now());
             }
-            Renewals::Unnoted => state.reigns.noted = 0,
+            Renewals::Unnoted => state.reigns.noted = Term(0),
         }
     }
 
     /// Notes renewals by the leader of `term`. Returns false if a later leader has asked for the
     /// notes.
-    pub fn note(&self, term: u64, ids: &[i64], now: Instant) -> bool {
+    pub fn note(&self, term: Term, ids: &[i64], now: Instant) -> bool {
         let mut state = self.state.lock();
         if term < state.asked_by {
             return false;
@@ -247,7 +248,7 @@ impl Leases {
     }
 
     /// Returns the notes for the leader of `term`, or `None` if a later leader has asked for them.
-    pub fn recall(&self, term: u64, now: Instant) -> Option<(LeaseRecallReply, Reigns)> {
+    pub fn recall(&self, term: Term, now: Instant) -> Option<(LeaseRecallReply, Reigns)> {
         let mut state = self.state.lock();
         if term < state.asked_by {
             return None;
@@ -255,14 +256,14 @@ impl Leases {
         state.asked_by = term;
         let reply = LeaseRecallReply {
             known: true,
-            noted: state.reigns.noted,
+            noted: state.reigns.noted.0,
             ..state.memory.tell(now)
         };
         Some((reply, state.reigns))
     }
 
     /// Returns the term in which this member manages the leases, if a quorum notes its renewals.
-    pub fn noting_term(&self) -> Option<u64> {
+    pub fn noting_term(&self) -> Option<Term> {
         let state = self.state.lock();
         let primary = state.primary.as_ref().filter(|primary| primary.has_notes);
         primary.map(|primary| primary.term)
@@ -270,7 +271,7 @@ impl Leases {
 
     /// Sets if a quorum must note each renewal before it is answered. Does nothing unless this
     /// member manages the leases in `term`.
-    pub fn set_notes(&self, term: u64, has_notes: bool) {
+    pub fn set_notes(&self, term: Term, has_notes: bool) {
         let primary = &mut self.state.lock().primary;
         if let Some(primary) = primary.as_mut().filter(|primary| primary.term == term) {
             primary.has_notes = has_notes;
@@ -381,7 +382,7 @@ impl Leases {
     ///
     /// Leases never expire faster than [`limits::LEASE_EXPIRIES_AFTER_ELECTION`] a second; the rest
     /// live longer.
-    pub fn promote(&self, term: u64, now: Instant, extend: Duration, recalled: Option<&Recalled>) {
+    pub fn promote(&self, term: Term, now: Instant, extend: Duration, recalled: Option<&Recalled>) {
         let mut state = self.state.lock();
         let lessor = &state.lessor;
         let mut deadlines: Vec<(Instant, i64)> = lessor
@@ -451,7 +452,7 @@ impl Leases {
     }
 
     /// Renews a lease at the time `now` if this member manages the leases in `term`.
-    pub fn renew(&self, id: i64, term: u64, now: Instant) -> Renewal {
+    pub fn renew(&self, id: i64, term: Term, now: Instant) -> Renewal {
         let mut state = self.state.lock();
         let LeaseState {
             lessor,
@@ -498,7 +499,7 @@ impl Leases {
     }
 
     /// Returns the remaining time of a lease at `now` if this member manages the leases in `term`.
-    pub fn time_to_live(&self, id: i64, term: u64, now: Instant, want_keys: bool) -> TimeToLive {
+    pub fn time_to_live(&self, id: i64, term: Term, now: Instant, want_keys: bool) -> TimeToLive {
         let state = self.state.lock();
         let Some(primary) = state.primary.as_ref().filter(|p| p.term == term) else {
             return TimeToLive::NotPrimary;

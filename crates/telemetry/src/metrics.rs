@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType};
 use kvd_base::clock::unix_seconds;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_mvcc::CompactionStep;
 use parking_lot::{Mutex, RwLock};
 use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
@@ -72,7 +73,7 @@ pub struct Metrics {
     registry: Registry,
     rpcs: grpc::Methods,
     process: ProcessMetrics,
-    peers: RwLock<HashMap<u64, Arc<Peer>>>,
+    peers: RwLock<HashMap<MemberId, Arc<Peer>>>,
     api_versions: RwLock<HashMap<String, ApiVersion>>,
     local_id: OnceLock<String>,
     history: Mutex<history::History>,
@@ -159,7 +160,7 @@ impl Metrics {
     }
 
     /// Warns if the command `name` at a log index was slow to apply.
-    pub fn applied(&self, name: &str, log_index: u64, took: Duration) {
+    pub fn applied(&self, name: &str, log_index: LogIndex, took: Duration) {
         if self.slow_apply.is(took) {
             self.table.slow_apply.inc();
             self.slow_apply.apply(name, log_index, took);
@@ -231,7 +232,7 @@ impl Metrics {
     }
 
     /// Sets the metrics that show Raft's status of this member, `member_id`.
-    pub fn raft_status(&self, status: &kvd_raft::Status, member_id: u64) {
+    pub fn raft_status(&self, status: &kvd_raft::Status, member_id: MemberId) {
         let local = self.local_id.get_or_init(|| {
             let id = format!("{member_id:x}");
             self.table.server_id.with_label_values(&[&id]).set(1);
@@ -254,10 +255,10 @@ impl Metrics {
             .set(clamped(status.log_findings.len() as u64));
         self.table
             .proposals_committed
-            .set(clamped(status.commit_index));
+            .set(clamped(status.commit_index.0));
         self.table
             .proposals_applied
-            .set(clamped(status.applied_index));
+            .set(clamped(status.applied_index.0));
         for peer in status.voters.iter().chain(&status.learners) {
             let peer = format!("{peer:x}");
             self.table
@@ -267,7 +268,7 @@ impl Metrics {
         }
     }
 
-    fn set_active(&self, peer: u64, active: i64) {
+    fn set_active(&self, peer: MemberId, active: i64) {
         if let Some(local) = self.local_id.get() {
             self.table
                 .active_peers
@@ -375,7 +376,7 @@ impl Metrics {
         Outcomes::new(&self.table.request_duration, vec![kind])
     }
 
-    fn peer(&self, id: u64) -> Arc<Peer> {
+    fn peer(&self, id: MemberId) -> Arc<Peer> {
         if let Some(peer) = self.peers.read().get(&id) {
             return Arc::clone(peer);
         }

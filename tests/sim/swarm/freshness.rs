@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use kvd_base::ids::LogIndex;
 
 use super::liveness::is_configured;
 use super::run::{MACHINES, Run, place};
@@ -14,7 +15,7 @@ use crate::faults::Effect;
 pub const LAG_MAX: Duration = Duration::from_secs(10);
 
 /// The indexes that each machine has yet to apply, each with the time at which it was known to be committed.
-pub type Backlogs = BTreeMap<usize, VecDeque<(u64, Instant)>>;
+pub type Backlogs = BTreeMap<usize, VecDeque<(LogIndex, Instant)>>;
 
 impl Run {
     /// Errors: a member lags without an excuse.

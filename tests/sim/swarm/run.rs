@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvd_base::ids::MemberId;
 use kvd_mvcc::EngineKind;
 use kvd_state::config::Join;
 use kvd_tests::workload::Way;
@@ -336,7 +337,7 @@ impl Run {
         let status = self.cluster.machines[observer].status();
         member
             .zip(status)
-            .is_some_and(|(member, status)| status.voters.contains(&member.id))
+            .is_some_and(|(member, status)| status.voters.contains(&MemberId(member.id)))
     }
 
     fn note_late_voters(&mut self) {
@@ -415,7 +416,7 @@ impl Run {
             let others = first.iter().copied().filter(|it| *it != place(one));
             self.cluster.machines[one].join = listed.map(|member| Join {
                 cluster_id: self.cluster_id,
-                member_id: member.id,
+                member_id: MemberId(member.id),
                 peers: others.map(peer_url).collect(),
             });
             if is_new && (self.plan.adds_pairs || self.random.random()) {

@@ -31,7 +31,7 @@ fn host(member: Member) -> Member {
 /// A healthy voter `db-N`. The first is the leader.
 fn well(number: u64) -> Member {
     Member {
-        id: number + 1,
+        id: MemberId(number + 1),
         name: format!("db-{number}"),
         peer_urls: vec![format!("http://db-{number}.db:2380")],
         votes: true,
@@ -66,7 +66,7 @@ fn view(members: Vec<Member>, desired: Option<u32>) -> View {
 
 fn applicant(number: u64) -> Applicant {
     Applicant {
-        id: 1_000 + number,
+        id: MemberId(1_000 + number),
         name: format!("db-{number}"),
         peer_urls: vec![format!("http://db-{number}.db:2380")],
     }
@@ -78,7 +78,7 @@ fn a_learner_is_promoted_when_it_has_been_well_for_long_enough() {
     let members = vec![well(0), learner(1)];
     assert_eq!(
         kind(plan(&view(members, None), &POLICY)),
-        Some((Kind::Promote, 2))
+        Some((Kind::Promote, MemberId(2)))
     );
     for changed in [
         Member {
@@ -112,7 +112,7 @@ fn a_learner_is_promoted_when_it_has_been_well_for_long_enough() {
         ..dead(1, 61)
     };
     let plan = plan(&view(vec![well(0), never], None), &POLICY);
-    assert_eq!(kind(plan), Some((Kind::Abandoned, 2)));
+    assert_eq!(kind(plan), Some((Kind::Abandoned, MemberId(2))));
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn an_unwanted_member_is_removed_once_it_is_silent() {
     let five = |last: Member| view(vec![well(0), well(1), well(2), well(3), last], Some(3));
     let plan_of = |last| plan(&five(last), &POLICY);
     let action = plan_of(dead(4, 11)).next.expect("it is removed");
-    assert_eq!((action.kind, action.id), (Kind::Leave, 5));
+    assert_eq!((action.kind, action.id), (Kind::Leave, MemberId(5)));
     assert_eq!(plan_of(dead(4, 9)).next, None);
     // A running member leaves by itself.
     let alive = plan_of(well(4));
@@ -134,7 +134,10 @@ fn an_unwanted_member_is_removed_once_it_is_silent() {
     let both = vec![well(0), well(1), well(2), dead(3, 99), dead(4, 99)];
     let plan_of = |members| plan(&view(members, Some(3)), &POLICY);
     let first = plan_of(both);
-    assert_eq!((first.next.map(|a| a.id), first.held.len()), (Some(4), 1));
+    assert_eq!(
+        (first.next.map(|a| a.id), first.held.len()),
+        (Some(MemberId(4)), 1)
+    );
     let no_quorum = plan_of(vec![
         well(0),
         dead(1, 1),
@@ -170,7 +173,13 @@ fn a_lost_disk_is_replaced_only_when_the_old_one_is_dead_and_the_rest_is_enough(
     let ask = |members| admit(&view(members, None), &POLICY, &applicant(2), 1);
     let replaced = ask(vec![well(0), well(1), dead(2, 1)]);
     assert!(
-        matches!(replaced, Admission::Replace(Action { id: 3, .. })),
+        matches!(
+            replaced,
+            Admission::Replace(Action {
+                id: MemberId(3),
+                ..
+            })
+        ),
         "{replaced:?}"
     );
     assert!(matches!(
@@ -192,7 +201,7 @@ fn a_lost_disk_is_replaced_only_when_the_old_one_is_dead_and_the_rest_is_enough(
         Admission::Wait(_)
     ));
     let member = Member {
-        id: 1_002,
+        id: MemberId(1_002),
         ..learner(2)
     };
     assert_eq!(ask(vec![well(0), member]), Admission::Known);
@@ -243,7 +252,7 @@ fn any_view() -> impl Strategy<Value = View> {
 }
 
 /// Checks the conditions for any removal, computed in another way.
-fn check_removed(view: &View, id: u64, least: usize) -> Result<(), TestCaseError> {
+fn check_removed(view: &View, id: MemberId, least: usize) -> Result<(), TestCaseError> {
     let gone = view
         .members
         .iter()
@@ -325,7 +334,10 @@ fn members_without_numbers_are_counted() {
     // Three are wanted, and a fourth has taken the place of a dead one.
     let four = |third: Member, fourth: Member| vec![well(0), well(1), third, fourth].into_iter();
     let members: Vec<Member> = four(dead(2, 10), well(3)).map(host).collect();
-    assert_eq!(next(members.clone(), Some(3)), Some((Kind::Leave, 3)));
+    assert_eq!(
+        next(members.clone(), Some(3)),
+        Some((Kind::Leave, MemberId(3)))
+    );
     for desired in [None, Some(0), Some(4), Some(5)] {
         assert_eq!(next(members.clone(), desired), None, "{desired:?}");
     }
@@ -339,7 +351,7 @@ fn members_without_numbers_are_counted() {
         .into_iter()
         .map(host)
         .collect();
-    assert_eq!(next(members, Some(3)), Some((Kind::Leave, 5)));
+    assert_eq!(next(members, Some(3)), Some((Kind::Leave, MemberId(5))));
     // No removal if too few of the others answer.
     let members = vec![well(0), dead(1, 20), dead(2, 20)];
     assert_eq!(next(members.into_iter().map(host).collect(), Some(1)), None);
@@ -368,7 +380,7 @@ fn a_stopped_member_leaves_only_if_more_answer_than_are_wanted() {
 fn counted_members_are_admitted_up_to_the_wanted_number() {
     let ask = |members: Vec<Member>, desired| {
         let who = Applicant {
-            id: 99,
+            id: MemberId(99),
             name: "new.db".to_owned(),
             peer_urls: vec!["http://new.db:2380".to_owned()],
         };

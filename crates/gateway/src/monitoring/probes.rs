@@ -129,7 +129,7 @@ async fn find_trouble(
         Some(AlarmType::None) => return Some("ALARM UNKNOWN".into()),
         None => {}
     }
-    if !serializable && member.leader() == 0 {
+    if !serializable && member.leader().is_none() {
         return Some("RAFT NO LEADER".into());
     }
     let deadline = Instant::now() + member.request_timeout();

@@ -27,6 +27,7 @@ use axum::response::{IntoResponse, Response};
 use http::Method;
 use kvd_api::pb::etcdserverpb::StatusRequest;
 use kvd_api::standing::Standing;
+use kvd_base::ids::MemberId;
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -73,8 +74,8 @@ async fn standings(v1: &V1, request: Request) -> Result<Value> {
     let standings = v1.member.standings().await.map_err(unavailable)?;
     let mut body = json!({
         "cluster_id": id(v1.member.cluster_id()),
-        "member_id": id(v1.member.id()),
-        "leader_id": id(v1.member.leader()),
+        "member_id": id(v1.member.id().0),
+        "leader_id": id(v1.member.leader().unwrap_or(MemberId::NONE).0),
         "alarms": alarms(&standings),
         "members": list(v1, &standings),
     });
@@ -99,9 +100,10 @@ fn list(v1: &V1, standings: &[Standing]) -> Vec<Value> {
         .iter()
         .map(|standing| {
             let mut member = one(standing, committed);
-            if let (Err(_), Some(silence)) =
-                (&standing.answer, v1.member.silence(standing.member.id))
-            {
+            if let (Err(_), Some(silence)) = (
+                &standing.answer,
+                v1.member.silence(MemberId(standing.member.id)),
+            ) {
                 member["silent_seconds"] = json!(silence.as_secs());
             }
             if standing.lacks_vote && !standing.member.is_learner {

@@ -60,7 +60,7 @@ pub(super) async fn defragment(State(v1): State<Arc<V1>>, request: Request) -> R
     let task = Task::Defragment(DefragmentRequest {});
     let message = match relayed(&request, task) {
         Ok(message) => message.unwrap_or(RelayRequest {
-            member_id: v1.member.id(),
+            member_id: v1.member.id().0,
             task: Some(task),
         }),
         Err(error) => return error.into_response(),

@@ -316,7 +316,7 @@ fn with_headers(api: &Api, body: Body, index: u64) -> Response {
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, JSON);
     headers.insert(ETCD_INDEX, HeaderValue::from(index));
-    headers.insert(RAFT_INDEX, HeaderValue::from(raft_index));
-    headers.insert(RAFT_TERM, HeaderValue::from(term));
+    headers.insert(RAFT_INDEX, HeaderValue::from(raft_index.0));
+    headers.insert(RAFT_TERM, HeaderValue::from(term.0));
     response
 }

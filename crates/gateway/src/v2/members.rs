@@ -12,6 +12,7 @@ use kvd_api::pb::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
 };
+use kvd_base::ids::MemberId;
 use kvd_base::urls;
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -129,7 +130,9 @@ impl Call<'_> {
             "leader" => {
                 let leader = self.api.member.leader();
                 let members = self.list().await?;
-                let leader = members.into_iter().find(|member| member.id == leader);
+                let leader = members
+                    .into_iter()
+                    .find(|member| leader == Some(MemberId(member.id)));
                 match leader {
                     Some(leader) => Ok(member_page(StatusCode::OK, leader)),
                     None => Err(error::of_members(
@@ -157,7 +160,7 @@ impl Call<'_> {
 
     async fn remove(&self, below: &str) -> Result<Response, Response> {
         let id = member_id(below).ok_or_else(|| bad_id(below))?;
-        if self.api.tree.is_removed(id) {
+        if self.api.tree.is_removed(MemberId(id)) {
             let message = format!("Member permanently removed: {id:x}");
             return Err(error::of_members(StatusCode::GONE, &message));
         }

@@ -33,6 +33,7 @@ use futures_util::stream::BoxStream;
 use http::HeaderValue;
 use kvd_api::call::PeerInfo;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Event, V2Reply, V2Request};
+use kvd_base::ids::{LogIndex, MemberId, Term};
 
 use crate::call::Rpcs;
 use crate::member::Member;
@@ -92,10 +93,10 @@ pub trait V2: Send + Sync + 'static {
     fn charge_answer(&self, _peer: &PeerInfo, _as_root: bool, _bytes: u64) {}
 
     /// The committed log index and the term.
-    fn raft(&self) -> (u64, u64);
+    fn raft(&self) -> (LogIndex, Term);
 
     /// Returns true if a member was removed from the cluster.
-    fn is_removed(&self, member_id: u64) -> bool;
+    fn is_removed(&self, member_id: MemberId) -> bool;
 
     /// `/v2/stats/store`, as JSON.
     fn store_stats(&self) -> String;

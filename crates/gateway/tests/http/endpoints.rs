@@ -93,8 +93,8 @@ async fn health_has_the_reason() {
             |s| s.alarms = vec![AlarmType::Nospace, AlarmType::Corrupt],
             "",
         ),
-        ("/health", |s| s.leader = 0, "RAFT NO LEADER"),
-        ("/health?serializable=true", |s| s.leader = 0, ""),
+        ("/health", |s| s.leader = None, "RAFT NO LEADER"),
+        ("/health?serializable=true", |s| s.leader = None, ""),
         (
             "/health",
             |s| s.linearizable = Some(Err("etcdserver: request timed out".into())),

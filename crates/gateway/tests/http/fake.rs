@@ -16,6 +16,7 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::pb::v3electionpb::*;
 use kvd_api::standing::{MemberStatus, Standing};
 use kvd_api::wire::{RangeResponse, WatchResponse};
+use kvd_base::ids::MemberId;
 use kvd_gateway::{Check, Member, Messages, Probe, ProcessStats, Rpcs, Versions};
 use prost::Message;
 use tokio_stream::StreamExt;
@@ -26,7 +27,7 @@ use tonic::Status;
 pub(crate) struct Says {
     pub(crate) cluster_version: Option<String>,
     pub(crate) alarms: Vec<AlarmType>,
-    pub(crate) leader: u64,
+    pub(crate) leader: Option<MemberId>,
     pub(crate) is_learner: bool,
     pub(crate) auth_enabled: bool,
     /// The result of either read. `None` means that it never comes.
@@ -45,7 +46,7 @@ impl FakeMember {
     /// A healthy leader.
     pub(crate) fn healthy() -> Arc<FakeMember> {
         let says = Says {
-            leader: 7,
+            leader: Some(MemberId(7)),
             linearizable: Some(Ok(())),
             serializable: Some(Ok(())),
             ..Says::default()
@@ -101,8 +102,8 @@ impl Member for FakeMember {
         vec!["kvd".to_owned(), "--name=a".to_owned()]
     }
 
-    fn is_removed(&self, id: u64) -> bool {
-        id == 0xdead
+    fn is_removed(&self, id: MemberId) -> bool {
+        id == MemberId(0xdead)
     }
 
     fn folders(
@@ -171,11 +172,11 @@ impl Member for FakeMember {
         self.says().alarms
     }
 
-    fn id(&self) -> u64 {
-        7
+    fn id(&self) -> MemberId {
+        MemberId(7)
     }
 
-    fn leader(&self) -> u64 {
+    fn leader(&self) -> Option<MemberId> {
         self.says().leader
     }
 
@@ -267,7 +268,7 @@ impl Member for FakeMember {
         Box::pin(std::future::ready(Ok(standings.into())))
     }
 
-    fn silence(&self, _id: u64) -> Option<std::time::Duration> {
+    fn silence(&self, _id: MemberId) -> Option<std::time::Duration> {
         Some(std::time::Duration::from_secs(90))
     }
 

@@ -114,7 +114,7 @@ fn check_log(
     report: &mut Report<'_>,
 ) -> Outcome<Option<Inspection>> {
     let mut unreadable = Vec::new();
-    let mut options = wal::Options::new(dir, identity.cluster_id, identity.member_id);
+    let mut options = wal::Options::new(dir, identity.cluster_id, identity.member_id.0);
     options.vote_copy = Some(data_dir.join("member").join(log_location::VOTE_COPY));
     let read = wal::examine(options, &mut |path, at, record| {
         if let wal::Record::Entry(entry) = record
@@ -257,7 +257,7 @@ fn check_position(
             Err(error) => return report.wrong("applied index", &error),
         },
     };
-    let (index, term) = applied.map_or((0, 0), |place| (place.index, place.term));
+    let (index, term) = applied.map_or((0, 0), |place| (place.index.0, place.term.0));
     let Some(log) = log else {
         return report.good("applied index", &format!("{index}, term {term}"));
     };

@@ -27,7 +27,7 @@ pub(crate) fn wal(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
     let read = wal::inspect(
         dir,
         identity.cluster_id,
-        identity.member_id,
+        identity.member_id.0,
         &mut |path, at, record| {
             if outcome.is_ok() {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();

@@ -119,7 +119,7 @@ fn warn_of_log(args: &Save, applied: u64) {
     };
     let cluster = identity.cluster_id;
     let member = identity.member_id;
-    match wal::inspect(dir, cluster, member, &mut |_, _, _| {}) {
+    match wal::inspect(dir, cluster, member.0, &mut |_, _, _| {}) {
         Ok(log) => {
             let last = log.last.map_or(0, |last| last.index);
             if last > applied {

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
+use kvd_base::ids::{LogIndex, Term};
 use kvd_mvcc::{EngineKind, Position, Store, Table, Writer};
 use kvd_raft::{Commands, Committed, Payload, StateMachine};
 use kvd_state::apply::{Alarms, Answers, Applier, ApplierParts, Following, Reply};
@@ -92,14 +93,20 @@ fn apply(
         for entry in batch {
             if let Some(command) = command(entry, cluster)? {
                 committed.push(Committed {
-                    index: entry.index,
-                    term: TERM,
+                    index: LogIndex(entry.index),
+                    term: Term(TERM),
                     payload: Payload::Commands(framed(&command.encode_to_vec())?),
                 });
             }
         }
         let Position { index, bytes } = position.clone();
-        applier.apply(&committed, kvd_raft::Position { index, bytes })?;
+        applier.apply(
+            &committed,
+            kvd_raft::Position {
+                index: LogIndex(index),
+                bytes,
+            },
+        )?;
     }
     Ok(store.flush()?)
 }

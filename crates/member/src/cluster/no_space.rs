@@ -14,6 +14,7 @@ use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{Alarm, Shortage};
+use kvd_base::ids::MemberId;
 use kvd_mvcc::Store;
 use kvd_state::apply;
 use kvd_state::error::Result;
@@ -182,7 +183,7 @@ impl Monitor {
         };
         let alarm = Alarm {
             action: AlarmAction::Deactivate as i32,
-            member_id,
+            member_id: member_id.0,
             alarm: AlarmType::Nospace as i32,
             shortage: None,
         };
@@ -198,9 +199,9 @@ impl Monitor {
     }
 
     /// Returns the member ID of an alarm that this member may disarm.
-    fn needless_alarm(&self, member: &MemberContext) -> Option<u64> {
+    fn needless_alarm(&self, member: &MemberContext) -> Option<MemberId> {
         let alarms = member.alarms.list(AlarmType::Nospace);
-        let mut ids = alarms.iter().map(|it| it.member_id).filter(|id| {
+        let mut ids = alarms.iter().map(|it| MemberId(it.member_id)).filter(|id| {
             *id == member.member_id
                 || (member.raft.is_leader() && apply::is_removed(&member.store, *id))
         });

@@ -12,6 +12,7 @@ use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::kvdcommandpb::{self, Command, command};
 use kvd_api::pb::kvdpeerpb::LeaseAddress;
 use kvd_base::clock::unix_seconds;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_mvcc::Store;
 use kvd_raft::{Node, Status, ticks};
 use kvd_state::apply::commands::{self, Durations, Row, Scope};
@@ -55,7 +56,7 @@ pub struct MemberContext {
     /// The cluster's ID.
     pub cluster_id: u64,
     /// This member's ID.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// The store's read side.
     pub store: Store,
     /// Consensus.
@@ -113,7 +114,7 @@ pub struct MemberParts {
     /// Consensus.
     pub node: Node,
     /// The applied index, which the applier updates.
-    pub applied: watch::Receiver<u64>,
+    pub applied: watch::Receiver<LogIndex>,
     /// The pending requests, which the applier answers.
     pub waiters: Arc<Waiters>,
     /// The active alarms.
@@ -287,9 +288,9 @@ impl MemberContext {
     pub fn header(&self, revision: i64) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.cluster_id,
-            member_id: self.member_id,
+            member_id: self.member_id.0,
             revision,
-            raft_term: self.raft.status.borrow().term,
+            raft_term: self.raft.status.borrow().term.0,
         }
     }
 
@@ -327,7 +328,7 @@ impl MemberContext {
             return Err(WireError::ServerStopped.into());
         }
         let commit_index = self.raft.status.borrow().commit_index;
-        if commit_index > self.raft.applied_index() + limits::APPLY_GAP_MAX {
+        if commit_index.entries_since(self.raft.applied_index()) > limits::APPLY_GAP_MAX {
             return Err(Overload::Apply.into_error().into());
         }
         let row = commands::row(&request);
@@ -436,10 +437,10 @@ impl MemberContext {
     }
 
     /// Makes the address of a question to member `to`, which refuses one that is meant for another.
-    pub(crate) fn address(&self, to: u64) -> LeaseAddress {
+    pub(crate) fn address(&self, to: MemberId) -> LeaseAddress {
         LeaseAddress {
             cluster_id: self.cluster_id,
-            to,
+            to: to.0,
         }
     }
 

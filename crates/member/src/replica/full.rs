@@ -181,7 +181,7 @@ impl MemberContext {
         }
         let alarm = Alarm {
             action: AlarmAction::Activate as i32,
-            member_id: self.member_id,
+            member_id: self.member_id.0,
             alarm: AlarmType::Nospace as i32,
             shortage: Some(Shortage {
                 refused_bytes,

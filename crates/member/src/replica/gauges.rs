@@ -45,9 +45,9 @@ impl MemberContext {
         let metrics = &self.metrics;
         // The signal for new indexes comes late.
         metrics.raft_status(&self.raft.subscribe().borrow(), self.member_id);
-        if let Some(last) = self.node.last_entry() {
-            metrics.log_last_index.set(gauge(last.index));
-            metrics.log_last_term.set(gauge(last.term));
+        if let Some((term, index)) = self.node.last_entry() {
+            metrics.log_last_index.set(gauge(index.0));
+            metrics.log_last_term.set(gauge(term.0));
         }
         let clock = unix_time().as_millis();
         metrics.clock.set(i64::try_from(clock).unwrap_or(i64::MAX));

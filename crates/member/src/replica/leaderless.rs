@@ -55,7 +55,7 @@ impl MemberContext {
     ///
     /// Errors: [`WireError::NoLeader`].
     pub fn check_reachable(&self) -> Result<(), WireError> {
-        if self.raft.leader() != 0 {
+        if self.raft.leader().is_some() {
             return Ok(());
         }
         let election = NO_LEADER_MAX * self.config.election_timeout;

@@ -1,6 +1,7 @@
 //! Clients of the other members' `Lessor` service, and renewals that wait for a quorum.
 
 use kvd_api::pb::kvdpeerpb::lessor_client::LessorClient;
+use kvd_base::ids::{MemberId, Term};
 use kvd_raft::Node;
 use kvd_raft::PeerHandle;
 use parking_lot::{Mutex, MutexGuard};
@@ -13,7 +14,7 @@ use crate::limits;
 pub(crate) type Client = LessorClient<PeerHandle>;
 
 /// Returns a client of the member `id`, or `None` if it is not in the cluster.
-pub(crate) fn client(node: &Node, id: u64) -> Option<Client> {
+pub(crate) fn client(node: &Node, id: MemberId) -> Option<Client> {
     let client = LessorClient::new(node.peer(id)?);
     Some(client.max_decoding_message_size(limits::LEASE_REPLY_BYTES_MAX))
 }
@@ -29,7 +30,7 @@ pub(crate) struct LeaseLink {
 #[derive(Default)]
 pub(crate) struct PendingRenewals {
     /// The latest term of these renewals.
-    pub(crate) term: u64,
+    pub(crate) term: Term,
     pub(crate) ids: Vec<i64>,
     pub(crate) callers: Vec<oneshot::Sender<Noted>>,
     /// Set while a task asks.

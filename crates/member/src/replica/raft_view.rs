@@ -1,6 +1,7 @@
 //! This member's role in Raft, and its progress in applying the log.
 
 use kvd_api::error::WireError;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_raft::{Node, Role, Status};
 use kvd_state::error::Result;
 use tokio::sync::watch;
@@ -9,11 +10,11 @@ use tokio::sync::watch;
 pub struct RaftView {
     pub(crate) status: watch::Receiver<Status>,
     /// The last log index that this member has applied.
-    applied: watch::Receiver<u64>,
+    applied: watch::Receiver<LogIndex>,
 }
 
 impl RaftView {
-    pub(crate) fn new(node: &Node, applied: watch::Receiver<u64>) -> RaftView {
+    pub(crate) fn new(node: &Node, applied: watch::Receiver<LogIndex>) -> RaftView {
         RaftView {
             status: node.status(),
             applied,
@@ -25,10 +26,10 @@ impl RaftView {
         self.status.clone()
     }
 
-    /// Returns the ID of the leader, or 0 if this member knows none.
+    /// Returns the ID of the leader, or `None` if this member knows none.
     #[inline]
-    pub fn leader(&self) -> u64 {
-        self.status.borrow().leader.unwrap_or(0)
+    pub fn leader(&self) -> Option<MemberId> {
+        self.status.borrow().leader
     }
 
     /// Returns true if this member leads.
@@ -45,14 +46,14 @@ impl RaftView {
 
     /// Returns the last log index that this member has applied.
     #[inline]
-    pub fn applied_index(&self) -> u64 {
+    pub fn applied_index(&self) -> LogIndex {
         *self.applied.borrow()
     }
 
     /// Waits until this member has applied the log up to `index`.
     ///
     /// Errors: [`WireError::ServerStopped`] if the member stops first.
-    pub async fn wait_applied(&self, index: u64) -> Result<()> {
+    pub async fn wait_applied(&self, index: LogIndex) -> Result<()> {
         if *self.applied.borrow() >= index {
             return Ok(());
         }

@@ -3,6 +3,7 @@
 use kvd_api::ETCD_VERSION;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, DowngradeInfo, StatusResponse};
+use kvd_base::ids::MemberId;
 use kvd_state::apply::{self, storage_version};
 use kvd_state::error::Result;
 
@@ -28,10 +29,10 @@ pub fn status(member: &MemberContext) -> Result<StatusResponse> {
         header: Some(member.header(store.current_revision())),
         version: ETCD_VERSION.to_owned(),
         db_size: i64::try_from(size).unwrap_or(i64::MAX),
-        leader: status.leader.unwrap_or(0),
-        raft_index: status.commit_index,
-        raft_term: status.term,
-        raft_applied_index: member.raft.applied_index(),
+        leader: status.leader.unwrap_or(MemberId::NONE).0,
+        raft_index: status.commit_index.0,
+        raft_term: status.term.0,
+        raft_applied_index: member.raft.applied_index().0,
         errors,
         db_size_in_use: i64::try_from(store.size_in_use()).unwrap_or(i64::MAX),
         is_learner: member.raft.is_learner(),

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kvd_base::clock::unix_seconds;
+use kvd_base::ids::MemberId;
 use kvd_base::log_limit::LogLimit;
 use kvd_base::tasks;
 use kvd_base::urls::Url;
@@ -76,7 +77,12 @@ impl PeerDialer {
         let dialer = self.clone();
         let place = place.clone();
         Box::pin(async move {
-            let connecting = dialer.connect(0, &place.url, Some(place.address), Hints::default());
+            let connecting = dialer.connect(
+                MemberId::NONE,
+                &place.url,
+                Some(place.address),
+                Hints::default(),
+            );
             connecting.await.map_err(|error| named(&place.url, &error))
         })
     }
@@ -106,7 +112,9 @@ impl PeerDialer {
     async fn test_members(&self) -> io::Result<()> {
         for (url, address) in self.live.registry.members() {
             let greeting = async {
-                let mut connection = self.connect(0, &url, address, Hints::default()).await?;
+                let mut connection = self
+                    .connect(MemberId::NONE, &url, address, Hints::default())
+                    .await?;
                 // In TLS 1.3 only an answer shows that this member's certificate was accepted.
                 connection.write_all(HTTP2_PREFACE).await?;
                 connection.flush().await?;
@@ -123,7 +131,7 @@ impl PeerDialer {
     /// Connects to the member `to` with the peer URL `url`.
     async fn connect_to_member(
         &self,
-        to: u64,
+        to: MemberId,
         url: &str,
         hints: Hints,
     ) -> io::Result<Box<dyn Connection>> {
@@ -137,7 +145,7 @@ impl PeerDialer {
 
     async fn connect(
         &self,
-        to: u64,
+        to: MemberId,
         url: &str,
         address: Option<SocketAddr>,
         hints: Hints,
@@ -221,11 +229,11 @@ fn explained(error: io::Error) -> io::Error {
 }
 
 impl Dialer for PeerDialer {
-    fn dial(&self, to: u64, urls: Vec<String>) -> Dialing {
+    fn dial(&self, to: MemberId, urls: Vec<String>) -> Dialing {
         self.dial_with(to, urls, Hints::default())
     }
 
-    fn dial_with(&self, to: u64, urls: Vec<String>, hints: Hints) -> Dialing {
+    fn dial_with(&self, to: MemberId, urls: Vec<String>, hints: Hints) -> Dialing {
         let dialer = self.clone();
         Box::pin(async move {
             let mut last = io::Error::new(io::ErrorKind::InvalidInput, "the member has no URL");

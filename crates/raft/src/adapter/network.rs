@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
+use kvd_base::ids::MemberId;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
@@ -39,7 +40,7 @@ impl NetworkFactory {
         NetworkFactory { peers, log, level }
     }
 
-    fn network(&self, target: u64, node: &PeerNode, purpose: Purpose) -> Network {
+    fn network(&self, target: MemberId, node: &PeerNode, purpose: Purpose) -> Network {
         Network {
             peers: Arc::clone(&self.peers),
             peer: self.peers.get(target, node),
@@ -54,15 +55,15 @@ impl NetworkFactory {
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Network;
 
-    async fn new_client(&mut self, target: u64, node: &PeerNode) -> Network {
+    async fn new_client(&mut self, target: MemberId, node: &PeerNode) -> Network {
         self.network(target, node, Purpose::Append)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &PeerNode) -> Network {
+    async fn new_heartbeat_client(&mut self, target: MemberId, node: &PeerNode) -> Network {
         self.network(target, node, Purpose::Control)
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, node: &PeerNode) -> Network {
+    async fn new_snapshot_client(&mut self, target: MemberId, node: &PeerNode) -> Network {
         self.network(target, node, Purpose::Snapshot)
     }
 }

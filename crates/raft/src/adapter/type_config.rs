@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use kvd_base::ids::MemberId;
 use openraft::RaftTypeConfig;
 use openraft::impls::leader_id_std;
 use openraft::raft::responder::Responder;
@@ -10,21 +11,22 @@ use openraft::vote::RaftLeaderId;
 use crate::adapter::runtime::Runtime;
 use crate::proposal::commands::Commands;
 
-/// kvd's type parameters: one leader a term (as in the Raft thesis and in etcd), 64-bit member IDs
-/// and terms, and framed commands as the content of an entry.
+/// kvd's type parameters: one leader a term (as in the Raft thesis and in etcd), and framed commands
+/// as the content of an entry. Terms and log indexes are plain numbers here, and get their types where
+/// they leave this crate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TypeConfig;
 
 impl RaftTypeConfig for TypeConfig {
     type D = Commands;
     type R = ();
-    type NodeId = u64;
+    type NodeId = MemberId;
     type Node = PeerNode;
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
     type Membership = Membership;
-    type MembershipEdit = openraft::ChangeMembers<u64, PeerNode>;
+    type MembershipEdit = openraft::ChangeMembers<MemberId, PeerNode>;
     type Payload = EntryPayload;
     type Entry = Entry;
     type AsyncRuntime = Runtime;
@@ -39,13 +41,13 @@ impl RaftTypeConfig for TypeConfig {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-pub(crate) type LeaderId = leader_id_std::LeaderId<u64, u64>;
+pub(crate) type LeaderId = leader_id_std::LeaderId<u64, MemberId>;
 pub(crate) type CommittedLeaderId = <LeaderId as RaftLeaderId>::Committed;
 pub(crate) type LogId = openraft::LogId<CommittedLeaderId>;
 pub(crate) type Vote = openraft::Vote<LeaderId>;
 pub(crate) type EntryPayload = openraft::EntryPayload<Commands, Membership>;
 pub(crate) type Entry = openraft::Entry<CommittedLeaderId, EntryPayload>;
-pub(crate) type Membership = openraft::Membership<u64, PeerNode>;
+pub(crate) type Membership = openraft::Membership<MemberId, PeerNode>;
 pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use kvd_base::ids::MemberId;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -26,8 +27,8 @@ pub(crate) struct Ballot {
 }
 
 struct Count {
-    agreeing: BTreeSet<u64>,
-    abstaining: BTreeSet<u64>,
+    agreeing: BTreeSet<MemberId>,
+    abstaining: BTreeSet<MemberId>,
     /// `None` once the ballot is decided.
     outcome: Option<oneshot::Sender<bool>>,
 }
@@ -44,7 +45,7 @@ impl Ballot {
     }
 
     /// Counts the answer of one voter.
-    pub(crate) fn note(&self, voter: u64, answer: VoterAnswer) {
+    pub(crate) fn note(&self, voter: MemberId, answer: VoterAnswer) {
         let mut count = self.count.lock();
         if count.outcome.is_none() {
             return;
@@ -81,7 +82,7 @@ impl Ballot {
     }
 }
 
-fn count_in_set(set: &BTreeSet<u64>, voters: &BTreeSet<u64>) -> usize {
+fn count_in_set(set: &BTreeSet<MemberId>, voters: &BTreeSet<MemberId>) -> usize {
     voters.iter().filter(|id| set.contains(id)).count()
 }
 
@@ -95,12 +96,15 @@ mod tests {
     /// Returns the result of a ballot among `sets` after `answers`, or `None` if it is open.
     fn result(sets: &[&[u64]], answers: &[(u64, VoterAnswer)]) -> Option<bool> {
         let ids = sets.iter().flat_map(|set| set.iter());
-        let nodes: BTreeMap<u64, PeerNode> = ids.map(|id| (*id, PeerNode::default())).collect();
-        let sets = sets.iter().map(|set| set.iter().copied().collect());
+        let nodes: BTreeMap<MemberId, PeerNode> =
+            ids.map(|id| (MemberId(*id), PeerNode::default())).collect();
+        let sets = sets
+            .iter()
+            .map(|set| set.iter().copied().map(MemberId).collect());
         let membership = Membership::new(sets.collect(), nodes).expect("valid");
         let (ballot, mut outcome) = Ballot::new(Arc::new(StoredMembership::new(None, membership)));
         for (voter, answer) in answers {
-            ballot.note(*voter, *answer);
+            ballot.note(MemberId(*voter), *answer);
         }
         outcome.try_recv().ok()
     }

@@ -53,6 +53,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use openraft::raft::VoteRequest;
 
@@ -196,7 +197,11 @@ async fn ask_voters(context: &NodeContext, previous: &Round) -> Round {
     }
 }
 
-async fn ask(context: &NodeContext, id: u64, node: &PeerNode) -> Option<(Answer, Memberships)> {
+async fn ask(
+    context: &NodeContext,
+    id: MemberId,
+    node: &PeerNode,
+) -> Option<(Answer, Memberships)> {
     let peer = context.peers.get(id, node);
     let question = VoteRequest::new(Vote::new(0, context.options.member_id), None);
     let request = peer.request(codec::vote_request_out(&question, codec::VoteKind::PreVote));
@@ -209,7 +214,7 @@ async fn ask(context: &NodeContext, id: u64, node: &PeerNode) -> Option<(Answer,
     let answer = Answer {
         term: vote.term,
         // A member that has restarted does not call its own vote committed.
-        leads: vote.committed && vote.node_id == Some(id),
+        leads: vote.committed && vote.node_id == Some(id.0),
         last: reply.last_log_id.map(read_id),
         synced,
         is_old: reply.doubt.is_none(),

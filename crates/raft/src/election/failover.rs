@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_base::ids::MemberId;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
@@ -55,7 +56,7 @@ pub(crate) struct Failover {
 }
 
 /// Notes that a stream of the member `from` has ended.
-pub(crate) fn note_close(context: &NodeContext, from: u64) {
+pub(crate) fn note_close(context: &NodeContext, from: MemberId) {
     if followed(context).is_some_and(|(leader, _)| leader.leader_id.voted_for == from) {
         context.contact.note_close();
         context.failover.hint.notify_one();
@@ -117,7 +118,7 @@ pub(crate) async fn grants(context: &NodeContext, request: &VoteRequest<TypeConf
 }
 
 /// Returns true if this member follows a leader that is not gone, and that is not the `candidate`.
-pub(crate) async fn keeps_leader(context: &NodeContext, candidate: u64) -> bool {
+pub(crate) async fn keeps_leader(context: &NodeContext, candidate: MemberId) -> bool {
     match followed(context) {
         Some((leader, _)) if leader.leader_id.voted_for != candidate => {
             !is_gone(context, &leader, context.limits).await
@@ -177,7 +178,11 @@ async fn is_gone(context: &NodeContext, leader: &Vote, limits: Limits) -> bool {
 ///
 /// A shorter election timeout comes first, and then a lower ID. All voters must agree on the order, and older
 /// versions neither report nor compare timeouts. So the IDs alone decide unless every timeout is known.
-fn predecessors(context: &NodeContext, leader: &Vote, membership: &StoredMembership) -> Vec<u64> {
+fn predecessors(
+    context: &NodeContext,
+    leader: &Vote,
+    membership: &StoredMembership,
+) -> Vec<MemberId> {
     let mut voters = Vec::from_iter(membership.voter_ids());
     voters.retain(|id| *id != leader.leader_id.voted_for);
     voters.sort_unstable();
@@ -244,7 +249,7 @@ async fn ask_voters(
     context: &NodeContext,
     leader: &Vote,
     membership: &Arc<StoredMembership>,
-    others: &[u64],
+    others: &[MemberId],
 ) -> bool {
     let me = context.options.member_id;
     let old = leader.leader_id.voted_for;
@@ -272,7 +277,7 @@ async fn ask_voters(
     }
 }
 
-async fn ask_voter(context: &NodeContext, id: u64, request: pb::VoteRequest) -> VoterAnswer {
+async fn ask_voter(context: &NodeContext, id: MemberId, request: pb::VoteRequest) -> VoterAnswer {
     let Some(peer) = context
         .peer(id)
         .filter(|it| !it.failures.is_blocked(Purpose::Append))

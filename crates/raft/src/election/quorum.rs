@@ -16,6 +16,7 @@
 
 use std::time::Instant;
 
+use kvd_base::ids::MemberId;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -63,8 +64,9 @@ fn leads_alone(context: &NodeContext) -> bool {
     let Some(then) = Instant::now().checked_sub(limit) else {
         return false;
     };
-    let answers =
-        |id: &u64| *id == context.options.member_id || context.peers.has_answered_since(*id, then);
+    let answers = |id: &MemberId| {
+        *id == context.options.member_id || context.peers.has_answered_since(*id, then)
+    };
     let membership = metrics.membership_config.membership();
     let mut voters = membership.get_joint_config().iter();
     metrics.state == ServerState::Leader

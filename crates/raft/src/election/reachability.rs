@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use kvd_base::ids::MemberId;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::context::NodeContext;
@@ -21,7 +22,7 @@ use crate::ticks::ticks;
 use crate::transport::prober;
 
 /// The voters that answer the leader, each with the members that it cannot reach.
-type Reports = BTreeMap<u64, Vec<u64>>;
+type Reports = BTreeMap<MemberId, Vec<MemberId>>;
 
 /// Runs until it is cancelled.
 pub(crate) async fn run(context: Arc<NodeContext>) {
@@ -52,7 +53,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
 }
 
 /// Returns a voter that would serve more members, if this member leads.
-fn successor(context: &NodeContext) -> Option<u64> {
+fn successor(context: &NodeContext) -> Option<MemberId> {
     let me = context.options.member_id;
     let progress = context
         .raft()
@@ -66,7 +67,7 @@ fn successor(context: &NodeContext) -> Option<u64> {
     peers.sort_by_cached_key(|peer| transfer::preference(context, peer.id));
     let reports = peers
         .iter()
-        .filter_map(|peer| Some((peer.id, peer.report()?.unreachable)));
+        .filter_map(|peer| Some((peer.id, peer.unreachable_members()?)));
     let reports: Reports = reports.chain([(me, Vec::new())]).collect();
     // A member that is catching up cannot be elected.
     let newest = peers.iter().map(|peer| progress.get(&peer.id)).max()?;
@@ -83,9 +84,9 @@ fn successor(context: &NodeContext) -> Option<u64> {
 fn choose(
     reports: &Reports,
     voters: usize,
-    (leader, is_leader_fit): (u64, bool),
-    candidates: impl Iterator<Item = (u64, bool)>,
-) -> Option<u64> {
+    (leader, is_leader_fit): (MemberId, bool),
+    candidates: impl Iterator<Item = (MemberId, bool)>,
+) -> Option<MemberId> {
     let own_size = circle(reports, leader);
     let takes_any = !is_leader_fit && 2 * own_size <= voters;
     candidates
@@ -96,7 +97,7 @@ fn choose(
 }
 
 /// Returns the size of the circle of `member`.
-fn circle(reports: &Reports, member: u64) -> usize {
+fn circle(reports: &Reports, member: MemberId) -> usize {
     let Some(unreachable) = reports.get(&member) else {
         return 0;
     };
@@ -112,13 +113,29 @@ mod tests {
 
     #[test]
     fn a_slow_voter_takes_over_only_from_a_slow_leader_that_serves_no_majority() {
-        let mut reports = Reports::from([(1, vec![]), (2, vec![1]), (3, vec![1])]);
-        let slow = [(2, false), (3, false)];
-        assert_eq!(choose(&reports, 3, (1, false), slow.into_iter()), Some(3));
-        assert_eq!(choose(&reports, 3, (1, true), slow.into_iter()), None);
-        let mixed = [(2, true), (3, false)];
-        assert_eq!(choose(&reports, 3, (1, false), mixed.into_iter()), Some(2));
-        reports.insert(3, vec![]);
-        assert_eq!(choose(&reports, 3, (1, false), slow.into_iter()), None);
+        let mut reports = Reports::from([
+            (MemberId(1), vec![]),
+            (MemberId(2), vec![MemberId(1)]),
+            (MemberId(3), vec![MemberId(1)]),
+        ]);
+        let slow = [(MemberId(2), false), (MemberId(3), false)];
+        assert_eq!(
+            choose(&reports, 3, (MemberId(1), false), slow.into_iter()),
+            Some(MemberId(3))
+        );
+        assert_eq!(
+            choose(&reports, 3, (MemberId(1), true), slow.into_iter()),
+            None
+        );
+        let mixed = [(MemberId(2), true), (MemberId(3), false)];
+        assert_eq!(
+            choose(&reports, 3, (MemberId(1), false), mixed.into_iter()),
+            Some(MemberId(2))
+        );
+        reports.insert(MemberId(3), vec![]);
+        assert_eq!(
+            choose(&reports, 3, (MemberId(1), false), slow.into_iter()),
+            None
+        );
     }
 }

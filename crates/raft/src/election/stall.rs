@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvd_base::ids::MemberId;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
@@ -69,7 +70,7 @@ async fn hand_over(context: &NodeContext, stalled: &watch::Receiver<bool>) {
 }
 
 /// Returns a voter whose disk is better than that of this leader.
-async fn successor(context: &NodeContext) -> Option<u64> {
+async fn successor(context: &NodeContext) -> Option<MemberId> {
     let mut voters = up_to_date_voters(context).await;
     voters.sort_by_cached_key(|id| transfer::preference(context, *id));
     for id in voters.into_iter().rev() {
@@ -84,7 +85,7 @@ async fn successor(context: &NodeContext) -> Option<u64> {
 }
 
 /// Returns the other voters that have stored all that the log here had a moment ago, if this member leads.
-async fn up_to_date_voters(context: &NodeContext) -> Vec<u64> {
+async fn up_to_date_voters(context: &NodeContext) -> Vec<MemberId> {
     let last = {
         let metrics = context.raft().metrics();
         let last = metrics.borrow_watched().last_log_index;

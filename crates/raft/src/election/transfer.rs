@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use kvd_base::ids::MemberId;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -25,7 +26,10 @@ const TAKE_OVER: Duration = Duration::from_millis(150);
 
 /// Hands leadership to `to`, or to the best successor. Waits until another member
 /// leads and returns its ID.
-pub(crate) async fn transfer_leadership(context: &NodeContext, to: Option<u64>) -> Result<u64> {
+pub(crate) async fn transfer_leadership(
+    context: &NodeContext,
+    to: Option<MemberId>,
+) -> Result<MemberId> {
     let me = context.options.member_id;
     // Makes sure that a member that was promoted a moment ago can take over.
     watcher::refresh(context);
@@ -67,14 +71,8 @@ pub(crate) async fn transfer_leadership(context: &NodeContext, to: Option<u64>) 
             context.allow_elections();
         }
         let is_same_term = status.borrow().term == term;
-        if is_same_term
-            && context
-                .raft()
-                .trigger()
-                .transfer_leader(target)
-                .await
-                .is_err()
-        {
+        let trigger = context.raft().trigger();
+        if is_same_term && trigger.transfer_leader(target).await.is_err() {
             return Err(context.stopped());
         }
         let moved = status
@@ -98,14 +96,14 @@ pub(crate) async fn transfer_leadership(context: &NodeContext, to: Option<u64>) 
 
 /// Returns false if `peer` has reported that it cannot reach enough voters to be elected.
 pub(crate) fn reaches_majority(context: &NodeContext, peer: &Peer) -> bool {
-    let unreachable = peer.report().unwrap_or_default().unreachable;
+    let unreachable = peer.unreachable_members().unwrap_or_default();
     let voters = &context.status.borrow().voters;
     2 * voters.iter().filter(|id| !unreachable.contains(id)).count() > voters.len()
 }
 
 /// Returns a key that is greater for a voter with a shorter election timeout. Operators set a long timeout on
 /// a member that should not lead. A timeout that is unknown counts as this member's.
-pub(crate) fn preference(context: &NodeContext, id: u64) -> Reverse<Duration> {
+pub(crate) fn preference(context: &NodeContext, id: MemberId) -> Reverse<Duration> {
     Reverse(
         context
             .election_timeout_of(id)
@@ -113,7 +111,7 @@ pub(crate) fn preference(context: &NodeContext, id: u64) -> Reverse<Duration> {
     )
 }
 
-fn check_target(context: &NodeContext, target: u64) -> Result<()> {
+fn check_target(context: &NodeContext, target: MemberId) -> Result<()> {
     let is_voter = context.status.borrow().voters.contains(&target);
     if is_voter && target != context.options.member_id {
         Ok(())
@@ -128,13 +126,13 @@ fn check_target(context: &NodeContext, target: u64) -> Result<()> {
 /// tried once before any is tried again.
 fn best_successor(
     context: &NodeContext,
-    tried: &mut BTreeSet<u64>,
-    down: &BTreeSet<u64>,
-) -> Result<u64> {
+    tried: &mut BTreeSet<MemberId>,
+    down: &BTreeSet<MemberId>,
+) -> Result<MemberId> {
     let metrics = context.raft().metrics().borrow_watched().clone();
     let progress = metrics.replication.clone().unwrap_or_default();
     let me = context.options.member_id;
-    let is_successor = |id: &u64| *id != me && !down.contains(id);
+    let is_successor = |id: &MemberId| *id != me && !down.contains(id);
     let voters = || metrics.membership_config.voter_ids().filter(is_successor);
     if voters().all(|id| tried.contains(&id)) {
         tried.clear();

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::mpsc;
 
 use bytes::Bytes;
+use kvd_base::ids::{LogIndex, MemberId, Term};
 
 use crate::adapter::type_config::{EntryPayload, Membership, StoredMembership, log_id};
 use crate::error::{Error, Result};
@@ -27,9 +28,9 @@ const TERM: u64 = 1;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredPosition {
     /// The index of the last entry applied.
-    pub index: u64,
+    pub index: LogIndex,
     /// The term of that entry.
-    pub term: u64,
+    pub term: Term,
     /// The members at that entry, ascending by ID.
     pub members: Vec<Member>,
 }
@@ -40,8 +41,8 @@ pub struct StoredPosition {
 pub fn read_position(bytes: Bytes) -> Result<StoredPosition> {
     let (applied, stored) = decode_position(bytes).map_err(Error::position)?;
     Ok(StoredPosition {
-        index: applied.map_or(0, |id| id.index),
-        term: applied.map_or(0, |id| id.leader_id.term),
+        index: LogIndex(applied.map_or(0, |id| id.index)),
+        term: Term(applied.map_or(0, |id| id.leader_id.term)),
         members: membership::to_members(stored.membership()),
     })
 }
@@ -74,7 +75,7 @@ pub fn read_entry(entry: wal::Entry) -> Result<Payload> {
 pub fn seed_log(
     dir: &Path,
     cluster_id: u64,
-    member_id: u64,
+    member_id: MemberId,
     members: &[Member],
 ) -> Result<Position> {
     if !members.iter().any(|member| member.voter) {
@@ -86,12 +87,12 @@ pub fn seed_log(
         .map_err(|error| Error::Membership(error.to_string()))?;
     let last = log_id(TERM, members.len() as u64);
     let stored = StoredMembership::new(Some(last), membership);
-    let wal = Wal::open(wal::Options::new(dir, cluster_id, member_id))?;
+    let wal = Wal::open(wal::Options::new(dir, cluster_id, member_id.0))?;
     // Votes are durable before anything of their term. All members vote for the lowest ID among the
     // first members, as in etcd. No member has won.
     let vote = wal::Vote {
         term: TERM,
-        node: members.iter().map(|member| member.id).min().unwrap_or(0),
+        node: members.iter().map(|member| member.id.0).min().unwrap_or(0),
         committed: false,
     };
     let (done, durable) = mpsc::sync_channel(1);
@@ -112,7 +113,7 @@ pub fn seed_log(
     })?;
     wal.close()?;
     Ok(Position {
-        index: last.index,
+        index: LogIndex(last.index),
         bytes: PositionEncoder::new(&stored).encode(&last),
     })
 }
@@ -125,21 +126,21 @@ mod tests {
     fn a_seeded_log_is_empty_after_the_position_it_gave() {
         let dir = tempfile::tempdir().unwrap();
         let member = |id: u64| Member {
-            id,
+            id: MemberId(id),
             name: format!("m{id}"),
             peer_urls: vec![format!("http://m{id}:2380")],
             voter: true,
         };
         let members = [member(3), member(1), member(2)];
-        let position = seed_log(dir.path(), 7, 2, &members).unwrap();
+        let position = seed_log(dir.path(), 7, MemberId(2), &members).unwrap();
         let place = read_position(position.bytes).unwrap();
-        assert_eq!((place.index, place.term), (3, 1));
+        assert_eq!((place.index, place.term), (LogIndex(3), Term(1)));
         assert_eq!(place.members, [member(1), member(2), member(3)]);
         let wal = Wal::open(wal::Options::new(dir.path(), 7, 2)).unwrap();
         let id = wal::LogId { term: 1, index: 3 };
         assert_eq!(wal.bounds(), (Some(id), Some(id)));
         assert_eq!(wal.vote().unwrap().term, 1);
         assert!(Wal::open(wal::Options::new(dir.path(), 8, 2)).is_err());
-        assert!(seed_log(&dir.path().join("other"), 7, 2, &[]).is_err());
+        assert!(seed_log(&dir.path().join("other"), 7, MemberId(2), &[]).is_err());
     }
 }

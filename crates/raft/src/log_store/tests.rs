@@ -149,8 +149,9 @@ async fn every_kind_of_entry_and_the_vote_survive_a_restart() {
         peer_urls: vec!["http://a:2380".into(), "http://b:2380".into()],
         learner: false,
     };
-    let nodes = std::collections::BTreeMap::from([(1, node.clone()), (2, node)]);
-    let voters = std::collections::BTreeSet::from([1]);
+    let nodes =
+        std::collections::BTreeMap::from([(MemberId(1), node.clone()), (MemberId(2), node)]);
+    let voters = std::collections::BTreeSet::from([MemberId(1)]);
     let membership = Membership::new(vec![voters], nodes).expect("a valid membership");
     let entries = vec![
         entry(1, 0, EntryPayload::Membership(membership)),
@@ -158,7 +159,7 @@ async fn every_kind_of_entry_and_the_vote_survive_a_restart() {
         entry(2, 2, commands(7, 300)),
     ];
     append(&mut store, entries.clone()).await.expect("durable");
-    let vote = Vote::new_committed(2, 9);
+    let vote = Vote::new_committed(2, MemberId(9));
     store.save_vote(&vote).await.expect("durable");
     store
         .save_committed(Some(log_id(1, 1)))
@@ -206,7 +207,7 @@ async fn a_stream_ends_with_an_error_when_the_leader_changes() {
     let mut options = options(&SimDisk::new());
     options.read_bytes_max = 1;
     let mut store = LogStore::open(options).expect("a fresh log");
-    let vote = Vote::new_committed(1, 5);
+    let vote = Vote::new_committed(1, MemberId(5));
     store.save_vote(&vote).await.expect("durable");
     append(
         &mut store,
@@ -222,7 +223,10 @@ async fn a_stream_ends_with_an_error_when_the_leader_changes() {
         stream.next().await.expect("one").expect("an entry").log_id,
         log_id(1, 0)
     );
-    store.save_vote(&Vote::new(2, 6)).await.expect("durable");
+    store
+        .save_vote(&Vote::new(2, MemberId(6)))
+        .await
+        .expect("durable");
     let end = stream.next().await.expect("an end");
     assert!(
         matches!(end, Err(LeaderBoundedStreamError::LeaderChanged(_))),
@@ -248,7 +252,7 @@ async fn after_a_failed_sync_everything_fails_and_the_fault_is_known() {
             .to_string()
             .contains("cannot sync")
     );
-    assert!(store.save_vote(&Vote::new(2, 1)).await.is_err());
+    assert!(store.save_vote(&Vote::new(2, MemberId(1))).await.is_err());
     assert!(store.fault().expect("a fault").contains("sync"));
     assert!(store.close().is_err());
     // Simulates the end of the process and a recovery from the file.
@@ -262,7 +266,7 @@ async fn after_a_failed_sync_everything_fails_and_the_fault_is_known() {
 async fn a_vote_counts_only_when_it_is_on_the_disk() {
     let disk = SimDisk::new();
     let mut store = LogStore::open(options(&disk)).expect("a fresh log");
-    let vote = Vote::new(2, 1);
+    let vote = Vote::new(2, MemberId(1));
     store.save_vote(&vote).await.expect("durable");
     for seed in 0..20 {
         let after = disk.crash_image(disk.event_count(), seed);
@@ -270,7 +274,7 @@ async fn a_vote_counts_only_when_it_is_on_the_disk() {
         assert_eq!(store.read_vote().await.expect("a vote"), Some(vote));
     }
     disk.inject(FaultPoint::Sync, 0, Fault::Errno(5));
-    let refused = store.save_vote(&Vote::new(3, 2)).await;
+    let refused = store.save_vote(&Vote::new(3, MemberId(2))).await;
     refused.expect_err("a vote that did not reach the disk was given");
 }
 
@@ -357,8 +361,11 @@ async fn appending_waits_while_too_much_is_queued() {
 #[should_panic(expected = "the term goes back from 3 to 2")]
 async fn the_term_does_not_go_back() {
     let mut store = log_of_term_3(&SimDisk::new()).await;
-    store.save_vote(&Vote::new(3, 1)).await.expect("durable");
-    drop(store.save_vote(&Vote::new(2, 1)).await);
+    store
+        .save_vote(&Vote::new(3, MemberId(1)))
+        .await
+        .expect("durable");
+    drop(store.save_vote(&Vote::new(2, MemberId(1))).await);
 }
 
 #[tokio::test]
@@ -380,7 +387,7 @@ async fn purged_entries_are_neither_read_nor_skipped() {
     let mut options = wal::Options::new("/log", 1, 1);
     options.disk = Arc::new(SimDisk::new());
     let mut log = LogStore::open(options).expect("an empty log");
-    log.save_vote(&Vote::new_committed(3, 1))
+    log.save_vote(&Vote::new_committed(3, MemberId(1)))
         .await
         .expect("saved");
     log.purge(log_id(2, 4)).await.expect("purged");

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvd_base::ids::{LogIndex, MemberId};
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -29,13 +30,13 @@ pub enum Change {
     /// Adds a member. If its vote would raise the quorum, it gets that vote when it has caught up.
     Add(Member),
     /// Gives a learner a vote. If that would raise the quorum, it gets it when it has caught up.
-    Promote(u64),
+    Promote(MemberId),
     /// Removes a member.
-    Remove(u64),
+    Remove(MemberId),
     /// Changes a member's peer URLs.
     Update {
         /// The member's ID.
-        id: u64,
+        id: MemberId,
         /// Its new peer URLs.
         peer_urls: Vec<String>,
     },
@@ -51,8 +52,8 @@ pub struct Basis {
 impl Basis {
     /// Index of the entry that made this membership. Once it is applied, the application has seen
     /// it.
-    pub fn index(&self) -> u64 {
-        self.log_id.map_or(0, |id| id.index)
+    pub fn index(&self) -> LogIndex {
+        LogIndex(self.log_id.map_or(0, |id| id.index))
     }
 
     fn preconditions(&self) -> [Precondition<TypeConfig>; 2] {
@@ -88,7 +89,11 @@ fn current(context: &NodeContext) -> (Basis, StoredMembership) {
 }
 
 /// Commits `change` and returns the index of its entry.
-pub(crate) async fn change(context: &NodeContext, basis: &Basis, change: Change) -> Result<u64> {
+pub(crate) async fn change(
+    context: &NodeContext,
+    basis: &Basis,
+    change: Change,
+) -> Result<LogIndex> {
     let index = commit(context, basis, change).await?;
     wait_for_due_vote(context, index).await;
     Ok(index)
@@ -96,13 +101,15 @@ pub(crate) async fn change(context: &NodeContext, basis: &Basis, change: Change)
 
 /// Waits until the promoter has committed a vote that is due at once after the entry `index`. The caller may
 /// stop this leader next, and the others could then need that vote.
-async fn wait_for_due_vote(context: &NodeContext, index: u64) {
+async fn wait_for_due_vote(context: &NodeContext, index: LogIndex) {
     let wait = context.raft().wait(Some(context.options.election));
     let settled = wait.metrics(
         |metrics| {
             let stored = &metrics.membership_config;
             let membership = stored.membership();
-            stored.log_id().is_some_and(|id| id.index >= index)
+            stored
+                .log_id()
+                .is_some_and(|id| LogIndex(id.index) >= index)
                 && *stored.log_id() <= metrics.local_committed
                 && (pending(membership).is_empty() || next_vote_raises_quorum(membership))
         },
@@ -113,7 +120,7 @@ async fn wait_for_due_vote(context: &NodeContext, index: u64) {
     }
 }
 
-async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<u64> {
+async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<LogIndex> {
     let (now, stored) = current(context);
     if now.log_id != basis.log_id {
         return Err(Error::Superseded);
@@ -174,7 +181,7 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
     }
 }
 
-fn find_node(membership: &Membership, id: u64) -> Result<PeerNode> {
+fn find_node(membership: &Membership, id: MemberId) -> Result<PeerNode> {
     let node = membership.get_node(&id).cloned();
     node.ok_or_else(|| Error::Membership(format!("member {id:x} does not exist")))
 }
@@ -213,8 +220,8 @@ fn count_active_voters(context: &NodeContext, stored: &StoredMembership) -> usiz
 pub(crate) async fn give_vote(
     context: &NodeContext,
     stored: &StoredMembership,
-    id: u64,
-) -> Result<u64> {
+    id: MemberId,
+) -> Result<LogIndex> {
     let basis = Basis {
         log_id: *stored.log_id(),
         ..current(context).0
@@ -228,7 +235,7 @@ pub(crate) async fn give_vote(
 /// Returns a copy of `membership` that `step` has changed.
 fn rebuilt(
     membership: &Membership,
-    step: impl FnOnce(&mut BTreeSet<u64>, &mut BTreeMap<u64, PeerNode>),
+    step: impl FnOnce(&mut BTreeSet<MemberId>, &mut BTreeMap<MemberId, PeerNode>),
 ) -> Result<Membership> {
     let mut voters = match membership.get_joint_config().as_slice() {
         [voters] => voters.clone(),
@@ -245,13 +252,18 @@ fn rebuilt(
     Membership::new(vec![voters], nodes).map_err(|error| Error::Membership(error.to_string()))
 }
 
-async fn append(context: &NodeContext, basis: &Basis, proposed: Membership) -> Result<u64> {
+async fn append(context: &NodeContext, basis: &Basis, proposed: Membership) -> Result<LogIndex> {
     let raft = context.raft();
     let appending = raft.append_membership(proposed, EntryPayload::Blank, basis.preconditions());
     outcome(context, timeout(context.read_timeout(), appending).await)
 }
 
-async fn set_node(context: &NodeContext, basis: &Basis, id: u64, node: PeerNode) -> Result<u64> {
+async fn set_node(
+    context: &NodeContext,
+    basis: &Basis,
+    id: MemberId,
+    node: PeerNode,
+) -> Result<LogIndex> {
     let nodes = ChangeMembers::SetNodes(BTreeMap::from([(id, node)]));
     let changing = context
         .raft()
@@ -267,9 +279,9 @@ type Written = std::result::Result<
 fn outcome(
     context: &NodeContext,
     written: std::result::Result<Written, tokio::time::error::Elapsed>,
-) -> Result<u64> {
+) -> Result<LogIndex> {
     let error = match written {
-        Ok(Ok(response)) => return Ok(response.log_id.index),
+        Ok(Ok(response)) => return Ok(LogIndex(response.log_id.index)),
         Ok(Err(error)) => error,
         Err(_) => return Err(Error::Timeout),
     };

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvd_base::ids::MemberId;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::adapter::type_config::{LogId, StoredMembership};
@@ -45,13 +46,13 @@ struct Promoter {
 
 impl Promoter {
     /// Returns the membership and a member that is due for its vote, if this member leads.
-    fn due(&mut self, context: &NodeContext) -> Option<(Arc<StoredMembership>, u64)> {
+    fn due(&mut self, context: &NodeContext) -> Option<(Arc<StoredMembership>, MemberId)> {
         let receiver = context.raft().metrics();
         let metrics = receiver.borrow_watched();
         let progress = metrics.replication.as_ref()?;
         let stored = &metrics.membership_config;
         let pending = membership::pending(stored.membership());
-        let matched = |id: &u64| progress.get(id).copied().flatten();
+        let matched = |id: &MemberId| progress.get(id).copied().flatten();
         let id = pending
             .into_iter()
             .max_by_key(|id| (context.peers.is_connected(*id), matched(id)))?;

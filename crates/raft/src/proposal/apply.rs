@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt};
+use kvd_base::ids::{LogIndex, Term};
 use kvd_base::tasks;
 use openraft::RaftLogReader as _;
 use openraft::storage::{
@@ -135,7 +136,7 @@ impl Applier {
     /// Calls [`StateMachine::fork`] with the position `next`.
     pub(crate) fn fork(&mut self, next: LogId) -> io::Result<()> {
         let position = Position {
-            index: next.index,
+            index: LogIndex(next.index),
             bytes: self.encoder.encode(&next),
         };
         let forked = self.machine.lock().fork(position);
@@ -196,7 +197,7 @@ impl Applier {
             self.encoder = PositionEncoder::new(&self.membership);
         }
         let position = Position {
-            index: last.index,
+            index: LogIndex(last.index),
             bytes: self.encoder.encode(&last),
         };
         let mut machine = self.machine.lock();
@@ -239,9 +240,9 @@ impl Applier {
         let Some(applied) = self.applied else { return };
         self.progress.advance(&applied);
         self.status.send_if_modified(|status| {
-            status.applied_index = applied.index;
-            status.commit_index = status.commit_index.max(applied.index);
-            status.last_index = status.last_index.max(applied.index);
+            status.applied_index = LogIndex(applied.index);
+            status.commit_index = status.commit_index.max(status.applied_index);
+            status.last_index = status.last_index.max(status.applied_index);
             // The watcher signals it later. Each entry would wake all subscribers.
             false
         });
@@ -294,8 +295,8 @@ impl Run {
             }
         };
         self.entries.push(Committed {
-            index: log_id.index,
-            term: log_id.leader_id.term,
+            index: LogIndex(log_id.index),
+            term: Term(log_id.leader_id.term),
             payload,
         });
         self.responders.extend(responder);
@@ -360,7 +361,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
         }
         let encoder = PositionEncoder::new(&meta.last_membership);
         let position = Position {
-            index: last.index,
+            index: LogIndex(last.index),
             bytes: encoder.encode(&last),
         };
         let machine = self.machine.clone();

@@ -7,6 +7,7 @@ use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::ProposeOutcome::{ProposeCommitted, ProposeLost, ProposeRefused};
 use kvd_api::pb::kvdpeerpb::forward_reply::Reply;
 use kvd_api::pb::kvdpeerpb::forward_request::Request;
+use kvd_base::ids::MemberId;
 use openraft::errors::ClientWriteError;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -22,7 +23,7 @@ use crate::transport::codec::Malformed;
 /// Answers one request of a stream of the member `from`. An error ends the stream.
 pub(crate) async fn answer(
     context: Arc<NodeContext>,
-    from: u64,
+    from: MemberId,
     pb::ForwardRequest { sequence, request }: pb::ForwardRequest,
 ) -> Result<pb::ForwardReply, Status> {
     if (context.options.is_removed)(from) {
@@ -44,7 +45,7 @@ pub(crate) async fn answer(
 /// Appends a batch of the member `from` as one entry, and answers when a quorum has it.
 pub(crate) async fn propose(
     context: &NodeContext,
-    from: u64,
+    from: MemberId,
     request: pb::ProposeRequest,
 ) -> Result<pb::ProposeReply, Status> {
     let (framed, term) = match request.term {
@@ -66,7 +67,7 @@ pub(crate) async fn propose(
 
 async fn commit(
     context: &NodeContext,
-    from: u64,
+    from: MemberId,
     commands: Commands,
     term: Option<u64>,
 ) -> Result<pb::ProposeOutcome, Status> {
@@ -109,7 +110,7 @@ fn send_once<T>(sender: &Mutex<Option<oneshot::Sender<T>>>, outcome: T) {
 /// Returns a read index for the member `from`, if this member can confirm that it leads.
 pub(crate) async fn read_index(
     context: &Arc<NodeContext>,
-    from: u64,
+    from: MemberId,
     request: pb::ReadIndexRequest,
 ) -> pb::ReadIndexReply {
     let witness = Witness {
@@ -128,5 +129,5 @@ pub(crate) async fn read_index(
 }
 
 fn leader(context: &NodeContext) -> u64 {
-    context.status.borrow().leader.unwrap_or(0)
+    context.status.borrow().leader.unwrap_or(MemberId::NONE).0
 }

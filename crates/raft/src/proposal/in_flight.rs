@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvd_api::pb::kvdpeerpb::{ProposeOutcome, ProposeReply};
+use kvd_base::ids::{MemberId, Term};
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -41,8 +42,8 @@ const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
 /// A member that leads in a term.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Leader {
-    pub(crate) id: u64,
-    pub(crate) term: u64,
+    pub(crate) id: MemberId,
+    pub(crate) term: Term,
 }
 
 impl Leader {
@@ -118,7 +119,7 @@ impl InFlight {
         let commands = self.commands();
         let ticket = context.verdicts.track(&commands, leader.term);
         let callback = Callback::on_complete(move |result| self.complete(leader, ticket, result));
-        let write = context.raft().write(commands).with_leader(leader.term);
+        let write = context.raft().write(commands).with_leader(leader.term.0);
         if let Err(error) = write.responder(callback).await {
             // openraft dropped the callback, which reported the batch as failed.
             tracing::debug!(%error, "cannot propose a batch");

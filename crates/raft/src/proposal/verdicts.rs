@@ -14,6 +14,7 @@
 
 use std::sync::Arc;
 
+use kvd_base::ids::Term;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -38,7 +39,7 @@ pub(crate) struct Verdicts {
 
 struct OpenBatch {
     first_id: Option<u64>,
-    term: u64,
+    term: Term,
     verdict: oneshot::Sender<Verdict>,
 }
 
@@ -50,7 +51,7 @@ pub(crate) struct Ticket {
 
 impl Verdicts {
     /// Begins to look for `commands` among the entries of `term`. Call it before they are proposed.
-    pub(crate) fn track(self: &Arc<Self>, commands: &Commands, term: u64) -> Ticket {
+    pub(crate) fn track(self: &Arc<Self>, commands: &Commands, term: Term) -> Ticket {
         let (sender, verdict) = oneshot::channel();
         self.open.lock().push(OpenBatch {
             first_id: commands.first_id(),
@@ -110,6 +111,7 @@ impl Drop for Ticket {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use kvd_base::ids::LogIndex;
 
     use super::*;
     use crate::proposal::commands::CommandsBuilder;
@@ -123,12 +125,12 @@ mod tests {
     /// Returns the verdict on batch 7 of term 4 after `entries`, each a term and a batch.
     fn verdict_after(entries: &[(u64, u64)]) -> Option<Verdict> {
         let verdicts = Arc::new(Verdicts::default());
-        let ticket = verdicts.track(&batch(7), 4);
+        let ticket = verdicts.track(&batch(7), Term(4));
         for (index, (term, id)) in (1..).zip(entries.iter().copied()) {
             let payload = Payload::Commands(batch(id));
             verdicts.note_applied(&[Committed {
-                index,
-                term,
+                index: LogIndex(index),
+                term: Term(term),
                 payload,
             }]);
         }
@@ -147,7 +149,7 @@ mod tests {
     #[test]
     fn a_snapshot_leaves_no_verdict() {
         let verdicts = Arc::new(Verdicts::default());
-        let ticket = verdicts.track(&batch(7), 4);
+        let ticket = verdicts.track(&batch(7), Term(4));
         verdicts.note_snapshot();
         assert_eq!(ticket.verdict().now_or_never(), Some(None));
     }

@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use kvd_base::ids::MemberId;
 use openraft::ServerState;
 use tokio::time::timeout;
 
@@ -31,7 +32,7 @@ struct LeaderState {
 /// A member, and the term of its last vote at a time after its readers came. It counts only for them.
 #[derive(Clone, Copy)]
 pub(crate) struct Witness {
-    pub(crate) id: u64,
+    pub(crate) id: MemberId,
     pub(crate) voted_term: u64,
 }
 

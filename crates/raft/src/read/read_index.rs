@@ -14,6 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvd_base::ids::MemberId;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -114,7 +115,7 @@ pub(crate) fn of_sole_voter(context: &NodeContext) -> Option<u64> {
 }
 
 /// Asks the leader. Returns `None` if there was no answer; the caller asks again.
-async fn ask(context: &Arc<NodeContext>, leader: u64) -> Option<Round> {
+async fn ask(context: &Arc<NodeContext>, leader: MemberId) -> Option<Round> {
     if leader == context.options.member_id {
         return confirm(context).await.transpose();
     }

@@ -2,13 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use kvd_base::ids::MemberId;
+
 /// Interval between two log lines.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Progress of one transfer. Dropping it logs the end of the transfer.
 pub(crate) struct Pace {
     what: &'static str,
-    peer: u64,
+    peer: MemberId,
     /// Approximate size of the whole. The peer may be wrong.
     total: u64,
     bytes: u64,
@@ -37,7 +39,7 @@ impl Drop for Pace {
 
 impl Pace {
     /// Begins a transfer of about `total` bytes.
-    pub(crate) fn begin(what: &'static str, peer: u64, total: u64) -> Pace {
+    pub(crate) fn begin(what: &'static str, peer: MemberId, total: u64) -> Pace {
         tracing::info!(peer = format!("{peer:x}"), about_bytes = total, "{what}");
         let now = Instant::now();
         Pace {
@@ -108,13 +110,13 @@ mod tests {
 
     #[test]
     fn the_percentage_needs_a_known_size() {
-        let mut pace = Pace::begin("sending a snapshot", 7, 200);
+        let mut pace = Pace::begin("sending a snapshot", MemberId(7), 200);
         assert_eq!(pace.percent(), 0);
         pace.advance(50);
         assert_eq!((pace.bytes(), pace.percent()), (50, 25));
         pace.advance(500);
         assert_eq!(pace.percent(), 100);
-        let unknown = Pace::begin("sending a snapshot", 7, 0);
+        let unknown = Pace::begin("sending a snapshot", MemberId(7), 0);
         assert_eq!(unknown.percent(), 0);
     }
 }

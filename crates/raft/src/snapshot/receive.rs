@@ -15,6 +15,7 @@ use futures_util::future::{BoxFuture, Shared};
 use kvd_api::error::{internal, peer_malformed};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_base::tasks;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -115,7 +116,7 @@ impl Receiver {
     pub(crate) async fn receive(
         &self,
         mut parts: Streaming<pb::SnapshotPart>,
-        from: u64,
+        from: MemberId,
         context: &Arc<NodeContext>,
     ) -> Result<Vote, Status> {
         let Some(Part::Header(header)) = parts.message().await?.and_then(|part| part.part) else {
@@ -181,7 +182,7 @@ impl Receiver {
             .last_log_id
             .ok_or_else(|| peer_malformed("a snapshot has a position"))?;
         let position = Position {
-            index: last.index,
+            index: LogIndex(last.index),
             bytes: PositionEncoder::new(&meta.last_membership).encode(&last),
         };
         let before = std::mem::take(&mut *self.latest.lock()).upgrade();
@@ -334,7 +335,14 @@ mod tests {
             ))
         });
         let bytes = Bytes::new();
-        Download::start(1, loader, Position { index: 1, bytes })
+        Download::start(
+            1,
+            loader,
+            Position {
+                index: LogIndex(1),
+                bytes,
+            },
+        )
     }
 
     #[tokio::test]

@@ -16,6 +16,7 @@ use std::task::{Context, Poll, ready};
 
 use hyper_util::rt::TokioIo;
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_base::ids::MemberId;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
@@ -37,7 +38,7 @@ const WINDOW_BYTES: u32 = 8 << 20;
 /// The destination of a channel. The peer's URLs change with the membership.
 #[derive(Clone)]
 pub(crate) struct Target {
-    pub(crate) id: u64,
+    pub(crate) id: MemberId,
     /// Read for every new connection.
     pub(crate) urls: Arc<Mutex<Vec<String>>>,
     pub(crate) dialer: Arc<dyn Dialer>,
@@ -285,7 +286,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let url = format!("http://{}", listener.local_addr().expect("bound"));
         let target = Target {
-            id: 1,
+            id: MemberId(1),
             urls: Arc::new(Mutex::new(vec![url])),
             dialer: Arc::new(PlainDialer),
             addresses: Arc::default(),

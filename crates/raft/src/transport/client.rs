@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_base::ids::MemberId;
 use kvd_base::log_limit::LogLimit;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 use parking_lot::Mutex;
@@ -47,7 +48,7 @@ pub(crate) struct Peers {
     status: Arc<watch::Sender<crate::status::Status>>,
     /// Runtime of all connections, no matter which thread needs them first.
     runtime: Handle,
-    by_id: Mutex<HashMap<u64, Arc<Peer>>>,
+    by_id: Mutex<HashMap<MemberId, Arc<Peer>>>,
 }
 
 impl Peers {
@@ -79,7 +80,7 @@ impl Peers {
     /// Returns the peer `id`. If its URLs have changed, the next connection uses the new ones. If
     /// the dialer asks for new connections ([`Dialer::generation`]), the returned peer has its own.
     /// Requests in flight on the old peer's connections can finish.
-    pub(crate) fn get(&self, id: u64, node: &PeerNode) -> Arc<Peer> {
+    pub(crate) fn get(&self, id: MemberId, node: &PeerNode) -> Arc<Peer> {
         let generation = self.dialer.generation();
         let mut by_id = self.by_id.lock();
         let old = by_id.get(&id).cloned();
@@ -108,12 +109,12 @@ impl Peers {
     }
 
     /// Returns the peer that [`Peers::get`] last returned for `id`, or `None` if it is not a member.
-    pub(crate) fn current(&self, id: u64) -> Option<Arc<Peer>> {
+    pub(crate) fn current(&self, id: MemberId) -> Option<Arc<Peer>> {
         self.by_id.lock().get(&id).cloned()
     }
 
     /// Forgets peers that are not members. A caller that holds such a peer can continue to use it.
-    pub(crate) fn forget_others(&self, is_member: impl Fn(u64) -> bool) {
+    pub(crate) fn forget_others(&self, is_member: impl Fn(MemberId) -> bool) {
         self.by_id.lock().retain(|id, peer| {
             let stays = is_member(*id);
             if !stays {
@@ -128,19 +129,19 @@ impl Peers {
     /// Notes the process that currently speaks for the member `id`. If it is a new process, the old
     /// connections lead nowhere, even if they look open. They are replaced, and the member's name
     /// is resolved again.
-    pub(crate) fn note_process(&self, id: u64, process: u64) {
+    pub(crate) fn note_process(&self, id: MemberId, process: u64) {
         if let Some(peer) = self.current(id) {
             peer.note_process(process);
         }
     }
 
     /// Returns the time since which a peer has been reachable.
-    pub(crate) fn connected_since(&self, id: u64) -> Option<Instant> {
+    pub(crate) fn connected_since(&self, id: MemberId) -> Option<Instant> {
         *self.by_id.lock().get(&id)?.connected_since.lock()
     }
 
     /// Returns the time since a peer has last answered.
-    pub(crate) fn silence(&self, id: u64) -> Option<Duration> {
+    pub(crate) fn silence(&self, id: MemberId) -> Option<Duration> {
         let last_answer = *self.by_id.lock().get(&id)?.last_answer.lock();
         last_answer.map(|time| time.elapsed())
     }
@@ -154,7 +155,7 @@ impl Peers {
     }
 
     /// Returns the peers to which calls fail. Those that only answer late are not among them.
-    pub(crate) fn unreachable(&self) -> Vec<u64> {
+    pub(crate) fn unreachable(&self) -> Vec<MemberId> {
         let by_id = self.by_id.lock();
         let silent = by_id.values().filter(|peer| {
             !peer.is_connected() && peer.probe_error.lock().is_some()
@@ -166,18 +167,18 @@ impl Peers {
         ids
     }
 
-    pub(crate) fn is_connected(&self, id: u64) -> bool {
+    pub(crate) fn is_connected(&self, id: MemberId) -> bool {
         self.connected_since(id).is_some()
     }
 
     /// Returns the evidence of the data that the member `id` has had on disk, or `None` for an
     /// unknown member.
-    pub(crate) fn evidence(&self, id: u64) -> Option<Arc<Evidence>> {
+    pub(crate) fn evidence(&self, id: MemberId) -> Option<Arc<Evidence>> {
         Some(self.by_id.lock().get(&id)?.evidence.clone())
     }
 
     /// Returns true if a peer has answered any request since `then`.
-    pub(crate) fn has_answered_since(&self, id: u64, then: Instant) -> bool {
+    pub(crate) fn has_answered_since(&self, id: MemberId, then: Instant) -> bool {
         self.current(id)
             .is_some_and(|peer| peer.answered_since(then))
     }
@@ -193,7 +194,7 @@ impl Peers {
 
 /// A member and the connections to it.
 pub(crate) struct Peer {
-    pub(crate) id: u64,
+    pub(crate) id: MemberId,
     /// Written when the membership changes, and read for every new connection.
     urls: Arc<Mutex<Vec<String>>>,
     addresses: Arc<Mutex<PeerAddresses>>,
@@ -237,7 +238,13 @@ pub(crate) struct Peer {
 
 impl Peer {
     /// Creates a peer without connections. It shares its addresses and records with the `old` one.
-    fn new(id: u64, node: &PeerNode, generation: u64, old: Option<&Peer>, peers: &Peers) -> Peer {
+    fn new(
+        id: MemberId,
+        node: &PeerNode,
+        generation: u64,
+        old: Option<&Peer>,
+        peers: &Peers,
+    ) -> Peer {
         let urls = old.map_or_else(
             || Arc::new(Mutex::new(node.peer_urls.clone())),
             |old| old.urls.clone(),
@@ -417,6 +424,12 @@ impl Peer {
     /// Returns the peer's last answer to a probe.
     pub(crate) fn report(&self) -> Option<pb::ProbeReply> {
         self.report.lock().clone()
+    }
+
+    /// Returns the members that the peer cannot reach, or `None` if it has not answered a probe.
+    pub(crate) fn unreachable_members(&self) -> Option<Vec<MemberId>> {
+        let report = self.report()?;
+        Some(report.unreachable.into_iter().map(MemberId).collect())
     }
 
     /// Sends one probe, without a time limit. `process` is that of this member, or 0.

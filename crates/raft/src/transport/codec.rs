@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_base::ids::MemberId;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
     VoteResponse,
@@ -29,7 +30,7 @@ type Read<T> = Result<T, Malformed>;
 pub(crate) fn vote_out(vote: &Vote) -> pb::Vote {
     pb::Vote {
         term: vote.leader_id.term,
-        node_id: Some(vote.leader_id.voted_for),
+        node_id: Some(vote.leader_id.voted_for.0),
         committed: vote.committed,
     }
 }
@@ -38,7 +39,7 @@ pub(crate) fn vote_in(vote: Option<pb::Vote>) -> Read<Vote> {
     let vote = vote.ok_or(Malformed("vote"))?;
     let node_id = vote.node_id.ok_or(Malformed("vote without a member"))?;
     Ok(Vote {
-        leader_id: LeaderId::new(vote.term, node_id),
+        leader_id: LeaderId::new(vote.term, MemberId(node_id)),
         committed: vote.committed,
     })
 }
@@ -57,7 +58,7 @@ pub(crate) fn log_id_in(pb: pb::LogId) -> LogId {
 pub(crate) fn membership_out(membership: &Membership) -> pb::Membership {
     let configs = membership.get_joint_config().iter();
     let nodes = membership.nodes().map(|(id, node)| pb::Node {
-        id: *id,
+        id: id.0,
         name: node.name.clone(),
         peer_urls: node.peer_urls.clone(),
         learner: node.learner,
@@ -65,7 +66,7 @@ pub(crate) fn membership_out(membership: &Membership) -> pb::Membership {
     pb::Membership {
         configs: configs
             .map(|ids| pb::VoterSet {
-                ids: ids.iter().copied().collect(),
+                ids: ids.iter().map(|id| id.0).collect(),
             })
             .collect(),
         nodes: nodes.collect(),
@@ -73,12 +74,12 @@ pub(crate) fn membership_out(membership: &Membership) -> pb::Membership {
 }
 
 pub(crate) fn membership_in(pb: pb::Membership) -> Read<Membership> {
-    let configs: Vec<BTreeSet<u64>> = pb
+    let configs: Vec<BTreeSet<MemberId>> = pb
         .configs
         .into_iter()
-        .map(|set| set.ids.into_iter().collect())
+        .map(|set| set.ids.into_iter().map(MemberId).collect())
         .collect();
-    let nodes: BTreeMap<u64, PeerNode> = pb.nodes.into_iter().map(node_in).collect();
+    let nodes: BTreeMap<MemberId, PeerNode> = pb.nodes.into_iter().map(node_in).collect();
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
@@ -88,9 +89,9 @@ pub(crate) fn membership_in(pb: pb::Membership) -> Read<Membership> {
     Membership::new(configs, nodes).map_err(|_| Malformed("membership"))
 }
 
-fn node_in(node: pb::Node) -> (u64, PeerNode) {
+fn node_in(node: pb::Node) -> (MemberId, PeerNode) {
     (
-        node.id,
+        MemberId(node.id),
         PeerNode {
             name: node.name,
             peer_urls: node.peer_urls,
@@ -233,7 +234,7 @@ pub(crate) fn vote_reply_in(pb: pb::VoteReply) -> Read<VoteResponse<TypeConfig>>
 pub(crate) fn transfer_out(request: &TransferLeaderRequest<TypeConfig>) -> pb::TransferRequest {
     pb::TransferRequest {
         from: Some(vote_out(request.from_leader())),
-        to: *request.to_node_id(),
+        to: request.to_node_id().0,
         last_log_id: request.last_log_id().map(log_id_out),
     }
 }
@@ -242,7 +243,7 @@ pub(crate) fn transfer_in(pb: pb::TransferRequest) -> Read<TransferLeaderRequest
     let from = vote_in(pb.from)?;
     Ok(TransferLeaderRequest::new(
         from,
-        pb.to,
+        MemberId(pb.to),
         pb.last_log_id.map(log_id_in),
     ))
 }
@@ -308,12 +309,12 @@ mod tests {
     use super::*;
 
     fn membership(voters: &[u64], nodes: &[u64]) -> Membership {
-        let nodes: BTreeMap<u64, PeerNode> = nodes
+        let nodes: BTreeMap<MemberId, PeerNode> = nodes
             .iter()
             .map(|id| {
                 let peer_urls = vec![format!("http://m{id}:2380")];
                 (
-                    *id,
+                    MemberId(*id),
                     PeerNode {
                         name: format!("m{id}"),
                         peer_urls,
@@ -322,7 +323,7 @@ mod tests {
                 )
             })
             .collect();
-        Membership::new(vec![voters.iter().copied().collect()], nodes).expect("valid")
+        Membership::new(vec![voters.iter().copied().map(MemberId).collect()], nodes).expect("valid")
     }
 
     #[test]
@@ -342,7 +343,7 @@ mod tests {
             payload: EntryPayload::Blank,
         };
         let request = |entries| AppendEntriesRequest::<TypeConfig> {
-            vote: Vote::new_committed(1, 1),
+            vote: Vote::new_committed(1, MemberId(1)),
             prev_log_id: Some(log_id(1, 4)),
             entries,
             leader_commit: None,

@@ -16,6 +16,7 @@ use kvd_api::error::peer_unavailable;
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::forward_reply::Reply;
 use kvd_api::pb::kvdpeerpb::forward_request::Request;
+use kvd_base::ids::Term;
 use kvd_base::tasks;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -71,12 +72,12 @@ impl Forwards {
     pub(crate) async fn propose(
         &self,
         commands: Bytes,
-        term: Option<u64>,
+        term: Option<Term>,
     ) -> Result<pb::ProposeReply, Status> {
         let is_small = commands.len() <= STREAMED_BYTES_MAX;
         let mut request = pb::ProposeRequest::default();
         match term {
-            Some(term) => (request.term, request.commands_in_term) = (term, commands),
+            Some(term) => (request.term, request.commands_in_term) = (term.0, commands),
             None => request.commands = commands,
         }
         if is_small && let Some(reply) = self.send(Request::Propose(request.clone())) {

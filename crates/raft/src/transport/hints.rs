@@ -87,6 +87,7 @@ impl Hints {
 
 #[cfg(test)]
 mod tests {
+    use kvd_base::ids::MemberId;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -105,7 +106,7 @@ mod tests {
             let hints = Hints::new(&peer, is_for_probes);
             let urls = vec![format!("http://localhost:{}", new.port())];
             PlainDialer
-                .dial_with(1, urls, hints.clone())
+                .dial_with(MemberId(1), urls, hints.clone())
                 .await
                 .expect("a connection");
             hints.connected().expect("an address")

@@ -8,6 +8,7 @@
 //! | `kvd-level` | the highest protocol level that the sender supports; absent for 0 |
 //! | `kvd-origin` | the hash of the state that the sender began with; 0 if empty; absent if unknown |
 
+use kvd_base::ids::MemberId;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 const CLUSTER: &str = "kvd-cluster-id";
@@ -21,7 +22,7 @@ const LEVEL: &str = "kvd-level";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) cluster_id: u64,
-    pub(crate) member_id: u64,
+    pub(crate) member_id: MemberId,
     pub(crate) origin: Option<u64>,
 }
 
@@ -31,30 +32,42 @@ pub(crate) enum Refusal {
     #[error("the request does not name its cluster, sender and receiver")]
     Anonymous,
     #[error("cluster id {theirs:x} of member {from:x} is not this cluster's {ours:x}")]
-    OtherCluster { from: u64, ours: u64, theirs: u64 },
+    OtherCluster {
+        from: MemberId,
+        ours: u64,
+        theirs: u64,
+    },
     #[error("member {from:x} wants to reach member {to:x}, but this is member {ours:x}")]
-    OtherMember { from: u64, to: u64, ours: u64 },
+    OtherMember {
+        from: MemberId,
+        to: MemberId,
+        ours: MemberId,
+    },
     #[error(
         "member {from:x} supports protocol level {theirs}, but the cluster uses level {ours}: update kvd on \
          that member"
     )]
-    BelowLevel { from: u64, ours: u32, theirs: u32 },
+    BelowLevel {
+        from: MemberId,
+        ours: u32,
+        theirs: u32,
+    },
     #[error(
         "member {from:x} was restored from another state than this member, or one of them was started empty, \
          so their data differs: restore all members from one snapshot file, which kvutl restore --to-file \
          makes of a backup"
     )]
-    OtherOrigin { from: u64 },
+    OtherOrigin { from: MemberId },
 }
 
 impl Identity {
     /// Returns the metadata of a request to member `to`.
-    pub(crate) fn metadata(&self, to: u64) -> MetadataMap {
+    pub(crate) fn metadata(&self, to: MemberId) -> MetadataMap {
         let mut metadata = MetadataMap::new();
         for (key, id) in [
             (CLUSTER, self.cluster_id),
-            (SENDER_HEADER, self.member_id),
-            (TO, to),
+            (SENDER_HEADER, self.member_id.0),
+            (TO, to.0),
         ] {
             let value = MetadataValue::try_from(format!("{id:x}"));
             metadata.insert(key, value.expect("hexadecimal digits are ASCII"));
@@ -67,10 +80,10 @@ impl Identity {
     }
 
     /// Returns the sender's member ID if the request is meant for this member of this cluster.
-    pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<u64, Refusal> {
+    pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<MemberId, Refusal> {
         let theirs = read_id(metadata, CLUSTER)?;
-        let from = read_id(metadata, SENDER_HEADER)?;
-        let to = read_id(metadata, TO)?;
+        let from = MemberId(read_id(metadata, SENDER_HEADER)?);
+        let to = MemberId(read_id(metadata, TO)?);
         if theirs != self.cluster_id {
             return Err(Refusal::OtherCluster {
                 from,
@@ -106,7 +119,11 @@ fn read_id(metadata: &MetadataMap, key: &str) -> Result<u64, Refusal> {
 }
 
 /// Refuses a request of member `from` if it does not support the cluster's protocol level.
-pub(crate) fn check_level(metadata: &MetadataMap, from: u64, ours: u32) -> Result<(), Refusal> {
+pub(crate) fn check_level(
+    metadata: &MetadataMap,
+    from: MemberId,
+    ours: u32,
+) -> Result<(), Refusal> {
     let text = metadata.get(LEVEL).and_then(|value| value.to_str().ok());
     match text.and_then(|text| text.parse().ok()).unwrap_or(0) {
         theirs if theirs < ours => Err(Refusal::BelowLevel { from, ours, theirs }),
@@ -122,36 +139,36 @@ mod tests {
     fn only_this_member_of_this_cluster_is_reached() {
         let one = Identity {
             cluster_id: 0xc,
-            member_id: 1,
+            member_id: MemberId(1),
             origin: None,
         };
         let two = Identity {
             cluster_id: 0xc,
-            member_id: 2,
+            member_id: MemberId(2),
             origin: None,
         };
         let foreign = Identity {
             cluster_id: 0xd,
-            member_id: 1,
+            member_id: MemberId(1),
             origin: None,
         };
-        assert_eq!(two.check(&one.metadata(2)), Ok(1));
-        let refusal = two.check(&foreign.metadata(2));
+        assert_eq!(two.check(&one.metadata(MemberId(2))), Ok(MemberId(1)));
+        let refusal = two.check(&foreign.metadata(MemberId(2)));
         assert_eq!(
             refusal,
             Err(Refusal::OtherCluster {
-                from: 1,
+                from: MemberId(1),
                 ours: 0xc,
                 theirs: 0xd
             })
         );
-        let refusal = two.check(&one.metadata(3));
+        let refusal = two.check(&one.metadata(MemberId(3)));
         assert_eq!(
             refusal,
             Err(Refusal::OtherMember {
-                from: 1,
-                to: 3,
-                ours: 2
+                from: MemberId(1),
+                to: MemberId(3),
+                ours: MemberId(2)
             })
         );
         assert_eq!(two.check(&MetadataMap::new()), Err(Refusal::Anonymous));
@@ -161,14 +178,17 @@ mod tests {
     fn a_member_below_the_protocol_level_is_refused() {
         let identity = Identity {
             cluster_id: 0xc,
-            member_id: 1,
+            member_id: MemberId(1),
             origin: None,
         };
-        let current = identity.metadata(2);
+        let current = identity.metadata(MemberId(2));
         let released = MetadataMap::new();
-        assert_eq!(check_level(&released, 1, 0), Ok(()));
-        assert!(check_level(&released, 1, 1).is_err());
-        assert_eq!(check_level(&current, 1, kvd_api::PROTOCOL_LEVEL), Ok(()));
-        assert!(check_level(&current, 1, kvd_api::PROTOCOL_LEVEL + 1).is_err());
+        assert_eq!(check_level(&released, MemberId(1), 0), Ok(()));
+        assert!(check_level(&released, MemberId(1), 1).is_err());
+        assert_eq!(
+            check_level(&current, MemberId(1), kvd_api::PROTOCOL_LEVEL),
+            Ok(())
+        );
+        assert!(check_level(&current, MemberId(1), kvd_api::PROTOCOL_LEVEL + 1).is_err());
     }
 }

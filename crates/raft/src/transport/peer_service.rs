@@ -12,6 +12,7 @@ use kvd_api::call::PeerInfo;
 use kvd_api::error::{peer_malformed, peer_refused, peer_unavailable};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::peer_server::{Peer, PeerServer};
+use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
@@ -48,7 +49,7 @@ impl PeerService {
 }
 
 /// Returns the member ID of a request's sender.
-fn sender<T>(request: &Request<T>) -> Result<u64, Status> {
+fn sender<T>(request: &Request<T>) -> Result<MemberId, Status> {
     let sender = request.extensions().get::<Sender>();
     sender
         .map(|it| it.0)
@@ -73,13 +74,13 @@ fn check_vote_is_known(context: &NodeContext) -> Result<(), Status> {
 /// A snapshot that is being received. Counts as failed unless [`Receiving::succeed`] is called.
 struct Receiving {
     context: Arc<NodeContext>,
-    from: u64,
+    from: MemberId,
     started: Instant,
     ok: bool,
 }
 
 impl Receiving {
-    fn begin(context: Arc<NodeContext>, from: u64) -> Receiving {
+    fn begin(context: Arc<NodeContext>, from: MemberId) -> Receiving {
         context.options.events.snapshot_receiving(from);
         *context.received_percent.lock() = Some(0);
         Receiving {
@@ -284,13 +285,14 @@ impl Peer for PeerService {
             tasks::spawn(prober::report_loss(context, peer, request, address));
         }
         let evidence = self.context.peers.evidence(from);
+        let unreachable = self.context.peers.unreachable();
         Ok(Response::new(pb::ProbeReply {
             process: self.context.process,
             evidence: evidence.and_then(|evidence| evidence.message()),
             checks_terms: true,
             election_timeout_ms: Some(self.context.options.election.as_millis() as u64),
             protocol_level: Some(kvd_api::PROTOCOL_LEVEL),
-            unreachable: self.context.peers.unreachable(),
+            unreachable: unreachable.iter().map(|id| id.0).collect(),
             is_unfit_to_lead: !self.context.may_lead(&self.context.status.borrow()),
         }))
     }
@@ -303,7 +305,7 @@ type InFlight = Pin<Box<dyn Future<Output = Option<pb::AppendReply>> + Send>>;
 /// answered when its entries are on disk.
 pub struct Replies {
     context: Arc<NodeContext>,
-    from: u64,
+    from: MemberId,
     /// `None` once the peer has ended the stream.
     requests: Option<Streaming<pb::AppendRequest>>,
     in_flight: FuturesOrdered<InFlight>,

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_base::ids::MemberId;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
@@ -85,7 +86,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
     let mut openings = tokio::task::JoinSet::new();
     let mut in_flight = BTreeSet::new();
     let mut quorum = Quorum::default();
-    let mut last_probes: BTreeMap<u64, Instant> = BTreeMap::new();
+    let mut last_probes: BTreeMap<MemberId, Instant> = BTreeMap::new();
     loop {
         tokio::select! {
             _ = ticks.tick() => {

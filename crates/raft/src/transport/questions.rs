@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -28,7 +29,7 @@ const UNANSWERED_MAX: usize = 256;
 
 /// The questions to one peer.
 pub(crate) struct Questions {
-    peer: u64,
+    peer: MemberId,
     route: Route,
     stream: Mutex<Option<Outgoing>>,
 }
@@ -48,7 +49,7 @@ struct Unanswered {
 }
 
 impl Questions {
-    pub(crate) fn new(peer: u64, route: Route) -> Questions {
+    pub(crate) fn new(peer: MemberId, route: Route) -> Questions {
         let stream = Mutex::new(None);
         Questions {
             peer,
@@ -82,7 +83,7 @@ impl Questions {
 }
 
 impl Outgoing {
-    fn open(id: u64, route: &Route) -> Outgoing {
+    fn open(id: MemberId, route: &Route) -> Outgoing {
         let (requests, outgoing) = mpsc::unbounded_channel();
         let unanswered = Arc::new(Mutex::new(Unanswered::default()));
         let (mut client, request) = route.prepare(UnboundedReceiverStream::new(outgoing));
@@ -111,7 +112,7 @@ type Opened = Result<tonic::Response<tonic::Streaming<pb::AppendReply>>, Status>
 
 /// Passes the answers to their ballots until the stream ends.
 async fn read_answers(
-    peer: u64,
+    peer: MemberId,
     opened: Opened,
     unanswered: &Mutex<Unanswered>,
 ) -> Result<(), Status> {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kvd_base::ids::MemberId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -38,11 +39,12 @@ pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn Connection>>> 
 
 /// Connects to peers. The server's dialer speaks TLS, and the tests' dialer can cut connections.
 pub trait Dialer: Send + Sync + 'static {
-    /// Connects to member `to`, trying its URLs in order. Called for every new connection.
-    fn dial(&self, to: u64, urls: Vec<String>) -> Dialing;
+    /// Connects to member `to`, trying its URLs in order. Called for every new connection. `to` is
+    /// [`MemberId::NONE`] if any member may answer.
+    fn dial(&self, to: MemberId, urls: Vec<String>) -> Dialing;
 
     /// As [`Dialer::dial`], but may also try the addresses of `hints`.
-    fn dial_with(&self, to: u64, urls: Vec<String>, _hints: Hints) -> Dialing {
+    fn dial_with(&self, to: MemberId, urls: Vec<String>, _hints: Hints) -> Dialing {
         self.dial(to, urls)
     }
 
@@ -71,11 +73,11 @@ impl PlainDialer {
 }
 
 impl Dialer for PlainDialer {
-    fn dial(&self, to: u64, urls: Vec<String>) -> Dialing {
+    fn dial(&self, to: MemberId, urls: Vec<String>) -> Dialing {
         self.dial_with(to, urls, Hints::default())
     }
 
-    fn dial_with(&self, _to: u64, urls: Vec<String>, hints: Hints) -> Dialing {
+    fn dial_with(&self, _to: MemberId, urls: Vec<String>, hints: Hints) -> Dialing {
         Box::pin(async move {
             let mut last =
                 io::Error::new(io::ErrorKind::InvalidInput, "the member has no peer URL");
@@ -240,10 +242,15 @@ mod tests {
             .await
             .expect("bind");
         let url = format!("http://{}", listener.local_addr().expect("bound"));
-        assert!(PlainDialer.dial(1, vec![url.clone()]).await.is_ok());
+        assert!(
+            PlainDialer
+                .dial(MemberId(1), vec![url.clone()])
+                .await
+                .is_ok()
+        );
         drop(listener);
         let error = PlainDialer
-            .dial(1, vec![url.clone()])
+            .dial(MemberId(1), vec![url.clone()])
             .await
             .err()
             .expect("refused");

@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 
 use futures_util::future::Either;
 use kvd_api::error::{peer_refused, peer_removed};
+use kvd_base::ids::MemberId;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
@@ -23,7 +24,7 @@ use crate::transport::identity::{Refusal, SENDER_HEADER, check_level};
 
 /// The member that has sent a request. [`SenderCheck`] puts it into the request's extensions.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sender(pub(crate) u64);
+pub(crate) struct Sender(pub(crate) MemberId);
 
 /// A service that refuses requests for another member or cluster. It also refuses members that were removed,
 /// were restored from another state, or are below the cluster's protocol level.

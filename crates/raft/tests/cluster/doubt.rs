@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use kvd_base::ids::MemberId;
 use kvd_raft::{Change, Damage, Role, wal};
 
 use crate::harness::{CLUSTER_ID, Cluster, ELECTION, Setup, TestMember, eventually, member};
@@ -194,7 +195,9 @@ fn members_that_are_all_in_doubt_find_out_that_nothing_was_committed() {
             bytes[end.expect("an end mark")..][..40].fill(0x55);
         });
     }
-    cluster.net.isolate(1, &[2, 3]);
+    cluster
+        .net
+        .isolate(MemberId(1), &[MemberId(2), MemberId(3)]);
     cluster.members.iter_mut().for_each(|it| it.start(None));
     assert_no_leader(&cluster);
     cluster.net.heal();
@@ -229,11 +232,11 @@ fn a_first_start_that_saved_only_its_vote_is_repeated() {
     for size in [1, 3] {
         let mut cluster = Cluster::prepare(size, Setup::default());
         for member in &cluster.members {
-            let options = wal::Options::new(member.dir.join("wal"), CLUSTER_ID, member.id);
+            let options = wal::Options::new(member.dir.join("wal"), CLUSTER_ID, member.id.0);
             let log = wal::Wal::open(options).expect("a fresh log");
             let vote = wal::Vote {
                 term: 1,
-                node: member.id,
+                node: member.id.0,
                 committed: false,
             };
             log.save_vote(vote, Box::new(drop)).expect("queued");
@@ -317,7 +320,7 @@ fn grow(cluster: &mut Cluster, leader: usize) -> usize {
     cluster.members[place].start(None);
     let id = cluster.members[place].id;
     cluster.members[leader]
-        .change(Change::Add(member(id, true)))
+        .change(Change::Add(member(id.0, true)))
         .expect("added");
     eventually("it votes", || {
         cluster.members[place]

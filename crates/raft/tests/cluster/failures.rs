@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_raft::{Error, Role};
 
 use crate::harness::{
@@ -166,7 +167,7 @@ fn a_leader_that_is_cut_off_is_replaced_and_follows_when_it_is_back() {
     let old = cluster.leader();
     let others: Vec<usize> = (0..3).filter(|place| *place != old).collect();
     cluster.members[old].write(1);
-    let other_ids: Vec<u64> = others
+    let other_ids: Vec<MemberId> = others
         .iter()
         .map(|place| cluster.members[*place].id)
         .collect();
@@ -194,8 +195,8 @@ fn a_follower_that_is_cut_off_does_not_depose_the_leader() {
     let leader = cluster.leader();
     let term = cluster.members[leader].status().term;
     let away = cluster.follower();
-    let ids: Vec<u64> = cluster.members.iter().map(|member| member.id).collect();
-    let others: Vec<u64> = ids
+    let ids: Vec<MemberId> = cluster.members.iter().map(|member| member.id).collect();
+    let others: Vec<MemberId> = ids
         .into_iter()
         .filter(|id| *id != cluster.members[away].id)
         .collect();
@@ -247,7 +248,10 @@ fn a_member_of_another_cluster_is_refused() {
         (Instant::now() > until).then_some(())
     });
     let stranger = cluster.members[place].status();
-    assert_eq!((stranger.leader, stranger.commit_index), (None, 0));
+    assert_eq!(
+        (stranger.leader, stranger.commit_index),
+        (None, LogIndex(0))
+    );
     assert_eq!(cluster.members[place].state.count(), 0);
     assert_eq!(cluster.members[leader].status().term, term);
     cluster.members[place].kill();
@@ -274,7 +278,8 @@ fn interrupted_snapshots_are_sent_again_and_leave_no_files() {
             cluster.members[leader].state.has(id).then_some(())
         });
         let enough = cluster.members[leader].state.count() > 100;
-        let purged = cluster.members[leader].status().purged_index > behind + 10;
+        let status = cluster.members[leader].status();
+        let purged = status.purged_index.entries_since(behind) > 10;
         (enough && purged).then_some(())
     });
     for _ in 0..3 {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_raft::disk::{Disk, RealDisk};
 use kvd_raft::{Change, Error, Member, NoEvents, Node, Options, ProposeFailure, Status};
 use parking_lot::Mutex;
@@ -66,7 +67,7 @@ impl Default for Setup {
 }
 
 pub(crate) struct TestMember {
-    pub(crate) id: u64,
+    pub(crate) id: MemberId,
     pub(crate) setup: Setup,
     pub(crate) state: Arc<ToyState>,
     pub(crate) failures: Arc<Mutex<Vec<(u64, ProposeFailure)>>>,
@@ -78,7 +79,7 @@ pub(crate) struct TestMember {
 }
 
 impl TestMember {
-    pub(crate) fn new(id: u64, dir: PathBuf, net: Arc<Net>, setup: Setup) -> TestMember {
+    pub(crate) fn new(id: MemberId, dir: PathBuf, net: Arc<Net>, setup: Setup) -> TestMember {
         TestMember {
             id,
             setup,
@@ -102,7 +103,7 @@ impl TestMember {
             has_begun: self.dir.join("snapshots").exists(),
             known_peers: Vec::from_iter(
                 (1..=3)
-                    .filter(|id| *id != self.id)
+                    .filter(|id| *id != self.id.0)
                     .map(|id| member(id, true)),
             ),
             snapshot_dir: self.dir.join("snapshots"),
@@ -123,7 +124,10 @@ impl TestMember {
             purgeable_index: self.state.purgeable.clone(),
             free_bytes: |_| None,
             space_is_tight: Arc::default(),
-            force_new_cluster: self.setup.force_new_cluster.then(|| member(self.id, true)),
+            force_new_cluster: self
+                .setup
+                .force_new_cluster
+                .then(|| member(self.id.0, true)),
             origin: None,
             protocol_level: Arc::new(move || level),
             is_removed: {
@@ -231,7 +235,7 @@ impl TestMember {
 
     /// Changes the membership, after earlier changes are complete.
     #[track_caller]
-    pub(crate) fn change(&self, change: Change) -> Result<u64, Error> {
+    pub(crate) fn change(&self, change: Change) -> Result<LogIndex, Error> {
         eventually("the membership may change", || {
             let changed = self
                 .node()
@@ -284,7 +288,11 @@ impl Cluster {
 
     /// Starts all members as a new cluster.
     pub(crate) fn begin(&mut self) {
-        let bootstrap: Vec<Member> = self.members.iter().map(|it| member(it.id, true)).collect();
+        let bootstrap: Vec<Member> = self
+            .members
+            .iter()
+            .map(|it| member(it.id.0, true))
+            .collect();
         for member in &mut self.members {
             member.start(Some(bootstrap.clone()));
         }
@@ -292,7 +300,7 @@ impl Cluster {
 
     /// Starts the prepared members. Only the first one knows the membership, so it wins the election.
     pub(crate) fn begin_with_first_as_leader(&mut self) {
-        let founders = Vec::from_iter(self.members.iter().map(|it| member(it.id, true)));
+        let founders = Vec::from_iter(self.members.iter().map(|it| member(it.id.0, true)));
         for other in &mut self.members[1..] {
             other.start(None);
         }
@@ -317,7 +325,7 @@ impl Cluster {
 
     /// Adds a member without starting it. Returns its place.
     pub(crate) fn prepare_member(&mut self, setup: Setup) -> usize {
-        let id = self.members.len() as u64 + 1;
+        let id = MemberId(self.members.len() as u64 + 1);
         let dir = self.dir.path().join(id.to_string());
         self.members
             .push(TestMember::new(id, dir, self.net.clone(), setup));
@@ -377,7 +385,7 @@ impl Cluster {
 pub(crate) fn member(id: u64, voter: bool) -> Member {
     let peer_urls = vec![format!("http://member-{id}:2380")];
     Member {
-        id,
+        id: MemberId(id),
         name: format!("m{id}"),
         peer_urls,
         voter,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
+use kvd_base::ids::{LogIndex, MemberId, Term};
 use kvd_raft::disk::{Fault, FaultPoint, SimDisk};
 use kvd_raft::{Change, Error, Role};
 use tokio::task::coop;
@@ -25,7 +26,7 @@ fn leadership_is_handed_over_quickly_and_by_one_term() {
     assert_eq!(new, target);
     assert!(took < Duration::from_secs(5), "it took {took:?}");
     assert_eq!(cluster.members[cluster.leader()].id, target);
-    assert_eq!(old.status().term, term + 1);
+    assert_eq!(old.status().term, Term(term.0 + 1));
     assert_ne!(old.status().role, Role::Leader);
     let again = old.wait(old.node().transfer_leadership(None));
     assert!(matches!(again, Err(Error::NotLeader { .. })), "{again:?}");
@@ -86,10 +87,14 @@ fn a_third_voter_is_promoted_in_one_entry() {
     let cluster = Cluster::start(2, Setup::default());
     let leader = &cluster.members[cluster.leader()];
     leader.change(Change::Add(member(3, false))).expect("added");
-    let index = leader.change(Change::Promote(3)).expect("promoted");
+    let index = leader
+        .change(Change::Promote(MemberId(3)))
+        .expect("promoted");
     eventually("that entry has given the vote", || {
         let basis = leader.node().basis().ok()?;
-        (basis.index() == index && leader.status().voters == [1, 2, 3]).then_some(())
+        (basis.index() == index
+            && leader.status().voters == [MemberId(1), MemberId(2), MemberId(3)])
+        .then_some(())
     });
 }
 
@@ -110,7 +115,7 @@ fn a_learner_follows_is_promoted_votes_and_is_removed() {
     });
     assert_eq!(
         (leader.status().voters, leader.status().learners),
-        (vec![1], vec![2])
+        (vec![MemberId(1)], vec![MemberId(2)])
     );
     eventually("it has applied what it is", || {
         let members = learner.state.content.lock().members.clone();
@@ -118,31 +123,42 @@ fn a_learner_follows_is_promoted_votes_and_is_removed() {
     });
 
     learner.write(11);
-    leader.change(Change::Promote(2)).expect("promoted");
+    leader
+        .change(Change::Promote(MemberId(2)))
+        .expect("promoted");
     // The leader may publish the change after the learner has.
     eventually("it votes", || {
-        (learner.status().voters == [1, 2] && leader.status().voters == [1, 2]).then_some(())
+        (learner.status().voters == [MemberId(1), MemberId(2)]
+            && leader.status().voters == [MemberId(1), MemberId(2)])
+        .then_some(())
     });
-    assert_eq!(learner.status().learners, [] as [u64; 0]);
+    assert_eq!(learner.status().learners, [] as [MemberId; 0]);
 
     leader
-        .wait(leader.node().transfer_leadership(Some(2)))
+        .wait(leader.node().transfer_leadership(Some(MemberId(2))))
         .expect("handed over");
-    let refused = leader.change(Change::Remove(1));
+    let refused = leader.change(Change::Remove(MemberId(1)));
     assert!(
-        matches!(refused, Err(Error::NotLeader { leader: Some(2) })),
+        matches!(
+            refused,
+            Err(Error::NotLeader {
+                leader: Some(MemberId(2))
+            })
+        ),
         "{refused:?}"
     );
     // The old leader may publish the result of the election before the new one does.
     assert_eq!(cluster.leader(), place);
-    learner.change(Change::Remove(1)).expect("removed");
+    learner
+        .change(Change::Remove(MemberId(1)))
+        .expect("removed");
     eventually("it is alone", || {
-        (learner.status().voters == [2]).then_some(())
+        (learner.status().voters == [MemberId(2)]).then_some(())
     });
     learner.write(12);
     let members = learner.state.content.lock().members.clone();
     assert_eq!(members, [member(2, true)]);
-    let last = learner.change(Change::Remove(2));
+    let last = learner.change(Change::Remove(MemberId(2)));
     assert!(matches!(last, Err(Error::Membership(_))), "{last:?}");
 }
 
@@ -165,7 +181,7 @@ fn a_member_that_moves_is_reached_at_its_new_address() {
     let cluster = Cluster::start(3, Setup::default());
     let leader = &cluster.members[cluster.leader()];
     let id = cluster.members[cluster.follower()].id;
-    let mut moved = member(id, true);
+    let mut moved = member(id.0, true);
     moved.peer_urls = vec!["http://elsewhere:2380".into()];
     let peer_urls = moved.peer_urls.clone();
     leader
@@ -175,7 +191,7 @@ fn a_member_that_moves_is_reached_at_its_new_address() {
     cluster.converge(1);
     let members = leader.state.content.lock().members.clone();
     assert!(members.contains(&moved));
-    let unknown = leader.change(Change::Remove(77));
+    let unknown = leader.change(Change::Remove(MemberId(77)));
     assert!(matches!(unknown, Err(Error::Membership(_))), "{unknown:?}");
 }
 
@@ -190,11 +206,11 @@ fn a_member_with_a_vote_gets_it_when_it_has_caught_up_and_not_before() {
     assert_eq!(members, [member(1, true), member(2, true)]);
     // The second member does not run, but the cluster continues to work.
     leader.write(1);
-    assert_eq!(leader.status().voters, [1]);
+    assert_eq!(leader.status().voters, [MemberId(1)]);
     cluster.members[place].start(None);
     let leader = &cluster.members[0];
     eventually("it votes", || {
-        (leader.status().voters == [1, 2]).then_some(())
+        (leader.status().voters == [MemberId(1), MemberId(2)]).then_some(())
     });
     leader.write(2);
     cluster.converge(2);
@@ -218,7 +234,7 @@ fn a_change_with_an_outdated_basis_is_refused_and_writes_nothing() {
     cluster.members[0].kill();
     cluster.members[0].start(None);
     cluster.leader();
-    assert_eq!(cluster.members[0].status().learners, [2]);
+    assert_eq!(cluster.members[0].status().learners, [MemberId(2)]);
 }
 
 #[test]
@@ -335,7 +351,7 @@ fn a_fifth_voter_waits_if_the_vote_of_the_fourth_would_stop_the_cluster() {
     let leader = &cluster.members[cluster.leader()];
     leader.change(Change::Add(member(4, true))).expect("added");
     let basis = eventually("the fourth is pending", || {
-        (leader.status().learners == [4]).then(|| leader.node().basis().ok())?
+        (leader.status().learners == [MemberId(4)]).then(|| leader.node().basis().ok())?
     });
     let refused = leader.wait(leader.node().change(&basis, Change::Add(member(5, true))));
     assert!(matches!(refused, Err(Error::Superseded)), "{refused:?}");
@@ -360,7 +376,7 @@ fn a_member_with_slow_syncs_gets_its_vote_under_steady_writes() {
     leader.change(Change::Add(member(2, true))).expect("added");
     eventually("it votes", || {
         leader.write(cluster.new_id());
-        (leader.status().voters == [1, 2]).then_some(())
+        (leader.status().voters == [MemberId(1), MemberId(2)]).then_some(())
     });
 }
 
@@ -379,7 +395,7 @@ fn a_member_below_the_protocol_level_gets_no_data_and_no_vote() {
     let end = Instant::now() + 2 * ELECTION;
     while Instant::now() < end {
         leader.write(cluster.new_id());
-        assert_eq!(leader.status().voters, [1]);
-        assert_eq!(cluster.members[older].status().last_index, 0);
+        assert_eq!(leader.status().voters, [MemberId(1)]);
+        assert_eq!(cluster.members[older].status().last_index, LogIndex(0));
     }
 }

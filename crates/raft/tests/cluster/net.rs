@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use kvd_base::ids::MemberId;
 use kvd_raft::{Connection, Dialer, Dialing};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -16,39 +17,39 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 /// The members' current addresses, and the pairs that cannot talk.
 #[derive(Default)]
 pub(crate) struct Net {
-    addresses: Mutex<HashMap<u64, SocketAddr>>,
-    cut: Mutex<HashSet<(u64, u64)>>,
+    addresses: Mutex<HashMap<MemberId, SocketAddr>>,
+    cut: Mutex<HashSet<(MemberId, MemberId)>>,
     /// Number of connections that a direction may still open. Without an entry, there is no limit.
-    dials_left: Mutex<HashMap<(u64, u64), usize>>,
+    dials_left: Mutex<HashMap<(MemberId, MemberId), usize>>,
     /// Breaks the open connections of a direction.
-    open: Mutex<HashMap<(u64, u64), CancellationToken>>,
+    open: Mutex<HashMap<(MemberId, MemberId), CancellationToken>>,
 }
 
 impl Net {
-    pub(crate) fn listens(&self, member: u64, address: SocketAddr) {
+    pub(crate) fn listens(&self, member: MemberId, address: SocketAddr) {
         self.addresses.lock().insert(member, address);
     }
 
-    pub(crate) fn url(&self, member: u64) -> String {
+    pub(crate) fn url(&self, member: MemberId) -> String {
         format!("http://{}", self.addresses.lock()[&member])
     }
 
-    pub(crate) fn gone(&self, member: u64) {
+    pub(crate) fn gone(&self, member: MemberId) {
         self.addresses.lock().remove(&member);
     }
 
     /// Cuts a member off from all others.
-    pub(crate) fn isolate(&self, member: u64, others: &[u64]) {
+    pub(crate) fn isolate(&self, member: MemberId, others: &[MemberId]) {
         self.cut_only(others.iter().map(|other| (member, *other)));
     }
 
     /// Cuts exactly these pairs, in both directions.
-    pub(crate) fn cut_only(&self, pairs: impl Iterator<Item = (u64, u64)>) {
+    pub(crate) fn cut_only(&self, pairs: impl Iterator<Item = (MemberId, MemberId)>) {
         self.cut_dialing(pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect());
     }
 
     /// Cuts exactly the connections that the first of each pair opens to the second.
-    pub(crate) fn cut_dialing(&self, cut: HashSet<(u64, u64)>) {
+    pub(crate) fn cut_dialing(&self, cut: HashSet<(MemberId, MemberId)>) {
         self.cut.lock().clone_from(&cut);
         for pair in cut {
             if let Some(token) = self.open.lock().remove(&pair) {
@@ -59,7 +60,7 @@ impl Net {
 
     /// Blocks a member's requests and new connections to it. Others can still use their open
     /// connections to it and get answers.
-    pub(crate) fn mute(&self, member: u64, others: &[u64]) {
+    pub(crate) fn mute(&self, member: MemberId, others: &[MemberId]) {
         for other in others {
             self.cut.lock().extend([(member, *other), (*other, member)]);
             if let Some(token) = self.open.lock().remove(&(member, *other)) {
@@ -69,7 +70,7 @@ impl Net {
     }
 
     /// Lets `from` open only `count` more connections to `to`.
-    pub(crate) fn limit_dials(&self, from: u64, to: u64, count: usize) {
+    pub(crate) fn limit_dials(&self, from: MemberId, to: MemberId, count: usize) {
         self.dials_left.lock().insert((from, to), count);
     }
 
@@ -79,7 +80,7 @@ impl Net {
     }
 
     /// Returns the dialer of member `from`.
-    pub(crate) fn dialer(self: &Arc<Net>, from: u64) -> Arc<dyn Dialer> {
+    pub(crate) fn dialer(self: &Arc<Net>, from: MemberId) -> Arc<dyn Dialer> {
         Arc::new(TestDialer {
             net: self.clone(),
             from,
@@ -89,11 +90,11 @@ impl Net {
 
 struct TestDialer {
     net: Arc<Net>,
-    from: u64,
+    from: MemberId,
 }
 
 impl Dialer for TestDialer {
-    fn dial(&self, to: u64, _urls: Vec<String>) -> Dialing {
+    fn dial(&self, to: MemberId, _urls: Vec<String>) -> Dialing {
         let net = self.net.clone();
         let pair = (self.from, to);
         Box::pin(async move {

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Instant;
 
+use kvd_base::ids::MemberId;
+
 use crate::harness::{Cluster, ELECTION, Setup, eventually};
 
 /// Pairs of places that can talk, the lower one first. The leader has place 0.
@@ -157,7 +159,7 @@ fn a_leader_that_followers_cannot_dial_hands_over() {
 fn a_follower_that_cannot_receive_entries_is_unreachable_and_names_no_leader() {
     let mut cluster = Cluster::prepare(3, Setup::default());
     // The probes take the only connection, because they start first.
-    cluster.net.limit_dials(2, 3, 1);
+    cluster.net.limit_dials(MemberId(2), MemberId(3), 1);
     cluster.begin_with_first_as_leader();
     let [old, new, follower] = &cluster.members[..] else {
         panic!("three members");

@@ -6,6 +6,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvd_base::ids::{LogIndex, MemberId, Term};
 use kvd_raft::{Error, ProposeFailure, Role};
 
 use crate::harness::{Cluster, DEADLINE, ELECTION, Setup, TestMember, eventually};
@@ -19,12 +20,18 @@ fn a_single_member_elects_itself_and_applies() {
     }
     assert_eq!(only.state.ids(), (1..=20).collect::<Vec<_>>());
     let status = only.status();
-    assert_eq!((status.role, status.leader), (Role::Leader, Some(1)));
-    assert_eq!((status.voters, status.learners), (vec![1], vec![]));
+    assert_eq!(
+        (status.role, status.leader),
+        (Role::Leader, Some(MemberId(1)))
+    );
+    assert_eq!(
+        (status.voters, status.learners),
+        (vec![MemberId(1)], vec![])
+    );
     assert_eq!(status.applied_index, only.state.applied());
     let read = only.wait(only.node().read_index()).expect("it leads");
     assert!(read <= only.state.applied());
-    assert!(read >= 20, "every acknowledged write is covered");
+    assert!(read >= LogIndex(20), "every acknowledged write is covered");
 }
 
 /// No answers renew the lease of a leader that is alone, but it must keep leading.
@@ -34,7 +41,7 @@ fn a_single_member_that_has_nothing_to_do_goes_on_leading() {
     let only = &cluster.members[cluster.leader()];
     let until = Instant::now() + 4 * ELECTION;
     eventually("time passes", || {
-        assert_eq!(only.status().leader, Some(1));
+        assert_eq!(only.status().leader, Some(MemberId(1)));
         (Instant::now() > until).then_some(())
     });
     only.write(1);
@@ -56,7 +63,7 @@ fn a_restarted_member_continues_in_a_later_term() {
     cluster.members[0].write(7);
     assert_eq!(cluster.members[0].state.ids(), (1..=7).collect::<Vec<_>>());
     assert!(
-        cluster.members[0].status().term >= term + 2,
+        cluster.members[0].status().term >= Term(term.0 + 2),
         "each life is a term of its own"
     );
 }
@@ -67,7 +74,7 @@ fn proposals_of_all_members_are_applied_everywhere_in_the_same_order() {
     cluster.leader();
     for round in 0..200 {
         for member in &cluster.members {
-            member.propose(member.id * 1_000 + round, b"x");
+            member.propose(member.id.0 * 1_000 + round, b"x");
         }
     }
     let ids = cluster.converge(600);
@@ -218,7 +225,8 @@ fn a_member_that_needs_purged_entries_gets_a_snapshot() {
     let leader = cluster.leader();
     eventually("the log is purged", || {
         cluster.members[leader].write(cluster.new_id());
-        (cluster.members[leader].status().purged_index > behind + 20).then_some(())
+        let purged = cluster.members[leader].status().purged_index;
+        (purged.entries_since(behind) > 20).then_some(())
     });
     cluster.members[away].start(None);
     cluster.members[leader].write(cluster.new_id());
@@ -243,11 +251,11 @@ fn the_log_is_not_purged_above_what_the_application_has_made_durable() {
     let only = &cluster.members[cluster.leader()];
     (1..=100).for_each(|id| only.write(id));
     eventually("the log is purged", || {
-        (only.status().purged_index > 50).then_some(())
+        (only.status().purged_index > LogIndex(50)).then_some(())
     });
     let status = only.status();
     assert!(status.purged_index <= status.snapshot_index);
-    assert!(status.purged_index <= only.state.purgeable.load(Ordering::SeqCst));
+    assert!(status.purged_index.0 <= only.state.purgeable.load(Ordering::SeqCst));
 }
 
 #[test]
@@ -362,7 +370,7 @@ fn a_log_of_few_large_entries_is_purged_and_a_crash_loses_nothing() {
         eventually("it is applied", || writer.state.has(id).then_some(()));
     }
     eventually("the older files are purged", || {
-        let is_purged = |member: &TestMember| member.status().purged_index > 10;
+        let is_purged = |member: &TestMember| member.status().purged_index > LogIndex(10);
         cluster.running().all(is_purged).then_some(())
     });
     cluster.members[leader].kill();

@@ -4,6 +4,7 @@ use futures_util::{StreamExt, stream};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::peer_client::PeerClient;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
+use kvd_base::ids::{LogIndex, MemberId};
 use tonic::Request;
 use tonic::transport::Endpoint;
 
@@ -56,7 +57,7 @@ fn a_snapshot_that_entries_have_overtaken_commits_them() {
     };
     let parts = [Part::Header(header), Part::Crc(0)].map(|it| pb::SnapshotPart { part: Some(it) });
     follower.wait(async {
-        let endpoint = Endpoint::try_from(cluster.net.url(1)).expect("a URL");
+        let endpoint = Endpoint::try_from(cluster.net.url(MemberId(1))).expect("a URL");
         let mut client = PeerClient::new(endpoint.connect().await.expect("connected"));
         let appends = from_leader(stream::iter([append]).chain(stream::pending()));
         let mut replies = client.append(appends).await.expect("open").into_inner();
@@ -68,6 +69,9 @@ fn a_snapshot_that_entries_have_overtaken_commits_them() {
     });
     eventually(
         "it applies the committed entries and keeps the third",
-        || (follower.state.applied() == 2 && follower.status().last_index == 3).then_some(()),
+        || {
+            (follower.state.applied() == LogIndex(2) && follower.status().last_index == LogIndex(3))
+                .then_some(())
+        },
     );
 }

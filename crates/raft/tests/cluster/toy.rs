@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_raft::{
     Committed, Fault, Loaded, Loader, Member, Payload, Position, SnapshotSource, StateMachine,
 };
@@ -21,7 +22,7 @@ pub(crate) struct ToyState {
     /// Makes the next apply fail.
     pub(crate) broken: AtomicBool,
     /// Members that this member believes to be removed.
-    pub(crate) removed: Mutex<HashSet<u64>>,
+    pub(crate) removed: Mutex<HashSet<MemberId>>,
     /// Time that each apply waits for a slow disk, in milliseconds.
     pub(crate) stall: AtomicU64,
 }
@@ -56,12 +57,12 @@ impl ToyState {
             .collect()
     }
 
-    pub(crate) fn applied(&self) -> u64 {
+    pub(crate) fn applied(&self) -> LogIndex {
         self.content
             .lock()
             .position
             .as_ref()
-            .map_or(0, |position| position.index)
+            .map_or(LogIndex(0), |position| position.index)
     }
 
     /// Counts the applications of each ID.
@@ -94,14 +95,17 @@ impl StateMachine for Toy {
         let stall = self.0.stall.load(Ordering::SeqCst);
         std::thread::sleep(Duration::from_millis(stall));
         let mut content = self.0.content.lock();
-        let mut next = content.position.as_ref().map(|position| position.index + 1);
+        let mut next = content
+            .position
+            .as_ref()
+            .map(|position| position.index.0 + 1);
         for entry in entries {
             assert_eq!(
-                entry.index,
-                *next.get_or_insert(entry.index),
+                entry.index.0,
+                *next.get_or_insert(entry.index.0),
                 "entries are dense"
             );
-            next = Some(entry.index + 1);
+            next = Some(entry.index.0 + 1);
             match &entry.payload {
                 Payload::Blank => {}
                 Payload::Commands(commands) => content.commands.extend(commands),
@@ -109,11 +113,11 @@ impl StateMachine for Toy {
             }
         }
         assert_eq!(
-            Some(position.index + 1),
+            Some(position.index.0 + 1),
             next,
             "the position is that of the last entry"
         );
-        self.0.purgeable.store(position.index, Ordering::SeqCst);
+        self.0.purgeable.store(position.index.0, Ordering::SeqCst);
         content.position = Some(position);
         Ok(())
     }
@@ -154,7 +158,7 @@ impl StateMachine for Toy {
             commands.push((id, bytes.split_to(len)));
         }
         let mut content = self.0.content.lock();
-        self.0.purgeable.store(position.index, Ordering::SeqCst);
+        self.0.purgeable.store(position.index.0, Ordering::SeqCst);
         content.commands = commands;
         content.position = Some(position);
         self.0.installs.fetch_add(1, Ordering::SeqCst);

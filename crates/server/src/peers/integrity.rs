@@ -4,6 +4,7 @@ use kvd_api::pb::kvdpeerpb::integrity_server::Integrity;
 use kvd_api::pb::kvdpeerpb::{
     DigestReply, DigestRequest, FetchStoreRequest, HashKvPeerReply, HashKvPeerRequest, HashOutcome,
 };
+use kvd_base::ids::LogIndex;
 use kvd_member::cluster::corruption::may_differ_from_older;
 use kvd_member::cluster::damage::{compare, supply};
 use tonic::{Request, Response, Status};
@@ -21,7 +22,9 @@ impl Integrity for PeerPort {
     ) -> Result<Response<DigestReply>, Status> {
         let DigestRequest { address, index } = request.into_inner();
         self.member.check_address(address.as_ref())?;
-        Ok(Response::new(compare::answer(&self.member, index).await?))
+        Ok(Response::new(
+            compare::answer(&self.member, LogIndex(index)).await?,
+        ))
     }
 
     async fn fetch_store(

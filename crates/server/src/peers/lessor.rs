@@ -8,6 +8,7 @@ use kvd_api::pb::kvdpeerpb::{
     LeaseNoteReply, LeaseNoteRequest, LeaseOutcome, LeaseRecallReply, LeaseRecallRequest,
     LeaseRenewReply, LeaseRenewRequest, LeaseTtlReply, LeaseTtlRequest,
 };
+use kvd_base::ids::{LogIndex, Term};
 use kvd_member::cluster::lease::leader::Here;
 use kvd_member::cluster::lease::{renew, renewals};
 use kvd_state::leases::TimeToLive;
@@ -16,7 +17,7 @@ use tonic::{Request, Response, Status};
 use super::PeerPort;
 
 impl PeerPort {
-    async fn is_current(&self, term: u64) -> bool {
+    async fn is_current(&self, term: Term) -> bool {
         renewals::is_current(&self.member.node, term).await
     }
 }
@@ -72,6 +73,7 @@ impl Lessor for PeerPort {
     ) -> Result<Response<LeaseNoteReply>, Status> {
         let LeaseNoteRequest { address, term, ids } = request.into_inner();
         self.member.check_address(address.as_ref())?;
+        let term = Term(term);
         let noted =
             self.is_current(term).await && self.member.leases.note(term, &ids, Instant::now());
         Ok(Response::new(LeaseNoteReply { noted }))
@@ -87,8 +89,9 @@ impl Lessor for PeerPort {
             index,
         } = request.into_inner();
         self.member.check_address(address.as_ref())?;
+        let term = Term(term);
         // The answer depends on what the log says about earlier leaders.
-        self.member.raft.wait_applied(index).await?;
+        self.member.raft.wait_applied(LogIndex(index)).await?;
         let recalled = self.member.leases.recall(term, Instant::now());
         Ok(Response::new(match recalled {
             Some((reply, _)) if self.is_current(term).await => reply,

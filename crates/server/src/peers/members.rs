@@ -19,7 +19,7 @@ impl Members for PeerPort {
         };
         let done = as_leader(&self.member, &from_message(message)).await?;
         Ok(Response::new(pb::MemberChangeReply {
-            index: done.index,
+            index: done.index.0,
             members: done.members,
         }))
     }

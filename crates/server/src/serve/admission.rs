@@ -54,7 +54,7 @@ impl Head {
         if let Some(id) = self.migration_id {
             host.features.migration.refuse_loop(id)?;
         }
-        if self.wants_leader && member.raft.leader() == 0 {
+        if self.wants_leader && member.raft.leader().is_none() {
             Box::pin(leader_check::wait_for_leader(member)).await?;
         }
         let auth = &member.auth;

@@ -6,6 +6,7 @@ use kvd_api::pb::etcdserverpb::{
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
+use kvd_base::ids::MemberId;
 use kvd_member::cluster::members::change::{added, change};
 use kvd_raft::Change;
 use kvd_state::apply;
@@ -41,7 +42,7 @@ pub(crate) async fn add(call: Call, request: MemberAddRequest) -> Result<MemberA
     Ok(MemberAddResponse {
         header: header(&call),
         member: Some(Member {
-            id: member.id,
+            id: member.id.0,
             peer_ur_ls: member.peer_urls,
             is_learner: !member.voter,
             ..Member::default()
@@ -55,7 +56,7 @@ pub(crate) async fn remove(
     call: Call,
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse> {
-    let members = change(&call.member, Change::Remove(request.id)).await?;
+    let members = change(&call.member, Change::Remove(MemberId(request.id))).await?;
     Ok(MemberRemoveResponse {
         header: header(&call),
         members,
@@ -68,7 +69,7 @@ pub(crate) async fn update(
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse> {
     let update = Change::Update {
-        id: request.id,
+        id: MemberId(request.id),
         peer_urls: request.peer_ur_ls,
     };
     let members = change(&call.member, update).await?;
@@ -83,7 +84,7 @@ pub(crate) async fn promote(
     call: Call,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse> {
-    let members = change(&call.member, Change::Promote(request.id)).await?;
+    let members = change(&call.member, Change::Promote(MemberId(request.id))).await?;
     Ok(MemberPromoteResponse {
         header: header(&call),
         members,

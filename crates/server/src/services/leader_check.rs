@@ -72,8 +72,8 @@ impl LeaderCheck {
         while self.missed < NO_LEADER_MAX {
             self.ticks.tick().await;
             self.missed = match self.member.raft.leader() {
-                0 => self.missed + 1,
-                _ => 0,
+                None => self.missed + 1,
+                Some(_) => 0,
             };
         }
     }

@@ -12,6 +12,7 @@ use kvd_api::pb::etcdserverpb::{
     StatusRequest, StatusResponse,
 };
 use kvd_api::pb::kvdcommandpb::command;
+use kvd_base::ids::MemberId;
 use kvd_member::admission::ClientId;
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::off_thread::off_thread;
@@ -93,13 +94,13 @@ pub(crate) async fn move_leader(
     call: Call,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse> {
-    hand_over(&call.member, request.target_id).await?;
+    hand_over(&call.member, MemberId(request.target_id)).await?;
     // etcd answers without a header.
     Ok(MoveLeaderResponse::default())
 }
 
 /// Hands leadership to the member `target`.
-pub(crate) async fn hand_over(member: &MemberContext, target: u64) -> Result<()> {
+pub(crate) async fn hand_over(member: &MemberContext, target: MemberId) -> Result<()> {
     let status = member.status();
     if !member.raft.is_leader() {
         return Err(WireError::NotLeader.into());

@@ -11,6 +11,7 @@ use kvd_api::error::{WireError, passed_on};
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{InspectRequest, Inspection, RelayRequest, Report};
 use kvd_api::pb::kvdpeerpb::tasks_client::TasksClient;
+use kvd_base::ids::MemberId;
 use kvd_member::cluster::members;
 use kvd_member::replica::context::MemberContext;
 use tonic::Code;
@@ -21,13 +22,13 @@ use crate::error::{Error, Result};
 
 /// Answers Inspect.
 pub(crate) async fn inspect(call: Call, request: InspectRequest) -> Result<Inspection> {
-    Ok(members::inspect(&call.member, request.member_id).await)
+    Ok(members::inspect(&call.member, MemberId(request.member_id)).await)
 }
 
 /// Answers Relay.
 pub(crate) async fn relay(call: Call, request: RelayRequest) -> Result<Report> {
     let member = &call.member;
-    let id = request.member_id;
+    let id = MemberId(request.member_id);
     let Some(task) = request.task else {
         return Err(Error::Refused("kvd: the request names no task".to_owned()));
     };
@@ -60,7 +61,9 @@ pub(crate) async fn run(member: &MemberContext, task: Task) -> Result<Report> {
     match task {
         Task::Busiest(_) => return Ok(operations::busiest_names(&member.busiest)),
         Task::Defragment(_) => maintenance::defragment_store(member).await?,
-        Task::MoveLeader(request) => maintenance::hand_over(member, request.target_id).await?,
+        Task::MoveLeader(request) => {
+            maintenance::hand_over(member, MemberId(request.target_id)).await?
+        }
     }
     Ok(Report::default())
 }

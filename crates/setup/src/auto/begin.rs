@@ -10,6 +10,7 @@ use kvd_autopilot::bootstrap::{
 };
 use kvd_autopilot::name;
 use kvd_autopilot::status::{Phase, Status};
+use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use kvd_base::urls::Url;
 use kvd_net::tls::PeerDialer;
@@ -49,7 +50,7 @@ pub enum Bootstrapped {
         /// From the leader's answer.
         cluster_id: u64,
         /// From the leader's answer.
-        member_id: u64,
+        member_id: MemberId,
         /// Without this member's own.
         peers: Vec<String>,
     },
@@ -352,7 +353,7 @@ impl<'a> Bootstrapper<'a> {
         };
         let url = leader.first().cloned().unwrap_or_default();
         let request = Request::post(&url, "/autopilot/join", serde_json::to_string(&request)?);
-        let dialing = self.dialer.dial(0, leader);
+        let dialing = self.dialer.dial(MemberId::NONE, leader);
         let to = format!("asks the leader of the cluster {cluster} at {url} to be added");
         match exchange::json::<JoinReply>(dialing, request, JOIN_LIMIT).await {
             Ok(JoinReply::Member {
@@ -360,7 +361,7 @@ impl<'a> Bootstrapper<'a> {
                 member_id,
             }) => {
                 if let (Some(cluster_id), Some(member_id)) =
-                    (parse_id(&cluster_id), parse_id(&member_id))
+                    (parse_id(&cluster_id), parse_id(&member_id).map(MemberId))
                 {
                     tracing::info!(
                         cluster_id = format!("{cluster_id:x}"),

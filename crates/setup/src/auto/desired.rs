@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::StatusCode;
+use kvd_base::ids::MemberId;
 use kvd_base::secret::{Secret, hide_credentials};
 use kvd_raft::{Dialer, PlainDialer};
 use kvd_server::features::autopilot::DesiredSource;
@@ -71,7 +72,8 @@ impl DesiredSource for NumberAt {
 
     fn read(&self) -> BoxFuture<'_, Result<u32, String>> {
         Box::pin(async {
-            let dialing = PlainDialer.dial(0, vec![format!("http://{}", self.authority)]);
+            let dialing =
+                PlainDialer.dial(MemberId::NONE, vec![format!("http://{}", self.authority)]);
             let request = Request::get(&self.authority, self.path.expose());
             let answer = request.send(dialing, PATIENCE).await?;
             match answer.status {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use kvd_autopilot::status::Status;
+use kvd_base::ids::MemberId;
 use kvd_server::features::autopilot::{self, Autopilot};
 
 use super::exchange;
@@ -24,7 +25,8 @@ pub async fn status(autopilot: &Autopilot) -> Status {
         .map(|leader| leader.peer_urls.clone())
         .unwrap_or_default();
     let url = urls.first().cloned().unwrap_or_default();
-    let dialing = member.config.dialer.dial(member.raft.leader(), urls);
+    let leader_id = member.raft.leader().unwrap_or(MemberId::NONE);
+    let dialing = member.config.dialer.dial(leader_id, urls);
     let request = Request::get(&url, "/autopilot/status");
     match exchange::json::<Status>(dialing, request, PATIENCE).await {
         // If the leadership has just moved, the other member's view is no better than this one's.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use kvd_api::health::replace_command;
+use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use kvd_base::urls::{self, Members, Url};
 use kvd_raft::Dialer;
@@ -61,7 +62,7 @@ pub async fn verify(
         "member {id:x} ({name:?}) has been started before, with data that is not in this \
          --data-dir: give the data directory that it was started with; if that is lost, run \
          {}, and start the member with the flags that it prints",
-        replace_command(&this_member.name, this_member.id),
+        replace_command(&this_member.name, this_member.id.0),
         id = this_member.id,
         name = this_member.name,
     );
@@ -80,7 +81,7 @@ pub async fn verify(
 /// Refuses to join a cluster of an unsupported version.
 ///
 /// Errors: also if no member knows the version in time.
-async fn check_version(dialer: &dyn Dialer, cluster: &Cluster, own_id: u64) -> Result<()> {
+async fn check_version(dialer: &dyn Dialer, cluster: &Cluster, own_id: MemberId) -> Result<()> {
     let deadline = Instant::now() + PATIENCE;
     loop {
         match version::compare(dialer, cluster, own_id, ANSWER_LIMIT).await {
@@ -149,7 +150,7 @@ pub async fn has_been_bootstrapped(
              --data-dir is empty; give the data directory that it was started with, or run \
              {}, and start the member with the flags that it prints. That needs a quorum: without \
              one, run `kvctl doctor`",
-            replace_command("", id)
+            replace_command("", id.0)
         );
         if let Some(own_id) =
             own_cluster.filter(|own_id| !started.is_empty() && *own_id != cluster.id)
@@ -315,7 +316,7 @@ mod tests {
     use crate::command::{Command, prepare};
 
     /// Answers one request with a list that holds the member `id`, and closes the connection.
-    async fn answer_once(listener: TcpListener, id: u64) {
+    async fn answer_once(listener: TcpListener, id: MemberId) {
         let (mut stream, _) = listener.accept().await.expect("a connection");
         let mut request = Vec::new();
         while !request.ends_with(b"\r\n\r\n") {
@@ -345,7 +346,7 @@ mod tests {
         };
         let (outcome, ()) = tokio::join!(
             has_been_bootstrapped(&settings, &PlainDialer),
-            answer_once(listener, 7)
+            answer_once(listener, MemberId(7))
         );
         let refusal = outcome.expect_err("another cluster").to_string();
         assert!(refusal.contains("with the cluster id 1,"), "{refusal}");

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use http::{HeaderMap, HeaderName, StatusCode};
+use kvd_base::ids::MemberId;
 use kvd_gateway::{FROM_MEMBER, KVD_VERSION};
 use kvd_raft::Dialer;
 use serde_json::Value;
@@ -34,7 +35,7 @@ pub struct Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Member {
     /// Assigned when it was added.
-    pub id: u64,
+    pub id: MemberId,
     /// Empty until the member has started.
     pub name: String,
     /// URLs for other members.
@@ -103,7 +104,7 @@ pub async fn has_removed(
     dialer: &dyn Dialer,
     url: &str,
     cluster: u64,
-    member: u64,
+    member: MemberId,
     limit: Duration,
 ) -> Result<bool, String> {
     let request = Request::get(url, "/members")
@@ -160,8 +161,7 @@ async fn ask(
     request: Request<'_>,
     limit: Duration,
 ) -> Result<HttpResponse, String> {
-    // The ID 0 means any member.
-    let dialing = dialer.dial(0, vec![url.to_owned()]);
+    let dialing = dialer.dial(MemberId::NONE, vec![url.to_owned()]);
     request.send(dialing, limit).await
 }
 
@@ -172,7 +172,7 @@ fn parse(body: &[u8]) -> Option<Vec<Member>> {
 
 fn parse_member(value: &Value) -> Option<Member> {
     Some(Member {
-        id: value["id"].as_u64()?,
+        id: MemberId(value["id"].as_u64()?),
         name: value["name"].as_str().unwrap_or_default().to_owned(),
         peer_urls: parse_texts(&value["peerURLs"])?,
         client_urls: parse_texts(&value["clientURLs"])?,
@@ -196,7 +196,7 @@ mod tests {
         let body = br#"[{"id":9532542574593476645,"peerURLs":["http://a:1"],"name":"a",
             "clientURLs":["http://a:2"]},{"id":7,"peerURLs":["http://b:1"],"isLearner":true}]"#;
         let members = parse(body).expect("a list");
-        assert_eq!(members[0].id, 9_532_542_574_593_476_645);
+        assert_eq!(members[0].id, MemberId(9_532_542_574_593_476_645));
         assert_eq!(members[0].client_urls, ["http://a:2"]);
         assert_eq!(members[1].name, "");
         assert!(members[1].client_urls.is_empty());

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use kvd_base::ids::MemberId;
 use kvd_raft::Dialer;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -28,7 +29,7 @@ pub async fn learned(
     dialer: &dyn Dialer,
     urls: &BTreeSet<String>,
     cluster_id: u64,
-    member_id: u64,
+    member_id: MemberId,
     is_blank: impl Fn() -> bool,
     is_receiving: impl Fn() -> bool,
 ) {

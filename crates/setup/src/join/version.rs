@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use kvd_api::ETCD_VERSION;
+use kvd_base::ids::MemberId;
 use kvd_raft::Dialer;
 use tracing::warn;
 
@@ -32,7 +33,7 @@ pub(super) enum VersionMatch {
 pub(super) async fn compare(
     dialer: &dyn Dialer,
     cluster: &Cluster,
-    own_id: u64,
+    own_id: MemberId,
     limit: Duration,
 ) -> VersionMatch {
     let others = cluster.members.iter().filter(|member| member.id != own_id);

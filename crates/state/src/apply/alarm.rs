@@ -25,6 +25,7 @@ use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmResponse, AlarmType};
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{Alarm, Shortage};
+use kvd_base::ids::MemberId;
 use kvd_mvcc::{Store, Table, Writer};
 use parking_lot::RwLock;
 use prost::Message;
@@ -154,7 +155,7 @@ impl Alarms {
 
 /// Returns the situation in which a member has raised its NOSPACE. Returns `None` if it has not, or if an
 /// operator or an older version has.
-pub fn shortage(store: &Store, member_id: u64) -> Option<Shortage> {
+pub fn shortage(store: &Store, member_id: MemberId) -> Option<Shortage> {
     Shortage::decode(store.table_get(Table::Cluster, &shortage_key(member_id))?).ok()
 }
 
@@ -162,14 +163,14 @@ fn set_shortage(writer: &mut Writer, alarm: &AlarmMember, shortage: Option<Short
     if alarm.alarm != AlarmType::Nospace as i32 {
         return;
     }
-    let key = shortage_key(alarm.member_id);
+    let key = shortage_key(MemberId(alarm.member_id));
     match shortage {
         Some(shortage) => writer.table_put(Table::Cluster, key, shortage.encode_to_vec().into()),
         None => writer.table_delete(Table::Cluster, &key),
     }
 }
 
-fn shortage_key(member_id: u64) -> Bytes {
+fn shortage_key(member_id: MemberId) -> Bytes {
     format!("shortage/{member_id:x}").into()
 }
 

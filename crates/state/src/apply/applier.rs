@@ -7,6 +7,7 @@ use kvd_api::pb::etcdserverpb::ResponseOp;
 use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::kvdcommandpb::Command;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_base::ids::LogIndex;
 use kvd_mvcc::{SnapshotReader, Store, Writer};
 use kvd_raft::{Committed, Fault, Loaded, Loader, Payload, Position, SnapshotSource, StateMachine};
 use kvd_telemetry::metrics::{Metrics, Stopwatch};
@@ -59,7 +60,7 @@ pub struct ApplierParts {
     /// The receiver of the results.
     pub answers: Arc<dyn Answers>,
     /// Called with the last applied log index, once readers can see everything up to it.
-    pub on_applied: Arc<dyn Fn(u64) + Send + Sync>,
+    pub on_applied: Arc<dyn Fn(LogIndex) + Send + Sync>,
     /// Measures durations. No result depends on them.
     pub metrics: Arc<Metrics>,
 }
@@ -81,7 +82,7 @@ impl Applier {
     /// Makes an applier that continues at the position of the store.
     pub fn new(parts: ApplierParts) -> Applier {
         if let Some(position) = parts.store.applied() {
-            (parts.on_applied)(position.index);
+            (parts.on_applied)(LogIndex(position.index));
         }
         let durations = Durations::new(|name| parts.metrics.apply_outcomes(name));
         Applier {
@@ -132,7 +133,7 @@ impl Applier {
         if time > 0 && self.parts.store.current_revision() > before {
             self.parts.writer.note_time(time);
         }
-        self.parts.writer.end_command(index);
+        self.parts.writer.end_command(index.0);
         let took = started.elapsed();
         let is_compacted = matches!(result, Err(Error::Store(kvd_mvcc::Error::Compacted { .. })));
         // As in etcd, a compaction below the compacted revision counts as success.
@@ -221,17 +222,15 @@ impl StateMachine for Applier {
         self.work = Work::new(false);
         for entry in entries {
             kvd_mvcc::patiently(|| self.entry(entry))?;
-            self.parts.writer.end_entry(entry.index);
+            self.parts.writer.end_entry(entry.index.0);
         }
         let after = self.parts.store.current_revision();
         assert!(
             after >= before,
             "the revision went back from {before} to {after}"
         );
-        let Position { index, bytes } = position;
-        self.parts
-            .writer
-            .commit(kvd_mvcc::Position { index, bytes });
+        let index = position.index;
+        self.parts.writer.commit(store_position(position));
         (self.parts.on_applied)(index);
         if !self.results.is_empty() {
             self.parts.answers.answer(&mut self.results);
@@ -244,8 +243,8 @@ impl StateMachine for Applier {
         self.parts.store.is_behind()
     }
 
-    fn fork(&mut self, Position { index, bytes }: Position) -> Result<bool, Fault> {
-        let position = kvd_mvcc::Position { index, bytes };
+    fn fork(&mut self, position: Position) -> Result<bool, Fault> {
+        let position = store_position(position);
         fork::fork(
             &mut self.parts,
             self.forced_bump,
@@ -264,8 +263,8 @@ impl StateMachine for Applier {
 
     fn loader(&self) -> Loader {
         let store = self.parts.store.clone();
-        Arc::new(move |chunks, Position { index, bytes }| {
-            let prepared = store.prepare(chunks, kvd_mvcc::Position { index, bytes });
+        Arc::new(move |chunks, position| {
+            let prepared = store.prepare(chunks, store_position(position));
             Ok(Box::new(prepared.map_err(|error| {
                 Fault::with_source("writing a snapshot failed", error)
             })?))
@@ -307,6 +306,14 @@ impl StateMachine for Applier {
         rate_limits.replace(&limits);
         on_applied(index);
         Ok(())
+    }
+}
+
+/// Converts a position to the form that the store saves.
+pub(crate) fn store_position(position: Position) -> kvd_mvcc::Position {
+    kvd_mvcc::Position {
+        index: position.index.0,
+        bytes: position.bytes,
     }
 }
 

@@ -11,6 +11,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{Authenticate, Caller as CommandCaller, FollowUsers};
+use kvd_base::ids::LogIndex;
 use kvd_mvcc::{Store, Table, Writer};
 use prost::Message;
 
@@ -167,7 +168,11 @@ pub(super) fn disable(writer: &mut Writer, auth: &Auth) -> Outcome<Applied> {
 ///
 /// Answers: [`WireError::AuthenticationIsNotEnabled`], [`WireError::AuthFailed`];
 /// [`WireError::RevisionOfAuthStoreIsOld`] if users or roles have changed since then.
-pub(super) fn authenticate(auth: &Auth, request: &Authenticate, index: u64) -> Outcome<Applied> {
+pub(super) fn authenticate(
+    auth: &Auth,
+    request: &Authenticate,
+    index: LogIndex,
+) -> Outcome<Applied> {
     let view = auth.login_view();
     if !view.is_enabled() {
         return Err(WireError::AuthenticationIsNotEnabled.into());

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_api::pb::kvdcommandpb::PublishMember;
+use kvd_base::ids::MemberId;
 use kvd_mvcc::{Store, Table, Writer};
 use prost::Message;
 
@@ -39,12 +40,12 @@ pub fn members(store: &Store) -> Result<Vec<Member>> {
 /// Returns one member, or `None` if the cluster does not have it.
 ///
 /// Errors: [`Error::Internal`] if its stored record cannot be decoded.
-pub fn member(store: &Store, id: u64) -> Result<Option<Member>> {
+pub fn member(store: &Store, id: MemberId) -> Result<Option<Member>> {
     member_record(store, id)
 }
 
 /// Returns true if the member was removed from the cluster. A removed ID never comes back.
-pub fn is_removed(store: &Store, id: u64) -> bool {
+pub fn is_removed(store: &Store, id: MemberId) -> bool {
     store.table_get(Table::MembersRemoved, &key(id)).is_some()
 }
 
@@ -69,12 +70,15 @@ pub(super) fn set_members(
     store: &Store,
     wanted: &[kvd_raft::Member],
 ) -> Result<()> {
-    let mut gone: BTreeSet<u64> = members(store)?.iter().map(|member| member.id).collect();
+    let mut gone: BTreeSet<MemberId> = members(store)?
+        .iter()
+        .map(|member| MemberId(member.id))
+        .collect();
     for member in wanted {
         gone.remove(&member.id);
         let stored = member_record(store, member.id)?;
         let mut record = stored.clone().unwrap_or_else(|| Member {
-            id: member.id,
+            id: member.id.0,
             name: member.name.clone(),
             ..Member::default()
         });
@@ -106,7 +110,7 @@ pub(super) fn publish(
     store: &Store,
     request: PublishMember,
 ) -> Result<Applied> {
-    match member_record(store, request.member_id)? {
+    match member_record(store, MemberId(request.member_id))? {
         Some(mut record) => {
             record.name = request.name;
             record.client_ur_ls = request.client_urls;
@@ -131,7 +135,7 @@ pub(super) fn set_version(writer: &mut Writer, version: String) -> Applied {
     Applied::ClusterVersionSet
 }
 
-fn member_record(store: &Store, id: u64) -> Result<Option<Member>> {
+fn member_record(store: &Store, id: MemberId) -> Result<Option<Member>> {
     store
         .table_get(Table::Members, &key(id))
         .map(decode)
@@ -139,7 +143,7 @@ fn member_record(store: &Store, id: u64) -> Result<Option<Member>> {
 }
 
 fn put_record(writer: &mut Writer, record: &Member) {
-    let key = Bytes::copy_from_slice(&key(record.id));
+    let key = Bytes::copy_from_slice(&key(MemberId(record.id)));
     writer.table_put(Table::Members, key, record.encode_to_vec().into());
 }
 
@@ -148,6 +152,6 @@ fn decode(record: Bytes) -> Result<Member> {
         .map_err(|error| Error::Internal(format!("a stored member record is damaged: {error}")))
 }
 
-fn key(id: u64) -> [u8; 8] {
-    id.to_be_bytes()
+fn key(id: MemberId) -> [u8; 8] {
+    id.0.to_be_bytes()
 }

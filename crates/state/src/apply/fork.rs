@@ -2,6 +2,7 @@
 //! alone, and later members get its store.
 
 use bytes::Bytes;
+use kvd_base::ids::LogIndex;
 use kvd_mvcc::{Position, RevKey, Revision};
 
 use super::applier::ApplierParts;
@@ -59,6 +60,6 @@ pub(super) fn fork(
     writer.end_entry(index);
     writer.commit(position);
     store.flush()?;
-    on_applied(index);
+    on_applied(LogIndex(index));
     Ok(true)
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::LeaseGrantRequest;
 use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, LeaseExpire, LeaseRecord};
+use kvd_base::ids::Term;
 use kvd_mvcc::{Table, Writer};
 use kvd_telemetry::metrics::Metrics;
 use prost::Message;
@@ -112,9 +113,9 @@ pub(super) fn expire(
     leases: &Leases,
     metrics: &Metrics,
     request: &LeaseExpire,
-    term: u64,
+    term: Term,
 ) -> Outcome<Applied> {
-    if request.term != term {
+    if Term(request.term) != term {
         return Err(WireError::LeaderChanged.into());
     }
     if leases.is_v2(request.id) {
@@ -130,9 +131,9 @@ pub(super) fn checkpoint(
     writer: &mut Writer,
     leases: &Leases,
     request: &LeaseCheckpoint,
-    term: u64,
+    term: Term,
 ) -> Outcome<Applied> {
-    if request.term != term {
+    if Term(request.term) != term {
         return Err(WireError::LeaderChanged.into());
     }
     leases.declare(term, request.renewals());

@@ -42,6 +42,7 @@ mod txn;
 pub mod v2;
 
 pub use alarm::{Alarms, shortage};
+pub(crate) use applier::store_position;
 pub use applier::{Answers, Applier, ApplierParts, Snapshot};
 pub(crate) use backup::RESTORED_FROM;
 pub use backup::{ancestors, backup};

@@ -3,6 +3,7 @@
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{AlarmResponse, DeleteRangeResponse, PutResponse, TxnResponse};
 use kvd_api::pb::kvdcommandpb::V2Reply;
+use kvd_base::ids::LogIndex;
 use kvd_raft::Fault;
 
 use super::deferred::Deferred;
@@ -54,7 +55,7 @@ pub enum Applied {
     /// A token was assigned to a user.
     TokenAssigned {
         /// The log index from which members know the token.
-        index: u64,
+        index: LogIndex,
     },
     /// A member's name and client URLs were stored.
     Published,

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
+use kvd_base::ids::LogIndex;
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
@@ -44,7 +45,7 @@ pub struct SimpleTokens {
 /// A token as a client sends it.
 pub struct SentToken {
     /// The log index from which members know it.
-    pub index: u64,
+    pub index: LogIndex,
     /// The hash of its secret.
     pub digest: Digest,
 }
@@ -122,7 +123,7 @@ impl SentToken {
         let (secret, index) = text.split_once('.')?;
         let digest = digest_of(secret)?;
         Some(SentToken {
-            index: index.parse().ok()?,
+            index: LogIndex(index.parse().ok()?),
             digest,
         })
     }
@@ -205,6 +206,9 @@ mod tests {
         for text in ["", "abc", "abc.", "abc.x", "abc.1.2", "abc.-1"] {
             assert!(SentToken::parse(text).is_none(), "{text:?}");
         }
-        assert_eq!(SentToken::parse("abc.12").expect("a token").index, 12);
+        assert_eq!(
+            SentToken::parse("abc.12").expect("a token").index,
+            LogIndex(12)
+        );
     }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use arc_swap::{ArcSwap, Guard};
 use kvd_api::error::WireError;
 use kvd_api::pb::authpb;
+use kvd_base::ids::LogIndex;
 use kvd_mvcc::{Store, Table};
 use prost::Message;
 use tokio::sync::watch;
@@ -71,7 +72,7 @@ pub enum Unidentified {
     /// The token is not valid.
     Invalid,
     /// Members know the token from this log index on, and this member has not applied it.
-    NotApplied(u64),
+    NotApplied(LogIndex),
 }
 
 /// The users, roles and tokens that this member knows.
@@ -182,7 +183,7 @@ impl Auth {
     pub fn identify(
         &self,
         credentials: &Credentials,
-        applied: u64,
+        applied: LogIndex,
     ) -> Result<Option<Caller>, Unidentified> {
         let Some(token) = &credentials.token else {
             return Ok(credentials.common_name.clone().map(Caller::lasting));

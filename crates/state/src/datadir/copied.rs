@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use kvd_backup::{Catalog, Location, Repository};
 use kvd_base::escape::shell_word;
+use kvd_base::ids::LogIndex;
 use kvd_mvcc::Store;
 
 use super::damage::Checks;
@@ -36,7 +37,7 @@ pub async fn check_backup(
     config: &Config,
     store: &Store,
     (url, repository): (&Location, &Repository),
-    last_index: u64,
+    last_index: LogIndex,
 ) -> Result<()> {
     let history = apply::backup(store)?.history;
     if history.is_empty() {
@@ -50,7 +51,7 @@ pub async fn check_backup(
     let later = catalog
         .segments()
         .iter()
-        .filter(|it| it.segment.index > last_index);
+        .filter(|it| LogIndex(it.segment.index) > last_index);
     let Some(revision) = later.map(|it| it.segment.revision).max() else {
         return Ok(());
     };

@@ -83,7 +83,7 @@ impl Damage {
         match error {
             Error::Store(error) => Damage::of_store(error),
             Error::Raft(kvd_raft::Error::StoreBehindLog { purged, .. }) => Some(Damage {
-                purged_index: *purged,
+                purged_index: purged.0,
                 ..Damage::new(DamageKind::Store, error)
             }),
             _ => None,
@@ -231,7 +231,7 @@ pub fn has_whole_log(config: &Config) -> bool {
     let log = wal::inspect(
         &config.wal_path(),
         identity.cluster_id,
-        identity.member_id,
+        identity.member_id.0,
         &mut |_, _, _| {},
     );
     log.is_ok_and(|log| is_whole(&log))

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kvd_api::pb::etcdserverpb::Member;
+use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use tokio::time::timeout;
 
@@ -128,7 +129,9 @@ pub async fn resolve_unrecorded(config: &mut Config, members: &[Member]) -> Resu
     let dials = others.iter().map(|other| {
         timeout(
             DIAL_WAIT,
-            config.dialer.dial(other.id, other.peer_ur_ls.clone()),
+            config
+                .dialer
+                .dial(MemberId(other.id), other.peer_ur_ls.clone()),
         )
     });
     let running = tasks::join_all(dials)

@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use kvd_api::pb::etcdserverpb::Member as MemberRecord;
 use kvd_autopilot::bootstrap::Founder;
 use kvd_base::escape::shell_word;
+use kvd_base::ids::MemberId;
 use kvd_raft::Member;
 use sha1::{Digest, Sha1};
 
@@ -44,7 +45,7 @@ pub struct Identity {
     /// The cluster's ID.
     pub cluster_id: u64,
     /// The member's ID.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// The token of the cluster.
     pub token: String,
     /// The peer URLs of the other members when this one joined. Empty for a first member.
@@ -71,7 +72,7 @@ pub struct Resolved {
 
 /// Computes the ID of a first member: the first 8 bytes of the SHA-1 of its sorted peer URLs and
 /// the token.
-pub fn member_id(peer_urls: &[String], token: &str) -> u64 {
+pub fn member_id(peer_urls: &[String], token: &str) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
     urls.sort_unstable();
     let mut hash = Sha1::new();
@@ -79,7 +80,7 @@ pub fn member_id(peer_urls: &[String], token: &str) -> u64 {
         hash.update(url);
     }
     hash.update(token);
-    first_8_bytes(&hash.finalize())
+    MemberId(first_8_bytes(&hash.finalize()))
 }
 
 /// Returns 16 random bytes.
@@ -111,7 +112,7 @@ pub fn founders_token(token: &str, founders: &[Founder]) -> String {
 /// Computes the ID of a cluster: the first 8 bytes of the SHA-1 of the sorted IDs of its first
 /// members.
 pub fn cluster_id(members: &[Member]) -> u64 {
-    let mut ids: Vec<u64> = members.iter().map(|member| member.id).collect();
+    let mut ids: Vec<u64> = members.iter().map(|member| member.id.0).collect();
     ids.sort_unstable();
     let mut hash = Sha1::new();
     for id in ids {
@@ -228,7 +229,7 @@ pub fn mark_unusable(config: &Config, why: &str) -> Result<()> {
 }
 
 /// Describes that the data is an older copy and lacks `lost`, with the steps to replace the member.
-pub fn outdated(config: &Config, member_id: u64, lost: &str) -> String {
+pub fn outdated(config: &Config, member_id: MemberId, lost: &str) -> String {
     let remedy = if config.rejoins_by_itself {
         "at its next start the member sets this data aside and joins the cluster again".to_owned()
     } else {
@@ -240,7 +241,7 @@ pub fn outdated(config: &Config, member_id: u64, lost: &str) -> String {
         format!(
             "replace the member: run {}, move {}{wal} away, and start it with the flags that the \
              command prints",
-            kvd_api::health::replace_command(&config.name, member_id),
+            kvd_api::health::replace_command(&config.name, member_id.0),
             config.member_dir().display(),
         )
     };
@@ -277,8 +278,8 @@ fn refuse_removed(config: &Config) -> Result<()> {
 /// Refuses data if the member's name and URLs belong to another member of the cluster.
 ///
 /// Errors: [`StartError::Identity`].
-pub fn check_place(config: &Config, own_id: u64, members: &[MemberRecord]) -> Result<()> {
-    let record = members.iter().find(|member| member.id == own_id);
+pub fn check_place(config: &Config, own_id: MemberId, members: &[MemberRecord]) -> Result<()> {
+    let record = members.iter().find(|member| MemberId(member.id) == own_id);
     let here = members.iter().find(|member| {
         member.name == config.name && sorted(&member.peer_ur_ls) == sorted(&config.peer_urls)
     });
@@ -394,7 +395,7 @@ fn parse(text: &str) -> Option<Identity> {
     }
     let mut field = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix('=');
     let cluster_id = u64::from_str_radix(field("cluster_id")?, 16).ok()?;
-    let member_id = u64::from_str_radix(field("member_id")?, 16).ok()?;
+    let member_id = MemberId(u64::from_str_radix(field("member_id")?, 16).ok()?);
     let token = field("token")?.to_owned();
     let peers = lines.map(|line| line.strip_prefix("peer=").map(str::to_owned));
     Some(Identity {
@@ -466,7 +467,7 @@ pub(crate) mod tests {
         let path = dir.path().join("identity");
         let identity = Identity {
             cluster_id: 7,
-            member_id: 9,
+            member_id: MemberId(9),
             token: "a=b".into(),
             peers: vec!["http://a:1".into(), "http://b:1".into()],
         };
@@ -561,13 +562,13 @@ pub(crate) mod tests {
         fs::create_dir(config.member_dir()).expect("the directory");
         config.join = Some(crate::config::Join {
             cluster_id: 7,
-            member_id: 9,
+            member_id: MemberId(9),
             peers: vec!["http://other:2380".into()],
         });
         let joined = resolve(&config, true).expect("joined");
         assert_eq!(
             (joined.identity.cluster_id, joined.identity.member_id),
-            (7, 9)
+            (7, MemberId(9))
         );
         assert_eq!(joined.bootstrap, None);
         config.join = None;
@@ -590,15 +591,15 @@ pub(crate) mod tests {
             record(1, "a", "http://localhost:2380"),
             record(2, "b", "http://other:2380"),
         ];
-        assert!(check_place(&config, 1, &members).is_ok());
-        let refused = check_place(&config, 2, &members).expect_err("refused");
+        assert!(check_place(&config, MemberId(1), &members).is_ok());
+        let refused = check_place(&config, MemberId(2), &members).expect_err("refused");
         assert!(
             refused.to_string().contains("member 2 (\"b\")"),
             "{refused}"
         );
         // A member may get another name.
         config.name = "c".into();
-        assert!(check_place(&config, 2, &members).is_ok());
+        assert!(check_place(&config, MemberId(2), &members).is_ok());
     }
 
     #[test]

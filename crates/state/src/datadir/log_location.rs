@@ -17,6 +17,7 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+use kvd_base::ids::{LogIndex, Term};
 use kvd_raft::wal;
 
 use crate::config::Config;
@@ -41,7 +42,7 @@ pub fn has_begun(config: &Config) -> bool {
 ///
 /// Errors: [`StartError::Identity`] if the member has begun and its log is missing, or is older than
 /// the store or than the log that the last start used; [`Error::Io`].
-pub fn check(config: &Config, applied: Option<u64>, has_peers: bool) -> Result<()> {
+pub fn check(config: &Config, applied: Option<LogIndex>, has_peers: bool) -> Result<()> {
     let Some(identity) = identity::load(&config.data_dir)? else {
         return Ok(());
     };
@@ -135,7 +136,7 @@ fn check_moved(
     config: &Config,
     identity: &Identity,
     before: &Path,
-    applied: Option<u64>,
+    applied: Option<LogIndex>,
 ) -> Result<()> {
     let here = config.wal_path();
     // Opening the log reports damage.
@@ -169,13 +170,13 @@ fn check_moved(
 }
 
 /// Returns the term of the vote and the last index, or `None` if the log cannot be read.
-fn read_log_end(identity: &Identity, dir: &Path) -> Option<(u64, u64)> {
+fn read_log_end(identity: &Identity, dir: &Path) -> Option<(Term, LogIndex)> {
     let cluster = identity.cluster_id;
     let member = identity.member_id;
-    let log = wal::inspect(dir, cluster, member, &mut |_, _, _| {}).ok()?;
+    let log = wal::inspect(dir, cluster, member.0, &mut |_, _, _| {}).ok()?;
     Some((
-        log.vote.map_or(0, |vote| vote.term),
-        log.last.map_or(0, |last| last.index),
+        Term(log.vote.map_or(0, |vote| vote.term)),
+        LogIndex(log.last.map_or(0, |last| last.index)),
     ))
 }
 
@@ -233,6 +234,7 @@ fn resolved(dir: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use kvd_base::ids::MemberId;
     use kvd_raft::{Member, seed_log};
 
     use super::*;
@@ -250,15 +252,15 @@ mod tests {
             let folder = tempfile::tempdir().expect("a temporary directory");
             let config = identity::tests::config(&folder.path().join("data"));
             let member = Member {
-                id: OWN.1,
+                id: MemberId(OWN.1),
                 name: "a".into(),
                 peer_urls: vec!["http://a:1".into()],
                 voter: true,
             };
-            seed_log(&config.wal_path(), OWN.0, OWN.1, &[member]).expect("a log");
+            seed_log(&config.wal_path(), OWN.0, MemberId(OWN.1), &[member]).expect("a log");
             let identity = Identity {
                 cluster_id: OWN.0,
-                member_id: OWN.1,
+                member_id: MemberId(OWN.1),
                 token: String::new(),
                 peers: Vec::new(),
             };
@@ -278,7 +280,7 @@ mod tests {
             fs::remove_file(record_path(&self.config)).expect("removed");
         }
 
-        fn refusal(&self, applied: Option<u64>) -> String {
+        fn refusal(&self, applied: Option<LogIndex>) -> String {
             check(&self.config, applied, true)
                 .expect_err("refused")
                 .to_string()
@@ -297,7 +299,7 @@ mod tests {
     fn a_member_does_not_start_without_its_log() {
         let mut member = Begun::new();
         let inside = member.config.wal_path();
-        for applied in [None, Some(1)] {
+        for applied in [None, Some(LogIndex(1))] {
             check(&member.config, applied, true).expect("the log is where it was");
             let missing = member.move_to("missing");
             let refused = member.refusal(applied);
@@ -314,11 +316,11 @@ mod tests {
         }
         // Data of earlier versions.
         member.forget_record();
-        check(&member.config, Some(1), true).expect("the log is where it was");
+        check(&member.config, Some(LogIndex(1)), true).expect("the log is where it was");
         member.move_to("missing");
         member.refusal(None);
         fs::remove_dir_all(&inside).expect("removed");
-        member.refusal(Some(1));
+        member.refusal(Some(LogIndex(1)));
         check(&member.config, None, true).expect("the first start was interrupted");
     }
 
@@ -326,8 +328,8 @@ mod tests {
     fn a_deleted_log_is_left_to_the_other_members_if_its_disk_is_there() {
         let mut member = Begun::new();
         fs::remove_dir_all(member.config.wal_path()).expect("removed");
-        check(&member.config, Some(1), true).expect("others have the entries");
-        let refused = check(&member.config, Some(1), false).expect_err("it is alone");
+        check(&member.config, Some(LogIndex(1)), true).expect("others have the entries");
+        let refused = check(&member.config, Some(LogIndex(1)), false).expect_err("it is alone");
         assert!(
             refused.to_string().contains("--force-new-cluster"),
             "{refused}"
@@ -335,10 +337,10 @@ mod tests {
         let own_disk = member.move_to("own-disk");
         fs::create_dir(&own_disk).expect("created");
         record(&member.config.member_dir(), Some(&own_disk)).expect("recorded");
-        let refused = member.refusal(Some(1));
+        let refused = member.refusal(Some(LogIndex(1)));
         assert!(refused.contains("create the empty file"), "{refused}");
         fs::write(own_disk.join("LOCK"), "").expect("written");
-        check(&member.config, Some(1), true).expect("its disk is mounted");
+        check(&member.config, Some(LogIndex(1)), true).expect("its disk is mounted");
     }
 
     #[test]
@@ -347,7 +349,7 @@ mod tests {
         let inside = member.config.wal_path();
         let moved = member.move_to("moved");
         fs::rename(&inside, &moved).expect("moved");
-        check(&member.config, Some(1), true).expect("moved by its owner");
+        check(&member.config, Some(LogIndex(1)), true).expect("moved by its owner");
         record(&member.config.member_dir(), Some(&moved)).expect("recorded");
         member.config.wal_dir = None;
         let refused = member.refusal(None);
@@ -369,8 +371,8 @@ mod tests {
         let inside = member.config.wal_path();
         let copied = member.move_to("copied");
         copy(&inside, &copied);
-        check(&member.config, Some(1), true).expect("an equal copy");
-        let refused = member.refusal(Some(2));
+        check(&member.config, Some(LogIndex(1)), true).expect("an equal copy");
+        let refused = member.refusal(Some(LogIndex(2)));
         assert!(refused.contains("the store has entry 2"), "{refused}");
         let log = wal::Wal::open(wal::Options::new(&inside, OWN.0, OWN.1)).expect("the log");
         let vote = wal::Vote {
@@ -380,10 +382,10 @@ mod tests {
         };
         log.save_vote(vote, Box::new(|_| ())).expect("queued");
         log.close().expect("written");
-        let refused = member.refusal(Some(1));
+        let refused = member.refusal(Some(LogIndex(1)));
         assert!(refused.contains("older copy"), "{refused}");
         assert!(refused.contains("start without --wal-dir"), "{refused}");
         member.forget_record();
-        check(&member.config, Some(1), true).expect("its owner insists");
+        check(&member.config, Some(LogIndex(1)), true).expect("its owner insists");
     }
 }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdpeerpb::LeaseRecallReply;
+use kvd_base::ids::Term;
 
 use crate::limits;
 
@@ -76,16 +77,16 @@ impl Memory {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reigns {
     /// The term of the last entry.
-    pub last: u64,
+    pub last: Term,
     /// The term before it.
-    pub before: u64,
+    pub before: Term,
     /// The last term whose leader declared that its renewals are noted, or 0.
-    pub noted: u64,
+    pub noted: Term,
 }
 
 impl Reigns {
     /// Records the term of an entry.
-    pub fn enter(&mut self, term: u64) {
+    pub fn enter(&mut self, term: Term) {
         if term != self.last {
             self.before = std::mem::replace(&mut self.last, term);
         }
@@ -93,8 +94,8 @@ impl Reigns {
 
     /// Returns true if the leader of the term `noted` was the one before this member, which leads
     /// in the last term. A leader that lost its quorum for a while may follow itself.
-    pub fn follows(&self, noted: u64) -> bool {
-        noted != 0 && (noted == self.before || noted == self.last)
+    pub fn follows(&self, noted: Term) -> bool {
+        noted != Term(0) && (noted == self.before || noted == self.last)
     }
 }
 

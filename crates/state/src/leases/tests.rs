@@ -24,7 +24,7 @@ fn a_new_leader_grants_the_whole_ttl_and_an_election_timeout() {
         leases.take_expired(after(start, 99), 10).is_empty(),
         "no leader yet"
     );
-    leases.promote(3, start, ELECTION, None);
+    leases.promote(Term(3), start, ELECTION, None);
     assert!(leases.take_expired(after(start, 10), 10).is_empty());
     assert_eq!(leases.take_expired(after(start, 11), 10), [1]);
     assert_eq!(leases.ids(), [1, 2]);
@@ -36,11 +36,11 @@ fn a_new_leader_grants_the_whole_ttl_and_an_election_timeout() {
 fn a_checkpoint_is_what_a_new_leader_grants() {
     let start = Instant::now();
     let leases = leases(&[(1, 1000)]);
-    leases.promote(3, start, Duration::ZERO, None);
+    leases.promote(Term(3), start, Duration::ZERO, None);
     assert_eq!(leases.take_checkpoints(after(start, 300), 10), [(1, 700)]);
     assert!(leases.checkpoint(1, 700).is_some());
     leases.demote();
-    leases.promote(4, after(start, 400), ELECTION, None);
+    leases.promote(Term(4), after(start, 400), ELECTION, None);
     assert!(leases.take_expired(after(start, 1100), 10).is_empty());
     assert_eq!(leases.take_expired(after(start, 1101), 10), [1]);
 }
@@ -49,26 +49,26 @@ fn a_checkpoint_is_what_a_new_leader_grants() {
 fn a_renewal_first_clears_the_checkpoint() {
     let start = Instant::now();
     let leases = leases(&[(1, 1000)]);
-    leases.promote(3, start, Duration::ZERO, None);
+    leases.promote(Term(3), start, Duration::ZERO, None);
     assert!(matches!(
-        leases.renew(1, 3, after(start, 1)),
+        leases.renew(1, Term(3), after(start, 1)),
         Renewal::Renewed { ttl: 1000, .. }
     ));
     assert_eq!(leases.take_checkpoints(after(start, 301), 10), [(1, 700)]);
     // The lease was taken as expired, and its revoke may be in the log but not applied.
     assert!(matches!(
-        leases.renew(1, 3, after(start, 302)),
+        leases.renew(1, Term(3), after(start, 302)),
         Renewal::Checkpointed
     ));
     assert!(leases.checkpoint(1, 700).is_some());
     assert!(matches!(
-        leases.renew(1, 3, after(start, 302)),
+        leases.renew(1, Term(3), after(start, 302)),
         Renewal::Checkpointed
     ));
     assert!(leases.checkpoint(1, 0).is_some());
     leases.cleared(1);
     assert!(matches!(
-        leases.renew(1, 3, after(start, 302)),
+        leases.renew(1, Term(3), after(start, 302)),
         Renewal::Renewed { ttl: 1000, .. }
     ));
 }
@@ -77,11 +77,11 @@ fn a_renewal_first_clears_the_checkpoint() {
 fn an_expired_lease_cannot_be_renewed_and_its_waiter_learns_of_the_revoke() {
     let start = Instant::now();
     let leases = leases(&[(1, 10), (2, 10)]);
-    leases.promote(3, start, Duration::ZERO, None);
-    let Renewal::Expired(mut first) = leases.renew(1, 3, after(start, 10)) else {
+    leases.promote(Term(3), start, Duration::ZERO, None);
+    let Renewal::Expired(mut first) = leases.renew(1, Term(3), after(start, 10)) else {
         panic!("renewed after its deadline");
     };
-    let Renewal::Expired(mut second) = leases.renew(2, 3, after(start, 10)) else {
+    let Renewal::Expired(mut second) = leases.renew(2, Term(3), after(start, 10)) else {
         panic!("renewed after its deadline");
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -90,14 +90,14 @@ fn an_expired_lease_cannot_be_renewed_and_its_waiter_learns_of_the_revoke() {
     leases.revoke(1);
     assert!(runtime.block_on(first.changed()).is_err());
     assert!(matches!(
-        leases.renew(1, 3, after(start, 10)),
+        leases.renew(1, Term(3), after(start, 10)),
         Renewal::Unknown
     ));
     assert!(!second.has_changed().expect("still waits"));
     leases.demote();
     assert!(runtime.block_on(second.changed()).is_err());
     assert!(matches!(
-        leases.renew(2, 3, after(start, 10)),
+        leases.renew(2, Term(3), after(start, 10)),
         Renewal::NotPrimary
     ));
 }
@@ -106,9 +106,12 @@ fn an_expired_lease_cannot_be_renewed_and_its_waiter_learns_of_the_revoke() {
 fn only_the_leader_of_the_term_renews_and_tells() {
     let start = Instant::now();
     let leases = leases(&[(1, 10)]);
-    leases.promote(3, start, Duration::ZERO, None);
-    assert!(matches!(leases.renew(1, 4, start), Renewal::NotPrimary));
-    let remaining = leases.time_to_live(1, 4, start, false);
+    leases.promote(Term(3), start, Duration::ZERO, None);
+    assert!(matches!(
+        leases.renew(1, Term(4), start),
+        Renewal::NotPrimary
+    ));
+    let remaining = leases.time_to_live(1, Term(4), start, false);
     assert_eq!(remaining, TimeToLive::NotPrimary);
     let remaining_of = |ttl| TimeToLive::Known {
         ttl,
@@ -116,12 +119,15 @@ fn only_the_leader_of_the_term_renews_and_tells() {
         keys: Vec::new(),
     };
     let at = start + Duration::from_millis(2500);
-    assert_eq!(leases.time_to_live(1, 3, at, true), remaining_of(7));
+    assert_eq!(leases.time_to_live(1, Term(3), at, true), remaining_of(7));
     assert_eq!(
-        leases.time_to_live(1, 3, after(start, 12), true),
+        leases.time_to_live(1, Term(3), after(start, 12), true),
         remaining_of(-2)
     );
-    assert_eq!(leases.time_to_live(2, 3, start, true), TimeToLive::Unknown);
+    assert_eq!(
+        leases.time_to_live(2, Term(3), start, true),
+        TimeToLive::Unknown
+    );
 }
 
 #[test]
@@ -129,7 +135,7 @@ fn many_leases_do_not_run_out_in_the_same_second_after_an_election() {
     let start = Instant::now();
     let granted: Vec<(i64, i64)> = (1..=2_000).map(|id| (id, 10)).collect();
     let leases = leases(&granted);
-    leases.promote(3, start, Duration::ZERO, None);
+    leases.promote(Term(3), start, Duration::ZERO, None);
     let mut counts = Vec::new();
     for second in 9..14 {
         let mut expired = 0;
@@ -145,7 +151,7 @@ fn many_leases_do_not_run_out_in_the_same_second_after_an_election() {
 /// Collects the notes of members at `now`, as a new leader does.
 fn recalled(members: &[&Leases], now: Instant, is_whole: bool) -> Recalled {
     let memories = members.iter().map(|member| {
-        let (memory, _) = member.recall(4, now).expect("no later leader");
+        let (memory, _) = member.recall(Term(4), now).expect("no later leader");
         Memory::heard(&memory, now)
     });
     Recalled {
@@ -159,11 +165,11 @@ fn a_new_leader_grants_what_is_left_since_the_last_renewal_that_any_member_noted
     let start = Instant::now();
     let new = leases(&[(1, 10), (2, 10)]);
     let other = leases(&[(1, 10), (2, 10)]);
-    assert!(other.note(3, &[1], after(start, 4)));
+    assert!(other.note(Term(3), &[1], after(start, 4)));
     let now = after(start, 6);
     let recalled = recalled(&[&new, &other], now, true);
-    assert!(!other.note(3, &[2], now), "a later leader has asked");
-    new.promote(4, now, ELECTION, Some(&recalled));
+    assert!(!other.note(Term(3), &[2], now), "a later leader has asked");
+    new.promote(Term(4), now, ELECTION, Some(&recalled));
     assert!(new.take_expired(after(start, 11), 10).is_empty());
     assert_eq!(new.take_expired(after(start, 12), 10), [2]);
     new.revoke(2);
@@ -175,14 +181,16 @@ fn a_new_leader_grants_what_is_left_since_the_last_renewal_that_any_member_noted
 fn a_lease_that_is_granted_while_the_notes_are_collected_keeps_its_ttl() {
     let start = Instant::now();
     let leases = leases(&[]);
-    let (notes, _) = leases.recall(4, after(start, 8)).expect("no later leader");
+    let (notes, _) = leases
+        .recall(Term(4), after(start, 8))
+        .expect("no later leader");
     let recalled = Recalled {
         // The notes began 8 s ago.
         memories: vec![Memory::heard(&notes, start)],
         is_whole: true,
     };
     assert!(leases.grant(1, 10));
-    leases.promote(4, start, Duration::ZERO, Some(&recalled));
+    leases.promote(Term(4), start, Duration::ZERO, Some(&recalled));
     assert!(leases.take_expired(after(start, 9), 10).is_empty());
     assert_eq!(leases.take_expired(after(start, 10), 10), [1]);
 }
@@ -193,7 +201,7 @@ fn leases_get_their_whole_ttl_after_a_leader_without_notes() {
     let leases = leases(&[(1, 10)]);
     let now = after(start, 6);
     let recalled = recalled(&[&leases], now, false);
-    leases.promote(4, now, ELECTION, Some(&recalled));
+    leases.promote(Term(4), now, ELECTION, Some(&recalled));
     assert!(leases.take_expired(after(start, 16), 10).is_empty());
     assert_eq!(leases.take_expired(after(start, 17), 10), [1]);
 }
@@ -207,7 +215,7 @@ fn a_member_without_memory_counts_every_lease_as_renewed_when_it_began() {
     let now = after(start, 8);
     // Clients could not renew for a while, so a third of the TTL is left.
     new.promote(
-        4,
+        Term(4),
         now,
         Duration::ZERO,
         Some(&recalled(&[&new, &other], now, true)),
@@ -220,20 +228,22 @@ fn a_member_without_memory_counts_every_lease_as_renewed_when_it_began() {
 fn declarations_about_renewals_count_for_the_previous_term() {
     let leases = leases(&[]);
     let noted = |leases: &Leases| {
-        let (_, reigns) = leases.recall(9, Instant::now()).expect("no later leader");
+        let (_, reigns) = leases
+            .recall(Term(9), Instant::now())
+            .expect("no later leader");
         reigns.follows(reigns.noted)
     };
-    leases.enter(3);
+    leases.enter(Term(3));
     assert!(!noted(&leases), "nobody has said anything");
-    leases.declare(3, Renewals::NotedAnew);
+    leases.declare(Term(3), Renewals::NotedAnew);
     assert!(noted(&leases), "it goes on in its own term");
-    leases.enter(5);
+    leases.enter(Term(5));
     assert!(noted(&leases));
-    leases.enter(6);
+    leases.enter(Term(6));
     assert!(!noted(&leases), "the leader of 5 has said nothing");
-    leases.declare(6, Renewals::Noted);
-    leases.declare(6, Renewals::Unnoted);
-    leases.enter(7);
+    leases.declare(Term(6), Renewals::Noted);
+    leases.declare(Term(6), Renewals::Unnoted);
+    leases.enter(Term(7));
     assert!(!noted(&leases));
 }
 
@@ -241,13 +251,16 @@ fn declarations_about_renewals_count_for_the_previous_term() {
 fn a_stall_does_not_count_and_repeated_stalls_do_not_keep_a_lease() {
     let start = Instant::now();
     let leases = leases(&[(1, 2), (2, 2)]);
-    leases.promote(3, start, Duration::ZERO, None);
+    leases.promote(Term(3), start, Duration::ZERO, None);
     leases.wind_clock(start);
     // The clock runs for a quarter of a second after each winding.
     for stall in 1..=8 {
         let now = after(start, 10 * stall);
         // The renewal may run before the task that winds the clock.
-        assert!(matches!(leases.renew(1, 3, now), Renewal::Renewed { .. }));
+        assert!(matches!(
+            leases.renew(1, Term(3), now),
+            Renewal::Renewed { .. }
+        ));
         assert_eq!(leases.wind_clock(now), Duration::from_millis(9_750));
         let expired: &[i64] = if stall == 8 { &[2] } else { &[] };
         assert_eq!(leases.take_expired(now, 10), expired, "stall {stall}");

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kvd_base::ids::MemberId;
 use prometheus::IntGaugeVec;
 
 use super::{Metrics, clamped};
@@ -19,22 +20,22 @@ impl kvd_raft::wal::Events for Metrics {
 }
 
 impl kvd_raft::Events for Metrics {
-    fn peer_sent(&self, to: u64, bytes: u64) {
+    fn peer_sent(&self, to: MemberId, bytes: u64) {
         self.peer(to).sent_bytes.inc_by(bytes);
         self.v2.sent();
     }
 
-    fn peer_received(&self, from: u64, bytes: u64) {
+    fn peer_received(&self, from: MemberId, bytes: u64) {
         self.peer(from).received_bytes.inc_by(bytes);
         self.v2.received();
     }
 
-    fn peer_round_trip(&self, to: u64, took: Duration) {
+    fn peer_round_trip(&self, to: MemberId, took: Duration) {
         self.peer(to).round_trip.observe(took.as_secs_f64());
         self.v2.answered(to, took);
     }
 
-    fn peer_failed(&self, to: u64) {
+    fn peer_failed(&self, to: MemberId) {
         self.v2.failed(to);
         self.table
             .peer_sent_failures
@@ -43,11 +44,11 @@ impl kvd_raft::Events for Metrics {
         self.table.heartbeat_send_failures.inc();
     }
 
-    fn peer_connected(&self, to: u64) {
+    fn peer_connected(&self, to: MemberId) {
         self.set_active(to, 1);
     }
 
-    fn peer_disconnected(&self, to: u64) {
+    fn peer_disconnected(&self, to: MemberId) {
         self.set_active(to, 0);
         if let Some(local) = self.local_id.get() {
             self.table
@@ -57,7 +58,7 @@ impl kvd_raft::Events for Metrics {
         }
     }
 
-    fn peer_gone(&self, to: u64) {
+    fn peer_gone(&self, to: MemberId) {
         if let Some(local) = self.local_id.get() {
             let to = format!("{to:x}");
             // An error means that the series does not exist.
@@ -66,26 +67,26 @@ impl kvd_raft::Events for Metrics {
         }
     }
 
-    fn snapshot_sending(&self, to: u64) {
+    fn snapshot_sending(&self, to: MemberId) {
         self.table
             .snapshot_send_inflights
             .with_label_values(&[&format!("{to:x}")])
             .inc();
     }
 
-    fn snapshot_sent_bytes(&self, to: u64, bytes: u64, of_about: u64) {
+    fn snapshot_sent_bytes(&self, to: MemberId, bytes: u64, of_about: u64) {
         let to = format!("{to:x}");
         set(&self.table.snapshot_send_bytes, &to, bytes);
         set(&self.table.snapshot_send_size, &to, of_about);
     }
 
-    fn snapshot_received_bytes(&self, from: u64, bytes: u64, of_about: u64) {
+    fn snapshot_received_bytes(&self, from: MemberId, bytes: u64, of_about: u64) {
         let from = format!("{from:x}");
         set(&self.table.snapshot_receive_bytes, &from, bytes);
         set(&self.table.snapshot_receive_size, &from, of_about);
     }
 
-    fn snapshot_receiving(&self, from: u64) {
+    fn snapshot_receiving(&self, from: MemberId) {
         self.table
             .snapshot_receive_inflights
             .with_label_values(&[&format!("{from:x}")])
@@ -96,7 +97,7 @@ impl kvd_raft::Events for Metrics {
         self.table.snapshot_apply_in_progress.set(i64::from(begins));
     }
 
-    fn snapshot_sent(&self, to: u64, took: Duration, ok: bool) {
+    fn snapshot_sent(&self, to: MemberId, took: Duration, ok: bool) {
         let to = format!("{to:x}");
         self.table
             .snapshot_send_inflights
@@ -119,7 +120,7 @@ impl kvd_raft::Events for Metrics {
         }
     }
 
-    fn snapshot_received(&self, from: u64, took: Duration, ok: bool) {
+    fn snapshot_received(&self, from: MemberId, took: Duration, ok: bool) {
         let from = format!("{from:x}");
         self.table
             .snapshot_receive_inflights
@@ -143,7 +144,7 @@ impl kvd_raft::Events for Metrics {
         duration.observe(took.as_secs_f64());
     }
 
-    fn leader_changed(&self, leader: Option<u64>) {
+    fn leader_changed(&self, leader: Option<MemberId>) {
         if leader.is_some() {
             self.table.leader_changes_seen.inc();
         }

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use kvd_base::ids::LogIndex;
 use kvd_base::log_limit::LogLimit;
 
 /// A limit for durations, and the lines of the current second.
@@ -58,13 +59,13 @@ impl Slow {
 
     /// Warns of a command that was slow to apply. Source: etcd `txn/util.go`,
     /// `warnOfExpensiveGenericRequest`.
-    pub(super) fn apply(&self, name: &str, log_index: u64, took: Duration) {
+    pub(super) fn apply(&self, name: &str, log_index: LogIndex, took: Duration) {
         if let Some(left_out) = self.lines.admit("slow", Instant::now()) {
             tracing::warn!(
                 ?took,
                 "expected-duration" = ?self.limit(),
                 request = name,
-                "log index" = log_index,
+                "log index" = log_index.0,
                 "left out" = left_out,
                 "apply request took too long"
             );

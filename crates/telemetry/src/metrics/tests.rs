@@ -44,10 +44,10 @@ fn value(text: &str, series: &str) -> f64 {
 #[test]
 fn everything_that_the_mixin_reads_is_there() {
     let metrics = Metrics::new(Level::Extensive, "3.7.1");
-    metrics.peer_sent(0xab, 10);
-    metrics.peer_received(0xab, 20);
-    metrics.peer_round_trip(0xab, Duration::from_millis(1));
-    metrics.peer_failed(0xab);
+    metrics.peer_sent(MemberId(0xab), 10);
+    metrics.peer_received(MemberId(0xab), 20);
+    metrics.peer_round_trip(MemberId(0xab), Duration::from_millis(1));
+    metrics.peer_failed(MemberId(0xab));
     let text = metrics.render();
     for name in MIXIN {
         let is_there = text.lines().any(|line| {
@@ -115,16 +115,16 @@ fn counts_proposals_status_and_requests() {
     );
     drop(pending);
     metrics.proposal_failed();
-    metrics.leader_changed(Some(5));
+    metrics.leader_changed(Some(MemberId(5)));
     metrics.leader_changed(None);
     let status = kvd_raft::Status {
-        leader: Some(5),
-        commit_index: 9,
-        applied_index: 8,
-        voters: vec![5],
+        leader: Some(MemberId(5)),
+        commit_index: LogIndex(9),
+        applied_index: LogIndex(8),
+        voters: vec![MemberId(5)],
         ..kvd_raft::Status::default()
     };
-    metrics.raft_status(&status, 5);
+    metrics.raft_status(&status, MemberId(5));
     metrics
         .client_requests("/etcdserverpb.KV/Range", Some("3.7"))
         .inc();

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use kvd_api::pb::kvdcommandpb::V2Request;
 use kvd_api::pb::kvdcommandpb::v2_request::Method;
 use kvd_base::go::format_duration;
+use kvd_base::ids::MemberId;
 use kvd_raft::{Role, Status};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -71,10 +72,10 @@ pub struct Counters {
     watchers: AtomicI64,
     started: SystemTime,
     /// The leader, and the time since which it leads by both clocks.
-    leader: Mutex<(u64, Instant, SystemTime)>,
+    leader: Mutex<(Option<MemberId>, Instant, SystemTime)>,
     received: AtomicU64,
     sent: AtomicU64,
-    followers: Mutex<BTreeMap<u64, Follower>>,
+    followers: Mutex<BTreeMap<MemberId, Follower>>,
 }
 
 /// Round-trip times to one follower in milliseconds.
@@ -97,7 +98,7 @@ impl Default for Counters {
             expired: AtomicU64::new(0),
             watchers: AtomicI64::new(0),
             started: now,
-            leader: Mutex::new((0, Instant::now(), now)),
+            leader: Mutex::new((None, Instant::now(), now)),
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),
             followers: Mutex::default(),
@@ -124,7 +125,7 @@ impl Counters {
     }
 
     /// Sets the leader. A new leader has new statistics of followers.
-    pub fn leads(&self, leader: u64) {
+    pub fn leads(&self, leader: Option<MemberId>) {
         let mut now = self.leader.lock();
         if now.0 != leader {
             *now = (leader, Instant::now(), SystemTime::now());
@@ -143,7 +144,7 @@ impl Counters {
     }
 
     /// Records the round trip of a follower's answer.
-    pub fn answered(&self, follower: u64, took: Duration) {
+    pub fn answered(&self, follower: MemberId, took: Duration) {
         let millis = took.as_secs_f64() * 1_000.0;
         let mut followers = self.followers.lock();
         let follower = followers.entry(follower).or_default();
@@ -159,7 +160,7 @@ impl Counters {
     }
 
     /// Counts a lost message to a follower.
-    pub fn failed(&self, follower: u64) {
+    pub fn failed(&self, follower: MemberId) {
         self.followers.lock().entry(follower).or_default().failed += 1;
     }
 
@@ -182,17 +183,14 @@ impl Counters {
     }
 
     /// Returns the answer of `/v2/stats/self`.
-    pub fn self_json(&self, id: u64, name: &str, status: &Status) -> String {
+    pub fn self_json(&self, id: MemberId, name: &str, status: &Status) -> String {
         let state = match status.role {
             Role::Leader => "StateLeader",
             Role::Candidate => "StateCandidate",
             Role::Follower | Role::Learner => "StateFollower",
         };
         let (leader, since, at) = *self.leader.lock();
-        let leader = match leader {
-            0 => String::new(),
-            id => format!("{id:x}"),
-        };
+        let leader = leader.map_or_else(String::new, |id| format!("{id:x}"));
         format!(
             "{{\"name\":{name},\"id\":\"{id:x}\",\"state\":\"{state}\",\"startTime\":\"{started}\",\
              \"leaderInfo\":{{\"leader\":\"{leader}\",\"uptime\":\"{uptime}\",\
@@ -208,7 +206,7 @@ impl Counters {
     }
 
     /// Returns the answer of `/v2/stats/leader`.
-    pub fn leader_json(&self, id: u64) -> String {
+    pub fn leader_json(&self, id: MemberId) -> String {
         let followers = self
             .followers
             .lock()
@@ -250,12 +248,12 @@ mod tests {
     #[test]
     fn follower_latencies_are_summarised() {
         let counters = Counters::default();
-        counters.leads(0xa);
-        counters.answered(0xb, Duration::from_millis(2));
-        counters.answered(0xb, Duration::from_millis(4));
-        counters.failed(0xb);
+        counters.leads(Some(MemberId(0xa)));
+        counters.answered(MemberId(0xb), Duration::from_millis(2));
+        counters.answered(MemberId(0xb), Duration::from_millis(4));
+        counters.failed(MemberId(0xb));
         assert_eq!(
-            counters.leader_json(0xa),
+            counters.leader_json(MemberId(0xa)),
             "{\"leader\":\"a\",\"followers\":{\"b\":{\"latency\":{\"current\":4,\"average\":3,\
              \"standardDeviation\":1,\"minimum\":2,\"maximum\":4},\"counts\":{\"fail\":1,\
              \"success\":2}}}}"

@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_base::ids::MemberId;
 use kvd_mvcc::HashKv;
 use kvd_mvcc::Store;
 use kvd_state::error::{Result, StartError};
@@ -150,7 +151,7 @@ async fn check_compactions(member: &MemberContext, checked: &mut i64) -> Result<
                     "members differ at compaction {}, and no hash has a majority",
                     hash_here.revision
                 );
-                return alarm(member, 0, &what).await;
+                return alarm(member, MemberId::NONE, &what).await;
             }
         }
     }
@@ -162,12 +163,11 @@ async fn hash(store: &Store, revision: i64) -> Result<HashKv> {
 }
 
 /// Raises CORRUPT for a member, unless it is raised.
-pub(crate) async fn alarm(member: &MemberContext, id: u64, what: &str) -> Result<()> {
-    let is_raised = member
-        .alarms
-        .active()
-        .iter()
-        .any(|alarm| alarm.member_id == id && alarm.alarm == AlarmType::Corrupt as i32);
+pub(crate) async fn alarm(member: &MemberContext, id: MemberId, what: &str) -> Result<()> {
+    let is_raised =
+        member.alarms.active().iter().any(|alarm| {
+            MemberId(alarm.member_id) == id && alarm.alarm == AlarmType::Corrupt as i32
+        });
     if is_raised {
         return Ok(());
     }
@@ -179,7 +179,7 @@ pub(crate) async fn alarm(member: &MemberContext, id: u64, what: &str) -> Result
     );
     let request = AlarmRequest {
         action: AlarmAction::Activate as i32,
-        member_id: id,
+        member_id: id.0,
         alarm: AlarmType::Corrupt as i32,
     };
     member

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
 use kvd_api::pb::kvdpeerpb::{HashKvPeerReply, HashKvPeerRequest, HashOutcome};
+use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use kvd_mvcc::HashKv;
 use kvd_mvcc::Store;
@@ -20,7 +21,7 @@ pub(super) async fn hashes(member: &MemberContext, own_hash: &HashKv) -> Result<
     let members = apply::members(&member.store)?;
     let others = members
         .into_iter()
-        .map(|member| member.id)
+        .map(|member| MemberId(member.id))
         .filter(|id| *id != member.member_id);
     let hashing = Duration::from_secs(member.store.size() / limits::HASHED_BYTES_PER_SECOND);
     let limit = member.config.request_timeout() + hashing;
@@ -44,7 +45,7 @@ pub(super) async fn hashes(member: &MemberContext, own_hash: &HashKv) -> Result<
     Ok(tasks::join_all(asking).await)
 }
 
-async fn ask(member: &MemberContext, to: u64, own_hash: &HashKv) -> Result<HashKv, Refusal> {
+async fn ask(member: &MemberContext, to: MemberId, own_hash: &HashKv) -> Result<HashKv, Refusal> {
     let peer = member
         .node
         .peer(to)

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use kvd_base::ids::MemberId;
 use kvd_mvcc::HashKv;
 
 /// The answer of a peer for one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PeerHash {
     /// The peer's ID.
-    pub(super) id: u64,
+    pub(super) id: MemberId,
     /// The hash, or the reason why there is none.
     pub(super) answer: Result<HashKv, Refusal>,
 }
@@ -27,7 +28,7 @@ pub(super) enum Refusal {
 }
 
 /// Returns the peers whose data differs from `own` at its revision.
-pub(super) fn differing(own_hash: &HashKv, peers: &[PeerHash]) -> Vec<u64> {
+pub(super) fn differing(own_hash: &HashKv, peers: &[PeerHash]) -> Vec<MemberId> {
     let others = peers.iter().filter(|peer| {
         peer.answer.as_ref().is_ok_and(|hash| {
             hash.compact_revision == own_hash.compact_revision && hash.hash != own_hash.hash
@@ -38,7 +39,11 @@ pub(super) fn differing(own_hash: &HashKv, peers: &[PeerHash]) -> Vec<u64> {
 
 /// Returns a peer whose data must be wrong, with the reason: it is ahead of the leader or has
 /// another hash. The leader computed `first` before it asked the peers, and `then` after it.
-pub(super) fn suspect(first: &HashKv, then: &HashKv, peers: &[PeerHash]) -> Option<(u64, String)> {
+pub(super) fn suspect(
+    first: &HashKv,
+    then: &HashKv,
+    peers: &[PeerHash],
+) -> Option<(MemberId, String)> {
     peers.iter().find_map(|peer| {
         let hash = peer.answer.as_ref().ok()?;
         let what = if hash.current_revision > then.current_revision {
@@ -71,14 +76,14 @@ pub(super) enum HashVerdict {
     /// All hashes are equal, but some members returned none.
     Unknown,
     /// These members differ from a majority.
-    Corrupt(Vec<u64>),
+    Corrupt(Vec<MemberId>),
     /// The hashes differ, and none has a majority.
     Undecided,
 }
 
 /// Compares the leader's hash of a compaction with those of its peers.
-pub(super) fn verdict(leader: u64, own_hash: &HashKv, peers: &[PeerHash]) -> HashVerdict {
-    let mut members: BTreeMap<u32, Vec<u64>> = BTreeMap::from([(own_hash.hash, vec![leader])]);
+pub(super) fn verdict(leader: MemberId, own_hash: &HashKv, peers: &[PeerHash]) -> HashVerdict {
+    let mut members: BTreeMap<u32, Vec<MemberId>> = BTreeMap::from([(own_hash.hash, vec![leader])]);
     let mut checked = 0;
     for peer in peers {
         if let Ok(hash) = &peer.answer
@@ -104,7 +109,7 @@ pub(super) fn verdict(leader: u64, own_hash: &HashKv, peers: &[PeerHash]) -> Has
         return HashVerdict::Undecided;
     };
     members.remove(&majority);
-    let mut corrupt: Vec<u64> = members.into_values().flatten().collect();
+    let mut corrupt: Vec<MemberId> = members.into_values().flatten().collect();
     corrupt.sort_unstable();
     HashVerdict::Corrupt(corrupt)
 }

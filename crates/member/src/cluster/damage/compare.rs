@@ -20,6 +20,7 @@ use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
 use kvd_api::pb::kvdpeerpb::{DigestReply, DigestRequest, StoreDigest};
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_base::tasks;
 use kvd_mvcc::LogicalDigest;
 use kvd_state::apply;
@@ -82,7 +83,7 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
         }
         let mut pause = FIRST_PAUSE;
         let mut ties = 0;
-        let mut agreed_index = 0;
+        let mut agreed_index = LogIndex(0);
         loop {
             sleep(pause).await;
             pause = INTERVAL.min(2 * pause);
@@ -150,16 +151,16 @@ async fn handle_tie(monitor: &Arc<Monitor>, ties: u32) -> Result<()> {
     }
     if ties >= TIES_MAX {
         let what = "the digests of members differ, and none has a majority";
-        corruption::alarm(member, 0, what).await?;
+        corruption::alarm(member, MemberId::NONE, what).await?;
     }
     Ok(())
 }
 
-async fn compare(member: &MemberContext, index: u64) -> Result<DigestVerdict> {
+async fn compare(member: &MemberContext, index: LogIndex) -> Result<DigestVerdict> {
     let members = apply::members(&member.store)?;
     let (own, others): (Vec<Member>, Vec<Member>) = members
         .into_iter()
-        .partition(|it| it.id == member.member_id);
+        .partition(|it| MemberId(it.id) == member.member_id);
     let Some(own) = own.first().filter(|_| !others.is_empty()) else {
         return Ok(DigestVerdict::Unknown);
     };
@@ -176,17 +177,22 @@ async fn compare(member: &MemberContext, index: u64) -> Result<DigestVerdict> {
     }
     let verdict = verdict(own, &votes);
     if verdict == DigestVerdict::Minority {
-        tracing::error!(index, ?own, others = ?votes, "this member's digest is in the minority");
+        tracing::error!(index = index.0, ?own, others = ?votes, "this member's digest is in the minority");
     }
     Ok(verdict)
 }
 
-async fn ask(member: &MemberContext, other: &Member, index: u64) -> Option<Vote> {
-    let peer = member.node.peer(other.id)?;
-    let address = Some(member.address(other.id));
+async fn ask(member: &MemberContext, other: &Member, index: LogIndex) -> Option<Vote> {
+    let peer = member.node.peer(MemberId(other.id))?;
+    let address = Some(member.address(MemberId(other.id)));
     let asking = async {
         let mut client = IntegrityClient::new(peer.accepted().await?);
-        client.digest(DigestRequest { address, index }).await
+        client
+            .digest(DigestRequest {
+                address,
+                index: index.0,
+            })
+            .await
     };
     let reply = timeout(APPLY_WAIT + member.config.election_timeout, asking).await;
     vote(other, reply.ok()?.ok()?.into_inner())
@@ -204,10 +210,13 @@ fn vote(member: &Member, reply: DigestReply) -> Option<Vote> {
 /// Returns this member's digest after the log entry `index`.
 ///
 /// Errors: faults of this member.
-pub async fn answer(member: &MemberContext, index: u64) -> Result<DigestReply> {
+pub async fn answer(member: &MemberContext, index: LogIndex) -> Result<DigestReply> {
     let digest = match timeout(APPLY_WAIT, member.raft.wait_applied(index)).await {
         Ok(Ok(())) => {
-            off_thread(&member.store, move |store| Ok(store.logical_digest(index)?)).await?
+            off_thread(&member.store, move |store| {
+                Ok(store.logical_digest(index.0)?)
+            })
+            .await?
         }
         _ => None,
     };

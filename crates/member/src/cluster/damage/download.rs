@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use kvd_api::error::NotServing;
 use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
 use kvd_api::pb::kvdpeerpb::{FetchStoreReply, FetchStoreRequest};
+use kvd_base::ids::MemberId;
 use kvd_mvcc::{DiskSpace, Position, Replacement};
 use kvd_raft::repair::{self, Intake};
 use kvd_state::config::Config;
@@ -31,7 +32,7 @@ type Replies = (Option<FetchStoreReply>, Streaming<FetchStoreReply>);
 /// Returns a channel to `peer` that needs no running node.
 pub(super) fn connect(config: &Config, peer: &Peer) -> Channel {
     let timers = (config.heartbeat_interval, config.election_timeout);
-    repair::connect(&config.dialer, peer.id, &peer.urls, timers)
+    repair::connect(&config.dialer, MemberId(peer.id), &peer.urls, timers)
 }
 
 /// One transfer.

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use kvd_api::pb::kvdpeerpb::records_client::RecordsClient;
 use kvd_api::pb::kvdpeerpb::{FetchRecordsRequest, RecordSummary};
+use kvd_base::ids::MemberId;
 use kvd_mvcc::{RevKey, SEGMENT_BYTES_MAX, Store, Summary};
 use kvd_state::config::Config;
 use kvd_state::datadir::damage::DamageKind;
@@ -39,7 +40,7 @@ pub struct Fetcher {
     /// The cluster's ID.
     pub cluster_id: u64,
     /// This member's ID.
-    pub member_id: u64,
+    pub member_id: MemberId,
 }
 
 /// Mends the store of a running member, until the task is aborted.
@@ -197,7 +198,7 @@ impl Fetcher {
         });
         let request = FetchRecordsRequest {
             cluster_id: self.cluster_id,
-            from: self.member_id,
+            from: self.member_id.0,
             records: records.collect(),
         };
         let mut client = RecordsClient::new(connect(&self.config, peer))

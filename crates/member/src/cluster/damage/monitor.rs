@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use kvd_api::health::{Condition, TIE_REMEDY};
 use kvd_base::amounts::counted;
 use kvd_base::clock::unix_seconds;
+use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use kvd_mvcc::Store;
 use kvd_state::apply;
@@ -233,9 +234,9 @@ fn has_joined(member: &MemberContext) -> bool {
     apply::member(&member.store, member.member_id).is_ok_and(|record| record.is_some())
 }
 
-fn peers(store: &Store, own_id: u64) -> Vec<Peer> {
+fn peers(store: &Store, own_id: MemberId) -> Vec<Peer> {
     let members = apply::members(store).unwrap_or_default();
-    let others = members.into_iter().filter(|it| it.id != own_id);
+    let others = members.into_iter().filter(|it| MemberId(it.id) != own_id);
     others
         .map(|it| Peer {
             id: it.id,

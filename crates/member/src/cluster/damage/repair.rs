@@ -150,14 +150,15 @@ impl<'a> Repair<'a> {
         } = identity;
         let dir = config.wal_path();
         // A log that cannot be read is repaired or refused by the start.
-        let log =
-            blocking(move || Ok(wal::inspect(&dir, cluster_id, member_id, &mut |_, _, _| {}).ok()))
-                .await?;
+        let log = blocking(move || {
+            Ok(wal::inspect(&dir, cluster_id, member_id.0, &mut |_, _, _| {}).ok())
+        })
+        .await?;
         let has_whole_log = log.as_ref().is_some_and(damage::is_whole);
         let purged_index = log.and_then(|log| log.purged).map_or(0, |id| id.index);
         let request = FetchStoreRequest {
             cluster_id,
-            from: member_id,
+            from: member_id.0,
             origin: origin::read(&config.member_dir())?,
             purged_index: purged_index.max(marker.damage.purged_index),
             ..FetchStoreRequest::default()

@@ -12,6 +12,7 @@ use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
 use kvd_api::pb::kvdpeerpb::{
     FetchRecordsReply, FetchRecordsRequest, FetchStoreReply, FetchStoreRequest,
 };
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_mvcc::{RevKey, SEGMENT_BYTES_MAX, Store, Summary};
 use kvd_state::apply;
 use kvd_state::datadir::origin;
@@ -31,7 +32,9 @@ pub type Chunks = BoxStream<'static, Result<FetchStoreReply, Status>>;
 ///
 /// Errors: [`Error::Refused`] if the store is of no use to the sender; faults of this member.
 pub async fn send(member: &Arc<MemberContext>, request: FetchStoreRequest) -> Result<Chunks> {
-    if request.cluster_id == member.cluster_id && apply::is_removed(&member.store, request.from) {
+    if request.cluster_id == member.cluster_id
+        && apply::is_removed(&member.store, MemberId(request.from))
+    {
         let reply = FetchStoreReply {
             is_removed: true,
             ..FetchStoreReply::default()
@@ -42,11 +45,8 @@ pub async fn send(member: &Arc<MemberContext>, request: FetchStoreRequest) -> Re
         return Err(Error::Refused(reason.to_owned()));
     }
     let size_hint = member.store.size_in_use();
-    let FetchStoreRequest {
-        from: to,
-        transfer_id: id,
-        ..
-    } = request;
+    let to = MemberId(request.from);
+    let id = request.transfer_id;
     if request.resumes_at.is_none() {
         let wanted = kvd_raft::repair::room_for(size_hint);
         if request.free_bytes.is_some_and(|free| free < wanted) {
@@ -89,8 +89,8 @@ fn ended() -> Error {
 fn refusal(member: &MemberContext, request: &FetchStoreRequest) -> Result<Option<&'static str>> {
     let origins = origin::read(&member.config.member_dir())?.zip(request.origin);
     let is_member = request.cluster_id == member.cluster_id
-        && request.from != member.member_id
-        && apply::member(&member.store, request.from)?.is_some();
+        && MemberId(request.from) != member.member_id
+        && apply::member(&member.store, MemberId(request.from))?.is_some();
     Ok(
         if !is_member || origins.is_some_and(|(own, other)| own != other) {
             Some(STRANGER)
@@ -98,7 +98,7 @@ fn refusal(member: &MemberContext, request: &FetchStoreRequest) -> Result<Option
             Some("its own store has failed")
         } else if *member.tie.is_on.borrow() {
             Some("its data differs from that of other members")
-        } else if member.raft.applied_index() < request.purged_index {
+        } else if member.raft.applied_index() < LogIndex(request.purged_index) {
             Some("it is too far behind")
         } else {
             None
@@ -116,7 +116,7 @@ pub enum RecordSource {
 }
 
 impl RecordSource {
-    fn read(&self, from: u64, wanted: &[Summary]) -> Result<BTreeMap<Summary, Bytes>> {
+    fn read(&self, from: MemberId, wanted: &[Summary]) -> Result<BTreeMap<Summary, Bytes>> {
         match self {
             RecordSource::Files(dir) => Ok(kvd_mvcc::search_records(dir, wanted)?),
             RecordSource::Store(store) if apply::is_removed(store, from) => {
@@ -182,7 +182,7 @@ impl Records for RecordsService {
         let turn = Arc::clone(&self.turn).lock_owned().await;
         let pairs = blocking(move || {
             let _turn = turn;
-            let mut intact = source.read(from, &wanted)?;
+            let mut intact = source.read(MemberId(from), &wanted)?;
             Ok((0..)
                 .zip(wanted)
                 .filter_map(|(position, it)| Some((position, intact.remove(&it)?)))

@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, LeaseExpire, LeaseRemaining, Renewals, command};
+use kvd_base::ids::Term;
 use kvd_raft::Role;
 use kvd_state::error::Error;
 use kvd_state::leases::Leases;
@@ -44,7 +45,7 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
 }
 
 /// Manages the leases in `term`. Never returns by itself; [`run`] drops it when the term is over.
-async fn lead(member: &Arc<MemberContext>, term: u64) {
+async fn lead(member: &Arc<MemberContext>, term: Term) {
     while let Err(error) = member.read_barrier().await {
         tracing::debug!(%error, "this leader has no quorum yet; its leases wait");
         // The barrier of a stopping member fails at once, and this loop must yield to be cancelled.
@@ -104,7 +105,7 @@ impl Notes {
 
     /// Declares the notes in the log, or asks again if renewals can be noted. The answer changes
     /// when the last member has been upgraded.
-    async fn declare_or_retry(&mut self, member: &Arc<MemberContext>, term: u64) {
+    async fn declare_or_retry(&mut self, member: &Arc<MemberContext>, term: Term) {
         match *self {
             Notes::Declared if member.leases.noting_term().is_some() => {}
             Notes::Declared => *self = Notes::Missing(Instant::now()),
@@ -126,7 +127,7 @@ impl Notes {
     }
 }
 
-async fn revoke_expired(member: &MemberContext, term: u64) {
+async fn revoke_expired(member: &MemberContext, term: Term) {
     let expired = member
         .leases
         .take_expired(Instant::now(), limits::LEASE_EXPIRIES_PER_TICK);
@@ -152,7 +153,7 @@ async fn revoke_expired(member: &MemberContext, term: u64) {
             if !member.leases.is_expired(id, Instant::now()) {
                 return;
             }
-            let expire = LeaseExpire { id, term };
+            let expire = LeaseExpire { id, term: term.0 };
             match member.propose(command::Request::LeaseExpire(expire)).await {
                 Ok(_) => member.metrics.debugging_server_lease_expired.inc(),
                 // A client has revoked it first.
@@ -166,7 +167,7 @@ async fn revoke_expired(member: &MemberContext, term: u64) {
         .await;
 }
 
-async fn checkpoint(member: &MemberContext, term: u64) {
+async fn checkpoint(member: &MemberContext, term: Term) {
     for _ in 0..limits::LEASE_CHECKPOINTS_PER_TICK {
         let gate = member.leases.checkpoints.lock().await;
         let most = limits::LEASE_CHECKPOINT_BATCH;
@@ -178,7 +179,7 @@ async fn checkpoint(member: &MemberContext, term: u64) {
             .into_iter()
             .map(|(id, remaining_ttl)| LeaseRemaining { id, remaining_ttl });
         let checkpoint = LeaseCheckpoint {
-            term,
+            term: term.0,
             leases: leases.collect(),
             ..LeaseCheckpoint::default()
         };

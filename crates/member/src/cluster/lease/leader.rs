@@ -1,6 +1,7 @@
 //! Asks the leader to renew a lease, or how much time is left of it.
 
 use kvd_api::pb::kvdpeerpb::{LeaseOutcome, LeaseRenewRequest, LeaseTtlRequest};
+use kvd_base::ids::MemberId;
 use kvd_state::leases::TimeToLive;
 use tonic::{Response, Status};
 
@@ -59,8 +60,8 @@ pub(super) async fn time_to_live(member: &MemberContext, id: i64, keys: bool) ->
 }
 
 /// Returns a client of the leader, and its ID.
-fn leader(member: &MemberContext) -> Option<(Client, u64)> {
-    let to = member.raft.leader();
+fn leader(member: &MemberContext) -> Option<(Client, MemberId)> {
+    let to = member.raft.leader()?;
     if to == member.member_id {
         return None;
     }
@@ -70,7 +71,7 @@ fn leader(member: &MemberContext) -> Option<(Client, u64)> {
 /// Waits for the answer of the leader `to`, at most until another member leads.
 async fn answer<T>(
     raft: &RaftView,
-    to: u64,
+    to: MemberId,
     reply: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Option<T> {
     let mut status = raft.subscribe();

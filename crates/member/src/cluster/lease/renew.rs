@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, LeaseRemaining, Renewals, command};
+use kvd_base::ids::Term;
 use kvd_base::tasks;
 use kvd_raft::Role;
 use kvd_state::error::{Error, Result};
@@ -99,7 +100,7 @@ pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result
 async fn pause(raft: &RaftView) {
     let leader = raft.leader();
     let mut status = raft.subscribe();
-    let changed = status.wait_for(|status| status.leader.unwrap_or(0) != leader);
+    let changed = status.wait_for(|status| status.leader != leader);
     // The pause ends either way.
     drop(tokio::time::timeout(RETRY, changed).await);
 }
@@ -119,8 +120,8 @@ async fn upstream_after_barrier(member: &MemberContext) -> Result<Option<Arc<dyn
 /// leader has an error of its own.
 fn out_of_time(raft: &RaftView) -> Error {
     match raft.leader() {
-        0 => WireError::NoLeader.into(),
-        _ => WireError::Timeout.into(),
+        None => WireError::NoLeader.into(),
+        Some(_) => WireError::Timeout.into(),
     }
 }
 
@@ -171,7 +172,7 @@ pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<Here<i64
 /// succeed.
 ///
 /// If too many members run a version that notes nothing, the log declares that first.
-async fn note(member: &Arc<MemberContext>, id: i64, term: u64) -> Result<bool> {
+async fn note(member: &Arc<MemberContext>, id: i64, term: Term) -> Result<bool> {
     match renewals::note(member, term, id).await {
         Noted::Yes => Ok(true),
         Noted::No => Ok(false),
@@ -185,7 +186,7 @@ async fn note(member: &Arc<MemberContext>, id: i64, term: u64) -> Result<bool> {
 
 /// Removes the replicated checkpoint of a lease before it is renewed. The next leader would
 /// otherwise take the old remaining time for the time after the renewal.
-async fn clear_checkpoint(member: &Arc<MemberContext>, id: i64, term: u64) -> Result<()> {
+async fn clear_checkpoint(member: &Arc<MemberContext>, id: i64, term: Term) -> Result<()> {
     // A separate task, because the caller may be a stream whose client does not read. Such a stream
     // is not polled, and it would hold the gate that the expiry of all leases needs.
     let clearing = tasks::spawn(clear_behind_gate(Arc::clone(member), id, term));
@@ -195,14 +196,14 @@ async fn clear_checkpoint(member: &Arc<MemberContext>, id: i64, term: u64) -> Re
     })
 }
 
-async fn clear_behind_gate(member: Arc<MemberContext>, id: i64, term: u64) -> Result<()> {
+async fn clear_behind_gate(member: Arc<MemberContext>, id: i64, term: Term) -> Result<()> {
     let _gate = member.leases.checkpoints.lock().await;
     let leases = vec![LeaseRemaining {
         id,
         remaining_ttl: 0,
     }];
     let clear = LeaseCheckpoint {
-        term,
+        term: term.0,
         leases,
         ..LeaseCheckpoint::default()
     };
@@ -229,7 +230,7 @@ pub async fn time_to_live_here(member: &MemberContext, id: i64, keys: bool) -> R
 /// the call.
 ///
 /// Errors: [`WireError::TimeoutWaitAppliedIndex`].
-pub(super) async fn verify_leadership(member: &MemberContext, wait: bool) -> Result<Option<u64>> {
+pub(super) async fn verify_leadership(member: &MemberContext, wait: bool) -> Result<Option<Term>> {
     let Ok(index) = Box::pin(member.node.read_index()).await else {
         return Ok(None);
     };

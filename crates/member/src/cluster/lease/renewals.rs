@@ -23,6 +23,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, Renewals, command};
 use kvd_api::pb::kvdpeerpb::{LeaseNoteRequest, LeaseRecallRequest};
+use kvd_base::ids::{MemberId, Term};
 use kvd_base::tasks;
 use kvd_raft::Node;
 use kvd_state::error::Result;
@@ -38,7 +39,7 @@ use crate::replica::lease_link::{self, Client, Noted, PendingRenewals};
 /// Has a quorum note a renewal by this member, which leads in `term`.
 ///
 /// Like a read index, [`Noted::Yes`] confirms that no other member led at the time of the call.
-pub(super) async fn note(member: &Arc<MemberContext>, term: u64, id: i64) -> Noted {
+pub(super) async fn note(member: &Arc<MemberContext>, term: Term, id: i64) -> Noted {
     let (sender, receiver) = oneshot::channel();
     let is_running = {
         let mut waiting = member.lease_link.waiting();
@@ -75,19 +76,19 @@ fn take(lease_link: &LeaseLink) -> Option<PendingRenewals> {
 
 /// Returns true unless this member has voted for, or followed, a leader of a later term than
 /// `term`.
-pub async fn is_current(node: &Node, term: u64) -> bool {
+pub async fn is_current(node: &Node, term: Term) -> bool {
     let promised = node.promised_term().await;
     promised.is_ok_and(|promised| promised <= term)
 }
 
-async fn ask_to_note(member: &Arc<MemberContext>, term: u64, ids: Vec<i64>) -> Noted {
+async fn ask_to_note(member: &Arc<MemberContext>, term: Term, ids: Vec<i64>) -> Noted {
     if !is_current(&member.node, term).await || !member.leases.note(term, &ids, Instant::now()) {
         return Noted::No;
     }
     let question = ask_others(member, |mut client, to| {
         let request = LeaseNoteRequest {
             address: Some(member.address(to)),
-            term,
+            term: term.0,
             ids: ids.clone(),
         };
         async move { client.note(request).await }
@@ -98,14 +99,14 @@ async fn ask_to_note(member: &Arc<MemberContext>, term: u64, ids: Vec<i64>) -> N
 /// Asks a quorum for its notes. Returns `None` if too few members answer or support the question.
 ///
 /// This member must lead in `term` and have applied an entry of it.
-pub(super) async fn recall(member: &Arc<MemberContext>, term: u64) -> Option<Recalled> {
+pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Recalled> {
     let (memory_here, reigns) = member.leases.recall(term, Instant::now())?;
     let index = member.raft.applied_index();
     let question = ask_others(member, |mut client, to| {
         let request = LeaseRecallRequest {
             address: Some(member.address(to)),
-            term,
-            index,
+            term: term.0,
+            index: index.0,
         };
         async move { client.recall(request).await }
     });
@@ -114,7 +115,7 @@ pub(super) async fn recall(member: &Arc<MemberContext>, term: u64) -> Option<Rec
         return None;
     }
     let now = Instant::now();
-    let mut last_noted = replies.iter().map(|reply| reply.noted);
+    let mut last_noted = replies.iter().map(|reply| Term(reply.noted));
     Some(Recalled {
         is_whole: reigns.follows(reigns.noted) || last_noted.any(|term| reigns.follows(term)),
         memories: replies
@@ -126,9 +127,9 @@ pub(super) async fn recall(member: &Arc<MemberContext>, term: u64) -> Option<Rec
 }
 
 /// Declares in the log if a quorum notes the renewals of the leader of `term`.
-pub(super) async fn declare(member: &MemberContext, term: u64, renewals: Renewals) -> Result<()> {
+pub(super) async fn declare(member: &MemberContext, term: Term, renewals: Renewals) -> Result<()> {
     let checkpoint = LeaseCheckpoint {
-        term,
+        term: term.0,
         renewals: renewals.into(),
         ..LeaseCheckpoint::default()
     };
@@ -149,7 +150,7 @@ struct Question<T> {
 ///
 /// Each request goes on after a quorum has answered, because every further member that has the
 /// notes helps a later leader.
-fn ask_others<T, A>(member: &MemberContext, ask: impl Fn(Client, u64) -> A) -> Question<T>
+fn ask_others<T, A>(member: &MemberContext, ask: impl Fn(Client, MemberId) -> A) -> Question<T>
 where
     T: Send + 'static,
     A: Future<Output = ReplyResult<T>> + Send + 'static,
@@ -157,7 +158,7 @@ where
     let mut voters = member.raft.subscribe().borrow().voters.clone();
     let needed = voters.len() / 2;
     voters.retain(|voter| *voter != member.member_id);
-    let is_reached = |voter: &u64| member.node.connected_since(*voter).is_some();
+    let is_reached = |voter: &MemberId| member.node.connected_since(*voter).is_some();
     if voters.iter().copied().filter(is_reached).count() >= needed {
         voters.retain(is_reached);
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_base::clock::unix_seconds;
+use kvd_base::ids::LogIndex;
 use kvd_raft::Change;
 use kvd_state::apply;
 use kvd_state::datadir::identity;
@@ -51,7 +52,7 @@ async fn through_leader(member: &Arc<MemberContext>, change: &Change) -> Result<
     let mut status = member.raft.subscribe();
     loop {
         let leader = match status.wait_for(|status| status.leader.is_some()).await {
-            Ok(status) => status.leader.unwrap_or(0),
+            Ok(status) => status.leader.expect("the wait ends only with a leader"),
             Err(_) => return Err(WireError::ServerStopped.into()),
         };
         let outcome = if leader == member.member_id {
@@ -73,7 +74,7 @@ async fn through_leader(member: &Arc<MemberContext>, change: &Change) -> Result<
 
 /// Waits until this member has applied a change, so that the client sees it here. A removed member
 /// never applies its own removal.
-async fn seen_here(raft: &RaftView, index: u64) {
+async fn seen_here(raft: &RaftView, index: LogIndex) {
     let mut status = raft.subscribe();
     tokio::select! {
         // If the member stops, the caller gets the leader's answer all the same.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::Member;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_raft::Node;
 use kvd_raft::{Basis, Change};
 use kvd_state::apply;
@@ -19,7 +20,7 @@ use crate::replica::context::MemberContext;
 #[derive(Clone, Debug)]
 pub struct Done {
     /// Index of its log entry.
-    pub index: u64,
+    pub index: LogIndex,
     /// The members after it.
     pub members: Vec<Member>,
 }
@@ -145,7 +146,7 @@ fn validate(member: &MemberContext, members: &[Member], change: &Change) -> Resu
     Ok(view.validate(change, is_removed, member.config.learners_max)?)
 }
 
-fn check_ready(member: &MemberContext, id: u64) -> Result<()> {
+fn check_ready(member: &MemberContext, id: MemberId) -> Result<()> {
     let status = member.status();
     if !status.voters.contains(&id) && !status.learners.contains(&id) {
         return Err(WireError::MemberNotFound.into());
@@ -161,8 +162,8 @@ fn check_ready(member: &MemberContext, id: u64) -> Result<()> {
     }
     tracing::warn!(
         member = format!("{id:x}"),
-        matched,
-        last = status.last_index,
+        matched = matched.0,
+        last = status.last_index.0,
         "rejecting promote learner: learner is not ready"
     );
     Err(WireError::LearnerNotReady.into())
@@ -191,7 +192,7 @@ async fn leave(node: &Node) -> Result<Done> {
 
 /// Waits until a promoted member knows that it has a vote, because the caller may send it a request next.
 /// The member is in sync, so this takes a moment.
-async fn wait_for_vote(member: &MemberContext, id: u64) {
+async fn wait_for_vote(member: &MemberContext, id: MemberId) {
     let is_voter = status::ask_until(member, id, |it| {
         it.and_then(|it| it.status).is_some_and(|it| !it.is_learner)
     });

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::Member;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_raft::Change;
 
 use crate::limits;
@@ -16,9 +17,9 @@ pub(crate) struct View<'a> {
     /// The members.
     pub members: &'a [Member],
     /// The member that checks the change.
-    pub(crate) local_id: u64,
+    pub(crate) local_id: MemberId,
     /// Returns the time since which the connection to a member has been open.
-    pub connected_since: &'a dyn Fn(u64) -> Option<Instant>,
+    pub connected_since: &'a dyn Fn(MemberId) -> Option<Instant>,
 }
 
 impl View<'_> {
@@ -29,11 +30,12 @@ impl View<'_> {
     /// Counts the voters to which this member has been connected for a while, itself included.
     fn healthy(&self, now: Instant) -> usize {
         self.voters()
-            .filter(|voter| voter.id == self.local_id || self.connected_for(voter.id, now))
+            .map(|voter| MemberId(voter.id))
+            .filter(|id| *id == self.local_id || self.connected_for(*id, now))
             .count()
     }
 
-    fn connected_for(&self, id: u64, now: Instant) -> bool {
+    fn connected_for(&self, id: MemberId, now: Instant) -> bool {
         let since = (self.connected_since)(id);
         // etcd counts from the connection, and kvd from the first answer over it.
         let enough = limits::HEALTH_INTERVAL.saturating_sub(limits::HEALTH_SLACK);
@@ -65,11 +67,11 @@ impl View<'_> {
         Ok(())
     }
 
-    fn check_removal(&self, id: u64, now: Instant) -> Result<(), WireError> {
+    fn check_removal(&self, id: MemberId, now: Instant) -> Result<(), WireError> {
         if self
             .members
             .iter()
-            .any(|member| member.id == id && member.is_learner)
+            .any(|member| MemberId(member.id) == id && member.is_learner)
         {
             return Ok(());
         }
@@ -90,8 +92,11 @@ impl View<'_> {
 
     /// Returns true if the voters that have started are a quorum of all voters. Leaves out `gone`,
     /// and adds `more` voters, of which `more_started` have started.
-    fn enough_started(&self, gone: Option<u64>, more: usize, more_started: usize) -> bool {
-        let stay = || self.voters().filter(|voter| Some(voter.id) != gone);
+    fn enough_started(&self, gone: Option<MemberId>, more: usize, more_started: usize) -> bool {
+        let stay = || {
+            self.voters()
+                .filter(|voter| Some(MemberId(voter.id)) != gone)
+        };
         let all = stay().count() + more;
         let started = stay().filter(|voter| !voter.name.is_empty()).count() + more_started;
         // Without this exception a cluster of one could not get a second member.
@@ -103,7 +108,7 @@ impl View<'_> {
     pub(crate) fn validate(
         &self,
         change: &Change,
-        is_removed: impl Fn(u64) -> bool,
+        is_removed: impl Fn(MemberId) -> bool,
         learners_max: usize,
     ) -> Result<(), WireError> {
         let id = match change {
@@ -137,12 +142,15 @@ impl View<'_> {
         }
     }
 
-    fn find(&self, id: u64) -> Option<&Member> {
-        self.members.iter().find(|member| member.id == id)
+    fn find(&self, id: MemberId) -> Option<&Member> {
+        self.members.iter().find(|member| MemberId(member.id) == id)
     }
 
-    fn is_any_url_used(&self, urls: &[String], but: u64) -> bool {
-        let others = self.members.iter().filter(|member| member.id != but);
+    fn is_any_url_used(&self, urls: &[String], but: MemberId) -> bool {
+        let others = self
+            .members
+            .iter()
+            .filter(|member| MemberId(member.id) != but);
         let mut used = others.flat_map(|member| &member.peer_ur_ls);
         used.any(|url| urls.contains(url))
     }
@@ -150,20 +158,24 @@ impl View<'_> {
 
 /// Returns the members as the check of `change` counts them. A member that is listed as a voter and is still
 /// `without_vote` cannot make up for a removed one.
-pub(crate) fn counted(members: &[Member], without_vote: &[u64], change: &Change) -> Vec<Member> {
+pub(crate) fn counted(
+    members: &[Member],
+    without_vote: &[MemberId],
+    change: &Change,
+) -> Vec<Member> {
     let mut members = members.to_vec();
     if let Change::Remove(_) = change {
         for member in &mut members {
-            member.is_learner |= without_vote.contains(&member.id);
+            member.is_learner |= without_vote.contains(&MemberId(member.id));
         }
     }
     members
 }
 
 /// Returns true if a learner has enough of the leader's log for a promotion.
-pub(crate) fn is_ready(learner_matched: u64, leader_last: u64) -> bool {
+pub(crate) fn is_ready(learner_matched: LogIndex, leader_last: LogIndex) -> bool {
     // Indexes are far below 2^53, so the floats are exact.
-    learner_matched as f64 >= leader_last as f64 * limits::LEARNER_READY
+    learner_matched.0 as f64 >= leader_last.0 as f64 * limits::LEARNER_READY
 }
 
 /// Returns the reason for etcd's metric of failed promotions.
@@ -202,7 +214,7 @@ mod tests {
 
     fn add(id: u64, voter: bool) -> Change {
         Change::Add(kvd_raft::Member {
-            id,
+            id: MemberId(id),
             name: String::new(),
             peer_urls: vec![format!("http://m{id}:2380")],
             voter,
@@ -212,10 +224,10 @@ mod tests {
     /// Judges as member 1; `connected` have been reached for a long time.
     fn judge(members: &[Member], connected: &[u64], change: &Change) -> Result<(), WireError> {
         let long = Instant::now().checked_sub(2 * limits::HEALTH_INTERVAL);
-        let since = |id| long.filter(|_| connected.contains(&id));
+        let since = |id: MemberId| long.filter(|_| connected.contains(&id.0));
         let view = View {
             members,
-            local_id: 1,
+            local_id: MemberId(1),
             connected_since: &since,
         };
         view.check_quorum(change)
@@ -243,29 +255,29 @@ mod tests {
     #[test]
     fn removals_must_leave_a_healthy_quorum() {
         let three = [1, 2, 3].map(|id| member(id, true, false));
-        assert_eq!(judge(&three, &[2], &Change::Remove(3)), Ok(()));
-        let refused = judge(&three, &[2], &Change::Remove(2));
+        assert_eq!(judge(&three, &[2], &Change::Remove(MemberId(3))), Ok(()));
+        let refused = judge(&three, &[2], &Change::Remove(MemberId(2)));
         assert_eq!(refused, Err(WireError::UnhealthyCluster));
-        assert_eq!(judge(&three, &[2, 3], &Change::Remove(2)), Ok(()));
+        assert_eq!(judge(&three, &[2, 3], &Change::Remove(MemberId(2))), Ok(()));
         let two = [member(1, true, false), member(2, false, false)];
-        let refused = judge(&two, &[], &Change::Remove(1));
+        let refused = judge(&two, &[], &Change::Remove(MemberId(1)));
         assert_eq!(refused, Err(WireError::NotEnoughStartedMembers));
-        assert_eq!(judge(&two, &[], &Change::Remove(2)), Ok(()));
-        let last = judge(&two[..1], &[], &Change::Remove(1));
+        assert_eq!(judge(&two, &[], &Change::Remove(MemberId(2))), Ok(()));
+        let last = judge(&two[..1], &[], &Change::Remove(MemberId(1)));
         assert_eq!(last, Err(WireError::NotEnoughStartedMembers));
         let learner = [member(1, true, false), member(2, false, true)];
-        assert_eq!(judge(&learner, &[], &Change::Remove(2)), Ok(()));
+        assert_eq!(judge(&learner, &[], &Change::Remove(MemberId(2))), Ok(()));
     }
 
     #[test]
     fn a_member_that_waits_for_its_vote_does_not_allow_a_removal() {
         let four = [1, 2, 3, 4].map(|id| member(id, true, false));
-        let removal = Change::Remove(2);
+        let removal = Change::Remove(MemberId(2));
         assert_eq!(
             judge(&counted(&four, &[], &removal), &[2, 4], &removal),
             Ok(())
         );
-        let refused = judge(&counted(&four, &[4], &removal), &[2, 4], &removal);
+        let refused = judge(&counted(&four, &[MemberId(4)], &removal), &[2, 4], &removal);
         assert_eq!(refused, Err(WireError::UnhealthyCluster));
     }
 
@@ -274,12 +286,15 @@ mod tests {
         let members = [member(1, true, false), member(2, true, true)];
         let view = View {
             members: &members,
-            local_id: 1,
+            local_id: MemberId(1),
             connected_since: &|_| None,
         };
-        let validate = |change| view.validate(&change, |id| id == 9, 1);
+        let validate = |change| view.validate(&change, |id| id == MemberId(9), 1);
         let url = |id: u64| vec![format!("http://m{id}:2380")];
-        let update = |id, peer_urls| Change::Update { id, peer_urls };
+        let update = |id, peer_urls| Change::Update {
+            id: MemberId(id),
+            peer_urls,
+        };
         for (change, expected) in [
             (add(3, true), Ok(())),
             (add(2, true), Err(WireError::MemberIdAlreadyExist)),
@@ -288,11 +303,14 @@ mod tests {
                 add(3, false),
                 Err(WireError::TooManyLearnerMembersInCluster),
             ),
-            (Change::Remove(7), Err(WireError::MemberNotFound)),
-            (Change::Remove(9), Err(WireError::MemberNotFound)),
-            (Change::Promote(7), Err(WireError::MemberNotFound)),
-            (Change::Promote(1), Err(WireError::MemberNotLearner)),
-            (Change::Promote(2), Ok(())),
+            (Change::Remove(MemberId(7)), Err(WireError::MemberNotFound)),
+            (Change::Remove(MemberId(9)), Err(WireError::MemberNotFound)),
+            (Change::Promote(MemberId(7)), Err(WireError::MemberNotFound)),
+            (
+                Change::Promote(MemberId(1)),
+                Err(WireError::MemberNotLearner),
+            ),
+            (Change::Promote(MemberId(2)), Ok(())),
             (update(7, url(7)), Err(WireError::MemberNotFound)),
             (update(1, url(2)), Err(WireError::PeerUrlsAlreadyExists)),
             (update(1, url(1)), Ok(())),
@@ -309,8 +327,8 @@ mod tests {
 
     #[test]
     fn a_learner_is_ready_at_nine_tenths_of_the_log() {
-        assert!(!is_ready(0, 1));
-        assert!(!is_ready(89, 100));
-        assert!(is_ready(90, 100));
+        assert!(!is_ready(LogIndex(0), LogIndex(1)));
+        assert!(!is_ready(LogIndex(89), LogIndex(100)));
+        assert!(is_ready(LogIndex(90), LogIndex(100)));
     }
 }

@@ -5,6 +5,7 @@ use kvd_api::error::WireError;
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::member_change_request::Change as Message;
 use kvd_api::pb::kvdpeerpb::members_client::MembersClient;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_raft::Change;
 use kvd_raft::Node;
 use kvd_state::error::{Error, Result};
@@ -15,7 +16,7 @@ use super::leader::Done;
 ///
 /// Errors: [`WireError::NotLeader`] if nothing was done and another try may help; the leader's own
 /// errors; [`WireError::TimeoutDueToConnectionLost`] if the answer was lost.
-pub(super) async fn ask(node: &Node, leader: u64, change: &Change) -> Result<Done> {
+pub(super) async fn ask(node: &Node, leader: MemberId, change: &Change) -> Result<Done> {
     let Some(peer) = node.peer(leader) else {
         return Err(WireError::NotLeader.into());
     };
@@ -27,7 +28,7 @@ pub(super) async fn ask(node: &Node, leader: u64, change: &Change) -> Result<Don
         Ok(reply) => {
             let reply = reply.into_inner();
             Ok(Done {
-                index: reply.index,
+                index: LogIndex(reply.index),
                 members: reply.members,
             })
         }
@@ -46,13 +47,16 @@ pub(super) async fn ask(node: &Node, leader: u64, change: &Change) -> Result<Don
 fn to_message(change: &Change) -> Message {
     match change.clone() {
         Change::Add(member) => Message::Add(pb::MemberAdd {
-            id: member.id,
+            id: member.id.0,
             peer_urls: member.peer_urls,
             learner: !member.voter,
         }),
-        Change::Promote(id) => Message::Promote(id),
-        Change::Remove(id) => Message::Remove(id),
-        Change::Update { id, peer_urls } => Message::Update(pb::MemberUpdate { id, peer_urls }),
+        Change::Promote(id) => Message::Promote(id.0),
+        Change::Remove(id) => Message::Remove(id.0),
+        Change::Update { id, peer_urls } => Message::Update(pb::MemberUpdate {
+            id: id.0,
+            peer_urls,
+        }),
     }
 }
 
@@ -60,13 +64,16 @@ fn to_message(change: &Change) -> Message {
 pub fn from_message(message: Message) -> Change {
     match message {
         Message::Add(add) => Change::Add(kvd_raft::Member {
-            id: add.id,
+            id: MemberId(add.id),
             name: String::new(),
             peer_urls: add.peer_urls,
             voter: !add.learner,
         }),
-        Message::Promote(id) => Change::Promote(id),
-        Message::Remove(id) => Change::Remove(id),
-        Message::Update(pb::MemberUpdate { id, peer_urls }) => Change::Update { id, peer_urls },
+        Message::Promote(id) => Change::Promote(MemberId(id)),
+        Message::Remove(id) => Change::Remove(MemberId(id)),
+        Message::Update(pb::MemberUpdate { id, peer_urls }) => Change::Update {
+            id: MemberId(id),
+            peer_urls,
+        },
     }
 }

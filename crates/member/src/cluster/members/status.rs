@@ -13,6 +13,7 @@ use kvd_api::pb::kvdpeerpb::standing_client::StandingClient;
 use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
 use kvd_api::standing::{MemberStatus, Standing};
 use kvd_base::clock::unix_time;
+use kvd_base::ids::MemberId;
 use kvd_base::tasks;
 use kvd_raft::Node;
 use kvd_state::apply;
@@ -50,7 +51,7 @@ pub fn ask_all(
 /// Asks a member again and again, until `is_reached` accepts its status. `None` stands for no answer.
 pub async fn ask_until(
     member: &MemberContext,
-    id: u64,
+    id: MemberId,
     is_reached: impl Fn(Option<MemberStatus>) -> bool,
 ) {
     while !is_reached(reply_of(member, id, StandingRequest::default()).await.ok()) {
@@ -61,9 +62,9 @@ pub async fn ask_until(
 /// Asks one member for its status.
 async fn ask(member: &MemberContext, record: Member, request: StandingRequest) -> Standing {
     let began = unix_time();
-    let answer = reply_of(member, record.id, request).await;
+    let answer = reply_of(member, MemberId(record.id), request).await;
     Standing {
-        lacks_vote: member.status().learners.contains(&record.id),
+        lacks_vote: member.status().learners.contains(&MemberId(record.id)),
         member: record,
         answer,
         asked: began..unix_time(),
@@ -71,13 +72,13 @@ async fn ask(member: &MemberContext, record: Member, request: StandingRequest) -
 }
 
 /// Asks one member for its status, conditions and metrics.
-pub async fn inspect(member: &MemberContext, id: u64) -> Inspection {
+pub async fn inspect(member: &MemberContext, id: MemberId) -> Inspection {
     let request = StandingRequest {
         with_metrics: true,
         ..StandingRequest::default()
     };
     let record = Member {
-        id,
+        id: id.0,
         ..Member::default()
     };
     ask(member, record, request).await.into_inspection()
@@ -94,7 +95,7 @@ pub async fn histories(member: &MemberContext) -> Result<Vec<Value>> {
     let members = apply::members(&member.store)?;
     let histories = members.into_iter().map(|record| async move {
         let mut entry = json!({ "id": format!("{:x}", record.id), "name": record.name });
-        let reply = reply_of(member, record.id, request).await;
+        let reply = reply_of(member, MemberId(record.id), request).await;
         match reply.map(|reply| serde_json::from_str(&reply.history)) {
             Ok(Ok(history)) => entry["history"] = history,
             Ok(Err(_)) => entry["failure"] = json!("its version keeps no history"),
@@ -107,7 +108,7 @@ pub async fn histories(member: &MemberContext) -> Result<Vec<Value>> {
 
 async fn reply_of(
     member: &MemberContext,
-    id: u64,
+    id: MemberId,
     request: StandingRequest,
 ) -> std::result::Result<StandingReply, String> {
     if id == member.member_id {
@@ -155,11 +156,12 @@ pub fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<Sta
     Ok(reply)
 }
 
-fn unreached_ids(own_id: u64, node: &Node) -> Vec<u64> {
+fn unreached_ids(own_id: MemberId, node: &Node) -> Vec<u64> {
     let status = node.status().borrow().clone();
     let ids = status.voters.iter().chain(&status.learners).copied();
     ids.filter(|id| *id != own_id)
         .filter(|id| node.connected_since(*id).is_none() || node.has_blocked_connection(*id))
+        .map(|id| id.0)
         .collect()
 }
 

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_base::ids::MemberId;
 
 use crate::adapter::type_config::{LogId, PeerNode, StoredMembership};
 use crate::transport::codec::{position_in, position_out};
@@ -54,12 +55,12 @@ impl Memberships {
     }
 
     /// Returns the voters of each membership.
-    pub(crate) fn voter_sets(&self) -> impl Iterator<Item = &BTreeSet<u64>> {
+    pub(crate) fn voter_sets(&self) -> impl Iterator<Item = &BTreeSet<MemberId>> {
         self.all().flat_map(|it| it.get_joint_config())
     }
 
     /// Returns the voters of all memberships, with their newest URLs.
-    pub(crate) fn voters(&self) -> BTreeMap<u64, PeerNode> {
+    pub(crate) fn voters(&self) -> BTreeMap<MemberId, PeerNode> {
         let nodes = self.all().flat_map(|it| it.membership().nodes());
         let voters = nodes.filter(|(id, _)| self.voter_sets().any(|set| set.contains(id)));
         voters.map(|(id, node)| (*id, node.clone())).collect()

@@ -7,6 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvd_base::ids::MemberId;
+
 use super::Memberships;
 use super::round::{Answer, Round, Step};
 use crate::adapter::type_config::{Membership, PeerNode, StoredMembership, log_id};
@@ -57,7 +59,7 @@ impl History {
     }
 
     fn membership(&self, index: usize) -> StoredMembership {
-        let voters = BTreeSet::from_iter(members(self.voters[index]).map(|it| it as u64));
+        let voters = BTreeSet::from_iter(members(self.voters[index]).map(|it| MemberId(it as u64)));
         let nodes = BTreeMap::from_iter(voters.iter().map(|id| (*id, PeerNode::default())));
         let membership = Membership::new(vec![voters], nodes).expect("valid");
         StoredMembership::new(Some(log_id(1, index as u64)), membership)
@@ -93,7 +95,7 @@ impl History {
                 has_lost_memberships: member == 0 && !has_copy,
                 ..Answer::default()
             };
-            round.answers.insert(member as u64, answer);
+            round.answers.insert(MemberId(member as u64), answer);
         }
         round.memberships = self.memberships(newest);
         round.decide(doubt, &round)

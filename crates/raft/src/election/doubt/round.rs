@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvd_base::ids::MemberId;
+
 use super::Memberships;
 use crate::wal::{Doubt, LogId};
 
@@ -25,8 +27,8 @@ pub(super) struct Answer {
 #[derive(Debug, Default)]
 pub(super) struct Round {
     /// The member that asks. Its own answer is among the others.
-    pub(super) asker: u64,
-    pub(super) answers: BTreeMap<u64, Answer>,
+    pub(super) asker: MemberId,
+    pub(super) answers: BTreeMap<MemberId, Answer>,
     /// The memberships in the answers of this round and all earlier ones.
     pub(super) memberships: Memberships,
 }
@@ -71,12 +73,12 @@ impl Round {
     }
 
     /// Returns the voters that have not answered.
-    fn silent(&self) -> BTreeSet<u64> {
+    fn silent(&self) -> BTreeSet<MemberId> {
         let voters = self.memberships.voter_sets().flatten().copied();
         voters.filter(|id| !self.answers.contains_key(id)).collect()
     }
 
-    fn count(&self, voters: &BTreeSet<u64>, counts: impl Fn(&Answer) -> bool) -> usize {
+    fn count(&self, voters: &BTreeSet<MemberId>, counts: impl Fn(&Answer) -> bool) -> usize {
         let answers = voters.iter().filter_map(|id| self.answers.get(id));
         answers.filter(|it| counts(it)).count()
     }

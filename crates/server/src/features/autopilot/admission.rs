@@ -24,8 +24,8 @@ pub fn identity(autopilot: &Autopilot) -> PeerIdentity {
         Vec::new()
     });
     let leader = match member.raft.leader() {
-        0 => String::new(),
-        id => format!("{id:x}"),
+        None => String::new(),
+        Some(id) => format!("{id:x}"),
     };
     PeerIdentity {
         token: settings.token.clone(),

@@ -2,6 +2,7 @@
 
 use kvd_autopilot::plan::{self, View};
 use kvd_autopilot::status::{Held, MemberStatus, Next, Phase, Status};
+use kvd_base::ids::MemberId;
 use kvd_raft::Role;
 use kvd_state::apply;
 
@@ -64,12 +65,12 @@ pub fn report(autopilot: &Autopilot) -> Status {
     report
 }
 
-fn name(view: &View, id: u64) -> String {
+fn name(view: &View, id: MemberId) -> String {
     let member = view.members.iter().find(|member| member.id == id);
     member.map_or_else(|| format!("{id:x}"), |member| member.called().to_owned())
 }
 
-fn members(autopilot: &Autopilot, view: &View, leader: Option<u64>) -> Vec<MemberStatus> {
+fn members(autopilot: &Autopilot, view: &View, leader: Option<MemberId>) -> Vec<MemberStatus> {
     let member = &autopilot.member;
     let first = autopilot.settings().policy.first_ordinal;
     let leads = leader == Some(member.member_id);
@@ -83,7 +84,7 @@ fn members(autopilot: &Autopilot, view: &View, leader: Option<u64>) -> Vec<Membe
             peer_urls: member.peer_urls.clone(),
             client_urls: records
                 .iter()
-                .find(|record| record.id == member.id)
+                .find(|record| MemberId(record.id) == member.id)
                 .map_or_else(Vec::new, |record| record.client_ur_ls.clone()),
             role: match (leader == Some(member.id), member.learner, member.votes) {
                 (true, ..) => "leader",

@@ -9,6 +9,7 @@ use kvd_api::pb::etcdserverpb::Member;
 use kvd_autopilot::bootstrap::Promise;
 use kvd_autopilot::plan::{self, Action, Kind, Plan, Policy, View};
 use kvd_autopilot::status;
+use kvd_base::ids::{LogIndex, MemberId};
 use kvd_member::replica::context::MemberContext;
 use kvd_raft::{Node, Role, Status};
 use kvd_telemetry::metrics::Metrics;
@@ -94,11 +95,11 @@ impl Track {
 
 #[derive(Default)]
 struct Watched {
-    members: HashMap<u64, Track>,
+    members: HashMap<MemberId, Track>,
     /// Time of the last look.
     looked: Option<Instant>,
     /// Index of the last entry at the look before; zero if this member did not lead.
-    last_index: u64,
+    last_index: LogIndex,
 }
 
 /// The autopilot of a member.
@@ -140,16 +141,20 @@ impl Autopilot {
     }
 
     /// Looks at all members once, as the member `own_id`. The caller does so at an even pace.
-    pub(super) fn watch(&self, node: &Node, own_id: u64) {
+    pub(super) fn watch(&self, node: &Node, own_id: MemberId) {
         let status = node.current_status();
         let leads = status.role == Role::Leader;
         let now = Instant::now();
         let mut watched = self.watched.lock();
         let before = std::mem::replace(
             &mut watched.last_index,
-            if leads { status.last_index } else { 0 },
+            if leads {
+                status.last_index
+            } else {
+                LogIndex(0)
+            },
         );
-        let ids: Vec<u64> = status
+        let ids: Vec<MemberId> = status
             .voters
             .iter()
             .chain(&status.learners)
@@ -167,7 +172,7 @@ impl Autopilot {
             } else {
                 node.matched_index(id)
             };
-            let caught_up = before > 0 && has.is_some_and(|has| has >= before);
+            let caught_up = before > LogIndex(0) && has.is_some_and(|has| has >= before);
             track.caught_up_since = if caught_up {
                 track.caught_up_since.or(Some(now))
             } else {
@@ -180,7 +185,7 @@ impl Autopilot {
     pub(super) fn view(
         &self,
         node: &Node,
-        own_id: u64,
+        own_id: MemberId,
         records: Vec<Member>,
         status: &Status,
     ) -> View {
@@ -190,22 +195,23 @@ impl Autopilot {
             members: records
                 .into_iter()
                 .map(|record| {
-                    let track = watched.members.get(&record.id);
-                    let local = record.id == own_id;
+                    let id = MemberId(record.id);
+                    let track = watched.members.get(&id);
+                    let local = id == own_id;
                     let since = |at: Instant| now.saturating_duration_since(at);
-                    let reachable = node.connected_since(record.id).map(since);
+                    let reachable = node.connected_since(id).map(since);
                     let lag = if local {
                         Some(0)
                     } else {
-                        node.matched_index(record.id)
-                            .map(|matched| status.last_index.saturating_sub(matched))
+                        node.matched_index(id)
+                            .map(|matched| status.last_index.entries_since(matched))
                     };
                     plan::Member {
-                        id: record.id,
+                        id,
                         name: record.name,
                         peer_urls: record.peer_ur_ls,
                         learner: record.is_learner,
-                        votes: status.voters.contains(&record.id),
+                        votes: status.voters.contains(&id),
                         local,
                         reachable_for: reachable,
                         unreachable_for: match (reachable, track) {
@@ -222,7 +228,7 @@ impl Autopilot {
     }
 
     /// Returns the time since the connection to a member was last seen open.
-    pub(super) fn contact(&self, id: u64) -> Option<Duration> {
+    pub(super) fn contact(&self, id: MemberId) -> Option<Duration> {
         let watched = self.watched.lock();
         let contact = watched.members.get(&id)?.contact?;
         Some(contact.elapsed())
@@ -230,7 +236,7 @@ impl Autopilot {
 
     /// Returns true once there are enough looks to judge the members.
     pub(super) fn has_looked(&self) -> bool {
-        self.watched.lock().last_index > 0
+        self.watched.lock().last_index > LogIndex(0)
     }
 
     pub(super) fn set_plan(&self, plan: Plan) {

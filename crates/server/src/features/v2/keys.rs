@@ -7,6 +7,7 @@ use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::v2_reply::Outcome;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Reply, V2Request, command};
 use kvd_base::clock::unix_time;
+use kvd_base::ids::{LogIndex, Term};
 use kvd_member::admission::ClientId;
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::off_thread::read_off_thread;
@@ -144,7 +145,7 @@ impl V2Keys {
     }
 
     /// Returns the committed log index and the term, for the headers of a reply.
-    pub fn raft(&self) -> (u64, u64) {
+    pub fn raft(&self) -> (LogIndex, Term) {
         let status = self.member.status();
         (status.commit_index, status.term)
     }

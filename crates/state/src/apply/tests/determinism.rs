@@ -5,6 +5,7 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{
     BackupState, LeaseExpire, PublishMember, SetClusterVersion, V2Request,
 };
+use kvd_base::ids::MemberId;
 use kvd_mvcc::Table;
 use kvd_raft::{Member, Payload};
 use rand::rngs::StdRng;
@@ -111,7 +112,7 @@ fn payload(random: &mut StdRng, first_id: u64) -> Payload {
         1 => {
             let ids = (1..5).filter(|_| random.random());
             let member = |id: u64| Member {
-                id,
+                id: MemberId(id),
                 name: format!("member-{id}"),
                 peer_urls: vec![format!("http://{id}:2380")],
                 voter: id != 4,

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use bytes::{BufMut, Bytes, BytesMut};
 use kvd_api::pb::kvdcommandpb::Command;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_base::ids::{LogIndex, Term};
 use kvd_mvcc::{EngineKind, Options, Store};
 use kvd_raft::{Commands, Committed, Payload, Position, StateMachine};
 use kvd_telemetry::metrics::{Level, Metrics};
@@ -87,7 +88,7 @@ impl Harness {
             auth: Arc::clone(&auth),
             rate_limits: Arc::default(),
             answers,
-            on_applied: Arc::new(move |index| on_applied.store(index, Ordering::Relaxed)),
+            on_applied: Arc::new(move |index| on_applied.store(index.0, Ordering::Relaxed)),
             metrics: Arc::new(Metrics::new(Level::Basic, "test")),
         });
         Harness {
@@ -110,8 +111,8 @@ impl Harness {
         let entries: Vec<Committed> = (first..)
             .zip(payloads)
             .map(|(index, payload)| Committed {
-                index,
-                term: 1,
+                index: LogIndex(index),
+                term: Term(1),
                 payload,
             })
             .collect();
@@ -119,7 +120,7 @@ impl Harness {
         self.applier.apply(
             &entries,
             Position {
-                index: self.index,
+                index: LogIndex(self.index),
                 bytes,
             },
         )

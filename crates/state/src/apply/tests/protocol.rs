@@ -3,6 +3,7 @@
 use kvd_api::PROTOCOL_LEVEL;
 use kvd_api::pb::kvdcommandpb::SetProtocolLevel;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_base::ids::MemberId;
 use kvd_raft::{Member, Payload};
 
 use super::harness::{Harness, commands};
@@ -18,7 +19,7 @@ fn raise(level: u32, members: &[u64]) -> Payload {
 
 fn members(ids: &[u64]) -> Payload {
     let member = |id: &u64| Member {
-        id: *id,
+        id: MemberId(*id),
         name: format!("m{id}"),
         peer_urls: Vec::new(),
         voter: true,

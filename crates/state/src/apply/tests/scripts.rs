@@ -15,6 +15,7 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{PublishMember, SetClusterVersion};
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
+use kvd_base::ids::MemberId;
 use kvd_mvcc::Table;
 use kvd_raft::{Member, Payload};
 
@@ -211,7 +212,7 @@ impl Runner {
             let id = pair.key.as_deref().unwrap_or("").parse()?;
             let peer_urls = vec![format!("http://{id}:2380")];
             wanted.push(Member {
-                id,
+                id: MemberId(id),
                 name: pair.value.clone(),
                 peer_urls,
                 voter: id != learner,

@@ -7,6 +7,7 @@ use kvd_api::pb::etcdserverpb::{
     AlarmRequest, AlarmType, AuthUserAddRequest, LeaseGrantRequest, LeaseRevokeRequest,
 };
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_base::ids::LogIndex;
 use kvd_raft::{Payload, Position, StateMachine};
 
 use super::harness::{Harness, commands, frame};
@@ -122,7 +123,7 @@ fn a_snapshot_carries_keys_users_leases_alarms_and_position() {
         target.request(request).expect("applied");
     }
     let position = Position {
-        index: 2,
+        index: LogIndex(2),
         bytes: "2".into(),
     };
     let loaded = target.applier.loader()(&mut &content[..], position.clone()).expect("loaded");

@@ -193,14 +193,14 @@ fn meta(content: &Content, mut pairs: Pairs) -> Result<Pairs> {
     let ids = |voter: bool| {
         let members = place.members.iter();
         let wanted = members.filter(|member| member.voter == voter);
-        wanted.map(|member| member.id).collect()
+        wanted.map(|member| member.id.0).collect()
     };
     let conf_state = member::conf_state(ids(true), ids(false)).map_err(unwritable)?;
     pairs.push(("confState".into(), conf_state.into()));
-    let index = Bytes::copy_from_slice(&place.index.to_be_bytes());
+    let index = Bytes::copy_from_slice(&place.index.0.to_be_bytes());
     pairs.push(("consistent_index".into(), index));
     pairs.push(("storageVersion".into(), storage_version(content)));
-    let term = Bytes::copy_from_slice(&place.term.to_be_bytes());
+    let term = Bytes::copy_from_slice(&place.term.0.to_be_bytes());
     pairs.push(("term".into(), term));
     Ok(pairs)
 }

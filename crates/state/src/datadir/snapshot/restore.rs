@@ -13,7 +13,7 @@ use kvd_bbolt::{Reader, SnapshotFile};
 use kvd_mvcc::{Builder, EngineKind, Position, RevKey, Revision, Table};
 use prost::Message;
 
-use crate::apply::{RESTORED_FROM, level_entry};
+use crate::apply::{RESTORED_FROM, level_entry, store_position};
 use crate::auth::{ENABLED, unlock_tables};
 use crate::datadir::directories;
 use crate::datadir::identity;
@@ -177,8 +177,7 @@ impl Restore {
             bump_revision: self.bump_revision,
             engine: self.engine,
         };
-        let kvd_raft::Position { index, bytes } = position;
-        let position = Position { index, bytes };
+        let position = store_position(position);
         let entries = members.iter().map(member_entry).collect();
         let store_dir = member_dir.join("store");
         import.run(source, &store_dir, entries, position.clone())?;
@@ -361,13 +360,13 @@ fn damaged(what: &str, error: &prost::DecodeError) -> Error {
 
 fn member_entry(member: &kvd_raft::Member) -> (Table, Bytes, Bytes) {
     let record = Member {
-        id: member.id,
+        id: member.id.0,
         name: member.name.clone(),
         peer_ur_ls: member.peer_urls.clone(),
         is_learner: !member.voter,
         ..Member::default()
     };
-    let key = Bytes::copy_from_slice(&member.id.to_be_bytes());
+    let key = Bytes::copy_from_slice(&member.id.0.to_be_bytes());
     (Table::Members, key, record.encode_to_vec().into())
 }
 
