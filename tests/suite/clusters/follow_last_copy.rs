@@ -148,7 +148,10 @@ async fn a_member_of_the_last_release_keeps_the_lock() -> Result<()> {
     copy.members[0].kill()?;
     copy.members[0].set_program(Some(&programs::released()?.join("kvd")));
     copy.restart(0).await?;
-    wait_refused(&copy).await
+    // Without the source, root can log in to save the copy, but cannot read keys.
+    let read = "! kvctl get secret --consistency=s --user=root:secret";
+    wait_for(&copy, read, "its users are not copied").await?;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
