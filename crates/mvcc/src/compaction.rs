@@ -10,6 +10,9 @@
 //!
 //! It reads no values. A [rewrite](crate::storage::rewrite) returns the space later.
 //!
+//! A job visits every key, and all members run it at the same moment. While clients write, it therefore
+//! [rests](Pacer) after each step, which leaves the lock of the index and the CPU to them.
+//!
 //! If a crash comes before `finishedCompactRev` is written, the job runs again after the restart.
 //! Removing a record twice does no harm. A job starts no batch while a snapshot or a hash is being
 //! read.
@@ -19,7 +22,7 @@
 
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::MutexGuard;
@@ -32,7 +35,7 @@ use crate::integrity::local_digest::Summary;
 use crate::jobs::{self, FINISHED, HOLD_POLL, Job, REPLACED, WAITING, encode_revision};
 use crate::options::CompactionStep;
 use crate::parts::StoreParts;
-use crate::revision::{RevKey, Revision};
+use crate::revision::{RevKey, Revision, RevisionCursor};
 use crate::storage::records::{CompactionChanges, TableChange};
 use crate::store::Store;
 use crate::transfer::edits::WAIT_MAX;
@@ -62,6 +65,44 @@ impl Store {
     pub fn may_keep_replaced_key(&self) -> bool {
         let finished = self.table_get(Table::Meta, FINISHED);
         finished != self.table_get(Table::Meta, jobs::SCHEDULED) || self.has_kept_replaced_key()
+    }
+}
+
+/// Length of the rest after a step, relative to the time that the step took.
+const REST_FACTOR: u32 = 2;
+
+/// Inserts the pauses between the steps of a job.
+struct Pacer<'a> {
+    parts: &'a StoreParts,
+    /// The store's revision when the job began.
+    first_revision: i64,
+    step_start: Instant,
+}
+
+impl<'a> Pacer<'a> {
+    fn new(parts: &'a StoreParts) -> Self {
+        Pacer {
+            parts,
+            first_revision: parts.index.current(),
+            step_start: Instant::now(),
+        }
+    }
+
+    /// Pauses in proportion to the last step, unless nothing was written during the job. Returns true if
+    /// the job was interrupted.
+    fn rest(&mut self) -> bool {
+        if self.parts.index.current() == self.first_revision {
+            return self.pause(Duration::ZERO);
+        }
+        let time = self.step_start.elapsed() * REST_FACTOR;
+        self.pause(time.min(self.parts.options.compaction_sleep))
+    }
+
+    /// Pauses for `time`. Returns true if the job was interrupted.
+    fn pause(&mut self, time: Duration) -> bool {
+        let is_interrupted = self.parts.queue.pause(time);
+        self.step_start = Instant::now();
+        is_interrupted
     }
 }
 
@@ -102,7 +143,8 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     let started = Instant::now();
     let awaited = parts.edits.needs(job.revision).then_some(job.revision);
     note(parts, WAITING, awaited);
-    let Some(kept) = compact_index(parts, job.revision) else {
+    let mut pacer = Pacer::new(parts);
+    let Some(kept) = compact_index(parts, job.revision, &mut pacer) else {
         return Ok(false);
     };
     if kept.lacks_value {
@@ -118,6 +160,7 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         return Ok(false);
     }
     let mut hasher = Hasher::new(job.previous, job.revision, &kept.revisions);
+    let mut survivors = RevisionCursor(&kept.revisions);
     let mut from = Revision::default();
     let mut removed = 0;
     loop {
@@ -128,8 +171,8 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         let limit = parts.options.compaction_batch_limit.max(1);
         let last = Revision::new(job.revision, i64::MAX);
         let page = parts.records.summaries(from, last);
-        let (deletes, next) = sift(page, &kept.revisions, limit, &mut hasher);
-        // Only removing is worth a pause.
+        let (deletes, next) = sift(page, &mut survivors, limit, &mut hasher);
+        // Only removing is worth the full pause.
         let is_pause_due = (removed + deletes.len()) / limit > removed / limit;
         removed += deletes.len();
         let tables = match next {
@@ -141,8 +184,12 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         report(parts, CompactionStep::Batch(batch.elapsed()));
         let Some(next) = next else { break };
         from = next;
-        let pause = is_pause_due.then_some(parts.options.compaction_sleep);
-        if parts.queue.pause(pause.unwrap_or_default()) {
+        let is_interrupted = if is_pause_due {
+            pacer.pause(parts.options.compaction_sleep)
+        } else {
+            pacer.rest()
+        };
+        if is_interrupted {
             return Ok(false);
         }
     }
@@ -173,7 +220,7 @@ fn report(parts: &StoreParts, step: CompactionStep) {
 /// after the last hashed one.
 fn sift(
     page: Vec<Summary>,
-    kept: &[Revision],
+    kept: &mut RevisionCursor<'_>,
     limit: usize,
     hasher: &mut Hasher<'_>,
 ) -> (Vec<RevKey>, Option<Revision>) {
@@ -183,7 +230,7 @@ fn sift(
         if deletes.len() == limit {
             break;
         }
-        if kept.binary_search(&record.key.revision()).is_err() {
+        if !kept.seek(record.key.revision()) {
             deletes.push(record.key);
         }
         hasher.write(record);
@@ -194,16 +241,14 @@ fn sift(
 
 /// Compacts the index when no reader holds an older revision. Returns the revisions that stay, or `None` if
 /// the job was interrupted.
-fn compact_index(parts: &StoreParts, revision: i64) -> Option<Kept> {
+fn compact_index(parts: &StoreParts, revision: i64, pacer: &mut Pacer<'_>) -> Option<Kept> {
     while !parts.index.holds.admit_compaction(revision) {
         if parts.queue.pause(HOLD_POLL) {
             return None;
         }
     }
     let _gate = parts.keep_gate.lock();
-    parts
-        .index
-        .compact(revision, || parts.queue.is_interrupted())
+    parts.index.compact(revision, || pacer.rest())
 }
 
 /// Begins a batch when no reader holds compaction back. Returns `None` if the job was interrupted.

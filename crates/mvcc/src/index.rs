@@ -460,8 +460,8 @@ impl Index {
     }
 
     /// Removes revisions that are not visible at `at` or above. `at` must already be the compacted
-    /// revision. Returns `None` if `stop` returned true between two slices.
-    pub(crate) fn compact(&self, at: i64, stop: impl Fn() -> bool) -> Option<Kept> {
+    /// revision. Returns `None` if `stop` returned true. It is called between slices, without the lock.
+    pub(crate) fn compact(&self, at: i64, mut stop: impl FnMut() -> bool) -> Option<Kept> {
         let mut kept = Kept::default();
         let mut resume: Option<Key> = None;
         loop {

@@ -164,10 +164,6 @@ impl Queue {
         !self.state.lock().busy
     }
 
-    pub(crate) fn is_interrupted(&self) -> bool {
-        self.state.lock().interrupted
-    }
-
     /// Sleeps for `time` or until an interruption. Returns true if it was interrupted.
     pub(crate) fn pause(&self, time: Duration) -> bool {
         let deadline = Instant::now() + time;

@@ -140,6 +140,18 @@ fn integer(bytes: &[u8]) -> i64 {
     i64::from_be_bytes(bytes.try_into().expect("the callers pass eight bytes"))
 }
 
+/// A sorted list of revisions that is searched in ascending order, in one pass.
+pub(crate) struct RevisionCursor<'a>(pub(crate) &'a [Revision]);
+
+impl RevisionCursor<'_> {
+    /// Skips the revisions below `revision`. Returns true if the list contains it.
+    pub(crate) fn seek(&mut self, revision: Revision) -> bool {
+        let below = self.0.iter().take_while(|it| **it < revision).count();
+        self.0 = &self.0[below..];
+        self.0.first() == Some(&revision)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

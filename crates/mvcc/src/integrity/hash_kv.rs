@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use crate::backend::schema;
 use crate::integrity::crc_combine;
 use crate::integrity::local_digest::Summary;
-use crate::revision::Revision;
+use crate::revision::{Revision, RevisionCursor};
 
 /// Name of etcd's bucket of revisions.
 const BUCKET: &[u8] = b"key";
@@ -46,7 +46,7 @@ pub(crate) struct Hasher<'a> {
     hash: u32,
     compacted: i64,
     revision: i64,
-    keep: &'a [Revision],
+    keep: RevisionCursor<'a>,
 }
 
 impl<'a> Hasher<'a> {
@@ -57,7 +57,7 @@ impl<'a> Hasher<'a> {
             hash: crc32c::crc32c(BUCKET),
             compacted,
             revision,
-            keep,
+            keep: RevisionCursor(keep),
         }
     }
 
@@ -67,7 +67,7 @@ impl<'a> Hasher<'a> {
         if revision.main > self.revision {
             return;
         }
-        if revision.main <= self.compacted && self.keep.binary_search(&revision).is_err() {
+        if revision.main <= self.compacted && !self.keep.seek(revision) {
             return;
         }
         if revision.main == self.compacted && record.key.is_tombstone() {
