@@ -223,6 +223,16 @@ pub(crate) fn activate(
     })
 }
 
+/// Appends zeros to `bytes` if writing them at `offset` would end inside a new page. The kernel would
+/// otherwise read the rest of that page from the disk, unless it is cached, before each commit.
+pub(crate) fn pad_to_page(bytes: &mut Vec<u8>, offset: u64, capacity: u64) {
+    const PAGE_BYTES: u64 = 4096;
+    let end = (offset + bytes.len() as u64).next_multiple_of(PAGE_BYTES);
+    if end - offset >= PAGE_BYTES && end <= capacity {
+        bytes.resize((end - offset) as usize, 0);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -325,5 +335,14 @@ mod tests {
             assert_eq!(segment_number(name), None, "{name}");
         }
         assert!(is_spare(&spare_name(1)));
+    }
+
+    #[test]
+    fn only_a_write_that_enters_a_page_is_padded_and_never_beyond_the_file() {
+        for (offset, expected) in [(50, 200), (4000, 4192), (4096, 4096), (8100, 200)] {
+            let mut bytes = vec![1; 200];
+            pad_to_page(&mut bytes, offset, 10_000);
+            assert_eq!(bytes.len(), expected, "at {offset}");
+        }
     }
 }

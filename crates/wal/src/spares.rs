@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -26,6 +26,10 @@ use crate::segment::{Segment, Spare, is_spare, reserve_spare, segment_number, sp
 const ZERO_BYTES: u64 = 256 << 10;
 /// Length of the pause after each piece, relative to the time that the piece took.
 const PAUSE_FACTOR: u32 = 5;
+
+/// Bytes of a removed segment that are freed at once, and the pause after each step.
+const FREE_BYTES: u64 = 1 << 20;
+const FREE_PAUSE: Duration = Duration::from_millis(10);
 
 /// Maximum number of spares. Further purged segments are removed.
 const SPARES_MAX: usize = 2;
@@ -257,8 +261,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Fills a spare with zeros. The zeros only make later syncs quicker, so it ends early for another
-    /// request, or if the log is being closed or space is tight.
+    /// Fills a spare with zeros. The zeros only make later syncs quicker, so it may end early.
     fn zero(&mut self, spare: &Spare) -> Result<()> {
         let bytes = self.pool.segment_bytes;
         let zeros = vec![0; ZERO_BYTES.min(bytes) as usize];
@@ -273,9 +276,26 @@ impl Worker {
                 let pause = started.elapsed() * PAUSE_FACTOR;
                 self.next_request = self.inbox.recv_timeout(pause).ok();
             }
-            if self.next_request.is_some() || self.stopping() || self.space_is_tight() {
+            if self.must_hurry() {
                 break;
             }
+        }
+        Ok(())
+    }
+
+    /// Returns true if another request waits, the log is being closed or space is tight.
+    fn must_hurry(&self) -> bool {
+        self.next_request.is_some() || self.stopping() || self.space_is_tight()
+    }
+
+    /// Frees the blocks of a removed segment in steps. A file system may pass freed blocks on to the disk
+    /// (`discard`), and the writer's syncs then wait behind them. Closing the file frees the rest.
+    fn free_gradually(&mut self, segment: &Segment) -> io::Result<()> {
+        let mut bytes = segment.file.size()?;
+        while bytes > FREE_BYTES && !self.must_hurry() {
+            bytes -= FREE_BYTES;
+            segment.file.truncate(bytes)?;
+            self.next_request = self.inbox.recv_timeout(FREE_PAUSE).ok();
         }
         Ok(())
     }
@@ -301,11 +321,16 @@ impl Worker {
             let dir = &self.pool.dir;
             let synced = self.pool.disk.sync_dir(dir);
             synced.map_err(|error| Error::io("sync the directory", dir, error))?;
-            if let Some((path, segment)) = spare.zip(segment) {
-                self.pool.ready.lock().push(Spare {
+            match (segment, spare) {
+                (Some(segment), Some(path)) => self.pool.ready.lock().push(Spare {
                     path,
                     file: segment.file.clone(),
-                });
+                }),
+                // A segment that a reader holds must stay whole.
+                (Some(segment), None) if Arc::strong_count(&segment) == 1 => self
+                    .free_gradually(&segment)
+                    .map_err(|error| Error::io("free a segment", &from, error))?,
+                _ => {}
             }
         }
         Ok(())

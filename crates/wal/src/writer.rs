@@ -33,7 +33,8 @@ use crate::options::Options;
 use crate::record::{Entry, FRAME_HEADER_BYTES, LogId, Record, Vote, encode_entry, seal_frame};
 use crate::recovery::Recovered;
 use crate::segment::{
-    SEGMENT_HEADER_BYTES, Segment, SegmentHeader, Spare, activate, reserve_spare, spare_name,
+    SEGMENT_HEADER_BYTES, Segment, SegmentHeader, Spare, activate, pad_to_page, reserve_spare,
+    spare_name,
 };
 use crate::spares::Spares;
 use crate::votes::{Doubt, Durability, VoteFiles, VoteRecord};
@@ -402,6 +403,7 @@ impl Writer {
         };
         self.frame
             .extend_from_slice(&end_mark.encode(self.active.seed));
+        pad_to_page(&mut self.frame, self.offset, self.capacity);
         let file = &self.active.file;
         let path = &self.active.path;
         let events = &self.context.options.events;

@@ -1,5 +1,6 @@
 //! The log on a real disk: one owner, recycled segments, a quick start.
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -78,6 +79,36 @@ fn purged_segments_are_recycled_and_their_old_frames_never_come_back() {
             .iter()
             .all(|entry| entry.data.iter().all(|b| *b == entry.id.index as u8))
     );
+}
+
+#[test]
+fn surplus_segments_shrink_and_the_rest_of_the_log_stays_whole() {
+    const MIB: usize = 1 << 20;
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut options = Options::new(dir.path(), 1, 2);
+    options.segment_bytes = 3 * MIB as u64;
+    let wal = Wal::open(options.clone()).expect("a fresh log");
+    for index in 0..12 {
+        append(&wal, index, MIB);
+    }
+    let files: Vec<File> = std::fs::read_dir(dir.path())
+        .expect("the directory")
+        .map(|entry| entry.expect("an entry").path())
+        .filter(|path| path.extension().is_some_and(|it| it == "wal"))
+        .map(|path| File::open(path).expect("a segment"))
+        .collect();
+    wal.purge(LogId { term: 1, index: 9 }).expect("an open log");
+    append(&wal, 12, 1);
+    wait("a removed segment has shrunk", || {
+        files
+            .iter()
+            .any(|file| file.metadata().expect("a size").len() == MIB as u64)
+    });
+    drop(wal);
+    let wal = Wal::open(options).expect("the log again");
+    let entries = wal.read(0..u64::MAX, usize::MAX).expect("readable entries");
+    let lengths = Vec::from_iter(entries.iter().map(|entry| entry.data.len()));
+    assert_eq!(lengths, [MIB, MIB, 1]);
 }
 
 #[test]
