@@ -19,6 +19,7 @@ const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 #[derive(Clone, Copy, Debug, Default, Serialize, clap::Args)]
 pub struct Limits {
     /// Limits the memory of each member, including its page cache. Requires permission to create cgroups.
+    /// Also applies to the workload `scale`.
     #[arg(long, value_name = "MIB")]
     pub memory_mib: Option<NonZeroU32>,
     /// Adds 1 ms to each pread that misses the page cache. Read-ahead is not delayed, and neither is etcd,

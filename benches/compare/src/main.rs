@@ -257,6 +257,8 @@ async fn one_workload(
             }
         }
         "scale" => {
+            let limits = arguments.scenario.limits;
+            let start = Start { limits, ..start };
             for kind in kinds(arguments, false) {
                 report
                     .scale

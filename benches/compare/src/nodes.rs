@@ -125,6 +125,8 @@ pub struct NodeLoad {
     write_p50_ms: f64,
     write_p99_ms: f64,
     event_p99_ms: f64,
+    /// Peak resident memory of one member, including the fill. `None` if a member has exited.
+    peak_mib: Option<u64>,
     /// The generator's CPU time while it writes. One core is 100.
     generator_cpu_percent: f64,
     generator_lag_p99_ms: f64,
@@ -492,6 +494,7 @@ pub async fn measure(
         write_p50_ms: percentile_ms(&mut writes, 50),
         write_p99_ms: percentile_ms(&mut writes, 99),
         event_p99_ms: percentile_ms(&mut events, 99),
+        peak_mib: cluster.peak_memory().ok().map(|bytes| bytes >> 20),
         generator_cpu_percent: usage.generator_percent,
         generator_lag_p99_ms: percentile_ms(&mut lags, 99),
         relists,
@@ -507,19 +510,20 @@ pub fn markdown(loads: &[NodeLoad]) -> String {
     let mut text = format!(
         "\n{} pods, {} other keys, a compaction every {} s\n\n\
          | nodes | server | CPU us/write | write p50 ms | write p99 ms | event p99 ms \
-         | generator % of a core | generator lag p99 ms | errors | carried |\n\
-         |---|---|---|---|---|---|---|---|---|---|\n",
+         | peak MiB | generator % of a core | generator lag p99 ms | errors | carried |\n\
+         |---|---|---|---|---|---|---|---|---|---|---|\n",
         scenario.pods, scenario.other_keys, scenario.compact_every
     );
     for load in loads {
         text.push_str(&format!(
-            "| {} | {} | {:.0} | {:.1} | {:.1} | {:.1} | {:.0} | {:.1} | {} | {} |\n",
+            "| {} | {} | {:.0} | {:.1} | {:.1} | {:.1} | {} | {:.0} | {:.1} | {} | {} |\n",
             load.nodes,
             load.server,
             load.cpu_us,
             load.write_p50_ms,
             load.write_p99_ms,
             load.event_p99_ms,
+            load.peak_mib.map_or(String::new(), |mib| mib.to_string()),
             load.generator_cpu_percent,
             load.generator_lag_p99_ms,
             load.errors,

@@ -51,6 +51,8 @@ pub struct Step {
     seconds: f64,
     cpu_seconds: f64,
     memory_bytes: u64,
+    /// The peak since the member's last start.
+    peak_bytes: u64,
     /// The data directory at the end of the step.
     disk_bytes: u64,
     remark: String,
@@ -59,13 +61,18 @@ pub struct Step {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let memory = self.memory_bytes >> 20;
+        let peak = self.peak_bytes >> 20;
         let disk = self.disk_bytes >> 20;
         write!(
             f,
             "scale, {}, {}: {:.2} s, ",
             self.server, self.name, self.seconds
         )?;
-        write!(f, "{:.2} s CPU, {memory} MiB of memory, ", self.cpu_seconds)?;
+        write!(
+            f,
+            "{:.2} s CPU, {memory} MiB of memory (peak {peak}), ",
+            self.cpu_seconds
+        )?;
         write!(f, "{disk} MiB on disk{}", self.remark)
     }
 }
@@ -157,6 +164,7 @@ impl Run {
             name,
             seconds: took.as_secs_f64(),
             cpu_seconds: self.cluster.cpu_seconds()? - cpu_before,
+            peak_bytes: self.cluster.peak_memory()?,
             memory_bytes: self.cluster.memory()?,
             disk_bytes: self.cluster.disk_bytes(),
             remark,

@@ -344,16 +344,28 @@ impl Cluster {
     ///
     /// Errors: when a process has ended.
     pub fn memory(&self) -> Result<u64> {
-        let mut kilobytes = 0;
+        Ok(self.memory_status("VmRSS:")?.iter().sum())
+    }
+
+    /// Returns the most resident bytes that any one process has had, including mapped files.
+    ///
+    /// Errors: when a process has ended.
+    pub fn peak_memory(&self) -> Result<u64> {
+        Ok(self.memory_status("VmHWM:")?.into_iter().fold(0, u64::max))
+    }
+
+    /// Returns a field of `/proc/PID/status` for each process, in bytes.
+    fn memory_status(&self, field: &'static str) -> Result<Vec<u64>> {
+        let mut sizes = Vec::new();
         for process in &self.processes {
             let status = std::fs::read_to_string(format!("/proc/{}/status", process.id()))?;
             let line = status
                 .lines()
-                .find_map(|line| line.strip_prefix("VmRSS:"))
-                .context("a VmRSS line")?;
-            kilobytes += line.trim().trim_end_matches(" kB").trim().parse::<u64>()?;
+                .find_map(|line| line.strip_prefix(field))
+                .context(field)?;
+            sizes.push(line.trim_end_matches(" kB").trim().parse::<u64>()? * 1024);
         }
-        Ok(kilobytes * 1024)
+        Ok(sizes)
     }
 
     /// Returns the bytes that the data directories and the logs take on the disk.
