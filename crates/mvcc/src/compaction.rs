@@ -88,10 +88,10 @@ impl<'a> Pacer<'a> {
         }
     }
 
-    /// Pauses in proportion to the last step, unless nothing was written during the job. Returns true if
-    /// the job was interrupted.
+    /// Pauses in proportion to the last step, unless nothing was written during the job or the job is
+    /// urgent. Returns true if the job was interrupted.
     fn rest(&mut self) -> bool {
-        if self.parts.index.current() == self.first_revision {
+        if self.parts.index.current() == self.first_revision || self.parts.queue.is_urgent() {
             return self.pause(Duration::ZERO);
         }
         let time = self.step_start.elapsed() * REST_FACTOR;

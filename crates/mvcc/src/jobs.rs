@@ -1,6 +1,7 @@
 //! The compactions that wait for their thread, and their keys in the store.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -62,6 +63,16 @@ pub(crate) struct Queue {
     state: Mutex<QueueState>,
     // Signalled at every change of the state.
     changed: Condvar,
+    waiters: AtomicUsize,
+}
+
+/// Marks the running job as [urgent](Queue::is_urgent) until it is dropped.
+pub(crate) struct Waiter<'a>(&'a Queue);
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.waiters.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 #[derive(Debug, Default)]
@@ -90,8 +101,20 @@ impl Queue {
         self.changed.notify_all();
     }
 
+    /// Registers a caller that waits for the running job.
+    pub(crate) fn add_waiter(&self) -> Waiter<'_> {
+        self.waiters.fetch_add(1, Ordering::Relaxed);
+        Waiter(self)
+    }
+
+    /// Returns true if a caller or another job waits for the running job.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.waiters.load(Ordering::Relaxed) > 0 || !self.state.lock().jobs.is_empty()
+    }
+
     /// Blocks until a job has reached `revision`, or the store stops.
     pub(crate) fn wait(&self, revision: i64) {
+        let _waiter = self.add_waiter();
         let mut state = self.state.lock();
         while state.finished < revision && !state.stopped && state.failure.is_none() {
             self.changed.wait(&mut state);
@@ -100,6 +123,7 @@ impl Queue {
 
     /// Like [`wait`](Queue::wait), but returns early if `is_held` reports that no job can continue.
     pub(crate) fn wait_unless(&self, revision: i64, mut is_held: impl FnMut() -> bool) {
+        let _waiter = self.add_waiter();
         let mut state = self.state.lock();
         while state.finished < revision && !state.stopped && state.failure.is_none() && !is_held() {
             self.changed.wait_for(&mut state, HOLD_POLL);
@@ -174,5 +198,29 @@ impl Queue {
             }
         }
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_is_urgent_only_while_a_caller_or_another_job_waits() {
+        let queue = Queue::default();
+        let job = Job {
+            revision: 2,
+            previous: 1,
+            previous_finished: true,
+        };
+        queue.extend([job, job]);
+        queue.next().expect("the first job");
+        assert!(queue.is_urgent());
+        queue.next().expect("the second job");
+        assert!(!queue.is_urgent());
+        let waiter = queue.add_waiter();
+        assert!(queue.is_urgent());
+        drop(waiter);
+        assert!(!queue.is_urgent());
     }
 }

@@ -195,6 +195,7 @@ impl Store {
         let parts = self.parts();
         // Stops compactions from starting another batch.
         let _hold = parts.records.compaction_hold();
+        let _waiter = parts.queue.add_waiter();
         let gate = parts.keep_gate.lock();
         let current = parts.index.current();
         let compacted = parts.index.compacted();
