@@ -292,7 +292,7 @@ impl Worker {
     /// (`discard`), and the writer's syncs then wait behind them. Closing the file frees the rest.
     fn free_gradually(&mut self, segment: &Segment) -> io::Result<()> {
         let mut bytes = segment.file.size()?;
-        while bytes > FREE_BYTES && !self.must_hurry() {
+        while bytes > FREE_BYTES && segment.file.is_unlinked() && !self.must_hurry() {
             bytes -= FREE_BYTES;
             segment.file.truncate(bytes)?;
             self.next_request = self.inbox.recv_timeout(FREE_PAUSE).ok();

@@ -78,6 +78,11 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
 
     /// Tells the system that this file's cached pages are no longer needed.
     fn drop_cache(&self) {}
+
+    /// Returns true if the file is known to have no name left, not even a hard link.
+    fn is_unlinked(&self) -> bool {
+        false
+    }
 }
 
 /// A held lock. Dropping it releases the lock.
