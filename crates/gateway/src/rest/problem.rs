@@ -40,7 +40,7 @@ impl Problem {
     pub(super) fn not_ready() -> Problem {
         Problem::new(
             StatusCode::SERVICE_UNAVAILABLE,
-            "this member is not ready: try again, or see /readyz for the reason",
+            "this member is not ready: check that a majority of members is running, or see /readyz",
         )
     }
 

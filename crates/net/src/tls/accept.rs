@@ -16,8 +16,9 @@ use super::registry::{Closing, End, Open, Registration};
 use super::san;
 
 /// Advice for a caller whose certificate does not match its address.
-const SAN_REMEDY: &str = "add the caller's address to its certificate's subjectAltName, or set \
-    --peer-skip-client-san-verification (--skip-client-san-verification for a metrics port)";
+const SAN_REMEDY: &str = "add the caller's address to its certificate's subjectAltName or, if the \
+    certificate already matches the caller's peer URL, set --peer-skip-client-san-verification \
+    (--skip-client-san-verification for a metrics port)";
 
 /// The client of a handshake, and the rules for it.
 #[derive(Clone, Copy, Debug)]
