@@ -154,7 +154,7 @@ fn cluster_id(headers: &HeaderMap) -> Option<u64> {
     u64::from_str_radix(headers.get(CLUSTER_ID)?.to_str().ok()?, 16).ok()
 }
 
-/// Sends `request` to the member at `url`.
+/// Sends `request` to the member at `url`. Strips the URL from a dialer's error, because callers add it.
 async fn ask(
     dialer: &dyn Dialer,
     url: &str,
@@ -162,7 +162,8 @@ async fn ask(
     limit: Duration,
 ) -> Result<HttpResponse, String> {
     let dialing = dialer.dial(MemberId::NONE, vec![url.to_owned()]);
-    request.send(dialing, limit).await
+    let answer = request.send(dialing, limit).await;
+    answer.map_err(|why| why.trim_start_matches(&format!("{url}: ")).to_owned())
 }
 
 fn parse(body: &[u8]) -> Option<Vec<Member>> {
