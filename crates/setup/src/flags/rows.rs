@@ -250,7 +250,7 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Features, "compaction-batch-limit", Int, "0", Works,
         "Maximum number of revisions removed per compaction batch (0 means 1000)."),
     row(Features, "compaction-sleep-interval", Duration, "0s", Works,
-        "Pause between compaction batches (0 means 10ms)."),
+        "Pause after compaction removes a full batch; also caps its other pauses (0 means 10ms)."),
     row(Features, "watch-progress-notify-interval", Duration, "0s", Works,
         "Time between watch progress notifications, at least 100ms (0 means 10m)."),
     row(Features, "warning-apply-duration", Duration, "100ms", Works,
