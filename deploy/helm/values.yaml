@@ -3,7 +3,7 @@
 
 # false installs nothing, for use as a dependency.
 enabled: true
-# Replaces "etcd" in the names of all objects, Secrets and claims. It cannot change later.
+# Replaces "etcd" in the names of all objects, Secrets and claims. It cannot be changed later.
 fullnameOverride: ""
 # commonLabels: {}
 # commonAnnotations: {}
@@ -11,7 +11,7 @@ fullnameOverride: ""
 # 1, 3, 5 or 7. Members join and leave when the number changes.
 # replicaCount: 3
 
-# A map, or a whole reference as a string. The default is the image of this release, or kvd:local in a checkout.
+# A map, or a full image reference as a string. The default is the image of this release, or kvd:local in a checkout.
 # image:
 #   registry: registry.example.com
 #   repository: kvd
@@ -25,12 +25,12 @@ imagePullSecrets: []
 #   size: 8Gi
 #   storageClass: ""
 
-# Each member requests 1 CPU and 1Gi by default. See examples/small.yaml for less.
+# Each member requests 1 CPU and 1Gi by default. See examples/small.yaml for smaller requests.
 resources: {}
 
 # autoCompactionMode: periodic
 # autoCompactionRetention: 1h
-# Any flags of kvd, such as {log-level: debug}. Anyone who can read the pods can see them.
+# Any kvd flags, such as {log-level: debug}. Anyone who can read the pods can see them.
 config: {}
 # extraEnvVars: []
 # extraVolumes: []

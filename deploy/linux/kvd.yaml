@@ -4,11 +4,11 @@
 name: kvd1
 data-dir: /var/lib/kvd
 
-# Clients on this machine. For others, name an address that they reach, and use TLS.
+# Local clients only. For remote clients, add an address that they can reach, and use TLS.
 listen-client-urls: http://127.0.0.1:2379
 advertise-client-urls: http://127.0.0.1:2379
 
-# Other members. They count for the first start only.
+# Peer addresses. The initial-* settings apply only to the first start.
 listen-peer-urls: http://127.0.0.1:2380
 initial-advertise-peer-urls: http://127.0.0.1:2380
 initial-cluster: kvd1=http://127.0.0.1:2380

@@ -30,7 +30,7 @@ groups:
           summary: Too few members for a quorum.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdinsufficientmembers
           description: >-
-            Only {{ $value }} members of {{ $labels.job }} are up: no quorum, no writes.
+            Only {{ $value }} members of {{ $labels.job }} are up. Without a quorum, the cluster cannot accept writes.
       - alert: etcdNoLeader
         expr: |
           etcd_server_has_leader{job=~".*etcd.*"} == 0
@@ -41,7 +41,7 @@ groups:
           summary: A member has no leader.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdnoleader
           description: >-
-            Member {{ $labels.instance }} of {{ $labels.job }} knows no leader.
+            Member {{ $labels.instance }} of {{ $labels.job }} has no leader.
       - alert: etcdHighNumberOfLeaderChanges
         expr: |
           increase(
@@ -57,7 +57,7 @@ groups:
           summary: The leader changes often.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighnumberofleaderchanges
           description: >-
-            {{ $labels.job }} saw {{ $value }} changes of leader in 15 minutes: slow disks, a slow network, or too little CPU.
+            {{ $labels.job }} saw {{ $value }} leader changes in 15 minutes: check for slow disks, a slow network, or too little CPU.
       - alert: etcdHighNumberOfFailedGRPCRequests
         expr: |
           100 * sum without (grpc_type, grpc_code) (
@@ -71,10 +71,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Many gRPC calls fail.
+          summary: Many gRPC calls are failing.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighnumberoffailedgrpcrequests
           description: >-
-            {{ $value }} % of the calls of {{ $labels.grpc_method }} fail on {{ $labels.instance }}.
+            {{ $value }}% of {{ $labels.grpc_method }} calls are failing on {{ $labels.instance }}.
       - alert: etcdHighNumberOfFailedGRPCRequests
         expr: |
           100 * sum without (grpc_type, grpc_code) (
@@ -88,10 +88,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Many gRPC calls fail.
+          summary: Many gRPC calls are failing.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighnumberoffailedgrpcrequests
           description: >-
-            {{ $value }} % of the calls of {{ $labels.grpc_method }} fail on {{ $labels.instance }}.
+            {{ $value }}% of {{ $labels.grpc_method }} calls are failing on {{ $labels.instance }}.
       - alert: etcdGRPCRequestsSlow
         expr: |
           histogram_quantile(
@@ -107,7 +107,7 @@ groups:
           summary: gRPC calls are slow.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdgrpcrequestsslow
           description: >-
-            The 99th percentile of {{ $labels.grpc_method }} on {{ $labels.instance }} is {{ $value }} s. Counted with --metrics=extensive only.
+            The 99th percentile latency of {{ $labels.grpc_method }} on {{ $labels.instance }} is {{ $value }} s. This metric requires --metrics=extensive.
       - alert: etcdMemberCommunicationSlow
         expr: |
           histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job=~".*etcd.*"}[5m])) > 0.15
@@ -115,10 +115,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The way between members is slow.
+          summary: Communication between members is slow.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdmembercommunicationslow
           description: >-
-            {{ $labels.instance }} needs {{ $value }} s to {{ $labels.To }} and back (99th percentile).
+            The round trip from {{ $labels.instance }} to {{ $labels.To }} takes {{ $value }} s (99th percentile).
       - alert: etcdHighNumberOfFailedProposals
         expr: |
           rate(etcd_server_proposals_failed_total{job=~".*etcd.*"}[15m]) > 5
@@ -126,10 +126,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Many proposals fail.
+          summary: Many proposals are failing.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighnumberoffailedproposals
           description: >-
-            {{ $value }} proposals a second failed on {{ $labels.instance }} over 15 minutes.
+            {{ $value }} proposals per second failed on {{ $labels.instance }} over 15 minutes.
       - alert: etcdHighFsyncDurations
         expr: |
           histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 0.5
@@ -137,10 +137,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Syncs of the log are slow.
+          summary: WAL fsyncs are slow.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighfsyncdurations
           description: >-
-            A sync of the log takes {{ $value }} s on {{ $labels.instance }} (99th percentile).
+            A WAL fsync takes {{ $value }} s on {{ $labels.instance }} (99th percentile).
       - alert: etcdHighFsyncDurations
         expr: |
           histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 1
@@ -148,10 +148,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Syncs of the log are slow.
+          summary: WAL fsyncs are slow.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighfsyncdurations
           description: >-
-            A sync of the log takes {{ $value }} s on {{ $labels.instance }} (99th percentile).
+            A WAL fsync takes {{ $value }} s on {{ $labels.instance }} (99th percentile).
       - alert: etcdHighCommitDurations
         expr: |
           histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 0.25
@@ -159,10 +159,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Commits of the store are slow.
+          summary: Store commits are slow.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdhighcommitdurations
           description: >-
-            A commit of the store takes {{ $value }} s on {{ $labels.instance }} (99th percentile). Writes do not wait for it in kvd; a full cache would.
+            A store commit takes {{ $value }} s on {{ $labels.instance }} (99th percentile). In kvd, writes wait for a commit only when the cache is full.
       - alert: etcdDatabaseQuotaLowSpace
         expr: |
           100 * last_over_time(etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"}[5m])
@@ -171,10 +171,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The store is nearly as large as its quota.
+          summary: The store has nearly reached its quota.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcddatabasequotalowspace
           description: >-
-            The store of {{ $labels.instance }} takes more than 95 % of its quota: delete keys and compact, or raise it, before writes stop.
+            The store on {{ $labels.instance }} uses more than 95% of its quota: delete keys and compact, or raise the quota, before writes stop.
       - alert: etcdExcessiveDatabaseGrowth
         expr: |
           predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"}[4h], 4 * 60 * 60)
@@ -183,10 +183,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The store grows towards its quota.
+          summary: The store is growing towards its quota.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcdexcessivedatabasegrowth
           description: >-
-            At the pace of the last four hours the store of {{ $labels.instance }} reaches its quota within the next four.
+            At the growth rate of the last four hours, the store on {{ $labels.instance }} will reach its quota within four hours.
       - alert: etcdDatabaseHighFragmentationRatio
         expr: |
           last_over_time(etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*etcd.*"}[5m])
@@ -196,10 +196,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The store holds much unused space.
+          summary: The store contains a lot of unused space.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=etcddatabasehighfragmentationratio
           description: >-
-            Less than half of what the store of {{ $labels.instance }} takes on disk is in use, and the space has not returned by itself: run kvctl defrag.
+            Less than half of the store's disk space on {{ $labels.instance }} is in use, and the rest has not been reclaimed automatically: run kvctl defrag.
       - alert: kvdBackupOld
         expr: kvd_backup_age_seconds{job=~".*etcd.*"} > 300 and kvd_backup_enabled{job=~".*etcd.*"} == 1
         for: 5m
@@ -209,7 +209,7 @@ groups:
           summary: The continuous backup lacks recent changes.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdbackupold
           description: >-
-            {{ $labels.instance }} has changes of the last {{ $value }} s that are not in the backup: kvctl backup status tells why.
+            {{ $labels.instance }} has changes from the last {{ $value }} s that are not in the backup: kvctl backup status shows why.
       - alert: kvdBackupNotRestorable
         expr: kvd_backup_restorable{job=~".*etcd.*"} == 0 and kvd_backup_enabled{job=~".*etcd.*"} == 1
         for: 5m
@@ -219,7 +219,7 @@ groups:
           summary: The newest state cannot be restored from the continuous backup.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdbackupnotrestorable
           description: >-
-            {{ $labels.instance }} cannot read the destination, or objects are missing there: kvctl backup status tells which.
+            {{ $labels.instance }} cannot read the destination, or objects are missing there: kvctl backup status shows which.
       - alert: kvdBackupFullOld
         expr: time() - kvd_backup_last_full_timestamp_seconds{job=~".*etcd.*"} > 2 * 86400 and kvd_backup_enabled{job=~".*etcd.*"} == 1
         for: 1h
@@ -229,17 +229,17 @@ groups:
           summary: The continuous backup has no recent full backup.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdbackupfullold
           description: >-
-            Restores take longer each day, and nothing expires: kvctl backup now on {{ $labels.instance }} tells why.
+            Restores take longer each day, and nothing expires: kvctl backup now on {{ $labels.instance }} shows why.
       - alert: kvdBackupNotVerified
         expr: time() - kvd_backup_last_proof_timestamp_seconds{job=~".*etcd.*"} > 2 * (kvd_backup_verify_interval_seconds{job=~".*etcd.*"} > 0)
         for: 1h
         labels:
           severity: warning
         annotations:
-          summary: The verification of the continuous backup is old or absent.
+          summary: The continuous backup has not been verified recently.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdbackupnotverified
           description: >-
-            {{ $labels.instance }} knows of no verification within twice the interval: kvctl backup verify tells why.
+            {{ $labels.instance }} has no record of a verification within twice the configured interval: kvctl backup verify shows why.
       - alert: kvdBackupProofFailed
         expr: kvd_backup_last_proof_ok{job=~".*etcd.*"} == 0 and kvd_backup_last_proof_timestamp_seconds{job=~".*etcd.*"} > 0
         for: 5m
@@ -249,23 +249,23 @@ groups:
           summary: The last verification of the continuous backup failed.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdbackupprooffailed
           description: >-
-            What {{ $labels.instance }} read back from the backup is damaged or differs from its data: kvctl backup status tells more.
+            What {{ $labels.instance }} read back from the backup is damaged or differs from its data: kvctl backup status has the details.
       - alert: kvdFollowTrouble
         expr: kvd_follow_trouble{job=~".*etcd.*"} == 1
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: The copy of another cluster is wrong or does not go on.
+          summary: Replication from the source cluster has stalled or diverged.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdfollowtrouble
           description: >-
-            {{ $labels.instance }} cannot copy the cluster that it follows, or the two differ: kvctl follow status tells why.
+            {{ $labels.instance }} cannot copy the cluster that it follows, or the two differ: kvctl follow status shows why.
       - alert: kvdDamageFound
         expr: time() - kvd_damage_last_finding_timestamp_seconds{job=~".*etcd.*"} < 86400
         labels:
           severity: warning
         annotations:
-          summary: A member has found damage to its data within a day.
+          summary: A member has found damaged data in the last 24 hours.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvddamagefound
           description: >-
             {{ $labels.instance }} repairs itself, but its disk or memory may be failing: see "found damage" in its log.
@@ -275,17 +275,17 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A scrub is overdue, or the data of members differs.
+          summary: A scrub is overdue, or the members' data differs.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvddataunchecked
           description: >-
-            The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: kvctl doctor tells more.
+            The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: kvctl doctor has the details.
       - alert: kvdTaskFailing
         expr: kvd_health_condition{job=~".*etcd.*", condition=~".*_task", state="bad"} == 1
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: A task of a feature has failed and is restarted.
+          summary: A background task has failed and is being restarted.
           runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdtaskfailing
           description: >-
-            The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: its log has the panic.
+            The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: see the panic in the member's log.

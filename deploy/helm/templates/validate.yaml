@@ -43,7 +43,7 @@
   {{- $errors = append $errors "persistence.enabled=false needs readinessProbe.enabled=true: a rollout must wait until each new pod has the data" }}
 {{- end }}
 {{- if and $values.persistence.enabled (lt (include "kvd.mebibytes" $values.persistence.size | int) 476) }}
-  {{- $errors = append $errors (printf "persistence.size=%s leaves too little room beside the log: use at least 500M" $values.persistence.size) }}
+  {{- $errors = append $errors (printf "persistence.size=%s leaves too little space for the store and the write-ahead log: use at least 500M" $values.persistence.size) }}
 {{- end }}
 
 {{- $retention := include "kvd.text" (get $values.config "auto-compaction-retention") }}
@@ -70,7 +70,7 @@
 {{- end }}
 
 {{- if and (include "kvd.text" $values.pdb.minAvailable) (include "kvd.text" $values.pdb.maxUnavailable) }}
-  {{- $errors = append $errors "pdb.minAvailable and pdb.maxUnavailable exclude each other: set one of them to \"\"" }}
+  {{- $errors = append $errors "pdb.minAvailable and pdb.maxUnavailable are mutually exclusive: set one of them to \"\"" }}
 {{- end }}
 {{- if hasKey $values.podLabels "app" }}
   {{- $errors = append $errors "podLabels cannot set app, which selects the pods" }}
