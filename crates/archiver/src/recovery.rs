@@ -268,7 +268,7 @@ fn refuse_without_root(tables: &Tables) -> Result<()> {
         return Ok(());
     }
     Err(StartError::Config(
-        "the backup is that of a locked standby that knew no root: `kvutl restore` restores it with \
+        "the backup is from a locked standby that had no root user: `kvutl restore` restores it with \
          authentication off"
             .to_owned(),
     ).into())
@@ -312,7 +312,7 @@ fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
     let wal_dir = config.wal_path();
     if !entries(&member_dir)?.is_empty() {
         return Err(StartError::Config(format!(
-            "{} has data of no member of kvd: move it away",
+            "{} contains data that is not from a kvd member: move it away",
             member_dir.display()
         ))
         .into());

@@ -223,9 +223,7 @@ fn records(content: &mut Content, writer: &mut SegmentWriter, sink: &Sink) -> Re
     loop {
         // A writer with a file makes no request that would notice the stop.
         if sink.stop.is_cancelled() {
-            return Err(Error::Unknown(
-                "the task of the backup has stopped".to_owned(),
-            ));
+            return Err(Error::Unknown("the backup task has stopped".to_owned()));
         }
         let page = content.next_records()?;
         if page.is_empty() {

@@ -422,7 +422,7 @@ impl Uploader {
             }
         }
         Err(Error::Unknown(
-            "other members change the state of the backup all the time".to_owned(),
+            "other members keep changing the state of the backup".to_owned(),
         ))
     }
 

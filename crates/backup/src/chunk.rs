@@ -223,7 +223,7 @@ pub(crate) fn open(
     named: Option<KeyId>,
 ) -> Result<Chunk> {
     if object.len() < MAGIC.len() + 2 || object.split_to(MAGIC.len())[..] != MAGIC[..] {
-        return Err(damaged(name, "it is no chunk of a backup"));
+        return Err(damaged(name, "it is not a backup chunk"));
     }
     let version = object.get_u8();
     let flags = object.get_u8();

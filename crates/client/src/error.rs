@@ -98,7 +98,7 @@ pub enum Error {
     #[error(transparent)]
     Login(Box<Error>),
     /// The token contains characters other than visible ASCII and cannot be sent.
-    #[error("the token holds characters that no header may hold")]
+    #[error("the token contains characters that are invalid in a header")]
     BadToken,
     /// The server ended a watch.
     #[error("{}", canceled(*compact_revision, reason))]

@@ -11,7 +11,7 @@ pub(crate) struct TlsOptions;
 impl TlsOptions {
     pub(crate) fn check(&self) -> Result<()> {
         Err(Error::Tls {
-            reason: "an endpoint wants TLS, and kvd-client is built without its feature `tls`"
+            reason: "an endpoint requires TLS, but kvd-client was built without the `tls` feature"
                 .to_owned(),
         })
     }

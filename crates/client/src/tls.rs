@@ -136,7 +136,7 @@ impl TlsOptions {
             .trim_start_matches('[')
             .trim_end_matches(']');
         ServerName::try_from(name.to_owned())
-            .map_err(|_| failed(format!("{name:?} is no name of a server")))
+            .map_err(|_| failed(format!("{name:?} is not a valid server name")))
     }
 
     /// Reads the files and returns the settings of a connection for `protocol`.
@@ -175,8 +175,7 @@ impl TlsOptions {
     fn trust(&self, provider: &Arc<CryptoProvider>) -> Result<ServerTrust> {
         let roots = match &self.ca {
             None => Roots::of_system().map_err(|why| {
-                let text =
-                    "no file names whom to trust, and the system has no trusted certificates";
+                let text = "no CA file was given, and the system has no trusted certificates";
                 failed([text, &why].join(": ").trim_end_matches(": ").to_owned())
             })?,
             Some(file) => {

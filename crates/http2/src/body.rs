@@ -19,7 +19,7 @@ const PIECE_MAX: usize = 16 * 1024;
 
 /// A body that will never be complete.
 #[derive(Clone, Copy, Debug, Error)]
-#[error("the client gave the request up")]
+#[error("the client cancelled the request")]
 pub struct BodyError;
 
 /// The body of a request.

@@ -175,7 +175,7 @@ fn diagnosis(error: &Error) -> Option<Diagnosis> {
 }
 
 /// The advice if no endpoint could be reached.
-const QUESTION: &str = "Is a server running there? Name another with --endpoints or KVCTL_ENDPOINTS, \
+const QUESTION: &str = "Is a server running there? Specify another with --endpoints or KVCTL_ENDPOINTS, \
                         or wait longer with --command-timeout.\n";
 
 /// Lists the endpoints that were tried, with the reasons, and suggests what to do. Empty for errors
@@ -185,17 +185,19 @@ pub(crate) fn advice(error: &Error) -> String {
         Error::NoConnection { waited, tried } => (waited, tried),
         Error::Login(error) => return advice(error),
         Error::Etcd { message, .. } if message.starts_with("unknown service kvdpb.") => {
-            return "This server is an etcd. Name a member of kvd with --endpoints.\n".to_owned();
+            return "This server runs etcd. Point --endpoints at a kvd member.\n".to_owned();
         }
         Error::Etcd { message, .. }
             if NotServing::decode(message) == Some(NotServing::LacksRoom) =>
         {
-            return "Until it has room, name another member with --endpoints.\n".to_owned();
+            return "Until it has enough disk space, point --endpoints at another member.\n"
+                .to_owned();
         }
         Error::Etcd { message, .. }
             if NotServing::decode(message) == Some(NotServing::Repairing) =>
         {
-            return "It needs a healthy member for that: start the others, and name one with --endpoints.\n"
+            return "The repair requires a healthy member: start the others, and point --endpoints at \
+                    one.\n"
                 .to_owned();
         }
         Error::Etcd { message, .. }
@@ -228,25 +230,26 @@ fn is_about_tls(reason: &str) -> bool {
 }
 
 /// Advice for an answer that ends in the middle.
-const CUT_OFF: &str = "The member has ended the answer, and its log says why. It does that to a slow reader \
-    while it lacks memory or space. Try again, or list in pages with --limit.\n";
+const CUT_OFF: &str = "The member aborted the response; its log has the reason. A member drops slow \
+    readers when it is low on memory or space. Try again, or list in pages with --limit.\n";
 
 /// Returns what to do about an answer that does not say so itself.
 fn remedy(error: WireError) -> Option<&'static str> {
     Some(match error {
         WireError::UserNameIsEmpty => {
-            "The server wants to know who asks: --user NAME, or KVCTL_USER.\n"
+            "Authentication is required: pass --user NAME, or set KVCTL_USER.\n"
         }
         WireError::UnhealthyCluster => {
-            "The members must have reached each other for 5 s. Try again, or look for the missing one: \
-             `kvctl doctor`.\n"
+            "The members must have been connected for at least 5 s. Try again, or find the missing member \
+             with `kvctl doctor`.\n"
         }
         WireError::TooManyRequests | WireError::NoMemory => {
-            "The member is overloaded, or your user or address has a rate limit. `kvctl limit list` shows the \
-             limits, and `kvctl limit delete` with --user or --address removes one. No limit applies to these two.\n"
+            "The member is overloaded, or your user or address has a rate limit. `kvctl limit list` shows \
+             the limits, and `kvctl limit delete` with --user or --address removes one. These two commands \
+             are never rate-limited.\n"
         }
         WireError::NotEnoughStartedMembers => {
-            "Start the members that `kvctl member list` calls unstarted, or remove them.\n"
+            "Start the members that `kvctl member list` shows as unstarted, or remove them.\n"
         }
         _ => return None,
     })

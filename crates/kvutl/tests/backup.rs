@@ -280,7 +280,7 @@ fn a_directory_without_a_store_is_not_saved() {
     let path = file.to_str().unwrap();
     let data = data.to_str().unwrap();
     let text = fail(&kvutl(&["snapshot", "save", path, "--data-dir", data]), 1);
-    assert!(text.contains("no store of kvd is there"), "{text}");
+    assert!(text.contains("no kvd store found"), "{text}");
     assert!(!file.exists());
 }
 

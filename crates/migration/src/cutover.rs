@@ -206,7 +206,7 @@ async fn open(
     }
     let took = started.elapsed();
     if !open_at(migration, fencing, revision, leases).await? {
-        return Err(failed("the state changed in between"));
+        return Err(failed("the state changed in the meantime"));
     }
     tracing::info!(
         revision,
@@ -297,7 +297,7 @@ async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
     {
         Ok(revision)
     } else {
-        Err(failed("the state changed in between: try again"))
+        Err(failed("the state changed in the meantime: try again"))
     }
 }
 
@@ -346,7 +346,7 @@ pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
         match timeout(migration.member.config.request_timeout(), lifted).await {
             Ok(_) => Ok(()),
             Err(_) => Err(failed(
-                "the source cluster does not answer: it continues when it does",
+                "the source cluster does not answer: it will resume once it is reachable",
             )),
         }
     })

@@ -119,7 +119,7 @@ pub(crate) async fn check_events(
         return Ok(());
     }
     let proof =
-        format!("the source cluster has another revision {revision} than the copy: {CAUSES}");
+        format!("the source cluster differs from the copy at revision {revision}: {CAUSES}");
     Err(record(migration, &proof).await)
 }
 

@@ -118,7 +118,7 @@ pub(crate) async fn raise(migration: &Migration, client: &Client, number: u64) -
     match refused.as_ref().map(kvd_client::Error::wire) {
         Some(Some(WireError::CorruptCluster)) => Ok(()),
         _ => Err(failed(
-            "the source cluster still takes changes after the alarm CORRUPT was raised",
+            "the source cluster still accepts writes after the alarm CORRUPT was raised",
         )),
     }
 }

@@ -92,8 +92,8 @@ pub(crate) async fn describe(migration: &Migration, client: &Client) -> Result<O
         return Ok(None);
     };
     Ok(Some(format!(
-        "{} is renewed at the source cluster, or that has restarted: stop the old members, so that no holder \
-         stays there",
+        "{} is renewed at the source cluster, or that cluster has restarted: stop the old members, so that \
+         no lease holder stays connected to them",
         direct_leases::name(client, id).await?
     )))
 }

@@ -669,7 +669,7 @@ mod tests {
         }
         for (text, reason) in [
             ("data-dir: [", "error converting YAML to JSON: kvd.yml: "),
-            ("name: 123456789012345678901234", "into quotes"),
+            ("name: 123456789012345678901234", "must be quoted"),
             ("heartbeat-interval: -1", "invalid value \"-1\""),
             ("heartbeat-interval: 100.5", "invalid value \"100.5\""),
             ("listen-peer-urls: x", "invalid value \"x\""),

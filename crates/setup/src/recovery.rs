@@ -31,9 +31,9 @@ pub async fn restore_alone(
     );
     ensure!(
         !is_called(ports, 2 * config.election_timeout + CONNECT).await?,
-        "--restore-from: a running cluster calls this member, so only this member's data is lost. Run {}, \
-         and start it without --restore-from and with the flags that the command prints. To restore all the \
-         same, stop the other members first",
+        "--restore-from: a running cluster is contacting this member, so only this member's data is lost. \
+         Run {}, and start it without --restore-from and with the flags that the command prints. To \
+         restore anyway, stop the other members first",
         kvd_api::health::replace_command(&config.name, 0)
     );
     // With the same IDs as after an earlier restore, members of that cluster could take this one for theirs.

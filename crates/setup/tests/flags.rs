@@ -293,7 +293,7 @@ fn mistakes_have_etcds_texts_and_exit_codes() {
         (
             "--follow-read-only",
             1,
-            "the flags --follow-… need --follow with the endpoints",
+            "the --follow-… flags require endpoints in --follow",
         ),
         (
             "--follow https://old:2379 --follow-cert c --follow-key k",
@@ -730,7 +730,7 @@ fn values_that_start_etcd_start_kvd() {
 #[test]
 fn a_duration_in_mode_revision_asks_for_a_number() {
     let (_, text) = complaint("--auto-compaction-mode=revision --auto-compaction-retention=5m");
-    assert!(text.contains("wants a number of revisions"), "{text}");
+    assert!(text.contains("requires a number of revisions"), "{text}");
 }
 
 #[test]

@@ -178,7 +178,7 @@ fn check_may_issue(
     // Earlier versions have no field that marks a CA.
     let is_old_root = is_trusted && issuer.version() != X509Version::V3;
     let fault = if !constraints.map_or(is_old_root, |it| it.ca) {
-        "it is no CA: use an issuer with basicConstraints=CA:TRUE"
+        "it is not a CA: use an issuer with basicConstraints=CA:TRUE"
     } else if usage.is_some_and(|it| it.flags != 0 && !it.key_cert_sign()) {
         "it may not sign certificates: use an issuer with keyUsage=keyCertSign"
     } else if cas_max.is_some_and(|most| cas_below > most as usize) {

@@ -21,15 +21,15 @@ pub fn explain(error: &Error) -> String {
         }
         Error::PeerIncompatible(
             PeerIncompatible::NoCipherSuitesInCommon | PeerIncompatible::NoKxGroupsInCommon,
-        ) => "both sides have no TLS cipher suite in common: see --cipher-suites",
+        ) => "the two sides have no TLS cipher suite in common: see --cipher-suites",
         Error::PeerIncompatible(_) => {
-            "both sides have no TLS version or algorithm in common: see --tls-min-version and \
+            "the two sides have no TLS version or algorithm in common: see --tls-min-version and \
              --tls-max-version"
         }
         Error::InconsistentKeys(_) => "the private key does not belong to the certificate",
         Error::NoApplicationProtocol => "the TLS client offers neither HTTP/2 nor HTTP/1.1",
         Error::General(text) => return format!("TLS: {text}"),
-        Error::DecryptError => "a TLS record was damaged on its way",
+        Error::DecryptError => "a TLS record was damaged in transit",
         other => return format!("the other side broke the TLS protocol ({other})"),
     };
     text.to_owned()
@@ -174,7 +174,7 @@ fn of_alert(alert: AlertDescription) -> String {
             "the other side refuses this side's certificate, or requires one: its log has the reason"
         }
         ProtocolVersion => {
-            "both sides have no TLS version in common: see --tls-min-version and --tls-max-version"
+            "the two sides have no TLS version in common: see --tls-min-version and --tls-max-version"
         }
         HandshakeFailure | InsufficientSecurity => {
             "the other side ended the TLS handshake: it may require a certificate or other cipher suites"

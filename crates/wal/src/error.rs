@@ -124,13 +124,13 @@ pub enum Error {
 }
 
 /// Advice for damage that is found while the member runs, or that a start cannot read past.
-pub(crate) const ADVICE_DAMAGED: &str =
-    "a start repairs a damaged log from the store and the other members, or says what it needs";
+pub(crate) const ADVICE_DAMAGED: &str = "at startup, kvd repairs a damaged log from the store and the \
+    other members, or says what it needs";
 
 /// Advice for a loss that no other member can repair.
-pub(crate) const ADVICE_LOST: &str = "acknowledged writes are lost, and no other member has them. \
-    Nothing was changed: restore the newest backup, or start once with --force-new-cluster to go \
-    on without them";
+pub(crate) const ADVICE_LOST: &str = "acknowledged writes are lost, and no other member has them. Nothing \
+    was changed: restore the newest backup, or start once with --force-new-cluster to continue without \
+    them";
 
 /// Damage in a file of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]

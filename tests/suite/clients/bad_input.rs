@@ -390,7 +390,7 @@ fn the_data_of_an_etcd_is_refused_and_left_alone() -> Result<()> {
     assert_eq!(output.status.code(), Some(1), "{}", output_text(&output));
     for part in [
         "d/member/snap/db",
-        "the data of an etcd",
+        "this is etcd data",
         "kvutl migrate --from=d --data-dir=OTHER --name=default ",
     ] {
         ensure!(

@@ -222,7 +222,7 @@ exit Some(1)
 $ kvctl mv app/ apps/
 moved 2 keys
 $ kvctl mv apps/ old/
-Error: old/ is there already, or a key was changed meanwhile: nothing was written
+Error: old/ already exists, or a key was changed meanwhile: nothing was written
 --overwrite replaces keys.
 exit Some(1)
 $ kvctl export
@@ -385,7 +385,7 @@ async fn an_import_can_run_again_and_asks_before_it_replaces() -> Result<()> {
         "import",
         "{\"key\": \"a\", \"value\": \"1\"}\n{\"key\": 1}\n",
     )?;
-    ensure!(wrong.contains("line 2: a text or"), "{wrong}");
+    ensure!(wrong.contains("line 2: expected a string or"), "{wrong}");
     Ok(())
 }
 

@@ -78,7 +78,7 @@ async fn the_port_for_members_and_a_member_that_waits_are_named() -> Result<()> 
     let url = half.members[0].client_url();
     wait::until("a member that waits", Duration::from_secs(30), || async {
         let text = error_text(&kvctl(&url, &["get", "a", "--command-timeout=1s"])?);
-        let hint = format!("{url} runs, but waits until a majority of the members does.");
+        let hint = format!("{url} is running, but is waiting for a majority of the members.");
         ensure!(text.contains(&hint), "{text}");
         ensure!(!text.contains("Is a server running there?"), "{text}");
         Ok(())

@@ -56,7 +56,7 @@ async fn no_key_loses_its_lease_without_a_word() -> Result<()> {
          leave out app/lock: it is new and has a lease, which will remove it\n\
          Going back to revision 5 deletes 1 key, overwrites 1 and restores 1. \
          It leaves out 3 keys with a lease.\n\
-         Error: nothing was written; --yes answers the question\n"
+         Error: nothing was written; add --yes to confirm\n"
     );
     let (_, question) = run(member, "revert app/ --to=1h")?;
     ensure!(

@@ -337,7 +337,7 @@ async fn a_member_whose_disk_is_gone_is_replaced_under_load() -> Result<()> {
     .await?;
     grow(&mut cluster, leader, place).await?;
     let member = &cluster.members[place];
-    ensure!(id_of(member).await? != id, "an ID never comes back");
+    ensure!(id_of(member).await? != id, "IDs are never reused");
     let mut histories = workload.finish(&Histories::new()).await?;
     read_back(&mut histories, &member.client_url()).await?;
     verify(&histories)?;
@@ -369,7 +369,7 @@ async fn a_member_that_was_down_when_it_was_removed_learns_of_it_and_does_not_co
     let status = member.wait_exit(AGREE).await?;
     ensure!(!status.success(), "its data is refused");
     ensure!(
-        member.log().contains("an ID never comes back"),
+        member.log().contains("IDs are never reused"),
         "{}",
         member.log()
     );

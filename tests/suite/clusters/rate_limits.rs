@@ -162,7 +162,7 @@ async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> 
     let mut cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     for (line, error) in [
-        ("set --address=10.0.0.0/8 --requests=1", "is no IP address"),
+        ("set --address=10.0.0.0/8 --requests=1", "not an IP address"),
         ("set --address=10.0.0.7", "give a rate"),
         ("set --requests=1", "either --user or --address"),
         (

@@ -100,7 +100,7 @@ async fn a_member_in_doubt_says_so_and_waits_for_the_one_that_has_the_write() ->
     cluster.spawn(2)?;
     let damaged = &cluster.members[1];
     wait_for_page(damaged, "/readyz", "the log may have lost").await?;
-    wait_for_page(damaged, "/v1/conditions", "or for an answer of").await?;
+    wait_for_page(damaged, "/v1/conditions", "or for a response from").await?;
     wait_for_page(damaged, "/metrics", "kvd_disk_wal_in_doubt 1").await?;
     ensure!(
         damaged.log().contains("0000000000000001.wal"),

@@ -58,11 +58,11 @@ async fn every_peer_rpc_checks_its_sender() -> Result<()> {
         refusal(member, &path, &[]).await?;
         for (cluster_id, to, text) in [
             (7, ids.member_id, "is not this cluster's"),
-            (ids.cluster_id, 7, "wants to reach member 7"),
+            (ids.cluster_id, 7, "trying to reach member 7"),
             (
                 ids.cluster_id,
                 ids.member_id,
-                "was restored from another state",
+                "was restored from a different state",
             ),
         ] {
             let headers = [

@@ -108,8 +108,8 @@ fn names_that_would_replace_a_file_or_pass_for_a_member_are_refused() -> Result<
         ("user ../x", "cannot name a certificate"),
         ("user m0", "is of another kind"),
         ("user kvd-member", "common name of members"),
-        ("member m1 https://m1:2379", "is no host"),
-        ("member m1 m1 --days=0", "--days is from 1"),
+        ("member m1 https://m1:2379", "is not a valid host"),
+        ("member m1 m1 --days=0", "--days must be from 1"),
         ("renew m9", "is missing"),
         ("renew --dir=nowhere", "--dir"),
     ] {

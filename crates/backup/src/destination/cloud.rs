@@ -295,7 +295,7 @@ async fn caught<T>(
         Err(object_store::Error::Generic {
             store: "client",
             source:
-                "the credentials do not fit into a request: a token file may end with a line break"
+                "the credentials are not valid in a request: a token file may end with a line break"
                     .into(),
         })
     })

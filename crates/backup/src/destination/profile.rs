@@ -123,7 +123,7 @@ fn load(variable: Variables<'_>) -> io::Result<Profile> {
         None if !exists && chosen.is_some() => "does not exist".to_owned(),
         None if key_count == 1 || variable(CREDENTIALS_FILE).is_some() => "lacks a key".to_owned(),
         None if is_true(variable, NO_METADATA) && !is_true(variable, "AWS_SKIP_SIGNATURE") => {
-            format!("has no keys, and {NO_METADATA} forbids the role of the machine")
+            format!("has no keys, and {NO_METADATA} disables the instance role")
         }
         None => return Ok(profile),
     };

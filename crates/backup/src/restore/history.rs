@@ -105,7 +105,8 @@ impl History {
             .collect();
         if ends.len() > 1 {
             return Err(Error::Unreachable(format!(
-                "two clusters have written to history {name}, because one was copied with its data. Choose an end: {}",
+                "two clusters have written to history {name}, because one was copied with its data. Choose \
+                 a branch: {}",
                 ends.join(", or ")
             )));
         }
@@ -235,7 +236,9 @@ fn find_branch(catalog: &Catalog, name: &str, flag: &str, text: &str) -> Result<
             .iter()
             .any(|stored| stored.segment.id == *id)
     });
-    id.ok_or_else(|| Error::Unreachable(format!("{flag} {text:?} is no branch of history {name}")))
+    id.ok_or_else(|| {
+        Error::Unreachable(format!("{flag} {text:?} is not a branch of history {name}"))
+    })
 }
 
 /// Returns the small tables in the newest full backup of `planner`, or none if there is none. Reads only

@@ -198,7 +198,7 @@ fn late_upload(step: &Step<'_>, (revision, claimed): (i64, i64), seconds: i64) -
     (step.stored.segment.kind == Kind::Delta && is_late).then(|| {
         format!(
             "revision {revision} reached the destination only at {}. If a member's clock was behind, it was \
-             written after the wanted time",
+             written after the requested time",
             time(step.stored.written)
         )
     })

@@ -48,7 +48,7 @@ pub(super) fn admit(request: &Request, origins: &BTreeSet<String>) -> Result<Opt
     }
     Err(Problem::new(
         StatusCode::FORBIDDEN,
-        "the request comes from a page of another site: name its origin in --cors",
+        "the request comes from a cross-origin page: add its origin to --cors",
     ))
 }
 

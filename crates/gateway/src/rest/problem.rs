@@ -55,7 +55,7 @@ impl Problem {
     pub(super) fn mismatch() -> Problem {
         Problem::new(
             StatusCode::PRECONDITION_FAILED,
-            "the key is not as If-Match or If-None-Match require: get it again for its ETag",
+            "the key does not satisfy If-Match or If-None-Match: read it again to get its ETag",
         )
     }
 
@@ -118,17 +118,17 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
         ),
         (Some(PermissionDenied), _) => (
             StatusCode::FORBIDDEN,
-            "the user needs a role with these keys, see `kvctl role grant-permission`",
+            "the user needs a role with access to these keys: see `kvctl role grant-permission`",
         ),
         (Some(FollowsReadOnly), _) => (StatusCode::FORBIDDEN, "write to the source cluster"),
         (Some(Compacted), _) => (
             StatusCode::GONE,
-            "read the current keys, and go on from their revision",
+            "read the current keys, and resume from their revision",
         ),
         (Some(FutureRevision), _) => (StatusCode::BAD_REQUEST, "give an earlier revision, or none"),
         (Some(NoSpace), _) => (
             StatusCode::INSUFFICIENT_STORAGE,
-            "delete keys and compact, or raise the quota; `kvctl doctor` names the steps",
+            "delete keys and compact, or raise the quota; `kvctl doctor` lists the steps",
         ),
         (Some(RequestIsTooLarge), _) => TOO_LARGE,
         (Some(TooLargeLeaseTtl), _) => (StatusCode::BAD_REQUEST, "give a shorter ttl"),
@@ -147,7 +147,7 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
         (Some(NotSupportedForLearner | RequestedLeaseNotFound), _)
         | (_, Code::Unavailable | Code::DeadlineExceeded | Code::DataLoss | Code::Cancelled) => (
             StatusCode::SERVICE_UNAVAILABLE,
-            "try again, also at another member; a write may have been applied",
+            "try again on this or another member; a write may have been applied",
         ),
         (_, Code::InvalidArgument) => (StatusCode::BAD_REQUEST, "see /openapi.json"),
         (_, code) => (http_status(code), "run `kvctl doctor`"),

@@ -105,12 +105,13 @@ impl Query {
             Method::PUT => Operation::Put,
             Method::DELETE => Operation::Delete,
             _ => {
-                let message = format!("the method is none of {METHODS}: write with curl -X PUT");
+                let message =
+                    format!("the method must be one of {METHODS}: write with curl -X PUT");
                 return Err(Problem::new(StatusCode::METHOD_NOT_ALLOWED, message));
             }
         };
         if operation == Operation::Get && form.get("separator").is_some() {
-            return Err(Problem::invalid("separator is for a list: add &prefix"));
+            return Err(Problem::invalid("separator requires a prefix: add &prefix"));
         }
         check_names(&form, operation.parameters())?;
         check_intended(head)?;
@@ -141,13 +142,13 @@ impl Query {
             "the key is empty: write /v1/kv/KEY or /v1/kv?key=KEY, or list the keys with GET /v1/kv/?prefix"
         } else if self.condition.is_set() && (self.is_prefix || self.operation == Operation::Watch)
         {
-            "If-Match and If-None-Match are for one key: use them without prefix and watch"
+            "If-Match and If-None-Match apply to a single key: use them without prefix and watch"
         } else if self.operation == Operation::Delete && is_all && !may_delete_all {
             "the prefix is empty or only slashes: add &all to delete all of its keys"
         } else if may_delete_all && !self.is_prefix {
-            "all is for a prefix: write ?prefix&all"
+            "all requires a prefix: write ?prefix&all"
         } else if self.wants_initial && self.operation != Operation::Watch {
-            "initial is for a watch: write ?prefix&watch&initial"
+            "initial requires a watch: write ?prefix&watch&initial"
         } else if self.wants_initial && self.revision != 0 {
             "initial begins at the current revision: remove revision, or resume with Last-Event-ID"
         } else if self.wait.is_some() && self.revision != 0 {

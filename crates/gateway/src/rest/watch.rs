@@ -150,7 +150,7 @@ impl EventStream {
         if start.revision > current.max(self.query.revision - 1) {
             let message = format!(
                 "Last-Event-ID is ahead of the store's revision {current}, as after a restore: read the \
-                 current keys, and go on from their revision"
+                 current keys, and resume from their revision"
             );
             return Err(Problem::new(StatusCode::GONE, message));
         }

@@ -82,7 +82,7 @@ fn relayed(request: &Request, task: Task) -> Result<Option<RelayRequest>> {
         return Ok(None);
     };
     let member_id = u64::from_str_radix(&text, 16)
-        .map_err(|_| refuse_argument(format!("member is {text:?}: give an ID of /v1/members")))?;
+        .map_err(|_| refuse_argument(format!("member is {text:?}: use an ID from /v1/members")))?;
     let task = Some(task);
     Ok(Some(RelayRequest { member_id, task }))
 }

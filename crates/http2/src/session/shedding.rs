@@ -103,7 +103,8 @@ impl<H: Handler> Session<H> {
         if stream.dialect == Dialect::Http || has_begun && stream.needs_reset() {
             return self.fail(place, Reason::EnhanceYourCalm);
         }
-        let message = "the connection held much while the member lacked memory: try again";
+        let message =
+            "the connection was buffering too much while the member lacked memory: try again";
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", HeaderValue::from_static(UNAVAILABLE));
         trailers.insert("grpc-message", HeaderValue::from_static(message));

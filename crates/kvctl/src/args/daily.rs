@@ -53,7 +53,7 @@ impl ViewArgs {
                 .map_err(|error| Failure::bad_args(format!("{name}: {error}")))?;
             schema = Schema::from_descriptors(&encoded).ok_or_else(|| {
                 Failure::bad_args(format!(
-                    "{name}: this is no descriptor set: make one with protoc --descriptor_set_out"
+                    "{name}: this is not a descriptor set: create one with protoc --descriptor_set_out"
                 ))
             })?;
         }

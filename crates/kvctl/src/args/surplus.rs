@@ -20,7 +20,7 @@ use crate::failure::{Failure, Outcome};
 const CLIENT: &str = "name the client with --user or --address";
 const ENDPOINTS: &str = "name servers with --endpoints";
 const NOTHING: &str = "this command takes no arguments";
-const RANGE: &str = "a key and the end of a range are all; quote a key with spaces";
+const RANGE: &str = "expected only a key and a range end; quote a key with spaces";
 const VALUE: &str = "quote a value with spaces";
 
 /// Refuses the words of `command` after those that it uses.

@@ -206,7 +206,9 @@ fn words(args: &CertsArgs) -> Vec<String> {
 fn validity(args: &CertsArgs) -> Result<Duration, Failure> {
     match u32::try_from(args.days) {
         Ok(days @ 1..=DAYS_MAX) => Ok(DAY * days),
-        _ => Err(Failure::bad_args(format!("--days is from 1 to {DAYS_MAX}"))),
+        _ => Err(Failure::bad_args(format!(
+            "--days must be from 1 to {DAYS_MAX}"
+        ))),
     }
 }
 
@@ -236,7 +238,7 @@ fn host(text: &str) -> Result<String, Failure> {
     match DnsName::try_from(text.strip_prefix("*.").unwrap_or(text)) {
         Ok(_) => Ok(text.trim_end_matches('.').to_owned()),
         Err(_) => Err(Failure::bad_args(format!(
-            "{text:?} is no host: give a DNS name or an IP address, without scheme and port"
+            "{text:?} is not a valid host: use a DNS name or an IP address, without scheme and port"
         ))),
     }
 }

@@ -76,7 +76,7 @@ pub(crate) async fn explain(globals: &Globals, diagnosis: Diagnosis) -> String {
 /// Finds a member that serves metrics, but no clients yet.
 async fn of_start(client: &Client, endpoint: &str) -> String {
     match client.metrics(endpoint).await {
-        Ok(_) => format!("{endpoint} runs, but waits until a majority of the members does.\n"),
+        Ok(_) => format!("{endpoint} is running, but is waiting for a majority of the members.\n"),
         Err(_) => String::new(),
     }
 }
@@ -95,7 +95,7 @@ async fn of_port(client: &Client, endpoint: &str) -> String {
     let urls: Vec<String> = members.into_iter().flat_map(|it| it.client_urls).collect();
     match &urls.join(",")[..] {
         "" => String::new(),
-        urls => format!("{endpoint} is a port for members; clients use --endpoints={urls}\n"),
+        urls => format!("{endpoint} is a peer port; clients use --endpoints={urls}\n"),
     }
 }
 
@@ -153,7 +153,7 @@ async fn of_login(client: &Client, endpoint: &str) -> String {
     }
     let connected = metrics.sum(roster::ACTIVE_PEERS);
     format!(
-        "{endpoint} has no leader, so it takes no login and no write. It reaches {connected} of {others} \
+        "{endpoint} has no leader, so it accepts no logins or writes. It reaches {connected} of {others} \
          other members.\n  {START_MISSING} If they are lost for good, `kvctl doctor` names the newest copy.\n"
     )
 }

@@ -13,7 +13,7 @@ pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome
         ProfileCommand::Add(args) => {
             let name = only(&args.words)?;
             if args.flags.is_empty() {
-                let message = "profile add keeps the global flags of its command line, such as \
+                let message = "profile add saves the global flags on its command line, such as \
                                --endpoints, --cacert and --user: give at least one";
                 return Err(Failure::bad_args(message));
             }
@@ -52,6 +52,6 @@ pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome
 fn only(words: &[OsString]) -> Result<String, Failure> {
     match words {
         [name] if !name.is_empty() => Ok(name.to_string_lossy().into_owned()),
-        _ => Err(Failure::bad_args("one name of a profile is needed")),
+        _ => Err(Failure::bad_args("expected one profile name")),
     }
 }

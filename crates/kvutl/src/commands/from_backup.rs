@@ -130,7 +130,7 @@ fn print(
 /// Reads a date, a time before `now` such as `10m`, or `@` and seconds. Returns seconds since 1970.
 fn seconds(text: &str, now: SystemTime) -> Outcome<i64> {
     read_time(text, now).ok_or_else(|| {
-        let message = format!("--at {text:?} is no time: write {TIME_FORMS}");
+        let message = format!("--at {text:?} is not a valid time: use {TIME_FORMS}");
         Failure::with_code(BAD_ARGS, message)
     })
 }

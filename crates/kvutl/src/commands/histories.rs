@@ -44,7 +44,8 @@ async fn delete(
         .filter(|written| !force && now - written < IN_USE)
     {
         return Err(Failure::new(format!(
-            "history {history} has an upload of {}, so a cluster may still use it: add --force to delete it",
+            "history {history} has an upload from {}, so a cluster may still use it: add --force to delete \
+             it",
             time(written)
         )));
     }

@@ -25,8 +25,8 @@ impl Scratch {
             return Ok(None);
         }
         let path = source.join("LOCK");
-        let lock = File::open(&path)
-            .with_context(|| format!("{}: no store of kvd is there", path.display()))?;
+        let lock =
+            File::open(&path).with_context(|| format!("{}: no kvd store found", path.display()))?;
         if lock.try_lock().is_err() {
             return Err(Failure::new(format!(
                 "{} is in use by another process: stop the member first",

@@ -95,7 +95,7 @@ fn refuse(damage: Option<Damage>) -> Outcome {
 /// without a limit.
 pub(super) fn open(dir: &Path, access: Access, timeout: Duration) -> Outcome<Store> {
     let engine = kvd_mvcc::engine_of(dir)?
-        .ok_or_else(|| Failure::new(format!("stat {}: no store of kvd is there", dir.display())))?;
+        .ok_or_else(|| Failure::new(format!("stat {}: no kvd store found", dir.display())))?;
     let started = Instant::now();
     loop {
         let options = Options {

@@ -104,18 +104,18 @@ fn member_dir(dir: &Path) -> Outcome<PathBuf> {
     let member = dir.join("member");
     let path = dir.display();
     let problem = if !dir.exists() {
-        format!("{path} does not exist: name the data directory of etcd with --from")
+        format!("{path} does not exist: specify etcd's data directory with --from")
     } else if member.join("store").exists() || member.join("identity").exists() {
         format!("{path} is a data directory of kvd, not of etcd: kvd can use it without migration")
     } else if dir.join("snap").exists() {
-        format!("{path} is a subdirectory of a data directory: name its parent directory")
+        format!("{path} is a subdirectory of a data directory: specify its parent directory")
     } else if !member.exists() {
         format!(
             "{path} is not a data directory of etcd, because it has no subdirectory \"member\": \
-             name the directory that etcd uses as --data-dir"
+             specify the directory that etcd uses as --data-dir"
         )
     } else if !member.join("snap").join("db").exists() {
-        format!("{path} has no database (member/snap/db): name a directory that etcd has used")
+        format!("{path} has no database (member/snap/db): specify a directory that etcd has used")
     } else {
         return Ok(member);
     };

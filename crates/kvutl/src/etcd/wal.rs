@@ -125,7 +125,7 @@ impl Log {
 
 fn gap(before: u64, next: u64) -> Failure {
     Failure::new(format!(
-        "the database and the log reach entry {before}, but the log goes on with entry {next}: \
+        "the database and the log reach entry {before}, but the log continues with entry {next}: \
          log files were removed, or the database is an older copy. Put the original files back, \
          or {REMEDY}"
     ))
@@ -167,7 +167,7 @@ fn parse_hex(text: &str) -> Option<u64> {
 
 fn describe_missing_log(dir: &Path) -> String {
     format!(
-        "{} has no log of etcd. If etcd ran with --wal-dir, name that directory with \
+        "{} contains no etcd log. If etcd ran with --wal-dir, name that directory with \
              --from-wal-dir",
         dir.display()
     )
@@ -244,7 +244,7 @@ impl Reader {
                 let metadata = Metadata::decode(record.data).map_err(|error| error.to_string())?;
                 let ids = (metadata.member_id, metadata.cluster_id);
                 if *log.metadata.get_or_insert(ids) != ids {
-                    return Err("this part of the log is of another member".to_owned());
+                    return Err("this part of the log belongs to another member".to_owned());
                 }
             }
             ENTRY => {
@@ -542,7 +542,7 @@ mod tests {
         let log = read(&[(6, &late.bytes)], 2).unwrap();
         let error = log.after(2).unwrap_err().to_string();
         assert!(error.contains("reach entry 2"), "{error}");
-        assert!(error.contains("goes on with entry 6"), "{error}");
+        assert!(error.contains("continues with entry 6"), "{error}");
         let error = read(&[], 0).unwrap_err().to_string();
         assert!(error.contains("--from-wal-dir"), "{error}");
     }
@@ -560,7 +560,7 @@ mod tests {
         let log = read(&[(0, &writer.bytes)], 0).unwrap();
         assert_eq!((log.received, log.last), (20, 20));
         let error = log.after(5).unwrap_err().to_string();
-        assert!(error.contains("goes on with entry 21"), "{error}");
+        assert!(error.contains("continues with entry 21"), "{error}");
         writer.write(2, 21, 22);
         // The log may hold entries of a former leader after the index of the snapshot.
         writer.snapshot(3, 21);

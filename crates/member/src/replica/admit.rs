@@ -75,7 +75,7 @@ impl MemberContext {
         if let Error::OverQuota { prefix, reason } = &mut error
             && !self.may_read_prefix(caller, prefix)
         {
-            "a quota of keys that this user may not read is full".clone_into(reason);
+            "a quota is full, on a prefix that this user may not read".clone_into(reason);
         }
         error
     }

@@ -33,7 +33,7 @@ fn advice(error: &io::Error) -> &'static str {
             "; no interface of this host has that address: use one that it has, or 0.0.0.0"
         }
         io::ErrorKind::PermissionDenied => {
-            "; ports below 1024 and foreign directories need privileges: choose another"
+            "; ports below 1024 and other users' directories need privileges: choose another"
         }
         io::ErrorKind::NotFound => "; the socket's directory does not exist: create it",
         _ => "",

@@ -191,7 +191,7 @@ fn system_roots() -> Result<Arc<Roots>, Error> {
             format!(" ({why})")
         };
         unusable(format!(
-            "the system has no trusted certificates, and no file names others: set \
+            "the system has no trusted certificates, and no CA file was given: set \
              --trusted-ca-file or --peer-trusted-ca-file{why}"
         ))
     })

@@ -37,7 +37,7 @@ pub(crate) enum Refusal {
         ours: u64,
         theirs: u64,
     },
-    #[error("member {from:x} wants to reach member {to:x}, but this is member {ours:x}")]
+    #[error("member {from:x} is trying to reach member {to:x}, but this is member {ours:x}")]
     OtherMember {
         from: MemberId,
         to: MemberId,
@@ -53,9 +53,9 @@ pub(crate) enum Refusal {
         theirs: u32,
     },
     #[error(
-        "member {from:x} was restored from another state than this member, or one of them was started empty, \
-         so their data differs: restore all members from one snapshot file, which kvutl restore --to-file \
-         makes of a backup"
+        "member {from:x} was restored from a different state than this member, or one of them was started \
+         empty, so their data differs: restore all members from one snapshot file, which kvutl restore \
+         --to-file creates from a backup"
     )]
     OtherOrigin { from: MemberId },
 }

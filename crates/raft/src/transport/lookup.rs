@@ -86,7 +86,7 @@ impl<T: Clone + Send + Sync + 'static> Lookups<T> {
         match result {
             Some(result) => result.map_err(|(kind, text)| io::Error::new(kind, text)),
             None => Err(io::Error::other(
-                "the look-up was cancelled because the member stops",
+                "the look-up was cancelled because the member is stopping",
             )),
         }
     }

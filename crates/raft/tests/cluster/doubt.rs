@@ -118,7 +118,7 @@ fn waits_for_the_member_that_has_the_entry(damage: fn(&TestMember)) {
     cluster.members[third].start(None);
     assert_no_leader(&cluster);
     let doubt = cluster.members[follower].status().doubt.expect("in doubt");
-    let awaited = format!("an answer of {:x}", cluster.members[leader].id);
+    let awaited = format!("a response from {:x}", cluster.members[leader].id);
     assert!(doubt.ends_with(&awaited), "{doubt}");
     cluster.members[leader].start(None);
     assert_recovers(&cluster, &[1, VICTIM]);

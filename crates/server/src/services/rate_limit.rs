@@ -26,7 +26,7 @@ pub(crate) async fn set(call: Call, limit: RateLimit) -> Result<RateLimit> {
     let limit = canonical(limit)?;
     if limit.requests.is_none() && limit.bytes.is_none() {
         return Err(Error::Invalid(
-            "a rate limit needs requests or bytes a second".into(),
+            "a rate limit needs requests or bytes per second".into(),
         ));
     }
     let request = Request::SetRateLimit(limit.clone());
@@ -90,7 +90,7 @@ fn canonical(mut limit: RateLimit) -> Result<RateLimit> {
     if limit.user.is_empty() {
         let address: IpAddr = limit.address.parse().map_err(|_| {
             Error::Invalid(format!(
-                "{:?} is no IP address: give one such as 10.0.0.7, without a port or a mask",
+                "{:?} is not an IP address: use one such as 10.0.0.7, without a port or a mask",
                 limit.address
             ))
         })?;

@@ -259,7 +259,7 @@ impl<'a> Bootstrapper<'a> {
                 return;
             }
             let why = format!(
-                "the data directory {} is of member {:x} of the cluster {own_cluster}, but {} \
+                "the data directory {} belongs to member {:x} of the cluster {own_cluster}, but {} \
                  belong to another cluster: give this member its own disk, or move the data away for \
                  it to join them",
                 self.settings.member.data_dir.display(),

@@ -110,7 +110,7 @@ impl AutopilotPeer for StatusBoard {
     }
 
     fn join(&self, _request: Bytes) -> BoxFuture<'_, Result<String, String>> {
-        Box::pin(async { Err("this process is no member yet".to_owned()) })
+        Box::pin(async { Err("this process is not a member yet".to_owned()) })
     }
 
     fn status(&self) -> String {

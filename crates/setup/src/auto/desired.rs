@@ -86,7 +86,7 @@ impl DesiredSource for NumberAt {
 
 fn count_in(body: &[u8]) -> Result<u32, String> {
     let value: Value = serde_json::from_slice(body)
-        .map_err(|_| "the answer is neither a number nor a service of a swarm".to_owned())?;
+        .map_err(|_| "the answer is neither a number nor a Swarm service".to_owned())?;
     let number = match &value {
         Value::Number(number) => number.as_u64(),
         service if service["Spec"]["Mode"]["Global"].is_object() => {
@@ -95,7 +95,7 @@ fn count_in(body: &[u8]) -> Result<u32, String> {
         service => service["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64(),
     };
     let count = number.and_then(|number| u32::try_from(number).ok());
-    count.ok_or_else(|| "the answer is neither a number nor a service of a swarm".to_owned())
+    count.ok_or_else(|| "the answer is neither a number nor a Swarm service".to_owned())
 }
 
 #[cfg(test)]

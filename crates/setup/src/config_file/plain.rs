@@ -16,7 +16,7 @@ pub(super) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
         // serde_yaml_ng has no value for it.
         let reason = error.to_string();
         if reason.contains("128, expected") {
-            Error::custom(format!("{reason}: put a number this long into quotes"))
+            Error::custom(format!("{reason}: a number this long must be quoted"))
         } else {
             error
         }

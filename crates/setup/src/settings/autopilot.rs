@@ -153,7 +153,7 @@ fn desired(read: &Reader<'_>) -> Result<Option<DesiredFrom>> {
         (Some(set), None, None) => set,
         _ => {
             let why = "--autopilot-statefulset, --autopilot-desired-replicas-file and \
-                       --autopilot-desired-replicas-url exclude each other: use one of them";
+                       --autopilot-desired-replicas-url are mutually exclusive: use one of them";
             return Err(unusable(why));
         }
     };

@@ -95,7 +95,7 @@ pub(super) fn recovery(read: &Reader<'_>, member: &Config) -> Result<Option<Reco
         (None, revision) => Target::Revision(i64::try_from(revision).unwrap_or(i64::MAX)),
         (Some(text), 0) => Target::Time(read_time(&text, SystemTime::now()).ok_or_else(|| {
             unusable(format!(
-                "--restore-at {text:?} is no time: write {TIME_FORMS}"
+                "--restore-at {text:?} is not a valid time: use {TIME_FORMS}"
             ))
         })?),
         (Some(_), _) => {

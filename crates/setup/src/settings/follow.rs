@@ -20,7 +20,7 @@ pub(super) fn source_cluster(read: &Reader<'_>) -> Result<Option<SourceCluster>>
             .into_iter();
         return if is_read_only || others.any(|text| text.is_some()) {
             Err(unusable(
-                "the flags --follow-… need --follow with the endpoints",
+                "the --follow-… flags require endpoints in --follow",
             ))
         } else {
             Ok(None)

@@ -159,7 +159,7 @@ fn auto_compaction(read: &Reader<'_>) -> Result<AutoCompaction> {
             Some(0) => Ok(AutoCompaction::Off),
             Some(revisions) => Ok(AutoCompaction::Revision(revisions)),
             None => Err(unusable(format!(
-                "--auto-compaction-retention is {retention:?}, but the mode revision wants a number of \
+                "--auto-compaction-retention is {retention:?}, but revision mode requires a number of \
                  revisions, such as 10000; for a duration use --auto-compaction-mode=periodic"
             ))),
         },

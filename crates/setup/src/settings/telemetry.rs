@@ -43,13 +43,13 @@ pub(crate) fn apply(
     if let Some(list) = read_variable(environment, ATTRIBUTES) {
         match pairs(list) {
             Some(attributes) => traces.attributes = attributes,
-            None => ignore(given, ATTRIBUTES, "it is no list such as a=1,b=2"),
+            None => ignore(given, ATTRIBUTES, "it is not a list such as a=1,b=2"),
         }
     }
     if let Some((name, list)) = read_first(environment, HEADERS) {
         match pairs(list).and_then(headers) {
             Some(headers) => traces.headers = headers,
-            None => ignore(given, name, "it is no list of headers such as a=1,b=2"),
+            None => ignore(given, name, "it is not a list of headers such as a=1,b=2"),
         }
     }
     let is_grpc = read_first(environment, PROTOCOL).is_none_or(|(_, protocol)| protocol == "grpc");

@@ -244,7 +244,7 @@ pub fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> R
     }
     Err(StartError::Config(format!(
         "{url} has the newer history {newer}, which may continue the chosen one and cannot be read: \
-         {cause}. To lose its changes, choose the last state before it with `--restore-history={chosen} \
+         {cause}. To discard its changes, choose the last state before it with `--restore-history={chosen} \
          --restore-{at}`, or remove it with `kvutl backup delete {} --history={}`",
         shell_word(url.to_string()),
         shell_word(&newer.name)
@@ -291,8 +291,8 @@ pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Res
     };
     Err(StartError::Config(format!(
         "these flags have restored a cluster before, which went on to revision {revision} of {}. For that \
-         state, replace all --restore flags with `--restore-from={destination} --restore-history={name}`. To \
-         lose its changes, choose the older state with {flags}--restore-at or --restore-revision",
+         state, replace all --restore flags with `--restore-from={destination} --restore-history={name}`. \
+         To discard its changes, choose the older state with {flags}--restore-at or --restore-revision",
         time(*last_written)
     )).into())
 }

@@ -205,8 +205,8 @@ pub fn record(
         let may_start = found == Found::WhileServing && damage.is_of_read;
         let ways = remedies::ways_out(config, true, has_whole_log(), may_start);
         return Err(StartError::Unrepairable(format!(
-            "{damage}; no other member has a copy, and nothing was removed. If the disk has had a \
-             passing fault, start the member again. {ways}"
+            "{damage}; no other member has a copy, and nothing was removed. If the disk fault was \
+             temporary, start the member again. {ways}"
         ))
         .into());
     }

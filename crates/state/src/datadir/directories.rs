@@ -131,7 +131,7 @@ fn refuse_etcds(config: &Config) -> Result<()> {
         return Ok(());
     }
     let what = format!(
-        "this is the data of an etcd, which kvd does not use as it is. {}. If the file is a snapshot, {}",
+        "this is etcd data, which kvd cannot use directly. {}. If the file is a snapshot, {}",
         remedies::migration(config),
         remedies::stray_snapshot(config)
     );

@@ -261,10 +261,10 @@ fn refuse_removed(config: &Config) -> Result<()> {
     let what = match fs::read_to_string(&path) {
         Ok(text) if text.starts_with(OUTDATED) => text,
         Ok(_) => format!(
-            "the member has been permanently removed from the cluster, and an ID never comes back. {}. To \
-             join again, move the data directory away, add the member with `kvctl member add --peer-urls={} \
-             -- {}` unless `kvctl member replace` has done that, and start it with the settings that the \
-             command prints",
+            "the member has been permanently removed from the cluster, and member IDs are never reused. \
+             {}. To join again, move the data directory away, add the member with `kvctl member add \
+             --peer-urls={} -- {}` unless `kvctl member replace` has done that, and start it with the \
+             settings that the command prints",
             super::remedies::save_removed(config),
             shell_word(config.peer_urls.join(",")),
             shell_word(&config.name)

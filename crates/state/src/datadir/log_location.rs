@@ -87,7 +87,7 @@ pub fn check(config: &Config, applied: Option<LogIndex>, has_peers: bool) -> Res
         ),
         _ if is_deleted => {
             "If the log is lost for good, restore the newest backup, or start once with \
-                            --force-new-cluster to go on without the last writes"
+                            --force-new-cluster to continue without the last writes"
                 .to_owned()
         }
         _ if is_in_place => format!(
@@ -162,7 +162,7 @@ fn check_moved(
     Err(StartError::Identity {
         path: here,
         what: format!(
-            "{what}. If this log is the right one all the same, remove {}",
+            "{what}. If you are sure that this is the right log, remove {}",
             record_path(config).display()
         ),
     }

@@ -100,7 +100,8 @@ pub fn ways_out(config: &Config, is_alone: bool, has_whole_log: bool, may_start:
         restore_flags(config, is_alone)
     ));
     ways.push(format!(
-        "To lose the damaged keys, first make that FILE with `kvutl snapshot save --skip-damaged {} FILE`",
+        "To discard the damaged keys, first create that FILE with `kvutl snapshot save --skip-damaged {} \
+         FILE`",
         directory_flags(config)
     ));
     if !is_alone {
@@ -129,11 +130,12 @@ pub(super) fn migration(config: &Config) -> String {
     let others = match config.initial_cluster.len() {
         0 | 1 => "",
         _ => {
-            ". All members must begin with the same data: convert that of the etcd with the newest log for each"
+            ". All members must begin with the same data: for each one, convert the etcd member with the \
+             newest log"
         }
     };
     format!(
-        "Stop that etcd, make a data directory of kvd with `kvutl migrate {from} {to} {}`, and start kvd with \
+        "Stop that etcd, create a kvd data directory with `kvutl migrate {from} {to} {}`, and start kvd with \
          {to}{others}",
         member_flags(config, false)
     )

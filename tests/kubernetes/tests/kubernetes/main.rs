@@ -17,13 +17,13 @@ use kvd_kubernetes::session;
 use release::{DEADLINE, Release};
 
 #[test]
-#[ignore = "wants the machine for itself: make kubernetes"]
+#[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn the_pages_commands_lose_nothing() -> Result<()> {
     in_cluster("the_pages_commands_lose_nothing", &[], commands)
 }
 
 #[test]
-#[ignore = "wants the machine for itself: make kubernetes"]
+#[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn kubeadm_keeps_its_objects_in_kvd() -> Result<()> {
     let settings = [("KUBEADM", "yes"), ("NODES", "4")];
     in_cluster("kubeadm_keeps_its_objects_in_kvd", &settings, || {
@@ -33,7 +33,7 @@ fn kubeadm_keeps_its_objects_in_kvd() -> Result<()> {
 }
 
 #[test]
-#[ignore = "wants the machine for itself: make kubernetes"]
+#[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn a_released_cluster_is_updated() -> Result<()> {
     kvd_tests::programs::released()?;
     in_cluster("a_released_cluster_is_updated", &[], || {
@@ -42,7 +42,7 @@ fn a_released_cluster_is_updated() -> Result<()> {
 }
 
 #[test]
-#[ignore = "wants the machine for itself: make kubernetes"]
+#[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn a_new_installation_returns_by_itself() -> Result<()> {
     in_cluster("a_new_installation_returns_by_itself", &[], || {
         session::run("chart")
@@ -50,7 +50,7 @@ fn a_new_installation_returns_by_itself() -> Result<()> {
 }
 
 #[test]
-#[ignore = "wants the machine for itself: make kubernetes"]
+#[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn the_last_pod_brings_the_cluster_back() -> Result<()> {
     in_cluster("the_last_pod_brings_the_cluster_back", &[], || {
         let release = Release::build()?;
@@ -61,7 +61,7 @@ fn the_last_pod_brings_the_cluster_back() -> Result<()> {
 }
 
 #[test]
-#[ignore = "wants the machine for itself: make kubernetes"]
+#[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn the_chart_serves_a_parent_chart() -> Result<()> {
     in_cluster("the_chart_serves_a_parent_chart", &[], || {
         session::run("dependency")
@@ -69,7 +69,7 @@ fn the_chart_serves_a_parent_chart() -> Result<()> {
 }
 
 #[test]
-#[ignore = "wants the machine for itself: make kubernetes"]
+#[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn the_chart_takes_over_from_etcd() -> Result<()> {
     let settings = [("WITH_ETCD", "yes")];
     in_cluster("the_chart_takes_over_from_etcd", &settings, || {
@@ -78,7 +78,7 @@ fn the_chart_takes_over_from_etcd() -> Result<()> {
 }
 
 #[test]
-#[ignore = "wants the machine for itself: make kubernetes"]
+#[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn pods_without_claims_lose_nothing() -> Result<()> {
     in_cluster("pods_without_claims_lose_nothing", &[], || {
         session::run("ephemeral")

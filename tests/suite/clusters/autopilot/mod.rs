@@ -384,7 +384,7 @@ async fn flags_of_auto_mode_that_do_not_fit_are_refused() -> Result<()> {
                 "--autopilot-statefulset=a",
                 "--autopilot-desired-replicas-file=b",
             ],
-            "exclude each other",
+            "are mutually exclusive",
         ),
         (
             &[

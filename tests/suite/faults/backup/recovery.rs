@@ -245,11 +245,11 @@ async fn a_member_of_several_that_keeps_the_flag_and_loses_its_disk_does_not_res
     first.put("a", "newer").await?;
     let status = wait_fresh(first).await?;
     lose_disk(first)?;
-    fails_to_start(first, "a running cluster calls this member").await?;
+    fails_to_start(first, "cluster is contacting this member").await?;
     // Of two members, one is no quorum, so the printed command must change nothing.
     let log = first.log();
     let refusal = printed::at(second, printed::command(&log, "kvctl member replace")?);
-    ensure!(refusal.is_err_and(|error| error.to_string().contains("which is no quorum")));
+    ensure!(refusal.is_err_and(|error| error.to_string().contains("is not a quorum")));
     second.kill()?;
     let advice = format!(
         "--restore-history={}",

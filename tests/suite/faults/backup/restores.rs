@@ -165,7 +165,7 @@ async fn members_that_were_restored_from_another_state_or_started_empty_stay_out
     ensure!(kvctl(&cluster.members[2], &["get", "a", "--print-value-only"])? == "2\n");
     for member in &cluster.members[3..] {
         wait::until("a refusal", SOON, || async {
-            ensure!(member.log().contains("restored from another state"));
+            ensure!(member.log().contains("restored from a different state"));
             Ok(())
         })
         .await?;

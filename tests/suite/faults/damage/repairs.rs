@@ -127,7 +127,7 @@ async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -
     wait::until("the advice", SOON, || async {
         let advice = printed::at(&cluster.members[0], "! kvctl get key00500 2>&1")?;
         ensure!(
-            advice.contains("start the others, and name one with --endpoints"),
+            advice.contains("start the others, and point --endpoints at one"),
             "{advice}"
         );
         Ok(())

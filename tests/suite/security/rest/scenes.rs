@@ -174,7 +174,7 @@ fn a_separator_lists_one_level(curl: &Curl) -> Result<()> {
         json!(["t/b::"])
     );
     let refusal = curl.get(400, "/t/?separator=/")?.json()?;
-    assert_eq!(refusal["error"], "separator is for a list: add &prefix");
+    assert_eq!(refusal["error"], "separator requires a prefix: add &prefix");
     let past = format!("/t/g?prefix&separator=/&revision={revision}");
     assert_eq!(list(curl, &past, "key")?, json!(["t/gone/"]));
     Ok(())

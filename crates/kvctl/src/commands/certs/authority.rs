@@ -82,7 +82,7 @@ impl Authority {
 
     pub(super) fn open(dir: &Path) -> Result<Authority, Failure> {
         let dir = std::path::absolute(dir).map_err(failed(dir))?;
-        let hint = "Name the directory with the CA's certificate and key with --dir.\n";
+        let hint = "Set --dir to the directory that contains the CA's certificate and key.\n";
         let file = path(&dir, CA, "crt");
         read_certificate(&file, 0).map_err(|failure| failure.with_details(hint))?;
         let key = read_key(&path(&dir, CA, "key")).map_err(|failure| failure.with_details(hint))?;

@@ -254,7 +254,7 @@ pub(crate) fn id_among(members: &[Member], word: &str) -> Result<u64, Failure> {
             Err(Failure::bad_args(message).with_details(details))
         }
         _ => Err(Failure::bad_args(format!(
-            "several members are named {word}: give an ID of `kvctl member list`"
+            "several members are named {word}: use an ID from `kvctl member list`"
         ))),
     }
 }

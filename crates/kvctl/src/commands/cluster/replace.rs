@@ -112,7 +112,8 @@ fn other_endpoints(
     let is_pair = all == 2 && contacts.iter().all(Contact::is_running);
     if running <= all / 2 && !is_pair {
         return refuse(format!(
-            "without {}, {running} of {all} voting members run, which is no quorum: see `kvctl doctor`",
+            "without {}, {running} of {all} voting members are running, which is not a quorum: \
+             see `kvctl doctor`",
             old.name
         ));
     }

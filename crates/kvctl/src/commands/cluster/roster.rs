@@ -198,7 +198,8 @@ impl Contact {
                 "{name} does not answer the other members either ({reason}): see `kvctl doctor`.\n"
             )),
             Presence::Connected => Some(format!(
-                "{name} runs, but is not reachable from here: forward its port, and name that with --endpoints.\n"
+                "{name} is running, but is not reachable from here: forward its port, and point \
+                 --endpoints at it.\n"
             )),
             Presence::Answers(_) | Presence::Unknown(_) | Presence::Unstarted => None,
         }

@@ -150,7 +150,7 @@ impl Job<'_> {
                     _ => format!("{number} of {} parts are copied", parts.len()),
                 };
                 let message = format!(
-                    "{} is there already, or a key was changed meanwhile: {done}",
+                    "{} already exists, or a key was changed meanwhile: {done}",
                     excerpt(self.into)
                 );
                 let hint = "--overwrite replaces keys.\n";
@@ -160,7 +160,7 @@ impl Job<'_> {
         for part in parts.iter().filter(|_| self.is_move && !is_whole) {
             if !client.txn(Job::delete(part)).await?.succeeded {
                 let message =
-                    "a key was changed meanwhile: all are copied, and some old ones are left";
+                    "a key was changed meanwhile: all were copied, but some source keys remain";
                 return Err(Failure::error(message));
             }
         }

@@ -13,7 +13,9 @@ use crate::print::Streams;
 
 pub(crate) async fn find(globals: &Globals, args: &FindArgs, to: &mut Streams<'_>) -> Outcome {
     let [text, below @ ..] = &args.words[..] else {
-        return Err(Failure::bad_args("find needs a text, and takes a prefix"));
+        return Err(Failure::bad_args(
+            "find takes a search string and an optional prefix",
+        ));
     };
     let json = wants_json(globals)?;
     let text = bytes(text).to_ascii_lowercase();

@@ -97,7 +97,8 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
         let question = format!("{keys} with another value, such as {examples}. Replace?");
         if !args.overwrite && !confirm(&globals.with_profile(&question), to)? {
             writeln!(to.err, "{new} written, {same} already there")?;
-            let message = format!("{keys} with another value were left: --overwrite replaces them");
+            let message =
+                format!("{keys} with a different value were skipped: --overwrite replaces them");
             return Err(Failure::error(message));
         }
     }

@@ -92,7 +92,7 @@ impl Drop for Members {
 pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> Outcome {
     if !(1..=MEMBERS_MAX).contains(&args.members) {
         return Err(Failure::bad_args(format!(
-            "--members is from 1 to {MEMBERS_MAX}"
+            "--members must be from 1 to {MEMBERS_MAX}"
         )));
     }
     let folder = tempfile::Builder::new()

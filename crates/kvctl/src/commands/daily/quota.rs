@@ -96,9 +96,9 @@ pub(crate) async fn visible(client: &Client) -> Result<Vec<QuotaUsage>, Error> {
 /// Explains the error of a member that has no quotas and rate limits.
 pub(crate) fn needs_newer(error: Error) -> Failure {
     match error.code() {
-        Some(Code::Unimplemented) => {
-            Failure::error("this server has no quotas and rate limits: it needs a newer kvd")
-        }
+        Some(Code::Unimplemented) => Failure::error(
+            "this server does not support quotas or rate limits: it needs a newer kvd",
+        ),
         _ => error.into(),
     }
 }

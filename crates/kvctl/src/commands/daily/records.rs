@@ -51,7 +51,7 @@ enum Ambiguity {
 }
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "a text or {\"base64\": …} is wanted")]
+#[serde(untagged, expecting = "expected a string or {\"base64\": …}")]
 enum Text {
     Plain(String),
     Coded { base64: String },

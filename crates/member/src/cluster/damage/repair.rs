@@ -282,7 +282,8 @@ impl<'a> Repair<'a> {
                 let ways =
                     remedies::ways_out(&self.fetcher.config, false, self.has_whole_log, false);
                 format!(
-                    "start a healthy member, and this one goes on by itself. If there is none, stop this one. {ways}"
+                    "start a healthy member, and the repair resumes automatically. If there is none, stop \
+                     this member. {ways}"
                 )
             };
             tracing::error!(damage = %self.marker.damage, failures, "the store is not repaired, and nothing was removed: {remedy}");

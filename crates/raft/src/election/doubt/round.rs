@@ -119,9 +119,9 @@ impl Round {
     pub(super) fn obstacle(&self, doubt: Doubt) -> String {
         let silent = Vec::from_iter(self.silent().iter().map(|id| format!("{id:x}"))).join(", ");
         if !silent.is_empty() && doubt.has_lost_vote() {
-            format!("it waits for an answer of {silent}")
+            format!("it is waiting for a response from {silent}")
         } else if !silent.is_empty() {
-            format!("it waits for a leader, or for an answer of {silent}")
+            format!("it is waiting for a leader, or for a response from {silent}")
         } else if !self.knows_voters() {
             "it has lost the list of voters, and waits for a leader of this version; if the cluster has \
              a leader, upgrade that or replace this member".into()

@@ -113,7 +113,7 @@ fn refused(autopilot: &Autopilot, request: &JoinRequest) -> Option<JoinReply> {
     }
     if !member.raft.is_leader() {
         return Some(JoinReply::Wait {
-            reason: "this member does not lead any more".to_owned(),
+            reason: "this member is no longer the leader".to_owned(),
         });
     }
     None

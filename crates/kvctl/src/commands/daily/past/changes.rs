@@ -245,7 +245,7 @@ impl Differences {
 async fn value_at(client: &Client, key: &Bytes, at: i64) -> Result<KeyValue, Failure> {
     let response = client.get(key, GetOptions::new().revision(at)).await?;
     let kv = response.kvs.into_iter().next();
-    kv.ok_or_else(|| Failure::error(format!("{} is not there at revision {at}", excerpt(key))))
+    kv.ok_or_else(|| Failure::error(format!("{} does not exist at revision {at}", excerpt(key))))
 }
 
 pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_>) -> Outcome {

@@ -189,7 +189,7 @@ impl Backup {
         }
         Err(Failure::error(format!(
             "the backup ends with revision {} of {}, and may lack the changes up to {}: give that revision \
-             or time, or an earlier one. `kvctl backup status` tells if uploads fail",
+             or time, or an earlier one. `kvctl backup status` shows whether uploads are failing",
             end.last,
             kvd_backup::time(end.until),
             kvd_backup::time(seconds)

@@ -121,9 +121,7 @@ async fn confirm_and_write(
     let keys = counted(changes.len() as u64, "key");
     let question = globals.with_profile(&format!("Revert {keys}?"));
     if !changes.is_empty() && !is_confirmed && !confirm(&question, to)? {
-        return Err(Failure::error(
-            "nothing was written; --yes answers the question",
-        ));
+        return Err(Failure::error("nothing was written; add --yes to confirm"));
     }
     progress::during("writing the keys", write(client, &changes)).await?;
     Ok(writeln!(to.out, "reverted {keys}")?)

@@ -123,11 +123,11 @@ impl Point {
             return args::revision(text).map(Point::Revision);
         }
         if text.starts_with('-') {
-            return Err("a duration is that long ago, and has no minus sign".to_owned());
+            return Err("a duration counts back from now: omit the minus sign".to_owned());
         }
         let time = kvd_backup::read_time(text, now.into())
             .and_then(|seconds| DateTime::from_timestamp(seconds, 0))
-            .ok_or_else(|| format!("this is no revision and no time: write {TIME_FORMS}"))?;
+            .ok_or_else(|| format!("this is neither a revision nor a time: use {TIME_FORMS}"))?;
         if time > now {
             Err("this time is in the future".to_owned())
         } else {
