@@ -137,7 +137,7 @@ damage:
 # A million keys under mixed load with restarts: make soak MINUTES=60.
 soak: programs
 	KVD_BIN=$(CURDIR)/target/dist/kvd KVD_SOAK_KEYS=1000000 KVD_SOAK_SECONDS=$$(($(or $(MINUTES),60) * 60)) \
-		$(CARGO) test -p kvd-tests --test soak -- --nocapture
+		$(CARGO) test -p kvd-tests --test robustness -- --nocapture soak::
 
 # Clients whose history is checked while members are killed and paused: make robustness MINUTES=60. With
 # PAUSES=1 members are only paused.
@@ -145,7 +145,7 @@ robustness: programs
 	KVD_BIN=$(CURDIR)/target/dist/kvd KVCTL_BIN=$(CURDIR)/target/dist/kvctl \
 		KVD_ROBUSTNESS_SECONDS=$$(($(or $(MINUTES),60) * 60)) KVD_SEED=$(RUN_SEED) \
 		$(if $(PAUSES),KVD_ROBUSTNESS_PAUSES=$(PAUSES)) \
-		$(CARGO) test -p kvd-tests --test robustness -- --nocapture
+		$(CARGO) test -p kvd-tests --test robustness -- --nocapture linearizability::
 
 # Counts false elections in a bad network, beside the release in the folder KVD_RELEASED:
 # make elections MINUTES=60.

@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod bounds;
+mod bulk;
 mod client;
 mod hogs;
 mod http;

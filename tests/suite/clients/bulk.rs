@@ -1,5 +1,4 @@
 //! Long lists, and clients that send thousands of requests at once.
-#![allow(missing_docs)]
 
 use std::collections::BTreeSet;
 use std::time::Duration;

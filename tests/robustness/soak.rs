@@ -1,6 +1,5 @@
 //! Everything at once for a long time: puts, lists, watches, compaction and restarts over many keys.
 //! `make soak` runs an hour with a million keys and a release build.
-#![allow(missing_docs)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
