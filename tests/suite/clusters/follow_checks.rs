@@ -283,7 +283,7 @@ async fn a_source_cluster_with_another_history_is_noticed_when_it_is_ahead() -> 
     let new = client(&cluster)?;
     wait::until("the divergence", SOON, || async {
         let read = new.value("lost").await;
-        ensure!(read.is_err_and(|error| error.to_string().contains("another revision 2")));
+        ensure!(read.is_err_and(|error| error.to_string().contains("the copy at revision 2")));
         Ok(())
     })
     .await
