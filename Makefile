@@ -59,7 +59,7 @@ verify: tidy lint
 tidy:
 	.ci/tidy
 	.ci/client-api
-	benches/chart.py | diff docs/nodes.svg -
+	benches/plot.py | diff docs/nodes.svg -
 	@if command -v typos >/dev/null; then typos; else echo "typos is missing: pip install typos"; fi
 
 # The licences of dependencies, and shell, Python and JavaScript files. Requires micromamba.
@@ -90,7 +90,7 @@ fix:
 	$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	KVD_BLESS=1 $(CARGO) test -q -p kvd-setup --test golden
-	benches/chart.py >docs/nodes.svg
+	benches/plot.py >docs/nodes.svg
 	@if command -v typos >/dev/null; then typos --write-changes; fi
 
 # Clients that others wrote, and the quick starts of the manual.
