@@ -35,23 +35,29 @@ def text(x: int, y: int, content: str, anchor: str = "start") -> str:
     return f'<text x="{x}" y="{y}" text-anchor="{anchor}">{content}</text>'
 
 
+def bar(y: int, colour: str, runs: list[float]) -> str:
+    if not runs:
+        return text(LEFT + 6, y + 14, "not run")
+    median = statistics.median(runs)
+    end = position(median)
+    remark = " (one run)" if len(runs) == 1 else ""
+    label = text(end - 6, y + 14, f"{median:,.0f} ms{remark}", "end")
+    return f'<rect x="{LEFT}" y="{y}" width="{end - LEFT}" height="{BAR - 2}" fill="{colour}"/><g fill="#fff">{label}</g>'
+
+
 def main() -> None:
     bars = []
     y = TOP
     for nodes, servers in sorted(read_latencies().items()):
         bars.append(text(LEFT - 50, y + 14, f"{nodes:,} nodes", "end"))
-        for server, runs in servers.items():
-            median = statistics.median(runs)
-            end = position(median)
-            bars.append(text(LEFT - 8, y + 14, server, "end"))
-            bars.append(f'<rect x="{LEFT}" y="{y}" width="{end - LEFT}" height="{BAR - 2}" fill="{COLOURS[server]}"/>')
-            bars.append(f'<g fill="#fff">{text(end - 6, y + 14, f"{median:,.0f} ms", "end")}</g>')
+        for server, colour in COLOURS.items():
+            bars += [text(LEFT - 8, y + 14, server, "end"), bar(y, colour, servers[server])]
             y += BAR
         y += GAP
     print(f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{y + 30}" font-family="sans-serif" font-size="13">')
     print('<rect width="100%" height="100%" fill="#fff"/>')
     print(f'<g font-size="16" font-weight="bold">{text(16, 26, "p99 latency under Kubernetes load (lower is better)")}</g>')
-    print(text(16, 46, "Three members and their clients on two cores and one virtual SSD; logarithmic scale"))
+    print(text(16, 46, "The larger of write and event p99. Three members and their clients on two cores; log scale."))
     for tick in (1, 10, 100, 1_000, 10_000):
         colour = "#555" if tick == LIMIT_MS else "#ddd"
         print(f'<path d="M{position(tick)} {TOP - 8}V{y}" stroke="{colour}"/>')

@@ -120,7 +120,7 @@ struct Arguments {
     /// Pins the servers to core 0 and the generator to core 1.
     #[arg(long)]
     pin: bool,
-    /// Folder for the data directories; must be on a real disk.
+    /// Folder for the data directories; on a RAM disk, syncs cost nothing.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Extra arguments for kvd, separated by spaces.
