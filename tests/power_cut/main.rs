@@ -28,6 +28,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use kvd_base::seed::env_number;
 
 use check::{Cut, check};
 use disk::Lies;
@@ -47,16 +48,6 @@ const TIME: Duration = Duration::from_secs(10);
 const LARGE_PART: u64 = 10;
 
 const HONEST: Lies = |_| false;
-
-fn variable(name: &str) -> Result<Option<u64>> {
-    match std::env::var(name) {
-        Ok(text) => Ok(Some(
-            text.parse()
-                .with_context(|| format!("{name} is not a number"))?,
-        )),
-        Err(_) => Ok(None),
-    }
-}
 
 /// A run and its files.
 struct Recorded {
@@ -141,7 +132,7 @@ impl Recorded {
 
 /// Repeats one cut on a trace that a failure has kept.
 async fn replay(engine: &str, folder: &Path) -> Result<()> {
-    let seed = variable("KVD_SEED")?.context("KVD_SEED names the cut")?;
+    let seed = env_number("KVD_SEED").context("KVD_SEED names the cut")?;
     let (trace, history) = drive::load(folder)?;
     let (cut, random) = Cut::draw(seed, &trace);
     println!("{cut:?} of {} events", trace.events.len());
@@ -168,7 +159,7 @@ async fn cut_the_power(engine: &str) -> Result<()> {
     }
     let begin = Instant::now();
     let seed = kvd_base::seed::seed();
-    let Some(seeds) = variable("KVD_POWER_CUT_SEEDS")? else {
+    let Some(seeds) = env_number("KVD_POWER_CUT_SEEDS") else {
         let recorded = Recorded::make(engine, Volume::Small, seed).await?;
         return recorded
             .cut(|cuts| cuts >= LEAST_CUTS && begin.elapsed() >= TIME)

@@ -8,17 +8,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvd_base::seed::seed;
+use kvd_base::seed::{env_number, seed};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::history::{Input, Operation, Output};
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
-
-fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok()?.parse().ok()
-}
 
 async fn run(size: usize, length: Duration, arguments: &[&str]) -> Result<Histories> {
     let seed = seed();
@@ -93,7 +89,7 @@ async fn fault(cluster: &mut Cluster, random: &mut StdRng) -> Result<()> {
         0 => cluster.leader().await?,
         _ => random.random_range(0..size),
     };
-    let kinds = match number("KVD_ROBUSTNESS_PAUSES") {
+    let kinds = match env_number("KVD_ROBUSTNESS_PAUSES") {
         Some(1) => PAUSES,
         _ => 0..10,
     };
@@ -125,7 +121,7 @@ async fn pause(random: &mut StdRng) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_members_stay_linearizable_while_they_are_killed_and_paused() -> Result<()> {
-    let length = Duration::from_secs(number("KVD_ROBUSTNESS_SECONDS").unwrap_or(30));
+    let length = Duration::from_secs(env_number("KVD_ROBUSTNESS_SECONDS").unwrap_or(30));
     let mut histories = run(3, length, &["--snapshot-count", "500"]).await?;
     planted_violations_are_found(&mut histories);
     Ok(())

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
+use kvd_base::seed::env_number;
 use kvd_client::{Client, Error, GetOptions, PutOptions, WatchOptions};
 use kvd_tests::cluster::Cluster;
 use parking_lot::Mutex;
@@ -22,13 +23,6 @@ const PAGE: i64 = 1_000;
 const PARTS: usize = 12;
 /// Runs of this length must end with the memory and the latency of their middle.
 const LONG: Duration = Duration::from_secs(600);
-
-fn number(name: &str, default: u64) -> Result<u64> {
-    match std::env::var(name) {
-        Ok(text) => Ok(text.parse()?),
-        Err(_) => Ok(default),
-    }
-}
 
 fn key(number: u64) -> String {
     format!("soak/{:02}/{number:07}", number % 16)
@@ -148,8 +142,8 @@ struct Part {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn everything_at_once_stays_flat() -> Result<()> {
-    let keys = number("KVD_SOAK_KEYS", 20_000)?;
-    let time = Duration::from_secs(number("KVD_SOAK_SECONDS", 12)?);
+    let keys = env_number("KVD_SOAK_KEYS").unwrap_or(20_000);
+    let time = Duration::from_secs(env_number("KVD_SOAK_SECONDS").unwrap_or(12));
     let mut cluster = Cluster::start(3, &["--quota-backend-bytes=8589934592"]).await?;
     let urls: Vec<String> = cluster.members.iter().map(|m| m.client_url()).collect();
     let load = Arc::new(Load {

@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvd_base::seed::env_number;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -17,20 +18,11 @@ const CLOCK: &str = include_str!("clock.c");
 /// Longest real time for a run. It takes seconds on an idle machine, so a longer one hangs.
 const DEADLINE: Duration = Duration::from_secs(600);
 
-fn variable(name: &str) -> Result<Option<u64>> {
-    let value = std::env::var(name).ok();
-    let number = value.map(|text| {
-        text.parse()
-            .with_context(|| format!("{name} is not a number"))
-    });
-    number.transpose()
-}
-
 /// Plays the seed of this process, and ends the process.
 ///
 /// Errors: there is no seed.
 pub fn play(run: impl AsyncFnOnce(StdRng) -> Result<String>) -> Result<()> {
-    let seed = variable("KVD_SEED")?.context("KVD_SEED names the run")?;
+    let seed = env_number("KVD_SEED").context("KVD_SEED names the run")?;
     paths::listen();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -48,7 +40,7 @@ pub fn play(run: impl AsyncFnOnce(StdRng) -> Result<String>) -> Result<()> {
 ///
 /// Errors: a seed has failed.
 pub fn all(test: &str, usual_count: u64) -> Result<()> {
-    let seeds: Vec<u64> = match (variable("KVD_SEED")?, variable("KVD_SIM_SEEDS")?) {
+    let seeds: Vec<u64> = match (env_number("KVD_SEED"), env_number("KVD_SIM_SEEDS")) {
         (Some(seed), None) => vec![seed],
         (first, Some(count)) => (0..count).map(|each| first.unwrap_or(1) + each).collect(),
         (None, None) => (1..=usual_count).collect(),
@@ -61,7 +53,7 @@ pub fn all(test: &str, usual_count: u64) -> Result<()> {
 ///
 /// Errors: a seed has failed, or the `fixed` seeds have missed a kind of event.
 pub fn fixed_or_fresh(test: &str, fixed: &[u64]) -> Result<()> {
-    let seeds = match (variable("KVD_SEED")?, variable("KVD_SIM_FRESH")?) {
+    let seeds = match (env_number("KVD_SEED"), env_number("KVD_SIM_FRESH")) {
         (Some(seed), None) => vec![seed],
         (first, Some(count)) => {
             let first = first.unwrap_or_else(|| rand::random::<u32>().into());

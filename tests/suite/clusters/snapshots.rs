@@ -9,6 +9,7 @@ use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::{
     CompactionRequest, MemberAddRequest, MemberPromoteRequest, PutRequest, RangeRequest,
 };
+use kvd_base::seed::env_number;
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::member::Member;
 use kvd_tests::relay::Network;
@@ -334,11 +335,8 @@ async fn load(member: &Member, keys: u64, value_bytes: usize) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes and gigabytes: run it with --ignored"]
 async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
-    let number = |name: &str, default: u64| -> Result<u64> {
-        Ok(std::env::var(name).map_or(Ok(default), |text| text.parse())?)
-    };
-    let keys = number("KVD_KEYS", 1_000_000)?;
-    let value_bytes = number("KVD_VALUE_BYTES", 256)?;
+    let keys = env_number("KVD_KEYS").unwrap_or(1_000_000);
+    let value_bytes = env_number("KVD_VALUE_BYTES").unwrap_or(256);
     // The log is cut after the loaded data, but is long enough for the writes during the transfer.
     let arguments = [
         "--snapshot-count=1000",

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
+use kvd_base::seed::env_number;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::relay::Network;
 use kvd_tests::workload::{self, Histories, Options, Workload};
@@ -141,12 +142,6 @@ async fn leader_and_term(cluster: &Cluster) -> Result<(usize, u64)> {
     .await
 }
 
-fn number(variable: &str) -> Result<Option<u64>> {
-    let number = std::env::var(variable).ok().map(|text| text.parse());
-    let context = || format!("{variable} is not a number");
-    number.transpose().with_context(context)
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes an hour: make elections"]
 async fn a_bad_network_causes_no_more_elections_than_in_the_release() -> Result<()> {
@@ -156,7 +151,7 @@ async fn a_bad_network_causes_no_more_elections_than_in_the_release() -> Result<
     let released = programs::released()?.join("kvd");
     let mut current = Contender::start(None, seed).await?;
     let mut release = Contender::start(Some(&released), seed).await?;
-    let length = Duration::from_secs(number("KVD_ELECTIONS_SECONDS")?.unwrap_or(3_600));
+    let length = Duration::from_secs(env_number("KVD_ELECTIONS_SECONDS").unwrap_or(3_600));
     let begun = Instant::now();
     let mut faults = 0;
     while begun.elapsed() < length {

@@ -22,6 +22,7 @@ use kvd_backup::{
     Audit, Auditor, Catalog, Choice, Entry, Head, History, Keyring, Kind, Pages, Plan, Replay,
     Repository, Restored, Retention, Segment, SegmentWriter, Target,
 };
+use kvd_base::seed::env_number;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
@@ -575,15 +576,10 @@ fn every_moment_that_an_audit_calls_restorable_equals_the_model() {
         .worker_threads(1)
         .build()
         .unwrap();
-    let number = |name: &str| {
-        std::env::var(name)
-            .ok()
-            .map(|text| text.parse::<u64>().unwrap())
-    };
-    match number("KVD_SEED") {
+    match env_number("KVD_SEED") {
         Some(seed) => run(&runtime, seed),
         // With seed 69, a write overtakes the upload of a wrong time.
-        None => (0..number("KVD_SEEDS").unwrap_or(11))
+        None => (0..env_number("KVD_SEEDS").unwrap_or(11))
             .chain([69])
             .for_each(|seed| run(&runtime, seed)),
     }

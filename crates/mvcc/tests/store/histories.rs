@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvd_api::pb::mvccpb::KeyValue;
+use kvd_base::seed::env_number;
 use kvd_mvcc::{
     EngineKind, Error, HashKv, Options, Position, RangeOptions, Store, Table, WriteTxn, Writer,
 };
@@ -502,16 +503,10 @@ impl Drop for Named {
     }
 }
 
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name)
-        .ok()
-        .map(|value| value.parse().expect("a number"))
-}
-
 #[test]
 fn random_histories_read_as_the_model_does() -> Outcome {
     let first = kvd_base::seed::seed();
-    let histories = number("KVD_HISTORIES").unwrap_or(HISTORIES);
+    let histories = env_number("KVD_HISTORIES").unwrap_or(HISTORIES);
     println!("seeds {first} to {}", first + histories - 1);
     for seed in first..first + histories {
         let _named = Named(seed);

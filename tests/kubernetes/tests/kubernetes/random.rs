@@ -1,6 +1,7 @@
 //! Random steps with a seed.
 
 use anyhow::Result;
+use kvd_base::seed::env_number;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -12,8 +13,7 @@ const STEPS: u64 = 2;
 
 /// Makes `KVD_KUBERNETES_STEPS` steps with three members. `KVD_SEED` repeats them.
 pub fn steps(release: &mut Release) -> Result<()> {
-    let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
-    let steps = number("KVD_KUBERNETES_STEPS").unwrap_or(STEPS);
+    let steps = env_number("KVD_KUBERNETES_STEPS").unwrap_or(STEPS);
     let seed = kvd_base::seed::seed();
     println!("random steps: make kubernetes STEPS={steps} SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvd_base::seed::env_number;
 use kvd_client::{
     Client, GetOptions, LockGuard, Mutex, Op, PutOptions, Session, SortOrder, SortTarget, Txn,
     WatchOptions,
@@ -34,10 +35,6 @@ const HOLDS_MIN: usize = 10;
 /// Time to live of the leases. It is shorter than the longest pause of a process.
 const TTL: i64 = 2;
 
-fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok()?.parse().ok()
-}
-
 fn owner(endpoint: &str, seed: u64, folder: &std::path::Path) -> Result<Process> {
     let mut command = Command::new(std::env::current_exe()?);
     command
@@ -57,7 +54,7 @@ fn owner(endpoint: &str, seed: u64, folder: &std::path::Path) -> Result<Process>
 async fn owners_that_give_up_stand_still_and_die_never_write_at_once() -> Result<()> {
     let seed = kvd_base::seed::seed();
     println!("seed {seed}: replay with KVD_SEED={seed} make suite SUITE=clients TEST=chaos");
-    let length = Duration::from_secs(number("KVD_LOCK_SECONDS").unwrap_or(8));
+    let length = Duration::from_secs(env_number("KVD_LOCK_SECONDS").unwrap_or(8));
     let mut random = StdRng::seed_from_u64(seed);
     let (cluster, client) = start().await?;
     let endpoint = cluster.members[0].client_url();
@@ -152,7 +149,7 @@ async fn write(client: &Client, guard: &LockGuard, by: &str) -> kvd_client::Resu
 #[ignore = "a process of the test above, which kills it"]
 async fn an_owner() -> Result<()> {
     let endpoint = std::env::var(ENDPOINT).context("started by hand")?;
-    let mut random = StdRng::seed_from_u64(number("KVD_SEED").context("a seed")?);
+    let mut random = StdRng::seed_from_u64(env_number("KVD_SEED").context("a seed")?);
     let client = Client::builder([endpoint]).build()?;
     loop {
         // Any error ends the session, as it would in a service.

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::MemberRemoveRequest;
+use kvd_base::seed::env_number;
 use kvd_tests::member::{binary, copy_dir};
 use kvd_tests::{http, wait};
 use rand::rngs::StdRng;
@@ -39,8 +40,7 @@ fn copy(from: &std::path::Path, to: &std::path::Path) -> Result<()> {
 /// and are sometimes killed.
 #[tokio::test]
 async fn a_raced_bootstrap_always_makes_one_cluster() -> Result<()> {
-    let number = |variable: &str| -> Option<u64> { std::env::var(variable).ok()?.parse().ok() };
-    let runs: u64 = number("KVD_BOOTSTRAP_RUNS").unwrap_or(5);
+    let runs: u64 = env_number("KVD_BOOTSTRAP_RUNS").unwrap_or(5);
     let seed = kvd_base::seed::seed();
     println!("seed {seed}: replay with KVD_SEED={seed} KVD_BOOTSTRAP_RUNS={runs}");
     let mut random = StdRng::seed_from_u64(seed);

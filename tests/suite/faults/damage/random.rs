@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
+use kvd_base::seed::env_number;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::{damage, wait};
@@ -16,11 +17,6 @@ use rand::{Rng, SeedableRng};
 use super::{SOON, decode, filled, read_all};
 
 const SCRUBBED: &str = "the scrub found no damage";
-
-/// Returns the number in an environment variable, or `usual`.
-pub(super) fn number(variable: &str, usual: u64) -> Result<u64> {
-    std::env::var(variable).map_or(Ok(usual), |text| text.parse().context(variable.to_owned()))
-}
 
 /// Writes the seed of a round, as the last write before the damage.
 async fn write_seed(member: &Member, seed: u64) -> Result<()> {
@@ -95,9 +91,9 @@ async fn round(cluster: &mut Cluster, seed: u64) -> Result<&'static str> {
 async fn damage_at_random(engine: &str) -> Result<()> {
     let engine_flag = format!("--storage-engine={engine}");
     let mut cluster = filled(3, &[&engine_flag, "--scrub-interval=1s"]).await?;
-    let first = number("KVD_SEED", 1)?;
+    let first = env_number("KVD_SEED").unwrap_or(1);
     let mut outcomes = BTreeMap::<&str, u32>::new();
-    for seed in first..first + number("KVD_DAMAGES", 3)? {
+    for seed in first..first + env_number("KVD_DAMAGES").unwrap_or(3) {
         *outcomes
             .entry(round(&mut cluster, seed).await?)
             .or_default() += 1;

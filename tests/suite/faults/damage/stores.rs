@@ -5,13 +5,13 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use kvd_base::seed::env_number;
 use kvd_mvcc::{EngineKind, Error, LogicalDigest, Options, Position, RangeOptions, Store, Table};
 use kvd_tests::damage;
 use kvd_tests::member::copy_dir;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::random::number;
 use super::{KEYS, key, value};
 
 const LAST_INDEX: u64 = 40;
@@ -101,11 +101,11 @@ fn damage_at_random(engine: EngineKind) -> Result<()> {
     ensure!(digest.is_some() && store.logical_digest(LAST_INDEX)? == digest);
     let expected = read(&store).into_iter().collect::<Result<Vec<_>, _>>()?;
     store.close();
-    let first = number("KVD_SEED", 1)?;
+    let first = env_number("KVD_SEED").unwrap_or(1);
     let mut noticed = 0;
     // sled runs the system's `sync` at each open.
     let usual = if engine == EngineKind::Sled { 4 } else { 40 };
-    for seed in first..first + number("KVD_STORE_DAMAGES", usual)? {
+    for seed in first..first + env_number("KVD_STORE_DAMAGES").unwrap_or(usual) {
         let copy = tempfile::tempdir_in(folder.path())?;
         let dir = copy.path().join("store");
         let inspected = copy.path().join("inspected");
