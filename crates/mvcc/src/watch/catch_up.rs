@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::group::Group;
 use super::hub::{Batch, SyncedWatchers};
-use super::outbox::{Delivery, QueuedDelivery};
+use super::outbox::{Delivery, QueuedDelivery, WhenFull};
 use super::watcher::{SyncState, Watcher};
 use crate::error::{Error, Result, catch_panic};
 use crate::lanes::Heaps;
@@ -271,5 +271,5 @@ fn cancel(
     };
     parts.hub.remove(watcher);
     let item = QueuedDelivery { serial, delivery };
-    watcher.outbox.push_and_wake(item, 0, true);
+    watcher.outbox.push_and_wake(item, 0, WhenFull::Accept);
 }

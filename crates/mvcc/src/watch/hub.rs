@@ -11,7 +11,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::event::{Event, record_key};
 use super::group::Group;
-use super::outbox::{Delivery, Outbox, Pushed, QueuedDelivery, Room};
+use super::outbox::{Delivery, Outbox, Pushed, QueuedDelivery, Room, WhenFull};
 use super::watcher::{SyncState, Watcher};
 use crate::lanes::Heaps;
 use crate::revision::RevKey;
@@ -203,7 +203,7 @@ impl Hub {
         let serial = watcher.serial;
         match watcher
             .outbox
-            .push(QueuedDelivery { serial, delivery }, bytes, false)
+            .push(QueuedDelivery { serial, delivery }, bytes, WhenFull::Refuse)
         {
             Pushed::Refused => false,
             Pushed::Queued(waiter) => {
@@ -326,7 +326,7 @@ impl Hub {
                 revision: state.revision,
             };
             let serial = watcher.map_or(of_all.newest, |watcher| watcher.serial);
-            outbox.push_and_wake(QueuedDelivery { serial, delivery }, 0, false);
+            outbox.push_and_wake(QueuedDelivery { serial, delivery }, 0, WhenFull::Refuse);
         }
     }
 

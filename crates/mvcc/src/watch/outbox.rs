@@ -140,6 +140,14 @@ pub(crate) struct Outbox {
     pub(crate) behind: AtomicUsize,
 }
 
+/// What a full outbox does with a delivery.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WhenFull {
+    Refuse,
+    /// For a small delivery that must not be lost.
+    Accept,
+}
+
 impl Outbox {
     /// Makes an empty queue that takes its part of `room`.
     pub(crate) fn new(room: Arc<Room>) -> Outbox {
@@ -148,11 +156,10 @@ impl Outbox {
         outbox
     }
 
-    /// Adds a delivery of `bytes` bytes if there is room. `force` adds a small delivery that must
-    /// not be lost, even without room.
-    pub(crate) fn push(&self, item: QueuedDelivery, bytes: usize, force: bool) -> Pushed {
+    /// Adds a delivery of `bytes` bytes.
+    pub(crate) fn push(&self, item: QueuedDelivery, bytes: usize, when_full: WhenFull) -> Pushed {
         let mut queue = self.queue.lock();
-        if queue.closed || (queue.is_full() && !force) {
+        if queue.closed || (queue.is_full() && when_full == WhenFull::Refuse) {
             return Pushed::Refused;
         }
         queue.bytes += bytes;
@@ -161,8 +168,8 @@ impl Outbox {
     }
 
     /// The same as [`Self::push`], but also wakes the client.
-    pub(crate) fn push_and_wake(&self, item: QueuedDelivery, bytes: usize, force: bool) {
-        if let Pushed::Queued(Some(waiter)) = self.push(item, bytes, force) {
+    pub(crate) fn push_and_wake(&self, item: QueuedDelivery, bytes: usize, when_full: WhenFull) {
+        if let Pushed::Queued(Some(waiter)) = self.push(item, bytes, when_full) {
             waiter.waker.wake();
         }
     }
