@@ -384,7 +384,7 @@ impl Uploader {
         let bytes = self.run_upload(move || full.upload(&sink, file)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
         tracing::info!(revision = segment.revision, bytes, "uploaded a full backup");
-        let noted = self.change(|state| {
+        self.change(|state| {
             let ranges = self.backup.status.ranges(state);
             let now = unix_seconds();
             (state.history == history).then(|| BackupState {
@@ -397,8 +397,9 @@ impl Uploader {
                 oldest: ranges.last().map_or(segment.seconds, |range| range.from),
                 ..state.clone()
             })
-        });
-        noted.await.map(drop)
+        })
+        .await?;
+        Ok(())
     }
 
     /// Changes the state on all members. Returns false if `next` returns `None`, because the change does not

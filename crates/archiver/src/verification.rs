@@ -125,14 +125,16 @@ pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
 
 /// Tells all members that this one's disk or memory has stopped a verification. A full backup would not help.
 async fn note_own_failure(uploader: &Uploader, error: &Error) -> Result<()> {
-    let noted = uploader.change(|current| {
-        Some(BackupState {
-            proved: unix_seconds(),
-            proof_failure: format!("member {}: {error}", uploader.member.config.name),
-            ..current.clone()
+    uploader
+        .change(|current| {
+            Some(BackupState {
+                proved: unix_seconds(),
+                proof_failure: format!("member {}: {error}", uploader.member.config.name),
+                ..current.clone()
+            })
         })
-    });
-    noted.await.map(drop)
+        .await?;
+    Ok(())
 }
 
 /// Stops a verification while the process stays above its memory limit. Blocks.

@@ -133,8 +133,10 @@ pub(super) async fn declare(member: &MemberContext, term: Term, renewals: Renewa
         renewals: renewals.into(),
         ..LeaseCheckpoint::default()
     };
-    let declared = member.propose(command::Request::LeaseCheckpoint(checkpoint));
-    declared.await.map(drop)
+    member
+        .propose(command::Request::LeaseCheckpoint(checkpoint))
+        .await?;
+    Ok(())
 }
 
 type ReplyResult<T> = std::result::Result<Response<T>, Status>;
