@@ -6,9 +6,10 @@ SEED ?=
 TEST_ARGS ?=
 # Long runs take a fresh seed, unless SEED replays one.
 RUN_SEED := $(or $(SEED),$(shell date +%s))
-RUNNER := --config 'target."cfg(all())".runner="$(CURDIR)/.ci/test-program"'
+RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/.ci/test-program"]'
+BUILD_DIR = $(shell realpath -m "$(or $(CARGO_TARGET_DIR),target)")
 
-.PHONY: build programs dist chart package test suite verify fix tidy lint advisories semver manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs parity fuzz nightly soak cluster clean-cluster
+.PHONY: build programs programs-pgo dist chart package test suite verify fix tidy lint advisories semver manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs parity fuzz nightly soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -18,16 +19,24 @@ ifdef TARGET
 export CARGO_TARGET_$(shell echo $(TARGET) | tr a-z- A-Z_)_LINKER ?= $(firstword $(subst -, ,$(TARGET)))-linux-gnu-gcc
 endif
 
-# The programs as they are published. Takes some minutes longer than `build`.
+# The programs, optimised across crates. Takes some minutes longer than `build`.
 programs:
 	$(CARGO) build --profile dist $(if $(TARGET),--target $(TARGET)) -p kvd -p kvctl -p kvutl
 
+# The programs as they are published, with profile-guided optimisation. Requires `rustup component add llvm-tools`.
+LLVM_PROFDATA ?= $(shell command -v "$$(rustc --print target-libdir)/../bin/llvm-profdata")
+programs-pgo:
+	CARGO="$(CARGO)" LLVM_PROFDATA="$(LLVM_PROFDATA)" deploy/linux/build-pgo
+
 # An archive, a .deb and, with rpmbuild, an .rpm in dist/; with helm, the Helm chart as well. With
 # TARGET=aarch64-unknown-linux-gnu for that machine; then with qemu-user, which runs the programs.
-dist: programs
+dist: USE_PGO = $(if $(TARGET),,$(LLVM_PROFDATA))
+dist:
+	$(if $(USE_PGO),,@echo "building without profile-guided optimisation: see docs/install.md")
+	$(MAKE) $(if $(USE_PGO),programs-pgo,programs)
 	@if command -v helm >/dev/null; then $(MAKE) chart; else echo "no chart: helm is missing"; fi
 	deploy/linux/package --out dist \
-		--programs "$(abspath $(or $(CARGO_TARGET_DIR),target))/$(if $(TARGET),$(TARGET)/)dist"
+		--programs "$(BUILD_DIR)/$(if $(TARGET),$(TARGET)/)dist"
 
 # The Helm chart in dist/. Requires helm.
 chart:
@@ -46,7 +55,7 @@ test:
 suite:
 	@test -n "$(SUITE)" || { echo "specify a suite from tests/README.md: make suite SUITE=clusters"; exit 1; }
 	$(CARGO) build --workspace --bin kvd --bin kvctl --bin kvutl --test $(SUITE)
-	$(CARGO) test --workspace $(RUNNER) --test $(SUITE) -- $(TEST) $(TEST_ARGS)
+	KVD_MUST_RUN=1 $(CARGO) test --workspace $(RUNNER) --test $(SUITE) -- $(TEST) $(TEST_ARGS)
 
 # What `.ci/run` checks first.
 verify: tidy lint
@@ -98,21 +107,21 @@ fix:
 foreign:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test foreign -- --ignored $(TEST_ARGS)
-	tests/foreign/quickstart "$(or $(CARGO_TARGET_DIR),target)/debug/kvd"
-	tests/foreign/guides "$(or $(CARGO_TARGET_DIR),target)/debug"
+	tests/foreign/quickstart "$(BUILD_DIR)/debug/kvd"
+	tests/foreign/guides "$(BUILD_DIR)/debug"
 
 # The OpenAPI document against a member, with generated clients and random requests: make openapi EXAMPLES=100 SEED=42.
 # Requires Go and `pip install jsonschema schemathesis openapi-python-client`.
 openapi:
 	$(CARGO) test --workspace --no-run
-	$(PYTHON) tests/foreign/openapi "$(or $(CARGO_TARGET_DIR),target)/debug/kvd" $(or $(EXAMPLES),100) $(or $(SEED),1)
+	$(PYTHON) tests/foreign/openapi "$(BUILD_DIR)/debug/kvd" $(or $(EXAMPLES),100) $(or $(SEED),1)
 
 # Against etcd: make compare ETCD=path-to-an-etcd-binary [COMPARE_ARGS="--seconds 3 …"]
 # One build, because two would compile the shared crates with different features.
 compare:
 	$(CARGO) build --release --workspace --exclude kvd-bench-micro --exclude kvd-kubernetes
-	$(or $(CARGO_TARGET_DIR),target)/release/kvd-bench-compare \
-		--kvd $(abspath $(or $(CARGO_TARGET_DIR),target))/release/kvd \
+	"$(BUILD_DIR)/release/kvd-bench-compare" \
+		--kvd "$(BUILD_DIR)/release/kvd" \
 		$(if $(ETCD),--etcd $(ETCD)) $(COMPARE_ARGS)
 
 # Whole members on simulated time, network and disk: make sim SEEDS=1000 runs so many fresh seeds, and
@@ -138,13 +147,13 @@ damage:
 
 # A million keys under mixed load with restarts: make soak MINUTES=60.
 soak: programs
-	KVD_BIN=$(CURDIR)/target/dist/kvd KVD_SOAK_KEYS=1000000 KVD_SOAK_SECONDS=$$(($(or $(MINUTES),60) * 60)) \
+	KVD_BIN="$(BUILD_DIR)/dist/kvd" KVD_SOAK_KEYS=1000000 KVD_SOAK_SECONDS=$$(($(or $(MINUTES),60) * 60)) \
 		$(CARGO) test -p kvd-tests --test robustness -- --nocapture soak::
 
 # Clients whose history is checked while members are killed and paused: make robustness MINUTES=60. With
 # PAUSES=1 members are only paused.
 robustness: programs
-	KVD_BIN=$(CURDIR)/target/dist/kvd KVCTL_BIN=$(CURDIR)/target/dist/kvctl \
+	KVD_BIN="$(BUILD_DIR)/dist/kvd" KVCTL_BIN="$(BUILD_DIR)/dist/kvctl" \
 		KVD_ROBUSTNESS_SECONDS=$$(($(or $(MINUTES),60) * 60)) KVD_SEED=$(RUN_SEED) \
 		$(if $(PAUSES),KVD_ROBUSTNESS_PAUSES=$(PAUSES)) \
 		$(CARGO) test -p kvd-tests --test robustness -- --nocapture linearizability::
@@ -152,7 +161,7 @@ robustness: programs
 # Counts false elections in a bad network, beside the release in the folder KVD_RELEASED:
 # make elections MINUTES=60.
 elections: programs
-	KVD_BIN=$(CURDIR)/target/dist/kvd KVD_RELEASED=$(or $(KVD_RELEASED),$$(.ci/released)) \
+	KVD_BIN="$(BUILD_DIR)/dist/kvd" KVD_RELEASED=$(or $(KVD_RELEASED),$$(.ci/released)) \
 		KVD_ELECTIONS_SECONDS=$$(($(or $(MINUTES),60) * 60)) KVD_SEED=$(RUN_SEED) \
 		$(CARGO) test -p kvd-tests --test slow_network -- --nocapture --ignored elections::
 
@@ -187,22 +196,23 @@ parity:
 		$(CARGO) test --workspace --test clients -- --nocapture --ignored --test-threads 1 parity::
 
 # Runs each fuzz target, or those in FUZZ_TARGETS. Requires cargo-fuzz and a nightly compiler.
+# kvd has no unsafe code, so the faster leak sanitizer suffices. It also lets libFuzzer detect huge allocations.
 FUZZ_TARGETS ?= $(basename $(notdir $(wildcard fuzz/fuzz_targets/*.rs)))
 fuzz:
 	mkdir -p fuzz/corpus
 	cp -R fuzz/seeds/. fuzz/corpus
 	for target in $(FUZZ_TARGETS); do \
-		$(CARGO) +nightly fuzz run $$target -- -max_total_time=$(or $(FUZZ_SECONDS),300) || exit 1; \
+		$(CARGO) +nightly fuzz run --sanitizer leak $$target -- -max_total_time=$(or $(FUZZ_SECONDS),300) || exit 1; \
 	done
 
 # The random tests, with seeds that CI has not tried: make nightly ETCD=….
 nightly:
 	KVD_SEED=$(RUN_SEED) PROPTEST_RNG_SEED=$(RUN_SEED) $(if $(ETCD),KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))") \
-		$(MAKE) --keep-going test sim damage parity fuzz
+		$(MAKE) --keep-going fuzz damage test sim parity
 
 # Three members on loopback until Ctrl-C; their data stays in .cluster/.
 cluster: build
-	@KVD_BIN="$(abspath $(or $(CARGO_TARGET_DIR),target))/release/kvd" deploy/local/cluster.sh
+	@KVD_BIN="$(BUILD_DIR)/release/kvd" deploy/local/cluster.sh
 
 clean-cluster:
 	rm -rf .cluster

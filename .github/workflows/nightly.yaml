@@ -29,6 +29,16 @@ jobs:
           tar -xz --strip-components=1 -C "$RUNNER_TEMP"
       - run: make nightly ETCD="$RUNNER_TEMP/etcd"
 
+  # Otherwise a broken PGO build would be noticed only after a release is tagged.
+  programs:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: .ci/release build-programs
+
   check:
     strategy:
       fail-fast: false

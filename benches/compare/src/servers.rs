@@ -452,8 +452,16 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        // An instrumented kvd writes its profile only if it exits normally.
+        let is_profiled = std::env::var_os("LLVM_PROFILE_FILE").is_some();
         for process in &mut self.processes {
-            drop(process.kill());
+            if !is_profiled {
+                drop(process.kill());
+            } else if let Ok(None) = process.try_wait()
+                && let Err(error) = kill_process(Pid::from_child(process), Signal::TERM)
+            {
+                eprintln!("cannot stop member {}: {error}", process.id());
+            }
             drop(process.wait());
         }
     }
