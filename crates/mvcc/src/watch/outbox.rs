@@ -140,7 +140,7 @@ pub(crate) struct Outbox {
     pub(crate) behind: AtomicUsize,
 }
 
-/// What a full outbox does with a delivery.
+/// Selects whether a full outbox accepts a delivery.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WhenFull {
     Refuse,
