@@ -215,6 +215,12 @@ impl Cluster {
         if let Some(library) = &self.preload {
             command.env("LD_PRELOAD", library);
         }
+        // A member must not inherit the settings of a real cluster, such as its backup destination.
+        for (name, _) in std::env::vars_os() {
+            if let Some(("KVD" | "ETCD", _)) = name.to_string_lossy().split_once('_') {
+                command.env_remove(&name);
+            }
+        }
         let child = command
             .args(&self.commands[number])
             .stdin(Stdio::null())
