@@ -129,10 +129,8 @@ compare:
 sim: SEEDS ?= $(if $(SEED),1,100)
 sim: TEST := clusters_survive_their_faults
 sim:
-	@$(CARGO) test --workspace --test sim -- --list $(TEST) | grep -c ': test$$' >/dev/null || \
-		{ echo "tests/sim/main.rs has no test $(TEST)"; exit 1; }
-	$(if $(SEED),KVD_SEED=$(SEED)) KVD_SIM_SEEDS=$(SEEDS) KVD_SIM_FRESH=$(SEEDS) \
-		$(CARGO) test --workspace --test sim -- --nocapture $(TEST)
+	$(if $(SEED),KVD_SEED=$(SEED)) KVD_SIM_SEEDS=$(SEEDS) KVD_SIM_FRESH=$(SEEDS) KVD_MUST_RUN=1 \
+		$(CARGO) test --workspace $(RUNNER) --test sim -- --nocapture $(TEST)
 
 # Power cuts and kills of log and store alone, seeded: make sim-disk SEED=42 replays one run.
 sim-disk:
@@ -208,7 +206,7 @@ fuzz:
 # The random tests, with seeds that CI has not tried: make nightly ETCD=….
 nightly:
 	KVD_SEED=$(RUN_SEED) PROPTEST_RNG_SEED=$(RUN_SEED) $(if $(ETCD),KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))") \
-		$(MAKE) --keep-going fuzz damage test sim parity
+		$(MAKE) --keep-going test sim parity damage fuzz
 
 # Three members on loopback until Ctrl-C; their data stays in .cluster/.
 cluster: build
