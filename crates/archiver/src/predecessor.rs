@@ -139,7 +139,7 @@ impl Backup {
         let cause = format!("this cluster has started empty, but {url} has {owner}: {texts}");
         let url = shell_word(url.to_string());
         let history = shell_word(history);
-        let flags = remedies::restore_flags(&self.member.config, false);
+        let flags = remedies::restore_flags(&self.member.config, remedies::Members::InitialCluster);
         Condition::bad(
             NAME,
             cause,

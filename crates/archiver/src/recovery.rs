@@ -334,7 +334,7 @@ fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
     }
     remove(staged_wal)?;
     remove(staging)?;
-    directories::create(&[&config.data_dir], true)
+    directories::create_durably(&[&config.data_dir])
 }
 
 /// Lists a directory. A missing one is empty.

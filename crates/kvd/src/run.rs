@@ -154,9 +154,14 @@ impl Run<'_> {
         forced::record(&server.member().config)?;
         let client_listeners = self.client_listeners(&listeners);
         let peers = self.serve_peers(&server, listeners.peer)?;
-        let mut clients = vec![self.serve_clients(&server, listeners.client, false)?];
+        let mut clients =
+            vec![self.serve_clients(&server, listeners.client, self.client_protocols())?];
         if !listeners.client_http.is_empty() {
-            clients.push(self.serve_clients(&server, listeners.client_http, true)?);
+            clients.push(self.serve_clients(
+                &server,
+                listeners.client_http,
+                Protocols::HttpOnly,
+            )?);
         }
         clients.push(self.serve_metrics(&server, listeners.metrics)?);
         let early = tokio::select! {
@@ -166,11 +171,11 @@ impl Run<'_> {
             never = self.opening.open_without_leader(server.member()) => match never {},
             signal = signals.next() => {
                 info!(signal, "received signal; stopping before the member was ready");
-                return outcome(None, stop(server, clients, peers, false).await);
+                return outcome(None, stop(server, clients, peers, Shutdown::Minimal).await);
             }
         };
         if early.is_some() {
-            return outcome(early, stop(server, clients, peers, false).await);
+            return outcome(early, stop(server, clients, peers, Shutdown::Minimal).await);
         }
         self.opening.set_ready();
         client_listeners.iter().for_each(ClientListener::emit);
@@ -185,8 +190,11 @@ impl Run<'_> {
             }
             ending = server.ended() => Some(ending),
         };
-        let stopped = stop(server, clients, peers, ending.is_none()).await;
-        outcome(ending, stopped)
+        let shutdown = match ending {
+            None => Shutdown::Graceful,
+            Some(_) => Shutdown::Minimal,
+        };
+        outcome(ending, stop(server, clients, peers, shutdown).await)
     }
 
     fn ports<'a>(&'a self, listeners: &'a Listeners) -> Ports<'a> {
@@ -252,12 +260,11 @@ impl Run<'_> {
         .context("serving peers")
     }
 
-    /// `http_only`: the listeners of `--listen-client-http-urls`.
     fn serve_clients(
         &self,
         server: &Server,
         listeners: Vec<Listener>,
-        http_only: bool,
+        protocols: Protocols,
     ) -> anyhow::Result<Serving> {
         let traces = self.settings.monitoring.traces.as_ref();
         let tracer = self.tracer.get_or_init(|| traces.map(Tracer::start));
@@ -274,7 +281,6 @@ impl Run<'_> {
         };
         let v2 = self.settings.v2.then(|| member.clone() as Arc<dyn V2>);
         let http = kvd_gateway::client_router(self.through_gateway(&grpc), member, v2, gateway);
-        let protocols = self.protocols(http_only);
         let services = Services {
             short: Some(calls::short(&grpc)),
             grpc: serve::GrpcService::new(grpc),
@@ -295,29 +301,25 @@ impl Run<'_> {
         .context("serving clients")
     }
 
-    /// Returns the protocols of a client listener. `http_only`: it is one of
-    /// `--listen-client-http-urls`.
-    fn protocols(&self, http_only: bool) -> Protocols {
-        match (http_only, self.settings.listen_client_http_urls.is_empty()) {
-            (true, _) => Protocols::HttpOnly,
-            (false, true) => Protocols::Both,
-            (false, false) => Protocols::GrpcOnly,
+    /// Returns the protocols of the listeners in `--listen-client-urls`.
+    fn client_protocols(&self) -> Protocols {
+        if self.settings.listen_client_http_urls.is_empty() {
+            Protocols::Both
+        } else {
+            Protocols::GrpcOnly
         }
     }
 
     fn client_listeners(&self, listeners: &Listeners) -> Vec<ClientListener> {
-        [
-            self.describe(&listeners.client, false),
-            self.describe(&listeners.client_http, true),
-        ]
-        .concat()
-    }
-
-    fn describe(&self, listeners: &[Listener], http_only: bool) -> Vec<ClientListener> {
-        let protocols = self.protocols(http_only);
-        listeners
+        let http = listeners
+            .client_http
             .iter()
-            .map(|listener| ClientListener::of(listener, protocols))
+            .map(|listener| ClientListener::of(listener, Protocols::HttpOnly));
+        listeners
+            .client
+            .iter()
+            .map(|listener| ClientListener::of(listener, self.client_protocols()))
+            .chain(http)
             .collect()
     }
 
@@ -353,13 +355,22 @@ impl Run<'_> {
     }
 }
 
+/// The steps that a member takes when it stops.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shutdown {
+    /// A signal stopped a ready member, so it flushes the backup and may leave the cluster.
+    Graceful,
+    /// The member has failed, was removed or never became ready, so it skips those steps.
+    Minimal,
+}
+
 /// Stops without losing a request. In this order it refuses new clients, hands over leadership,
 /// finishes open requests, stops consensus and the store, and closes the peer port.
 async fn stop(
     server: Server,
     mut clients: Vec<Serving>,
     peers: Serving,
-    in_order: bool,
+    shutdown: Shutdown,
 ) -> anyhow::Result<()> {
     for serving in &mut clients {
         serving.stop_accepting().await;
@@ -379,7 +390,7 @@ async fn stop(
     if has_led && !server.member().raft.is_leader() {
         tokio::time::sleep(AFTER_HANDOVER).await;
     }
-    if in_order {
+    if shutdown == Shutdown::Graceful {
         server.features().backup.flush().await;
         // Autopilot decides about leaving after the last request, when the wanted number of members
         // is final.

@@ -48,8 +48,13 @@ impl Revision {
     }
 
     /// Returns the stored key of a put at this revision.
-    pub(crate) fn key(self) -> RevKey {
+    pub fn key(self) -> RevKey {
         RevKey::new(self, false)
+    }
+
+    /// Returns the stored key of a deletion at this revision.
+    pub fn tombstone_key(self) -> RevKey {
+        RevKey::new(self, true)
     }
 }
 
@@ -158,9 +163,9 @@ mod tests {
 
     #[test]
     fn bytes_are_etcds() {
-        let key = RevKey::new(Revision::new(258, 3), false);
+        let key = Revision::new(258, 3).key();
         assert_eq!(key.as_bytes(), b"\0\0\0\0\0\0\x01\x02_\0\0\0\0\0\0\0\x03");
-        let mark = RevKey::new(Revision::new(258, 3), true);
+        let mark = Revision::new(258, 3).tombstone_key();
         assert_eq!(mark.as_bytes(), b"\0\0\0\0\0\0\x01\x02_\0\0\0\0\0\0\0\x03t");
         assert_eq!(RevKey::decode(mark.as_bytes()).expect("valid"), mark);
         assert_eq!(mark.revision(), key.revision());

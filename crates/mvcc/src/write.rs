@@ -325,7 +325,7 @@ impl WriteTxn<'_> {
             });
         }
         self.records
-            .push((RevKey::new(revision, false), record.encode_to_vec().into()));
+            .push((revision.key(), record.encode_to_vec().into()));
         Ok(previous)
     }
 
@@ -358,7 +358,7 @@ impl WriteTxn<'_> {
                     to: 0,
                 });
             }
-            self.records.push((RevKey::new(revision, true), record));
+            self.records.push((revision.tombstone_key(), record));
             keys.push(key);
         });
         index.tombstones(&keys, first);
@@ -384,7 +384,7 @@ impl WriteTxn<'_> {
         index.delete_present(keys, first, |key| {
             let revision = Revision::new(main, records.len() as i64);
             let (record, _) = read::encode_tombstone(key);
-            records.push((RevKey::new(revision, true), record));
+            records.push((revision.tombstone_key(), record));
         });
         (self.records.len() - before) as u64
     }

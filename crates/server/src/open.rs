@@ -239,7 +239,7 @@ async fn open_store(
     let applied = store.applied().map(|position| LogIndex(position.index));
     let has_peers = apply::members(&store)?.len() > 1 || !spare::peers(config).is_empty();
     log_location::check(config, applied, has_peers)?;
-    directories::create(&[&config.wal_path()], false)?;
+    directories::create(&[&config.wal_path()])?;
     Ok((store, writer))
 }
 

@@ -119,6 +119,14 @@ impl MemoryUse {
     }
 }
 
+/// The way a new share is accounted for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Charge {
+    Regular,
+    /// The share also counts against the overdraft.
+    Overdraft,
+}
+
 impl Budget {
     /// Makes the budget of a process with `limit` of the `available` bytes. `resident` returns its size.
     pub(crate) fn new(limit: u64, available: u64, resident: fn() -> u64) -> Arc<Budget> {
@@ -193,7 +201,7 @@ impl Budget {
             .max(state.idle + state.shared)
             .saturating_add(bytes);
         if needed.saturating_add(kept_free) <= self.limit {
-            return Some(self.grant(&mut state, id, kind, bytes, false));
+            return Some(self.grant(&mut state, id, kind, bytes, Charge::Regular));
         }
         let (has_overdraft, bytes_max) = if kind == Use::List {
             let has_room =
@@ -206,7 +214,7 @@ impl Budget {
             (has_room, OVERDRAWN_SHARE_MAX)
         };
         if is_first && has_overdraft && bytes <= bytes_max {
-            return Some(self.grant(&mut state, id, kind, bytes, true));
+            return Some(self.grant(&mut state, id, kind, bytes, Charge::Overdraft));
         }
         // No stream ends for a share that can never fit, or that only waits for those of its own client.
         let can_fit = bytes <= bytes_max.max(self.limit.saturating_sub(state.idle));
@@ -218,7 +226,7 @@ impl Budget {
 
     /// Returns a share even above the limit, for work that must not be refused.
     pub fn force(self: &Arc<Self>, id: ClientId, kind: Use, bytes: u64) -> Share {
-        self.grant(&mut self.state.lock(), id, kind, bytes, false)
+        self.grant(&mut self.state.lock(), id, kind, bytes, Charge::Regular)
     }
 
     fn grant(
@@ -227,13 +235,13 @@ impl Budget {
         id: ClientId,
         kind: Use,
         bytes: u64,
-        is_overdraft: bool,
+        charge: Charge,
     ) -> Share {
         state.shared += bytes;
         state.lacking.remove(&(id, kind));
         let owners = [None, Some(id.whole()), Some(id)];
         let mut accounts = Vec::from(owners.map(|owner| Account::Held(owner, kind)));
-        if is_overdraft {
+        if charge == Charge::Overdraft {
             accounts.extend(owners.map(|owner| Account::Overdrawn(owner, kind)));
         }
         for account in &accounts {

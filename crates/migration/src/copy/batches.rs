@@ -110,13 +110,13 @@ mod tests {
         let mut batches = Batches::after(7);
         let pair = Bytes::from(vec![0; BATCH_BYTES / 2]);
         for (main, sub) in [(8, 0), (9, 0), (9, 1), (9, 2), (10, 0)] {
-            batches.add(RevKey::new(Revision::new(main, sub), false), pair.clone());
+            batches.add(Revision::new(main, sub).key(), pair.clone());
         }
         let taken: Vec<_> = std::iter::from_fn(|| batches.take())
             .map(|batch| (batch.after, batch.records.len()))
             .collect();
         assert_eq!(taken, [(7, 4), (9, 1)]);
-        batches.add(RevKey::new(Revision::new(11, 0), false), pair.clone());
+        batches.add(Revision::new(11, 0).key(), pair.clone());
         assert_eq!(batches.take_full(), None);
         assert_eq!(batches.take().map(|batch| batch.after), Some(10));
     }
@@ -126,7 +126,7 @@ mod tests {
         let pair = Bytes::from(vec![0; BATCH_BYTES]);
         let mut batches = Batches::with_gap(7, 20);
         for main in [12, 15, 21] {
-            batches.add(RevKey::new(Revision::new(main, 0), false), pair.clone());
+            batches.add(Revision::new(main, 0).key(), pair.clone());
         }
         let taken: Vec<_> = std::iter::from_fn(|| batches.take())
             .map(|batch| (batch.after, batch.compacted, batch.records.len()))

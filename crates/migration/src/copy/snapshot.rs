@@ -216,7 +216,7 @@ impl Sender<'_> {
                 key,
                 ..KeyValue::default()
             };
-            let at = RevKey::new(Revision::new(revision, sub), true);
+            let at = Revision::new(revision, sub).tombstone_key();
             self.add(at, deletion.encode_to_vec().into())?;
         }
         Ok(())

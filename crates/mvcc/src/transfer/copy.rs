@@ -257,7 +257,7 @@ mod tests {
                 key,
                 ..KeyValue::default()
             };
-            let at = RevKey::new(Revision::new(compacted, sub), true);
+            let at = Revision::new(compacted, sub).tombstone_key();
             (at, Bytes::from(deletion.encode_to_vec()))
         });
         let rest = &rest[rest.partition_point(|(key, _)| key.revision().main <= copied)..];
@@ -297,7 +297,7 @@ mod tests {
                 version: 1,
                 ..KeyValue::default()
             };
-            let key = RevKey::new(Revision::new(main, sub), false);
+            let key = Revision::new(main, sub).key();
             (key, Bytes::from(pair.encode_to_vec()))
         };
         assert!(writer.copy(&[record(1, 0)], false).is_err());

@@ -159,10 +159,7 @@ mod tests {
             mod_revision: 299,
             ..kv.clone()
         };
-        let event = Event::new(
-            RevKey::new(Revision::new(300, 1), false),
-            kv.encode_to_vec().into(),
-        );
+        let event = Event::new(Revision::new(300, 1).key(), kv.encode_to_vec().into());
         let mut message = mvccpb::Event {
             r#type: EventType::Put as i32,
             kv: Some(kv.clone()),
@@ -175,7 +172,7 @@ mod tests {
         assert_eq!(encoded, message.encode_to_vec());
 
         let (record, _) = encode_tombstone(&kv.key);
-        let event = Event::new(RevKey::new(Revision::new(300, 1), true), record);
+        let event = Event::new(Revision::new(300, 1).tombstone_key(), record);
         let message = mvccpb::Event {
             r#type: EventType::Delete as i32,
             kv: Some(KeyValue {
@@ -198,10 +195,7 @@ mod tests {
             version: 1,
             ..KeyValue::default()
         };
-        let event = Event::new(
-            RevKey::new(Revision::new(5, 0), false),
-            kv.encode_to_vec().into(),
-        );
+        let event = Event::new(Revision::new(5, 0).key(), kv.encode_to_vec().into());
         let with_prev = event.encoded_with_prev(|| unreachable!("a creation needs no look-up"));
         assert_eq!(with_prev, event.encoded());
     }

@@ -13,7 +13,7 @@ use rand::{Rng, SeedableRng};
 
 use super::watcher::{End, Keys, Watcher};
 use super::*;
-use crate::revision::{RevKey, Revision};
+use crate::revision::Revision;
 use crate::{EngineKind, Options, Position, Store, Writer};
 
 mod histories;
@@ -220,7 +220,7 @@ fn a_new_watcher_hears_nothing_of_a_revision_that_is_on_its_way() {
                     mod_revision: main,
                     ..KeyValue::default()
                 };
-                let key = RevKey::new(Revision::new(main, sub), false);
+                let key = Revision::new(main, sub).key();
                 (key, record.encode_to_vec().into())
             });
             hub.publish(main, Some(records.collect()));

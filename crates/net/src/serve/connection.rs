@@ -241,7 +241,10 @@ impl Handshake<'_> {
         let outcome = tokio::select! {
             outcome = tokio::time::timeout(options.handshake_timeout, handshake) => outcome,
             () = stop.drain.cancelled() => return,
-            () = ticket.evicted() => return refusal::slow_handshake(address, live, true),
+            () = ticket.evicted() => {
+                let error = "too many handshakes at once; this was the oldest";
+                return refusal::slow_handshake(address, live, error);
+            }
         };
         let mut accepted = match outcome {
             Ok(Ok(accepted)) => accepted,
@@ -249,7 +252,10 @@ impl Handshake<'_> {
                 drop(ticket);
                 return refusal::handshake(rejected, address, live).await;
             }
-            Err(_) => return refusal::slow_handshake(address, live, false),
+            Err(_) => {
+                let error = "the handshake was not finished in time";
+                return refusal::slow_handshake(address, live, error);
+            }
         };
         let stop = Stop {
             drain: accepted.closing.drain.clone(),

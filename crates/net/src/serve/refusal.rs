@@ -119,12 +119,7 @@ pub(super) async fn handshake(mut rejected: Box<Rejected>, from: Option<SocketAd
 }
 
 /// Logs a handshake that took too long, or was evicted by newer connections.
-pub(super) fn slow_handshake(from: Option<SocketAddr>, live: &Live, is_evicted: bool) {
-    let error = if is_evicted {
-        "too many handshakes at once; this was the oldest"
-    } else {
-        "the handshake was not finished in time"
-    };
+pub(super) fn slow_handshake(from: Option<SocketAddr>, live: &Live, error: &str) {
     count(Some(live), "timeout");
     if may_write() {
         let port = live.port().name();

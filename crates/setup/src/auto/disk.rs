@@ -39,8 +39,11 @@ impl Disk {
     /// Errors: a directory or file cannot be created, read or decoded.
     pub fn open(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<Disk> {
         let folder = data_dir.join("autopilot");
-        let is_new = !folder.exists();
-        directories::create(&[data_dir, &folder], is_new)?;
+        if folder.exists() {
+            directories::create(&[data_dir, &folder])?;
+        } else {
+            directories::create_durably(&[data_dir, &folder])?;
+        }
         let path = folder.join("disk.json");
         let new = DiskRecord {
             nonce: String::new(),

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use kvd_base::ids::LogIndex;
-use kvd_mvcc::{Position, RevKey, Revision};
+use kvd_mvcc::{Position, Revision};
 
 use super::applier::ApplierParts;
 use super::{backup, follow};
@@ -47,7 +47,7 @@ pub(super) fn fork(
             ))
         })?;
         // As in a restore, a record without a key takes the new revision.
-        let marker = RevKey::new(Revision::new(revision, 0), false);
+        let marker = Revision::new(revision, 0).key();
         writer.copy_gap(&[(marker, Bytes::new())], revision)?;
         writer.note_time(seconds);
         following.note_change(writer);

@@ -61,7 +61,7 @@ pub async fn check_backup(
          --history={} {}`. To continue without them, start once with --force-new-cluster",
         shell_word(url.to_string()),
         shell_word(history),
-        remedies::restore_flags(config, true)
+        remedies::restore_flags(config, remedies::Members::Single)
     )).into())
 }
 

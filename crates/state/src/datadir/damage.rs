@@ -203,7 +203,12 @@ pub fn record(
     }
     if !can_be_repaired(config) {
         let may_start = found == Found::WhileServing && damage.is_of_read;
-        let ways = remedies::ways_out(config, true, has_whole_log(), may_start);
+        let situation = remedies::Situation {
+            members: remedies::Members::Single,
+            has_whole_log: has_whole_log(),
+            may_start,
+        };
+        let ways = remedies::ways_out(config, situation);
         return Err(StartError::Unrepairable(format!(
             "{damage}; no other member has a copy, and nothing was removed. If the disk fault was \
              temporary, start the member again. {ways}"

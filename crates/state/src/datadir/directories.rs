@@ -26,7 +26,7 @@ pub fn prepare(config: &Config) -> Result<()> {
     let is_new = !identity::path(config).exists();
     if is_new {
         refuse_etcds(config)?;
-        return create(&[&config.data_dir, &member_dir, &config.wal_path()], true);
+        return create_durably(&[&config.data_dir, &member_dir, &config.wal_path()]);
     }
     let database = member_dir.join("snap").join("db");
     if database.exists() {
@@ -37,17 +37,14 @@ pub fn prepare(config: &Config) -> Result<()> {
         );
     }
     // If the log's directory is missing, its disk may not be mounted.
-    create(&[&config.data_dir, &member_dir], false)
+    create(&[&config.data_dir, &member_dir])
 }
 
 /// Creates `dirs` and missing directories above them, with mode 0700. As in etcd, warns if one
 /// exists with another mode (`fileutil.CheckDirPermission`).
 ///
-/// With `durable` it also syncs all directories above them, because an earlier start may have been
-/// interrupted before that.
-///
 /// Errors: [`Error::Io`].
-pub fn create(dirs: &[&Path], durable: bool) -> Result<()> {
+pub fn create(dirs: &[&Path]) -> Result<()> {
     for dir in dirs {
         let at = |source| Error::Io {
             path: dir.to_path_buf(),
@@ -69,9 +66,21 @@ pub fn create(dirs: &[&Path], durable: bool) -> Result<()> {
                  unprivileged access to the data"
             );
         }
-        if durable {
-            sync_above(dir).map_err(at)?;
-        }
+    }
+    Ok(())
+}
+
+/// Calls [`create`], and syncs all directories above `dirs`. It does so even if they exist, because an
+/// earlier start may have been interrupted before the sync.
+///
+/// Errors: [`Error::Io`].
+pub fn create_durably(dirs: &[&Path]) -> Result<()> {
+    create(dirs)?;
+    for dir in dirs {
+        sync_above(dir).map_err(|source| Error::Io {
+            path: dir.to_path_buf(),
+            source: explain(dir, source),
+        })?;
     }
     Ok(())
 }

@@ -68,7 +68,7 @@ pub fn waive(config: &mut Config) -> Result<()> {
     if !config.force_new_cluster {
         return Ok(());
     }
-    directories::create(&[&config.member_dir()], true)?;
+    directories::create_durably(&[&config.member_dir()])?;
     record(config)?;
     config.force_new_cluster = false;
     tracing::warn!(

@@ -8,6 +8,26 @@ use kvd_base::escape::shell_word;
 
 use crate::config::Config;
 
+/// The members of the cluster that a restore creates.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Members {
+    /// Only this member.
+    Single,
+    /// The members in `--initial-cluster`, or only this member if that list lacks it.
+    InitialCluster,
+}
+
+/// The circumstances that decide which remedies apply to a damaged store.
+#[derive(Clone, Copy)]
+pub struct Situation {
+    /// The members to restore.
+    pub members: Members,
+    /// True if the log reaches back to the first entry.
+    pub has_whole_log: bool,
+    /// True if the member may be able to start despite the damage.
+    pub may_start: bool,
+}
+
 /// Returns a flag with its value, quoted for a shell.
 fn flag(name: &str, value: &str) -> String {
     format!("--{name}={}", shell_word(value))
@@ -17,19 +37,18 @@ fn path_flag(name: &str, path: &Path) -> String {
     flag(name, &path.to_string_lossy())
 }
 
-/// Returns the flags that describe this member in a new cluster. That cluster has the members of
-/// `--initial-cluster`, unless `is_alone` is set or that list lacks this member.
-fn member_flags(config: &Config, is_alone: bool) -> String {
+/// Returns the flags that describe this member in a new cluster.
+fn member_flags(config: &Config, members: Members) -> String {
     let is_listed = config
         .initial_cluster
         .get(&config.name)
         .is_some_and(|urls| urls.iter().all(|url| config.peer_urls.contains(url)));
-    let members = if is_listed && !is_alone {
+    let peer_urls = if is_listed && members == Members::InitialCluster {
         config.initial_cluster.iter().collect()
     } else {
         vec![(&config.name, &config.peer_urls)]
     };
-    let entries: Vec<String> = members
+    let entries: Vec<String> = peer_urls
         .into_iter()
         .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")))
         .collect();
@@ -44,11 +63,11 @@ fn member_flags(config: &Config, is_alone: bool) -> String {
 }
 
 /// Returns the flags with which a restore makes the directories of this member.
-pub fn restore_flags(config: &Config, is_alone: bool) -> String {
+pub fn restore_flags(config: &Config, members: Members) -> String {
     format!(
         "{} {}",
         directory_flags(config),
-        member_flags(config, is_alone)
+        member_flags(config, members)
     )
 }
 
@@ -68,12 +87,11 @@ pub fn save_removed(config: &Config) -> String {
     )
 }
 
-/// Returns the ways out if no member has a healthy store, the one that loses least first. `is_alone` means
-/// that the cluster has no other member. `may_start` means that the member may be able to start
-/// with its damage.
-pub fn ways_out(config: &Config, is_alone: bool, has_whole_log: bool, may_start: bool) -> String {
+/// Returns the ways out if no member has a healthy store, the one that loses least first.
+pub fn ways_out(config: &Config, situation: Situation) -> String {
+    let is_alone = situation.members == Members::Single;
     let mut ways = Vec::new();
-    if has_whole_log {
+    if situation.has_whole_log {
         let marker = if is_alone {
             ""
         } else {
@@ -84,7 +102,7 @@ pub fn ways_out(config: &Config, is_alone: bool, has_whole_log: bool, may_start:
             config.member_dir().join("store").display()
         ));
     }
-    if may_start {
+    if situation.may_start {
         // Neither command reads the damaged record.
         ways.push(
             "If this error names a key and the member starts again, you need no restore: overwrite that \
@@ -97,7 +115,7 @@ pub fn ways_out(config: &Config, is_alone: bool, has_whole_log: bool, may_start:
         "To lose only the changes since the last backup, move the data directory away, and restore the \
          continuous backup at URL with `kvutl restore URL {}`. For a snapshot, write `snapshot restore FILE` \
          instead of `restore URL`",
-        restore_flags(config, is_alone)
+        restore_flags(config, situation.members)
     ));
     ways.push(format!(
         "To discard the damaged keys, first create that FILE with `kvutl snapshot save --skip-damaged {} \
@@ -115,7 +133,7 @@ pub(super) fn stray_snapshot(config: &Config) -> String {
     format!(
         "move it to FILE, move the data directory away, and run `kvutl snapshot restore FILE {}` for each \
          stopped member, with its own flags",
-        restore_flags(config, false)
+        restore_flags(config, Members::InitialCluster)
     )
 }
 
@@ -137,6 +155,6 @@ pub(super) fn migration(config: &Config) -> String {
     format!(
         "Stop that etcd, create a kvd data directory with `kvutl migrate {from} {to} {}`, and start kvd with \
          {to}{others}",
-        member_flags(config, false)
+        member_flags(config, Members::InitialCluster)
     )
 }

@@ -279,8 +279,12 @@ impl<'a> Repair<'a> {
             let remedy = if lacks_room {
                 "free some space on its disk, or enlarge it".to_owned()
             } else {
-                let ways =
-                    remedies::ways_out(&self.fetcher.config, false, self.has_whole_log, false);
+                let situation = remedies::Situation {
+                    members: remedies::Members::InitialCluster,
+                    has_whole_log: self.has_whole_log,
+                    may_start: false,
+                };
+                let ways = remedies::ways_out(&self.fetcher.config, situation);
                 format!(
                     "start a healthy member, and the repair resumes automatically. If there is none, stop \
                      this member. {ways}"

@@ -20,7 +20,7 @@ use kvd_state::error::Error;
 use kvd_state::leases::Leases;
 use kvd_state::leases::memory::Recalled;
 
-use super::renew::verify_leadership;
+use super::renew::{Wait, verify_leadership};
 use super::renewals;
 use crate::limits;
 use crate::replica::context::MemberContext;
@@ -135,7 +135,7 @@ async fn revoke_expired(member: &MemberContext, term: Term) {
         return;
     }
     // Another leader may have taken over, and its clock decides then.
-    match verify_leadership(member, false).await {
+    match verify_leadership(member, Wait::ForQuorum).await {
         Ok(Some(now)) if now == term => {}
         _ => {
             tracing::warn!(

@@ -137,11 +137,12 @@ pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<Here<i64
         .noting_term()
         .filter(|_| is_known && has_others);
     let term = match noting {
-        Some(term) => term,
-        None => match verify_leadership(member, !is_known).await? {
-            Some(term) => term,
-            None => return Ok(Here::NotLeader),
-        },
+        Some(term) => Some(term),
+        None if is_known => verify_leadership(member, Wait::ForQuorum).await?,
+        None => verify_leadership(member, Wait::UntilApplied).await?,
+    };
+    let Some(term) = term else {
+        return Ok(Here::NotLeader);
     };
     loop {
         match member.leases.renew(id, term, Instant::now()) {
@@ -218,19 +219,25 @@ async fn clear_behind_gate(member: Arc<MemberContext>, id: i64, term: Term) -> R
 ///
 /// Errors: [`WireError::TimeoutWaitAppliedIndex`].
 pub async fn time_to_live_here(member: &MemberContext, id: i64, keys: bool) -> Result<TimeToLive> {
-    match verify_leadership(member, true).await? {
+    match verify_leadership(member, Wait::UntilApplied).await? {
         Some(term) => Ok(member.leases.time_to_live(id, term, Instant::now(), keys)),
         None => Ok(TimeToLive::NotPrimary),
     }
 }
 
+/// The point at which [`verify_leadership`] returns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// A quorum has confirmed the leadership.
+    ForQuorum,
+    /// This member has also applied every write that was acknowledged before the call.
+    UntilApplied,
+}
+
 /// Confirms with a quorum that this member leads. Returns its term, or `None` if it does not lead.
 ///
-/// With `wait` it also waits until this member has applied everything that was acknowledged before
-/// the call.
-///
 /// Errors: [`WireError::TimeoutWaitAppliedIndex`].
-pub(super) async fn verify_leadership(member: &MemberContext, wait: bool) -> Result<Option<Term>> {
+pub(super) async fn verify_leadership(member: &MemberContext, wait: Wait) -> Result<Option<Term>> {
     let Ok(index) = Box::pin(member.node.read_index()).await else {
         return Ok(None);
     };
@@ -239,7 +246,7 @@ pub(super) async fn verify_leadership(member: &MemberContext, wait: bool) -> Res
     if status.role != Role::Leader {
         return Ok(None);
     }
-    if wait {
+    if wait == Wait::UntilApplied {
         let applied = member.raft.wait_applied(index);
         match tokio::time::timeout(limits::LEASE_APPLIED_WAIT, applied).await {
             Ok(applied) => applied?,

@@ -161,7 +161,7 @@ fn position(index: u64) -> Position {
 
 fn record(main: i64, sub: i64) -> (RevKey, Bytes) {
     (
-        RevKey::new(Revision::new(main, sub), false),
+        Revision::new(main, sub).key(),
         pair(format!("value {main}.{sub}.")),
     )
 }

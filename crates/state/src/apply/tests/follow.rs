@@ -11,7 +11,7 @@ use kvd_api::pb::kvdcommandpb::{
     CopiedRecord, CopyLeases, Follow, FollowCopy, FollowState, FollowUsers, LeaseRecord,
 };
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_mvcc::{RevKey, Revision};
+use kvd_mvcc::Revision;
 use prost::Message;
 
 use super::harness::Harness;
@@ -57,7 +57,7 @@ fn copied(after: i64, lease: i64) -> Follow {
         value: "v".into(),
         lease,
     };
-    let key = RevKey::new(Revision::new(revision, 0), false);
+    let key = Revision::new(revision, 0).key();
     let record = CopiedRecord {
         key: Bytes::copy_from_slice(key.as_bytes()),
         pair: pair.encode_to_vec().into(),

@@ -158,7 +158,7 @@ impl Restore {
         finish: impl FnOnce(&Path, &Position) -> Result<()>,
     ) -> Result<()> {
         let member_dir = self.data_dir.join("member");
-        directories::create(&[&self.data_dir, &member_dir, wal_dir], true)?;
+        directories::create_durably(&[&self.data_dir, &member_dir, wal_dir])?;
         let position = kvd_raft::seed_log(
             wal_dir,
             own_identity.cluster_id,
@@ -236,13 +236,13 @@ impl Import {
                 ))
             })?;
             // As in etcd, a record without a key takes the new revision.
-            builder.record(RevKey::new(Revision::new(newest, 0), false), &[])?;
+            builder.record(Revision::new(newest, 0).key(), &[])?;
             scheduled = Some(newest);
             entries.extend(time_entry(&entries, newest));
         }
         for (name, revision) in [(SCHEDULED, scheduled), (FINISHED, finished)] {
             if let Some(revision) = revision {
-                let value = RevKey::new(Revision::new(revision, 0), false);
+                let value = Revision::new(revision, 0).key();
                 let value = Bytes::copy_from_slice(value.as_bytes());
                 entries.push((Table::Meta, name.into(), value));
             }
