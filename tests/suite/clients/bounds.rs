@@ -21,6 +21,7 @@ use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http::request_within;
 use kvd_tests::member::Member;
+use kvd_tests::requests::put;
 use kvd_tests::wait;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -30,14 +31,6 @@ use tonic::transport::Channel;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const MANY_OPS: &str = "--max-txn-ops=5000";
-
-pub(super) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
-    PutRequest {
-        key: key.into(),
-        value: value.into(),
-        ..PutRequest::default()
-    }
-}
 
 /// Lists the keys that begin with `many/`.
 pub(super) fn list() -> RangeRequest {
@@ -77,7 +70,7 @@ pub(super) async fn fill(kv: &mut KvClient<Channel>, count: usize, size: usize) 
     let puts = (0..count).map(|number| {
         let mut value = vec![0; size];
         random.fill_bytes(&mut value);
-        Op::RequestPut(put(format!("many/{number:06}"), value))
+        Op::RequestPut(put(&format!("many/{number:06}"), value))
     });
     for puts in puts.collect::<Vec<_>>().chunks((500_000 / size).min(2_500)) {
         kv.txn(txn(puts.to_vec())).await?;
@@ -119,7 +112,9 @@ pub(super) fn random_op(random: &mut StdRng, revision: i64, may_nest: bool) -> O
     match random.random_range(0..8) {
         0..3 => Op::RequestPut(PutRequest {
             prev_kv: random.random(),
-            ..put(key, random.next_u32().to_string())
+            key,
+            value: random.next_u32().to_string().into(),
+            ..PutRequest::default()
         }),
         3 => Op::RequestDeleteRange(delete(range, random.random())),
         4 if may_nest => Op::RequestTxn(txn((0..2).map(|_| random_op(random, revision, false)))),
@@ -370,7 +365,7 @@ async fn a_quiet_put_passes_a_flood_and_the_flood_is_only_slowed() -> Result<()>
         let value = value.clone();
         tokio::spawn(async move {
             while !is_over.load(Ordering::Relaxed) {
-                match noisy.put(put("noisy", value.clone())).await {
+                match noisy.put(put("noisy", &value)).await {
                     // A turn may come too late on a very slow machine.
                     Err(status) if WireError::of(&status) != Some(WireError::NoMemory) => {
                         return Err(status);

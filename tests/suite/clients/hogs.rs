@@ -16,6 +16,7 @@ use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::requests::put;
 use kvd_tests::{http, wait};
 use prost::Message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -24,7 +25,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::bounds::{client, fill, list, put, txn};
+use super::bounds::{client, fill, list, txn};
 
 /// The cap of each member in the long test, in bytes.
 const CAP: u64 = 384 << 20;

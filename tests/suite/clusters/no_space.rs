@@ -5,9 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
-use kvd_api::pb::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, PutRequest,
-};
+use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
@@ -21,12 +19,7 @@ const QUOTA: &str = "--quota-backend-bytes=8000000";
 async fn put(member: &Member, key: impl Into<String>, bytes: usize) -> Result<()> {
     let mut value = vec![0; bytes];
     StdRng::seed_from_u64(1).fill_bytes(&mut value);
-    let request = PutRequest {
-        key: key.into().into(),
-        value: value.into(),
-        ..PutRequest::default()
-    };
-    member.kv().await?.put(request).await?;
+    member.put(&key.into(), value).await?;
     Ok(())
 }
 

@@ -32,12 +32,7 @@ fn value(number: u64) -> Bytes {
 }
 
 async fn put(member: &Member, number: u64) -> Result<()> {
-    let request = PutRequest {
-        key: Bytes::from(format!("k{number}")),
-        value: value(number),
-        ..PutRequest::default()
-    };
-    member.kv().await?.put(request).await?;
+    member.put(&format!("k{number}"), value(number)).await?;
     Ok(())
 }
 

@@ -10,11 +10,12 @@ use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-    WatchRequest, request_op,
+    DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    request_op,
 };
 use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::requests::put;
 use kvd_tests::{printed, shim, wait};
 use prost::Message;
 use tokio::time::timeout;
@@ -40,7 +41,11 @@ impl HungDisk {
         let hang_file = cluster.folder().join("hang");
         let member = &mut cluster.members[0];
         for number in 10..10 + KEYS {
-            member.kv().await?.put(put(format!("k{number}"))).await?;
+            member
+                .kv()
+                .await?
+                .put(put(&format!("k{number}"), "cold value"))
+                .await?;
         }
         member.terminate(SOON).await?;
         member.set_variable("LD_PRELOAD", library.display());
@@ -87,7 +92,7 @@ impl HungDisk {
             Ok(())
         })
         .await?;
-        timeout(SOON, self.kv().put(put("other".into()))).await??;
+        timeout(SOON, self.kv().put(put("other", "cold value"))).await??;
         ensure!(
             timeout(SOON, self.kv().range(get("other")))
                 .await??
@@ -97,14 +102,6 @@ impl HungDisk {
         );
         printed::at(&self.cluster.members[0], "kvctl compaction now")?;
         Ok(fs::remove_file(&self.hang_file)?)
-    }
-}
-
-fn put(key: String) -> PutRequest {
-    PutRequest {
-        key: key.into(),
-        value: "cold value".into(),
-        ..PutRequest::default()
     }
 }
 
@@ -166,7 +163,9 @@ async fn a_plain_watcher_on_the_same_stream_costs_no_previous_values() -> Result
     let disk = HungDisk::start().await?;
     let mut watch = disk.watch(&[true, false]).await?;
     for number in 10..15 {
-        disk.kv().put(put(format!("k{number}"))).await?;
+        disk.kv()
+            .put(put(&format!("k{number}"), "cold value"))
+            .await?;
     }
     disk.serve_others_while(1).await?;
     for _ in 0..10 {

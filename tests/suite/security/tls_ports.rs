@@ -8,11 +8,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::cluster_client::ClusterClient;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
-use kvd_api::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, RangeRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::pki::{Authority, Issued, Leaf};
 use kvd_tests::ports::Port;
+use kvd_tests::requests;
 use kvd_tests::secure::Identity;
 use kvd_tests::wait;
 use kvd_tls::provider::{self, suites};
@@ -289,11 +290,7 @@ async fn a_revoked_certificate_is_refused_on_every_port() -> Result<()> {
 
 async fn put(identity: &Identity, address: &str, key: &str) -> Result<()> {
     let mut kv = KvClient::new(identity.channel(address).await?);
-    let put = PutRequest {
-        key: bytes::Bytes::copy_from_slice(key.as_bytes()),
-        value: "v".into(),
-        ..PutRequest::default()
-    };
+    let put = requests::put(key, "v");
     tokio::time::timeout(PATIENCE, kv.put(put)).await??;
     Ok(())
 }

@@ -18,12 +18,13 @@ use kvd_api::pb::etcdserverpb::{
     WatchCreateRequest, WatchRequest,
 };
 use kvd_api::wire::WatchResponse;
+use kvd_tests::requests::put;
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::bounds::{list, put};
+use crate::bounds::list;
 
 /// Time for which clients begin new rounds after the fault.
 pub(super) const LENGTH: Duration = Duration::from_secs(8);
@@ -173,7 +174,7 @@ impl Work {
         match self {
             Work::Small => {
                 let mut events = watch(channel, key, "").await?;
-                kv.put(put(key.to_owned(), "")).await?;
+                kv.put(put(key, "")).await?;
                 keys.push(key.to_owned());
                 let get = RangeRequest {
                     key: key.to_owned().into(),
@@ -198,11 +199,11 @@ impl Work {
                 ensure!(answers.message().await?.context("a renewal")?.ttl > 0);
             }
             Work::Bulk { bytes, .. } => {
-                kv.put(put(key.to_owned(), vec![7; bytes])).await?;
+                kv.put(put(key, vec![7; bytes])).await?;
                 keys.push(key.to_owned());
             }
             Work::Compact => {
-                let written = kv.put(put(format!("many/{:06}", LISTED - 1), "")).await?;
+                let written = kv.put(put(&format!("many/{:06}", LISTED - 1), "")).await?;
                 let revision = written.get_ref().header.context("a header")?.revision;
                 kv.compact(CompactionRequest {
                     revision,
@@ -238,7 +239,7 @@ impl Work {
                 });
                 let ending = async {
                     sleep(LENGTH).await;
-                    Ok(kv.put(put(last.clone(), "")).await?)
+                    Ok(kv.put(put(&last, "")).await?)
                 };
                 let (revisions, _) = tokio::try_join!(reading, ending)?;
                 expect_all_events(&mut kv, &revisions).await?;

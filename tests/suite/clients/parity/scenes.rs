@@ -16,12 +16,13 @@ use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::member::Member;
 use kvd_tests::programs::etcd;
 use kvd_tests::relay::Network;
+use kvd_tests::requests::put;
 use kvd_tests::{http, wait};
 
 use super::clients::Pace::{Paused, Quick, Slow};
 use super::clients::Work::{self, Bulk, Compact, Lease, List, Small, Snapshot, Watch};
 use super::clients::{LENGTH, LISTED, Tally};
-use crate::bounds::{fill, list, put};
+use crate::bounds::{fill, list};
 
 /// The trouble in a scene. Member 0 leads at first.
 #[derive(Clone, Copy, PartialEq)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::{Member as Record, MemberListRequest, PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::{Member as Record, MemberListRequest, RangeRequest};
 use kvd_tests::member::Member;
 use kvd_tests::{http, wait};
 use serde_json::Value;
@@ -158,16 +158,8 @@ pub async fn list(member: &Member) -> Result<Vec<Record>> {
 }
 
 pub async fn put(member: &Member, key: &str) -> Result<()> {
-    let request = PutRequest {
-        key: Bytes::from(key.to_owned()),
-        value: Bytes::from_static(b"v"),
-        ..PutRequest::default()
-    };
-    wait::until("a write", SOON, || async {
-        member.kv().await?.put(request.clone()).await?;
-        Ok(())
-    })
-    .await
+    wait::until("a write", SOON, || member.put(key, "v")).await?;
+    Ok(())
 }
 
 /// Reports whether a member has a key. The member may have been a learner until shortly before.

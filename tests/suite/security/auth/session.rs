@@ -11,10 +11,11 @@ use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-    AuthUserGrantRoleRequest, AuthenticateRequest, PutRequest, RangeRequest,
+    AuthUserGrantRoleRequest, AuthenticateRequest, RangeRequest,
 };
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::requests;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
@@ -86,11 +87,7 @@ impl Session {
     }
 
     pub async fn put(&self, key: &str, value: &str) -> Result<i64, Status> {
-        let request = PutRequest {
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            value: Bytes::copy_from_slice(value.as_bytes()),
-            ..PutRequest::default()
-        };
+        let request = requests::put(key, value);
         let reply = self.kv().put(self.with(request)).await?.into_inner();
         Ok(reply.header.map_or(0, |header| header.revision))
     }
