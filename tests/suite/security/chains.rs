@@ -231,6 +231,25 @@ async fn a_constraint_that_cannot_be_checked_forbids_only_names_of_its_kind() ->
     Ok(())
 }
 
+/// Older builds of etcd give these verdicts. Those built with Go 1.26 cannot load the CAs at all.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_dot_as_a_constraint_matches_every_name() -> Result<()> {
+    let chains = names::from_cases(&[
+        ("dns:a.test", "email:. uri:.", "dns:a.test"),
+        ("", "dns:.", ""),
+        ("dns:.", "", "dns:a.test"),
+        ("", "dns:.", "dns:a.test"),
+    ])?;
+    let verdicts = verdicts_of_ports(None, &chains).await?;
+    assert_eq!(verdicts[..6], [[true; 3]; 6]);
+    assert_eq!(verdicts[6..], [[false; 3]; 2]);
+    for (chain, ports) in chains.iter().zip(verdicts) {
+        let is_trusted = trusts(&binary("kvctl")?, chain).await?;
+        assert_eq!(is_trusted, ports[0], "{}", chain.name);
+    }
+    Ok(())
+}
+
 /// Returns true if `client` finishes the handshake with a server that shows `chain`.
 async fn trusts(client: &Path, chain: &Chain) -> Result<bool> {
     let provider = kvd_tls::provider::shared();

@@ -10,7 +10,7 @@ use super::{Chain, Oddity, chain_with_leaf};
 /// Permitted subtrees, excluded subtrees, and the leaf's names besides 127.0.0.1.
 pub(super) type Case = (&'static str, &'static str, &'static str);
 
-const CASES: [Case; 34] = [
+const CASES: [Case; 30] = [
     ("uri:a.test", "", "uri:spiffe://a.test/app"),
     ("uri:a.test", "", "uri:https://ann@x.A.test:8/"),
     ("uri:a.test", "", "uri:spiffe://b.test/a.test"),
@@ -41,10 +41,6 @@ const CASES: [Case; 34] = [
     ("upn:@a.test", "", "upn:ann@a.test"),
     ("upn:@a.test", "", "upn:ann@b.test"),
     ("", "upn:@a.test", "upn:ann@a.test"),
-    ("dns:a.test", "email:. uri:.", "dns:a.test"),
-    ("", "dns:.", ""),
-    ("", "dns:.", "dns:a.test"),
-    ("dns:.", "", "dns:a.test"),
 ];
 
 /// Returns each case with a root whose constraints are critical, and an intermediate whose are not.
