@@ -1,5 +1,6 @@
 //! Runs a command, and turns its outcome into an exit code.
 
+use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -27,7 +28,7 @@ pub fn run() -> ExitCode {
     {
         *only = "version".into();
     }
-    let cli = match Cli::try_parse_from(words) {
+    let cli = match Cli::try_parse_from(move_commands_first(words)) {
         Ok(cli) => cli,
         Err(error) => return refused(&error),
     };
@@ -59,6 +60,46 @@ pub fn run() -> ExitCode {
             ExitCode::from(failure.code)
         }
     }
+}
+
+/// Moves the names of the command in front of all flags, because etcdutl accepts its flags anywhere and clap
+/// does not. `words` begins with the program's name.
+fn move_commands_first(mut words: Vec<OsString>) -> Vec<OsString> {
+    let root = Cli::command();
+    let mut command = &root;
+    let mut names_end = 1;
+    let mut at = 1;
+    while let Some(word) = words.get(at).and_then(|word| word.to_str()) {
+        if word.starts_with('-') && word != "--" {
+            at += if takes_value(&root, word) { 2 } else { 1 };
+            continue;
+        }
+        let mut subcommands = command.get_subcommands();
+        let exact = command.find_subcommand(word);
+        let Some(subcommand) =
+            exact.or_else(|| subcommands.find(|it| it.get_name().starts_with(word)))
+        else {
+            break;
+        };
+        command = subcommand;
+        words[names_end..=at].rotate_right(1);
+        names_end += 1;
+        at += 1;
+    }
+    words
+}
+
+/// Returns true if `word` is a flag of any command, and the next word is its value.
+fn takes_value(command: &clap::Command, word: &str) -> bool {
+    let mut flags = command.get_arguments().filter(|arg| {
+        arg.get_long()
+            .is_some_and(|long| word == format!("--{long}"))
+            || arg
+                .get_short()
+                .is_some_and(|short| word == format!("-{short}"))
+    });
+    flags.any(|arg| arg.get_action().takes_values() && !arg.is_require_equals_set())
+        || command.get_subcommands().any(|it| takes_value(it, word))
 }
 
 /// Prints clap's error, or the help if that was asked for.
