@@ -13,7 +13,7 @@ use kvd_setup::flags::{help, secrets};
 use kvd_setup::memory;
 use kvd_setup::notes::Note;
 use kvd_setup::repair;
-use kvd_setup::settings::{LogSettings, Settings};
+use kvd_setup::settings::{LogLevel, LogSettings, Settings};
 use tracing::{error, info, warn};
 
 #[global_allocator]
@@ -37,6 +37,7 @@ fn main() -> ExitCode {
         Ok(Command::Help) => print(&help::help()),
         Ok(Command::Version) => print(&version::lines()),
         Ok(Command::Run(settings, notes)) => start(&settings, &notes),
+        Ok(Command::Check(settings, notes)) => check(&settings, &notes),
         Err(failure) => fail(&failure),
     }
 }
@@ -61,12 +62,7 @@ fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
             return EXIT_FAILURE.into();
         }
     };
-    notes.iter().for_each(Note::emit);
-    if let Ok(quota @ 1..) = u64::try_from(settings.member.quota())
-        && !settings.quota_is_auto
-    {
-        memory::check_quota(quota);
-    }
+    log_notes(settings, notes);
     info!(args = ?secrets::own_command_line(), "Running: ");
     match run::run(settings) {
         Ok(run::Exit::Stop) => ExitCode::SUCCESS,
@@ -84,6 +80,43 @@ fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
             error!(target: logging::FATAL, error = reasons, "kvd stopped");
             EXIT_FAILURE.into()
         }
+    }
+}
+
+/// Runs `--check-config`. It logs to standard error, because the log files belong to the running member.
+fn check(settings: &Settings, notes: &[Note]) -> ExitCode {
+    let log = LogSettings {
+        level: LogLevel::Warn,
+        format: settings.log.format,
+        ..LogSettings::default()
+    };
+    let guard = match logging::init(&log) {
+        Ok(guard) => guard,
+        Err(error) => {
+            eprintln!("{error}");
+            return EXIT_FAILURE.into();
+        }
+    };
+    log_notes(settings, notes);
+    match kvd_setup::check::run(settings) {
+        Ok(verdict) => {
+            // The warnings come first.
+            drop(guard);
+            print(&format!("{verdict}\n"))
+        }
+        Err(error) => {
+            error!(target: logging::FATAL, error = reasons(&error), "the settings are not valid");
+            EXIT_FAILURE.into()
+        }
+    }
+}
+
+fn log_notes(settings: &Settings, notes: &[Note]) {
+    notes.iter().for_each(Note::emit);
+    if let Ok(quota @ 1..) = u64::try_from(settings.member.quota())
+        && !settings.quota_is_auto
+    {
+        memory::check_quota(quota);
     }
 }
 

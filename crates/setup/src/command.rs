@@ -24,6 +24,8 @@ pub enum Command {
     Version,
     /// Run a member with these settings. The notes are logged first.
     Run(Box<Settings>, Vec<Note>),
+    /// `--check-config`: log the notes, and [check](crate::check) these settings.
+    Check(Box<Settings>, Vec<Note>),
 }
 
 /// A start that failed before logging was set up.
@@ -55,6 +57,7 @@ pub fn prepare(
     if value::bool(given.get("version")).unwrap_or(false) {
         return Ok(Command::Version);
     }
+    let is_check = value::bool(given.get("check-config")).unwrap_or(false);
     let file = match given.get("config-file") {
         "" => env::config_file(environment),
         path => Some(path),
@@ -92,6 +95,7 @@ pub fn prepare(
     }
     let notes = given.take_notes();
     match resolved {
+        Ok(settings) if is_check => Ok(Command::Check(Box::new(settings), notes)),
         Ok(settings) => Ok(Command::Run(Box::new(settings), notes)),
         Err(error) => Err(Failure { error, notes }),
     }
@@ -106,7 +110,7 @@ fn note_ignored(file: &mut Assignments, command_line: &Assignments, environment:
         if matches!(name, "restore-from" | "follow") && file.get(name).is_empty() {
             // Without these, the member would serve an empty store in place of the expected data.
             file.note_misspelled(&ignored, &format!("{name} in the config file"));
-        } else if !matches!(name, "config-file" | "config") {
+        } else if !matches!(name, "config-file" | "config" | "check-config") {
             file.note(move || {
                 warn!("{ignored} is ignored because a config file is given: set it in that file");
             });

@@ -10,26 +10,26 @@
 //!
 //! Differs from etcd: a name or token that looks like a number stays as it is written, where etcd
 //! takes `1.10` for `1.1`. Numbers and booleans may be quoted, and a duration may be a text (`5s`). A
-//! repeated key is an error, and so is an unknown key that resembles a setting of security or of the
-//! data's location. Keys such as `backup_to` are recorded as [misspelled](crate::misspelled).
+//! repeated key is an error, and so are some unknown keys: see `unknown`.
 
 mod plain;
+mod unknown;
 
 use std::io;
 use std::path::Path;
 
 use kvd_base::secret::HIDDEN;
 use serde_yaml_ng::{Mapping, Value};
-use strsim::levenshtein;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::error::{Error, Result, excerpt, unusable};
 use crate::flags::parse::{Assignments, Source};
-use crate::flags::table::{Flag, Group, Kind, find, strip_separators};
+use crate::flags::table::{Flag, Group, Kind, find};
 use crate::flags::{secrets, value};
 
 /// Names of flags that are not keys of a file.
-const NOT_IN_FILE: [&str; 5] = [
+const NOT_IN_FILE: [&str; 6] = [
+    "check-config",
     "config-file",
     "version",
     "raft-read-timeout",
@@ -124,30 +124,54 @@ fn parse(path: &Path, text: &str) -> Result<Assignments> {
     if document.is_null() {
         return Ok(assignments);
     }
-    let map = as_map("the document", &document)?;
-    for (key, value) in map {
-        let key = key_text(key);
-        match key.as_str() {
-            "client-transport-security" | "peer-transport-security" => {
-                let peer = key.starts_with("peer");
-                for (inner, value) in as_map(&key, value)? {
-                    let inner = key_text(inner);
-                    let flag = transport_flag(peer, &inner);
-                    set(&mut assignments, &format!("{key}.{inner}"), &flag, value)?;
-                }
-            }
-            "socket-options" => {
-                for (inner, value) in as_map(&key, value)? {
-                    let inner = key_text(inner);
-                    let flag = format!("socket-{inner}");
-                    set(&mut assignments, &format!("{key}.{inner}"), &flag, value)?;
-                }
-            }
-            "discovery-config" => discovery(&mut assignments, &key, as_map(&key, value)?)?,
-            _ => set(&mut assignments, &key, &key, value)?,
+    let mut unknown_keys = Vec::new();
+    for entry in entries(as_map("the document", &document)?)? {
+        match find(&entry.flag).filter(|flag| is_key(flag)) {
+            Some(flag) => set(&mut assignments, &entry.key, flag, entry.value)?,
+            None => unknown_keys.push(entry),
         }
     }
+    // Whether a key may be ignored depends on the other keys.
+    for entry in &unknown_keys {
+        unknown::ignore(&mut assignments, entry)?;
+    }
     Ok(assignments)
+}
+
+/// A key of the file with its value.
+struct Entry<'a> {
+    /// A key inside a map is written as `map.key`.
+    key: String,
+    /// The flag that the key stands for, if there is one with this name.
+    flag: String,
+    value: &'a Value,
+}
+
+/// Lists the keys of the document, and those inside its four maps.
+fn entries(document: &Mapping) -> Result<Vec<Entry<'_>>> {
+    let mut entries = Vec::new();
+    for (key, value) in document {
+        let key = key_text(key);
+        match key.as_str() {
+            "client-transport-security" | "peer-transport-security" | "socket-options" => {
+                for (inner, value) in as_map(&key, value)? {
+                    let inner = key_text(inner);
+                    let flag = match key.as_str() {
+                        "socket-options" => format!("socket-{inner}"),
+                        _ => transport_flag(key.starts_with("peer"), &inner),
+                    };
+                    let key = format!("{key}.{inner}");
+                    entries.push(Entry { key, flag, value });
+                }
+            }
+            "discovery-config" => add_discovery(&mut entries, &key, as_map(&key, value)?),
+            _ => {
+                let flag = key.clone();
+                entries.push(Entry { key, flag, value });
+            }
+        }
+    }
+    Ok(entries)
 }
 
 /// Removes the value that an error of the YAML library quotes, because it may be a password.
@@ -172,44 +196,24 @@ fn transport_flag(peer: bool, key: &str) -> String {
     }
 }
 
-fn discovery(assignments: &mut Assignments, path: &str, map: &Mapping) -> Result<()> {
-    for (key, value) in map {
-        let key = key_text(key);
-        let full = format!("{path}.{key}");
-        match (key.as_str(), value) {
-            ("client" | "secure" | "auth", Value::Mapping(inner)) => {
-                discovery(assignments, &full, inner)?;
+fn add_discovery<'a>(entries: &mut Vec<Entry<'a>>, path: &str, map: &'a Mapping) {
+    for (inner, value) in map {
+        let inner = key_text(inner);
+        let key = format!("{path}.{inner}");
+        let flag = match (inner.as_str(), value) {
+            ("client" | "secure" | "auth", Value::Mapping(map)) => {
+                add_discovery(entries, &key, map);
+                continue;
             }
-            ("username", _) => set(assignments, &full, "discovery-user", value)?,
-            ("insecure-skip-verify", _) => {
-                set(
-                    assignments,
-                    &full,
-                    "discovery-insecure-skip-tls-verify",
-                    value,
-                )?;
-            }
-            _ => set(assignments, &full, &format!("discovery-{key}"), value)?,
-        }
+            ("username", _) => "discovery-user".to_owned(),
+            ("insecure-skip-verify", _) => "discovery-insecure-skip-tls-verify".to_owned(),
+            _ => format!("discovery-{inner}"),
+        };
+        entries.push(Entry { key, flag, value });
     }
-    Ok(())
 }
 
-fn set(assignments: &mut Assignments, key: &str, flag: &str, value: &Value) -> Result<()> {
-    let named = find(flag);
-    let Some(flag) = named.filter(|flag| is_key(flag)) else {
-        let says_something =
-            !value.is_null() && truth(value) != Some(false) && value.as_str() != Some("");
-        if named.is_none() && says_something {
-            check_harmless(key)?;
-        }
-        if let Some(correct) = correct_spelling(key) {
-            assignments.note_misspelled(key, &correct);
-        }
-        let key = key.to_owned();
-        assignments.note(move || warn!(key, "ignoring an unknown key in the config file"));
-        return Ok(());
-    };
+fn set(assignments: &mut Assignments, key: &str, flag: &'static Flag, value: &Value) -> Result<()> {
     let Some(text) = text_of(key, flag, value)? else {
         return Ok(());
     };
@@ -227,52 +231,6 @@ fn set(assignments: &mut Assignments, key: &str, flag: &str, value: &Value) -> R
 
 fn is_key(flag: &Flag) -> bool {
     flag.group != Group::Legacy && !NOT_IN_FILE.contains(&flag.name)
-}
-
-/// Returns the valid key that differs from the unknown `key` only in its separators, if there is one. Keys
-/// inside maps are written as `map.key`.
-fn correct_spelling(key: &str) -> Option<String> {
-    let (path, inner) = key.split_at(key.rfind('.').map_or(0, |dot| dot + 1));
-    // The flags behind the keys of a map share a prefix. Some keys have no flag of their name.
-    let (prefix, other_keys): (&str, &[&str]) = match path.split('.').next()? {
-        "" => ("", &["socket-options", "discovery-config"]),
-        "socket-options" => ("socket-", &[]),
-        "discovery-config" => ("discovery-", &["username", "insecure-skip-verify"]),
-        // `check_harmless` refuses TLS keys at every start, unless they are empty.
-        _ => return None,
-    };
-    crate::flags::table::all()
-        .filter(|flag| is_key(flag))
-        .filter_map(|flag| flag.name.strip_prefix(prefix))
-        .chain(other_keys.iter().copied())
-        .find(|name| *name != inner && strip_separators(name) == strip_separators(inner))
-        .map(|name| format!("{path}{name}"))
-}
-
-/// Checks that an unknown key may be ignored.
-///
-/// Errors: the key belongs to TLS, or resembles a setting of security or of the data's location.
-fn check_harmless(key: &str) -> Result<()> {
-    let guarded = crate::flags::table::all()
-        .filter(|flag| matches!(flag.group, Group::Security | Group::Auth))
-        .map(|flag| flag.name)
-        .chain(["data-dir", "wal-dir"])
-        .chain(TRANSPORT);
-    let (map, inner) = key.rsplit_once('.').unwrap_or(("", key));
-    let meant = guarded.into_iter().find(|name| is_near(inner, name));
-    if meant.is_none() && !TRANSPORT.contains(&map) {
-        return Ok(());
-    }
-    let hint = meant.map_or_else(String::new, |name| format!(": did you mean {name}?"));
-    Err(unusable(format!(
-        "config file: unknown key {key}, which may concern security or the location of the data, so the \
-         member does not start{hint}"
-    )))
-}
-
-fn is_near(key: &str, name: &str) -> bool {
-    let name = strip_separators(name);
-    levenshtein(&name, &strip_separators(key)) <= (name.len() / 5).min(2)
 }
 
 /// Turns a value into the text of a flag. Returns `None` if it is empty and etcd then uses the
@@ -637,7 +595,7 @@ mod tests {
                 "client-transport-securiity: {a: b}",
                 "client-transport-security?",
             ),
-            ("peer-transport-security: {ca: x}", "does not start"),
+            ("peer-transport-security: {ca: x}", "crl-file"),
             (
                 "client-transport-security: {client-cert-aut: true}",
                 "client-cert-auth?",
@@ -651,6 +609,86 @@ mod tests {
             "x-y: {cert-file: a}",
         ] {
             parsed(text).expect(text);
+        }
+    }
+
+    #[test]
+    fn near_misses_are_recorded_but_settings_of_etcd_are_not() {
+        for (key, correct) in [
+            ("backup-key-flie", "backup-key-file"),
+            ("backup-key", "backup-key-file"),
+            ("nmae", "name"),
+            ("data-dri", "data-dir"),
+            ("listen-client-url", "listen-client-urls"),
+            ("auto-compacton-retension", "auto-compaction-retention"),
+            ("socket-option", "socket-options"),
+        ] {
+            let read = parsed(&format!("{key}: x")).expect(key);
+            assert_eq!(read.misspelled()[0].correct, correct);
+        }
+        let legacy = crate::flags::table::all().filter(|flag| !is_key(flag));
+        let others = [
+            "ca-file",
+            "enable-v3",
+            "max-snapshot",
+            "peers",
+            "addr",
+            "log_output",
+        ];
+        for key in legacy.map(|flag| flag.name).chain(others) {
+            let read = parsed(&format!("{key}: x")).expect(key);
+            assert_eq!(read.misspelled(), [], "{key}");
+        }
+    }
+
+    #[test]
+    fn a_misnamed_tls_key_is_ignored_only_if_other_keys_do_its_job() {
+        let tls = "cert-file: c, key-file: k";
+        for (key, other_keys, correct) in [
+            (
+                "peer-client-cert-auth: true",
+                "trusted-ca-file: ca",
+                "client-cert-auth",
+            ),
+            (
+                "peer-client-cert-auth: true",
+                "client-cert-auth: true",
+                "client-cert-auth",
+            ),
+            ("ca-file: ca", "trusted-ca-file: ca", "trusted-ca-file"),
+            (
+                "peer-trusted-ca-file: ca",
+                "trusted-ca-file: ca",
+                "trusted-ca-file",
+            ),
+            ("peer-cert-allowed-cn: a", "allowed-cn: [a]", "allowed-cn"),
+            ("peer-crl-file: r", "crl-file: r", "crl-file"),
+        ] {
+            let text = format!("peer-transport-security: {{{key}, {other_keys}, {tls}}}");
+            assert_eq!(parsed(&text).expect(&text).misspelled(), []);
+            let text = format!("peer-transport-security: {{{key}, {tls}}}");
+            let error = parsed(&text).expect_err(&text).to_string();
+            assert!(
+                error.ends_with(&format!("did you mean {correct}?")),
+                "{error}"
+            );
+        }
+        for (keys, is_accepted) in [
+            ("peer-cert-file: c, cert-file: c", true),
+            ("peer-cert-file: c, auto-tls: true", false),
+            ("peer-auto-tls: true, cert-file: c", true),
+            ("peer-auto-tls: true", false),
+            (
+                "peer-client-cert-auth: true, trusted-ca-file: ca, auto-tls: true",
+                false,
+            ),
+            ("peer-cert-allowed-cn: a, allowed-cn: [a, b]", false),
+            ("log-level: debug, debug: true", true),
+            ("tls-min-version: TLS1.3", false),
+            ("data-dir: x", false),
+        ] {
+            let outcome = parsed(&format!("peer-transport-security: {{{keys}}}"));
+            assert_eq!(outcome.is_ok(), is_accepted, "{keys}: {outcome:?}");
         }
     }
 

@@ -20,6 +20,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod auto;
+pub mod check;
 pub mod command;
 pub mod config_file;
 pub mod discovery;

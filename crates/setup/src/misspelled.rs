@@ -1,5 +1,5 @@
-//! Settings that have no effect because their names are slightly wrong: `--config`, or a key such as
-//! `backup_to` in the config file.
+//! Settings that have no effect because their names are slightly wrong: `--config`, a key such as
+//! `backup_to` or `backup-key-flie` in the config file, or a variable such as `KVD_BACKUP_KEY_FLIE`.
 //!
 //! etcd ignores them, so a running cluster may have them, and its members must still be able to restart, join
 //! and restore. Those starts log a warning and set a metric for `kvctl doctor --production`.
@@ -7,6 +7,12 @@
 //! Differs from etcd: a member with such a setting does not bootstrap a new, empty cluster.
 
 use std::fmt;
+
+use crate::flags::table::strip_separators;
+
+/// Number of letters from which a name may have one typo, and two.
+const SHORT_NAME: usize = 4;
+const LONG_NAME: usize = 10;
 
 /// An ignored setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +31,41 @@ impl fmt::Display for Misspelled {
             self.name, self.correct
         )
     }
+}
+
+/// Returns the name among `names` that `typed` is a near miss of. It may differ in its separators, lack the
+/// word `file`, and have up to `edits_max` wrong, missing, extra or swapped letters. A short name may have
+/// fewer.
+pub(crate) fn nearest<'a>(
+    typed: &str,
+    names: impl Iterator<Item = &'a str>,
+    edits_max: usize,
+) -> Option<&'a str> {
+    let typed = strip_separators(&typed.to_lowercase());
+    let near = names.filter_map(|name| {
+        let letters = strip_separators(&name.to_lowercase());
+        // A different number is deliberate, as in `enable-v3`.
+        if !digits(&letters).eq(digits(&typed)) {
+            return None;
+        }
+        let edits = if letters.strip_suffix("file") == Some(&typed) && typed.len() >= LONG_NAME - 1
+        {
+            1
+        } else {
+            strsim::osa_distance(&letters, &typed)
+        };
+        let allowed = match letters.len() {
+            ..SHORT_NAME => 0,
+            SHORT_NAME..LONG_NAME => 1,
+            _ => 2,
+        };
+        (edits <= allowed.min(edits_max)).then_some((edits, name))
+    });
+    near.min_by_key(|(edits, _)| *edits).map(|(_, name)| name)
+}
+
+fn digits(text: &str) -> impl Iterator<Item = char> {
+    text.chars().filter(char::is_ascii_digit)
 }
 
 /// Checks that a member may bootstrap a new, empty cluster.

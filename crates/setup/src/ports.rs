@@ -8,7 +8,7 @@ use kvd_base::urls::Url;
 use kvd_net::serve::{Listener, Secure};
 use kvd_net::tls::{self, Find, Live, PeerDialer, Port, Watch};
 use kvd_raft::Dialer;
-use kvd_telemetry::metrics::Metrics;
+use kvd_telemetry::metrics::{Level, Metrics};
 use tracing::info;
 
 use crate::auto::find::Finder;
@@ -121,6 +121,23 @@ impl Security {
             finder,
             _watch: watch,
         })
+    }
+
+    /// Reads the certificates as [`Security::open`] does, but generates none.
+    ///
+    /// Errors: those of [`Security::open`].
+    pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
+        let metrics = Arc::new(Metrics::new(Level::Basic, kvd_api::ETCD_VERSION));
+        for (port, flags) in [
+            (Port::Client, &settings.client_tls),
+            (Port::Peer, &settings.peer_tls),
+        ] {
+            // A validity of 0 is refused before anything is generated.
+            if !flags.auto || !flags.is_empty() || settings.self_signed_years == 0 {
+                Live::open(port, options(settings, port, &[])?, Arc::clone(&metrics))?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the dialer for other members.

@@ -24,22 +24,28 @@ pub async fn restore_alone(
     ports: &Ports<'_>,
     config: &mut Config,
 ) -> anyhow::Result<()> {
-    ensure!(
-        config.initial_cluster.len() == 1,
-        "--restore-from needs a single member or autopilot, because only one member may restore: start one \
-         member and add the others, or run kvutl restore for each"
-    );
+    check_alone(config.initial_cluster.len())?;
     ensure!(
         !is_called(ports, 2 * config.election_timeout + CONNECT).await?,
         "--restore-from: a running cluster is contacting this member, so only this member's data is lost. \
          Run {}, and start it without --restore-from and with the flags that the command prints. To \
-         restore anyway, stop the other members first",
+         restore anyway and lose the writes since the backup, stop the other members first",
         kvd_api::health::replace_command(&config.name, 0)
     );
     // With the same IDs as after an earlier restore, members of that cluster could take this one for theirs.
     let nonce = u128::from_be_bytes(identity::random()?);
     config.initial_cluster_token = format!("{}#{nonce:032x}", config.initial_cluster_token);
     restore(recovery, config).await
+}
+
+/// Checks that a cluster of this many initial members may restore a backup without autopilot.
+pub(crate) fn check_alone(members: usize) -> anyhow::Result<()> {
+    ensure!(
+        members == 1,
+        "--restore-from needs a single member or autopilot, because only one member may restore: start one \
+         member and add the others, or run kvutl restore for each"
+    );
+    Ok(())
 }
 
 /// Runs `--restore-dry-run`. Blocks.

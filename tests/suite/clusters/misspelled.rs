@@ -1,12 +1,15 @@
-//! Misspelled settings stop a new, empty cluster, and no other start.
+//! Misspelled settings stop a new, empty cluster, and no other start. `--check-config` tells in advance.
 
 use std::fs;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::member::Member;
-use kvd_tests::{printed, wait};
+use kvd_tests::member::{Member, binary};
+use kvd_tests::pki::Authority;
+use kvd_tests::{printed, process, wait};
 
 const SOON: Duration = Duration::from_secs(60);
 const FLAG: &str = "--config=kvd.yaml";
@@ -141,4 +144,101 @@ async fn a_new_cluster_refuses_a_restore_that_the_config_file_overrides() -> Res
     fs::write(&file, settings.to_string())?;
     cluster.members[0].add_arguments(&[&format!("--config-file={}", file.display())]);
     expect_refusal(&mut cluster, "write restore-from in the config file").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_typo_in_a_variable_stops_the_first_start_but_not_a_restart() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &[])?;
+    // Bitnami's image, Kubernetes and etcd 3.3 define these.
+    for name in [
+        "ETCD_CONF_FILE",
+        "ETCD_PORT",
+        "KVD_PORT",
+        "ETCD_PEER_CA_FILE",
+    ] {
+        cluster.members[0].set_variable(name, "x");
+    }
+    cluster.members[0].set_variable("KVD_BACKUP_KEY_FLIE", "key");
+    expect_refusal(&mut cluster, "write KVD_BACKUP_KEY_FILE").await?;
+    cluster.members[0].set_variable("KVD_BACKUP_KEY_FLIE", "");
+    cluster.start_all().await?;
+    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].set_variable("KVD_BACKUP_KEY_FLIE", "key");
+    cluster.restart(0).await?;
+    expect_finding(&cluster.members[0], "KVD_BACKUP_KEY_FLIE")
+}
+
+/// Runs `kvd --check-config` on a file with these `settings`. Returns whether it passes, and its output.
+fn check_config(folder: &Path, settings: &str) -> Result<(bool, String)> {
+    fs::write(folder.join("check.yaml"), settings)?;
+    let mut command = Command::new(binary("kvd")?);
+    command
+        .current_dir(folder)
+        .args(["--check-config", "--config-file=check.yaml"]);
+    let output = process::run_with(&mut command, "")?;
+    let text = String::from_utf8([output.stderr, output.stdout].concat())?;
+    Ok((output.status.success(), text))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_config_judges_a_file_as_a_start_would_and_changes_nothing() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let folder = tempfile::tempdir()?;
+    let files = Authority::new("authority")?.member_files(cluster.folder())?;
+    let running = format!(
+        "data-dir: {}\nlisten-client-urls: {}\n",
+        member.data_dir().display(),
+        member.client_url()
+    );
+    let copied = format!(
+        "peer-transport-security:\n  peer-client-cert-auth: true\n  cert-file: {}\n  key-file: {}\n",
+        files.cert, files.key
+    );
+    let generated = "listen-client-urls: https://127.0.0.1:1\nlog-outputs: [kvd.log]\n\
+                     client-transport-security: {auto-tls: true}";
+    for (settings, is_valid, expected) in [
+        (&running[..], true, "valid for a restart"),
+        (generated, true, "valid for a first start"),
+        (
+            &format!("{running}backup-key-flie: key"),
+            true,
+            "write backup-key-file",
+        ),
+        ("backup-key-flie: key", false, "new, empty cluster"),
+        (&copied, false, "did you mean client-cert-auth?"),
+        (
+            &format!("{copied}  trusted-ca-file: {}", files.authority),
+            true,
+            "ignoring an unknown key",
+        ),
+        (
+            &format!("{copied}  trusted-ca-file: missing.crt"),
+            false,
+            "missing.crt",
+        ),
+        (
+            "auth-token: jwt,priv-key=missing.key,sign-method=RS256",
+            false,
+            "missing.key",
+        ),
+        (
+            "log-outputs: [missing/kvd.log]",
+            false,
+            "check --log-outputs",
+        ),
+        (
+            "initial-cluster: other=http://127.0.0.1:1",
+            false,
+            "couldn't find local name",
+        ),
+    ] {
+        let (has_passed, text) = check_config(folder.path(), settings)?;
+        ensure!(
+            has_passed == is_valid && text.contains(expected),
+            "{settings}\n{text}"
+        );
+        assert_eq!(fs::read_dir(folder.path())?.count(), 1, "{settings}");
+    }
+    Ok(())
 }

@@ -261,7 +261,7 @@ impl<'a> Bootstrapper<'a> {
             let why = format!(
                 "the data directory {} belongs to member {:x} of the cluster {own_cluster}, but {} \
                  belong to another cluster: give this member its own disk, or move the data away for \
-                 it to join them",
+                 it to join them. Keep that data: if they started empty, it may be the only copy",
                 self.settings.member.data_dir.display(),
                 identity.member_id,
                 foreign.join(", ")
@@ -277,7 +277,7 @@ impl<'a> Bootstrapper<'a> {
         let why = format!(
             "the data directory {} belongs to the cluster with the token {:?} (ID {:x}), but \
              --initial-cluster-token is {:?}: give this member its own disk, or move the data away for \
-             it to join",
+             it to join. Keep that data, because it may be the only copy",
             self.settings.member.data_dir.display(),
             identity.token,
             identity.cluster_id,

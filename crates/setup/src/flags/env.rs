@@ -8,6 +8,7 @@ use super::parse::{Assignments, Source};
 use super::table::{self, Flag, Group, Kind};
 use super::{secrets, value};
 use crate::error::{Error, Result, excerpt, unusable};
+use crate::misspelled;
 use crate::settings::root_password;
 
 /// The later prefix wins.
@@ -63,7 +64,7 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
             if value.is_empty() {
                 continue;
             }
-            if flag.name == "version" {
+            if matches!(flag.name, "version" | "check-config") {
                 assignments.note(move || {
                     warn!(key = variable, "cannot set special environment variable");
                 });
@@ -72,13 +73,18 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
             set(assignments, flag, variable, value)?;
         }
     }
-    for variable in environment.keys() {
+    for (variable, value) in environment {
         let ours = PREFIXES.iter().any(|prefix| {
             variable
                 .strip_prefix(prefix)
                 .is_some_and(|rest| rest.starts_with('_'))
         });
         if ours && !variables.contains(variable) && !SILENT.contains(&variable.as_str()) {
+            if let Some(correct) = correct_spelling(variable, assignments, environment)
+                && !value.is_empty()
+            {
+                assignments.note_misspelled(variable, &correct);
+            }
             let variable = variable.clone();
             assignments.note(move || {
                 warn!(
@@ -89,6 +95,30 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
         }
     }
     Ok(())
+}
+
+/// Returns the variable that an unknown one is a near miss of, unless that setting is given as well.
+///
+/// Scripts and images around etcd define their own `ETCD_` variables, such as `ETCD_CONF_FILE` and
+/// `ETCD_NAMES`. With that prefix, only a single typo in a name of several words counts.
+fn correct_spelling(
+    variable: &str,
+    assignments: &Assignments,
+    environment: &Environment,
+) -> Option<String> {
+    let (prefix, typed) = variable.split_once('_')?;
+    let is_shared = prefix == "ETCD";
+    let names = table::all().map(|flag| flag.name);
+    let names = names.chain(["root-password", "root-password-file"]);
+    let names = names.filter(|name| !is_shared || name.contains('-'));
+    let name = misspelled::nearest(typed, names, if is_shared { 1 } else { 2 })?;
+    let is_missed = match table::find(name) {
+        Some(flag) => flag.has_effect() && !assignments.is_set(name),
+        None => !root_password::VARIABLES
+            .iter()
+            .any(|it| environment.contains_key(*it)),
+    };
+    is_missed.then(|| format!("{prefix}_{}", name.to_uppercase().replace('-', "_")))
 }
 
 /// Sets `flag` to the `text` of a variable.

@@ -139,6 +139,11 @@ pub struct Flag {
 }
 
 impl Flag {
+    /// Returns true if the flag changes how a member runs, so that a typo in its name matters.
+    pub(crate) fn has_effect(&self) -> bool {
+        self.status == Status::Works && !matches!(self.name, "version" | "check-config")
+    }
+
     /// Returns the environment variable with this prefix, such as `ETCD_DATA_DIR`.
     pub fn variable(&self, prefix: &str) -> String {
         format!(

@@ -38,6 +38,7 @@ Usage: kvd [flags]        Without flags, one member serves localhost:2379.
   --auto-compaction-retention TIME    history to keep, such as 1h
   --backup-to URL                     continuous backup: s3://BUCKET/PATH
   --config-file FILE                  read all settings from YAML instead
+  --check-config                      check the settings, then exit
   --version
 
 Every flag has an environment variable, such as KVD_DATA_DIR for --data-dir.

@@ -269,6 +269,9 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Unsafe, "unsafe-no-fsync", Bool, "false", Works,
         "Do not sync the log. For tests only: a power cut may lose acknowledged writes or leave the \
          member unusable."),
+    row(Own, "check-config", Bool, "false", Works,
+        "Check the settings and certificates as a start would, then exit without changing anything. \
+         Works only on the command line."),
     row(Own, "max-watches-per-stream", Uint, "250000", Works,
         "Maximum number of watchers per client stream. Additional watchers are cancelled with an \
          explanation."),

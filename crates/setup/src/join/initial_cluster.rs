@@ -158,7 +158,8 @@ pub async fn has_been_bootstrapped(
             bail!(
                 "the member at {url} belongs to a running cluster with the cluster id {:x}, not to the new \
                  one of --initial-cluster, {own_id:x}: to join it, run `member add` and start with \
-                 --initial-cluster-state=existing; to begin a new cluster, stop that member and move its data away",
+                 --initial-cluster-state=existing; to begin a new cluster without any of its keys, stop that \
+                 member and move its data away",
                 cluster.id
             );
         }

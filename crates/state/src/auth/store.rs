@@ -88,6 +88,18 @@ pub struct Auth {
     by_certificate: bool,
 }
 
+impl Settings {
+    /// Checks that the keys for tokens can be used.
+    ///
+    /// Errors: those of [`Jwt::load`].
+    pub fn check_keys(&self) -> Result<()> {
+        if let TokenKind::Jwt(settings) = &self.tokens {
+            Jwt::load(settings)?;
+        }
+        Ok(())
+    }
+}
+
 impl Auth {
     /// Reads the users and roles from `store`, and the keys that `settings` names.
     ///

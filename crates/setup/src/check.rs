@@ -1,0 +1,96 @@
+//! `--check-config`: the checks of a start that need no port, no other member and no write.
+//!
+//! It must work beside a running member, so it neither binds the ports nor opens the store.
+
+use std::io;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use kvd_state::datadir::identity;
+use kvd_telemetry::audit;
+use rustix::fs::Access;
+
+use crate::ports::Security;
+use crate::settings::{ClusterState, Discovery, LogOutput, Settings, SystemResolver};
+use crate::{misspelled, recovery};
+
+/// Checks the settings and the files that they name. Returns a sentence that says which kind of start they
+/// are valid for.
+///
+/// Errors: those that the start would have.
+pub fn run(settings: &Settings) -> Result<String> {
+    let config = &settings.member;
+    for output in &settings.log.outputs {
+        if let LogOutput::File(path) = output {
+            check_writable(path).with_context(|| {
+                format!(
+                    "cannot write logs to {}; check --log-outputs",
+                    path.display()
+                )
+            })?;
+        }
+    }
+    // A start creates the data directory before it opens the audit log.
+    if let audit::Settings::Metadata(path) = &config.audit
+        && path.parent() != Some(&config.data_dir)
+    {
+        check_writable(path).with_context(|| {
+            format!("cannot write to {}; check --audit-log-path", path.display())
+        })?;
+    }
+    Security::check(settings)?;
+    config.auth.check_keys()?;
+    let data_dir = config.data_dir.display();
+    let has_data = identity::path(config).try_exists().with_context(|| {
+        format!("cannot read {data_dir}; check --data-dir, and run this as the member's user")
+    })?;
+    if has_data {
+        return Ok(format!(
+            "The settings are valid for a restart with the data in {data_dir}."
+        ));
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    runtime
+        .context("starting threads")?
+        .block_on(check_first_start(settings))?;
+    Ok(format!(
+        "The settings are valid for a first start: {data_dir} has no member's data."
+    ))
+}
+
+/// Checks a member without data. Only its peers could tell that their cluster is already running, so this
+/// assumes a new cluster unless the settings say otherwise.
+async fn check_first_start(settings: &Settings) -> Result<()> {
+    let knows_members = !matches!(settings.discovery, Discovery::Srv(_));
+    match settings.initial_cluster_state {
+        ClusterState::Existing if knows_members => return Ok(settings.verify_join()?),
+        ClusterState::Existing => return Ok(()),
+        ClusterState::New if knows_members => {
+            settings.verify_bootstrap(&SystemResolver).await?;
+            if settings.recovery.is_some() {
+                recovery::check_alone(settings.initial_cluster.len())?;
+            }
+        }
+        ClusterState::New | ClusterState::Auto => {}
+    }
+    match &settings.recovery {
+        Some(recovery) if recovery.owner.is_none() => Ok(()),
+        // `--restore-own-backup` starts empty if it finds no backup.
+        _ => misspelled::check_bootstrap(&settings.misspelled),
+    }
+}
+
+/// Checks that a file could be appended to or created, without doing either.
+fn check_writable(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        return Err(io::ErrorKind::IsADirectory.into());
+    }
+    let existing = match path.parent() {
+        _ if path.exists() => path,
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    };
+    Ok(rustix::fs::access(existing, Access::WRITE_OK)?)
+}

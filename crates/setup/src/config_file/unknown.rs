@@ -1,0 +1,223 @@
+//! Decides what happens to a key that kvd does not know. etcd ignores all of them.
+//!
+//! | Key | Result |
+//! |---|---|
+//! | A key in a TLS map whose job the other keys do | A warning |
+//! | Any other key in a TLS map | An error |
+//! | A key that resembles a setting of security or of the data's location | An error |
+//! | A near miss of another setting | [Misspelled](crate::misspelled) |
+//! | A setting of another etcd version, and all others | A warning |
+//!
+//! An empty or false value is never an error.
+
+use serde_yaml_ng::Value;
+use strsim::levenshtein;
+use tracing::warn;
+
+use super::{Entry, TRANSPORT, is_key, text_of, transport_flag, truth};
+use crate::error::{Error, Result, unusable};
+use crate::flags::parse::Assignments;
+use crate::flags::table::{self, Flag, Group, find, strip_separators};
+use crate::flags::value;
+use crate::misspelled::nearest;
+
+/// The keys of both TLS maps.
+const TLS_KEYS: [&str; 11] = [
+    "cert-file",
+    "key-file",
+    "client-cert-file",
+    "client-key-file",
+    "trusted-ca-file",
+    "client-cert-auth",
+    "auto-tls",
+    "allowed-cn",
+    "allowed-hostname",
+    "skip-client-san-verification",
+    "crl-file",
+];
+/// Number of typos that a long key may have.
+const EDITS_MAX: usize = 2;
+
+/// Logs that the key is ignored. `assignments` must contain all known keys of the file.
+///
+/// Errors: ignoring the key could leave the member less secure than intended, or move its data.
+pub(super) fn ignore(assignments: &mut Assignments, entry: &Entry<'_>) -> Result<()> {
+    let key = entry.key.clone();
+    let is_setting_of_etcd = find(&entry.flag).is_some();
+    if !is_setting_of_etcd {
+        if has_value(entry.value) {
+            check_harmless(assignments, entry)?;
+        }
+        if let Some(correct) = correct_spelling(&key) {
+            assignments.note_misspelled(&key, &correct);
+        }
+    }
+    let correct = key
+        .rsplit_once('.')
+        .filter(|(map, _)| TRANSPORT.contains(map));
+    let correct = correct.and_then(|(_, inner)| tls_key_for(inner));
+    assignments.note(move || {
+        warn!(
+            key,
+            "use-instead" = correct,
+            "ignoring an unknown key in the config file"
+        );
+    });
+    Ok(())
+}
+
+fn has_value(value: &Value) -> bool {
+    let is_empty = value.as_str() == Some("") || value.as_sequence().is_some_and(Vec::is_empty);
+    !value.is_null() && truth(value) != Some(false) && !is_empty
+}
+
+/// Returns the valid key that the unknown `key` is a near miss of.
+fn correct_spelling(key: &str) -> Option<String> {
+    let (path, inner) = key.split_at(key.rfind('.').map_or(0, |dot| dot + 1));
+    // The flags behind the keys of a map share a prefix. Some keys have no flag of their name.
+    let (prefix, other_keys): (&str, &[&str]) = match path.split('.').next()? {
+        // Keys such as `.name` and `x-name` hold YAML anchors.
+        "" if !path.is_empty() || key.starts_with("x-") => return None,
+        "" => ("", &["socket-options", "discovery-config"]),
+        "socket-options" => ("socket-", &[]),
+        "discovery-config" => ("discovery-", &["username", "insecure-skip-verify"]),
+        _ => return None,
+    };
+    let names = table::all().filter_map(|flag| flag.name.strip_prefix(prefix));
+    let name = nearest(inner, names.chain(other_keys.iter().copied()), EDITS_MAX)?;
+    let matters =
+        find(&format!("{prefix}{name}")).is_none_or(|flag| is_key(flag) && flag.has_effect());
+    // etcd's flag for the CA file until 3.3 is no typo.
+    (matters && key != "peer-ca-file").then(|| format!("{path}{name}"))
+}
+
+fn check_harmless(assignments: &Assignments, entry: &Entry<'_>) -> Result<()> {
+    let (map, inner) = match entry.key.rsplit_once('.') {
+        Some(parts) => parts,
+        None if entry.key == "peer-ca-file" => return check_peer_ca_file(assignments, entry),
+        None => ("", entry.key.as_str()),
+    };
+    if TRANSPORT.contains(&map) {
+        return check_tls_key(assignments, map.starts_with("peer"), inner, entry);
+    }
+    let mut guarded = table::all()
+        .filter(|flag| matches!(flag.group, Group::Security | Group::Auth))
+        .map(|flag| flag.name)
+        .chain(["data-dir", "wal-dir"])
+        .chain(TRANSPORT);
+    match guarded.find(|name| resembles(inner, name)) {
+        None => Ok(()),
+        Some(name) if map.is_empty() => Err(refuse(entry, &format!("did you mean {name}?"))),
+        Some(name) => Err(refuse(entry, &format!("{name} does not belong in {map}"))),
+    }
+}
+
+/// Stricter than [`nearest`], because a key that a released version has ignored must not stop a restart.
+fn resembles(key: &str, name: &str) -> bool {
+    let name = strip_separators(name);
+    levenshtein(&name, &strip_separators(key)) <= (name.len() / 5).min(EDITS_MAX)
+}
+
+fn check_peer_ca_file(assignments: &Assignments, entry: &Entry<'_>) -> Result<()> {
+    if assignments.get("peer-trusted-ca-file").is_empty() {
+        return Err(refuse(
+            entry,
+            "set trusted-ca-file in peer-transport-security instead",
+        ));
+    }
+    Ok(())
+}
+
+fn check_tls_key(
+    assignments: &Assignments,
+    is_peer: bool,
+    inner: &str,
+    entry: &Entry<'_>,
+) -> Result<()> {
+    let hint = if let Some(correct) = tls_key_for(inner) {
+        if is_redundant(assignments, is_peer, correct, entry) {
+            return Ok(());
+        }
+        if correct == inner {
+            // Only a key of the document with a dot in it has a correct name here.
+            "write it inside the map".to_owned()
+        } else {
+            format!("did you mean {correct}?")
+        }
+    } else if let Some(flag) = find(inner) {
+        if !concerns_security(flag) || is_in_effect(assignments, flag, entry) {
+            return Ok(());
+        }
+        "move it out of the map".to_owned()
+    } else if let Some(correct) = nearest(
+        inner.trim_start_matches("peer-"),
+        TLS_KEYS.into_iter(),
+        EDITS_MAX,
+    ) {
+        format!("did you mean {correct}?")
+    } else if inner.starts_with("insecure-") {
+        return Ok(());
+    } else {
+        format!("remove it, or use one of {}", TLS_KEYS.join(", "))
+    };
+    Err(refuse(entry, &hint))
+}
+
+/// Returns the key of a TLS map for the name of a flag, such as `peer-cert-file`, or for an old name.
+fn tls_key_for(name: &str) -> Option<&'static str> {
+    let name = match name.strip_prefix("peer-").unwrap_or(name) {
+        "ca-file" => "trusted-ca-file",
+        "cert-allowed-cn" | "client-cert-allowed-cn" => "allowed-cn",
+        "cert-allowed-hostname" | "client-cert-allowed-hostname" => "allowed-hostname",
+        name => name,
+    };
+    TLS_KEYS.into_iter().find(|key| *key == name)
+}
+
+/// Returns true if the port is as secure without `entry` as it would be with the key `correct`.
+fn is_redundant(
+    assignments: &Assignments,
+    is_peer: bool,
+    correct: &str,
+    entry: &Entry<'_>,
+) -> bool {
+    let flag_for = |key| transport_flag(is_peer, key);
+    let has_file = |key| !assignments.get(&flag_for(key)).is_empty();
+    let is_covered = match correct {
+        "cert-file" | "key-file" | "trusted-ca-file" | "client-cert-file" | "client-key-file" => {
+            has_file(correct)
+        }
+        // As in etcd, a trusted CA makes client certificates mandatory.
+        "client-cert-auth" => has_file("trusted-ca-file") && has_file("cert-file"),
+        "auto-tls" => has_file("cert-file"),
+        "skip-client-san-verification" => true,
+        _ => false,
+    };
+    is_covered
+        || find(&flag_for(correct)).is_some_and(|flag| is_in_effect(assignments, flag, entry))
+}
+
+/// Returns true if `flag` already has the value of `entry`.
+fn is_in_effect(assignments: &Assignments, flag: &Flag, entry: &Entry<'_>) -> bool {
+    matches!(
+        text_of(&entry.key, flag, entry.value),
+        Ok(Some(text)) if value::same(flag.kind, &text, assignments.get(flag.name))
+    )
+}
+
+/// Returns false for the settings that cannot expose a member or move its data.
+fn concerns_security(flag: &Flag) -> bool {
+    let is_tuning = matches!(
+        flag.group,
+        Group::Logging | Group::Tracing | Group::Features | Group::Monitoring | Group::Unsafe
+    );
+    flag.has_effect() && !is_tuning
+}
+
+fn refuse(entry: &Entry<'_>, hint: &str) -> Error {
+    unusable(format!(
+        "config file: unknown key {}, which may concern security or the location of the data, so the member \
+         does not start: {hint}",
+        entry.key
+    ))
+}
