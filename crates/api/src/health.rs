@@ -9,8 +9,13 @@ use kvd_base::escape::{self, shell_word};
 
 /// The steps that end a difference between members without a majority.
 pub const TIE_REMEDY: &str = "Start all members, so that a majority can determine the correct data. \
-                              Otherwise replace the members whose data is wrong. Then run `kvctl \
+                              Otherwise replace the members whose data is wrong, and keep their \
+                              data directories in case you chose the wrong ones. Then run `kvctl \
                               alarm disarm`.";
+/// The way out for a member that may have lost log entries, if no leader can bring it up to date.
+pub const DOUBT_REMEDY: &str = "Start the other members. Only if they are permanently lost, or a majority \
+    has lost entries, restore a backup or start the member with the newest log once with \
+    --force-new-cluster. Both lose the writes that the chosen copy lacks.";
 /// The first step after a quorum loss.
 pub const START_MISSING: &str = "Start the missing members, or repair the network to them: they may \
     still be serving clients on the other side of a partition.";

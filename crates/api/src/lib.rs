@@ -20,6 +20,7 @@ pub mod hangup;
 pub mod health;
 pub mod pb;
 pub mod quota;
+pub mod refusal;
 pub mod standing;
 #[cfg(feature = "server")]
 pub mod unread;

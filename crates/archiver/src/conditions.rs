@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvd_api::health::{CHECK_DESTINATION, Condition};
 use kvd_api::pb::kvdcommandpb::BackupState;
-use kvd_api::pb::kvdpeerpb::StandingReply;
+use kvd_api::pb::kvdpeerpb::{BackupFailure, StandingReply};
 use kvd_member::replica::health::Reporter;
 
 use crate::feature::{Backup, Settings};
@@ -144,6 +144,7 @@ impl Reporter for Backup {
             let state = self.state();
             reply.backup_is_stuck = self.status.is_stuck(&state);
             reply.backup = Some(state);
+            reply.backup_failure = self.status.failure().map(BackupFailure::from);
         }
     }
 }

@@ -150,8 +150,8 @@ impl Backup {
                  Otherwise run `kvutl restore {url} --history={history} {flags}` for each member, \
                  with its own name, URLs and directories. On Kubernetes, run \
                  `deploy/k8s/restore-cluster.sh {url} --history={history}`. If it was not lost, give \
-                 this cluster a different --backup-to. If its backup is not needed, remove it with \
-                 `kvutl backup delete {url} --history={history}`."
+                 this cluster a different --backup-to. Only if you will never need its data, delete its \
+                 backup, which may be the last copy, with `kvutl backup delete {url} --history={history}`."
             ),
         )
     }

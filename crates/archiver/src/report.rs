@@ -2,13 +2,19 @@
 
 use std::time::Instant;
 
+use futures_util::future::BoxFuture;
+use kvd_api::health::member_name;
 use kvd_api::pb::kvdcommandpb::BackupState;
+use kvd_api::pb::kvdpeerpb::StandingRequest;
 use kvd_backup::{KeyId, RestorableRange};
 use kvd_base::clock::unix_seconds;
+use kvd_member::cluster::members;
 use kvd_state::apply;
+use kvd_state::error::Result;
 use serde_json::{Value, json};
 
-use crate::feature::Backup;
+use crate::feature::{Backup, Settings};
+use crate::schedule::Work;
 use crate::status::{EndState, Restorability};
 
 fn seconds_since(since: Instant) -> i64 {
@@ -26,6 +32,19 @@ fn gap(pair: &[RestorableRange]) -> RestorableRange {
         last: pair[1].first - 1,
         from: pair[0].until,
         until: pair[1].from,
+    }
+}
+
+/// Returns the time at which any member has last completed `action`, in seconds since 1970.
+fn last_success(state: &BackupState, action: &str) -> i64 {
+    if action == Work::Full.name() {
+        state.full_uploaded
+    } else if action != Work::Verify.name() {
+        state.uploaded
+    } else if state.proof_failure.is_empty() {
+        state.proved
+    } else {
+        0
     }
 }
 
@@ -60,14 +79,41 @@ impl Backup {
     }
 
     /// Returns the JSON of `/v1/backup`. Times are seconds since 1970.
-    pub fn report(&self) -> Value {
-        let Some(settings) = &self.settings else {
-            return json!({ "enabled": false });
-        };
+    ///
+    /// Errors: those of reading the member records.
+    pub fn report(&self) -> BoxFuture<'_, Result<Value>> {
+        Box::pin(async {
+            match &self.settings {
+                Some(settings) => Ok(self.describe(settings, self.last_failure().await?)),
+                None => Ok(json!({ "enabled": false })),
+            }
+        })
+    }
+
+    /// Returns the newest failure of any member that no later attempt has made up for, or else this member's
+    /// last failure. Members take turns, so the one that is asked may not have made the attempt.
+    async fn last_failure(&self) -> Result<Option<Value>> {
+        let standings = members::ask_all(&self.member, StandingRequest::default()).await?;
         let state = self.state();
-        let failure = self.status.failure().map(|failure| {
-            json!({ "action": failure.action, "error": failure.text, "time": failure.seconds })
+        let failures = standings.iter().filter_map(|standing| {
+            let failure = standing.answer.as_ref().ok()?.backup_failure.as_ref()?;
+            let is_current = failure.seconds >= last_success(&state, &failure.action);
+            let is_own = standing.member.id == self.member.member_id.0;
+            (is_current || is_own).then_some((is_current, failure, &standing.member))
         });
+        let newest = failures.max_by_key(|(is_current, failure, _)| (*is_current, failure.seconds));
+        Ok(newest.map(|(_, failure, member)| {
+            json!({
+                "action": failure.action,
+                "error": failure.error,
+                "time": failure.seconds,
+                "member_name": member_name(member),
+            })
+        }))
+    }
+
+    fn describe(&self, settings: &Settings, failure: Option<Value>) -> Value {
+        let state = self.state();
         let audit = self.status.current_audit(&state);
         let has_forked = audit.as_ref().is_some_and(|audit| audit.has_forked);
         let is_checked = audit.is_some_and(|audit| audit.problem.is_none() && !audit.needs_old_key);

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdcommandpb::BackupState;
+use kvd_api::pb::kvdpeerpb::BackupFailure;
 use kvd_backup::{Audit, RestorableRange};
 use kvd_base::clock::unix_seconds;
 use kvd_state::error::Result;
@@ -95,6 +96,16 @@ pub(crate) struct Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "cannot {}: {}", self.action, self.text)
+    }
+}
+
+impl From<Failure> for BackupFailure {
+    fn from(failure: Failure) -> BackupFailure {
+        BackupFailure {
+            action: failure.action.to_owned(),
+            error: failure.text,
+            seconds: failure.seconds,
+        }
     }
 }
 

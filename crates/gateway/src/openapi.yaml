@@ -541,7 +541,10 @@ paths:
                     type: [object, 'null']
                     description: The last verification.
                     properties: {time: *integer, revision: *integer, ok: *flag, error: *text-or-null}
-                  failure: {type: [object, 'null'], properties: {action: *text, error: *text, time: *integer}}
+                  failure:
+                    type: [object, 'null']
+                    description: The last failure, on whichever member made the attempt.
+                    properties: {action: *text, error: *text, time: *integer, member_name: *text}
   /v1/follow:
     get:
       operationId: GetMigration

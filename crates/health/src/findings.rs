@@ -10,6 +10,8 @@ use crate::{ClusterView, differences, flood, links, quorum, quotas};
 pub const BACKUP_WAIT: Duration = Duration::from_secs(12);
 /// Time in which the others reach a member that has started.
 const RECONNECTION: Duration = Duration::from_secs(2);
+const LET_IT_CATCH_UP: &str = "Start any stopped members, and check that they can reach each other. The \
+    member then recovers its entries from the leader.";
 const RESTORABLE: &str = "backup_restorable";
 /// The conditions that a failing destination of the backup makes bad, one after the other.
 const DESTINATION: [&str; 3] = [RESTORABLE, "backup_age", "backup_full"];
@@ -64,10 +66,9 @@ pub fn judge(view: &ClusterView) -> Judgement {
     {
         outage.add_symptom(&links.problem);
     }
-    let all = view.members.iter().flat_map(|it| it.conditions());
-    let (alarms, mut others): (Vec<&Condition>, Vec<&Condition>) = all
-        .filter(|it| it.state() == State::Bad)
-        .partition(|it| it.name == "alarms");
+    let conditions = bad_conditions(view);
+    let (alarms, mut others): (Vec<&Condition>, Vec<&Condition>) =
+        conditions.iter().partition(|it| it.name == "alarms");
     if outage.is_some() {
         others.retain(|it| it.name != "leader");
     }
@@ -104,23 +105,41 @@ pub fn judge(view: &ClusterView) -> Judgement {
     judgement
 }
 
-/// Moves full stores and disks from `conditions` into the finding of the alarm NOSPACE.
+/// Returns the bad conditions of all members. A member in doubt cannot see whether the cluster is serving, so
+/// its advice to restore or force a cluster is replaced while another member is known to be alive.
+fn bad_conditions(view: &ClusterView) -> Vec<Condition> {
+    let all = view.members.iter().flat_map(|it| it.conditions());
+    let mut conditions = Vec::from_iter(all.filter(|it| it.state() == State::Bad).cloned());
+    if view.has_quorum || view.reports_leader() || !view.refusals().is_empty() {
+        for doubt in conditions.iter_mut().filter(|it| it.name == "log") {
+            doubt.remedy = LET_IT_CATCH_UP.to_owned();
+        }
+    }
+    conditions
+}
+
+/// Moves the limits that were reached from `conditions` into the finding of the alarm NOSPACE, and puts their
+/// remedies first.
 fn explain_no_space(alarm: &mut Finding, conditions: &mut Vec<&Condition>) {
     if let Some(store) = conditions.iter().find(|it| it.name == "quota") {
         alarm.add_symptom(&store.cause);
         alarm.remedy += " If all keys are needed, raise --quota-backend-bytes.";
     }
-    let disks = Vec::from_iter(conditions.iter().filter(|it| it.name == "disk_space"));
-    for disk in &disks {
-        alarm.add_symptom(&disk.cause);
+    let mut remedies = Vec::new();
+    for limit in conditions.extract_if(.., |it| matches!(&*it.name, "disk_space" | "memory")) {
+        alarm.add_symptom(&limit.cause);
+        if !remedies.contains(&limit.remedy.as_str()) {
+            remedies.push(&limit.remedy);
+        }
     }
-    if let Some(disk) = disks.first() {
+    if !remedies.is_empty() {
         alarm.remedy = format!(
             "{} Or make the store smaller: {}",
-            disk.remedy, alarm.remedy
+            remedies.join(" "),
+            alarm.remedy
         );
     }
-    conditions.retain(|it| !matches!(&*it.name, "quota" | "disk_space" | "fragmentation"));
+    conditions.retain(|it| !matches!(&*it.name, "quota" | "fragmentation"));
 }
 
 /// A destination that hangs fails no check, so a cluster is healthy only after a check has passed.
@@ -190,6 +209,15 @@ mod tests {
     fn an_unchecked_backup_is_a_provisional_finding() {
         let judgement = judge_member(vec![Condition::unknown(RESTORABLE, "no answer")]);
         assert!(judgement.patience == BACKUP_WAIT && judgement.findings.len() == 1);
+    }
+
+    #[test]
+    fn a_member_in_doubt_gets_no_disaster_recovery_while_the_cluster_serves() {
+        let doubt = Condition::bad("log", "in doubt", kvd_api::health::DOUBT_REMEDY);
+        assert_eq!(
+            judge_member(vec![doubt]).findings[0].remedy,
+            LET_IT_CATCH_UP
+        );
     }
 
     #[test]

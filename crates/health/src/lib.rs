@@ -16,6 +16,7 @@ mod links;
 mod load;
 mod quorum;
 mod quotas;
+mod refusals;
 mod view;
 
 pub use figures::{Figures, VALUES_MIN, WATCH_LAG, fence};
@@ -23,4 +24,5 @@ pub use findings::{BACKUP_WAIT, Finding, Judgement, judge};
 pub use flood::operator_caveat;
 pub use load::{Load, LoadRow};
 pub use quorum::{RECOVERY_RUNBOOK, initial_cluster, repair_remedy};
+pub use refusals::refused_member;
 pub use view::{ClusterView, MemberView, Presence};

@@ -2,13 +2,14 @@
 //!
 //! A change of the members needs a quorum, so it is advised only after a majority has confirmed a read.
 //! `--force-new-cluster` can lose writes, so it is named only if the members that answer cannot reach enough
-//! others for a majority.
+//! others for a majority, none of them has a leader, and no peer refuses them.
 
 use kvd_api::error::NotServing;
-use kvd_api::health::{START_MISSING, replacement};
+use kvd_api::health::{START_MISSING, replace_command, replacement};
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_base::escape::shell_word;
 
+use crate::refusals::{refused_member, refusing_member};
 use crate::{ClusterView, Finding, MemberView, Presence};
 
 /// The runbook of [`ClusterView::recovery`].
@@ -23,6 +24,9 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
     if view.has_quorum {
         return None;
     }
+    if let Some(finding) = refused(view) {
+        return Some(finding);
+    }
     let voters = Voters::of(view);
     let answering = voters.describe();
     let quorum = voters.quorum();
@@ -34,6 +38,11 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
         problem = format!("{answering}, but no majority has confirmed a read: writes may fail");
         "An election may be in progress, so try again. If the problem persists, check that the \
          members are running and can reach each other's peer URLs."
+            .to_owned()
+    } else if view.reports_leader() {
+        problem = format!("{answering}, but one of them has a leader: the cluster may be serving");
+        "Run this command again with a member that has a leader in --endpoints. `kvctl endpoint status \
+         --cluster` shows which ones do."
             .to_owned()
     } else if let Some(recovery) = &view.recovery {
         runbook = RECOVERY_RUNBOOK;
@@ -62,9 +71,41 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
     })
 }
 
+/// Returns the finding of an outage in which peers refuse the members that answer.
+fn refused(view: &ClusterView) -> Option<Finding> {
+    let refusals = view.refusals();
+    if refusals.is_empty() {
+        return None;
+    }
+    let running = Vec::from_iter(view.members.iter().filter(|it| it.presence.is_running()));
+    let (member, replace) = match running[..] {
+        [only] => (
+            format!("member {}", only.name()),
+            replace_command(&only.member.name, only.member.id),
+        ),
+        _ => ("the queried member".to_owned(), replace_command("NAME", 0)),
+    };
+    let mut finding = refused_member(&member, &replace, &refusals);
+    let silent = view
+        .members
+        .iter()
+        .filter(|it| !matches!(it.presence, Presence::Rejects(_)));
+    for viewed in silent.filter(|it| is_part_of_outage(view, it)) {
+        if let Some(absence) = absence(viewed, &[], false) {
+            finding.add_symptom(&absence.problem);
+        }
+    }
+    Some(finding)
+}
+
 /// Returns true if the finding of the outage stands for this member, too.
 fn is_part_of_outage(view: &ClusterView, viewed: &MemberView) -> bool {
-    !view.has_quorum && matches!(viewed.presence, Presence::Down(_))
+    !view.has_quorum
+        && match viewed.presence {
+            Presence::Down(_) | Presence::Rejects(_) => true,
+            Presence::Unstarted => !viewed.member.name.is_empty(),
+            _ => false,
+        }
 }
 
 /// Returns a finding for each other member that does not run, or else one for an even number of voters.
@@ -162,6 +203,13 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
     let peer_urls = member.peer_ur_ls.join(", ");
     let (problem, first_step, with_quorum) = match &viewed.presence {
         Presence::Answers(_) | Presence::Connected => return None,
+        Presence::Rejects(refusal) => return Some(refusing_member(viewed, *refusal)),
+        // A restored member does not know which of the others have run.
+        Presence::Unstarted if !has_quorum && !member.name.is_empty() => (
+            format!("member {name} ({peer_urls}) does not answer"),
+            START_MISSING.to_owned(),
+            String::new(),
+        ),
         Presence::Unstarted => (
             format!("member {name} ({peer_urls}) was added but never started"),
             format!(
@@ -246,7 +294,8 @@ mod tests {
     use super::*;
 
     /// Returns all findings about members that answer (`a`), are down (`d`), unknown (`?`), new (`n`),
-    /// learners (`l`), in repair as kvd 0.2 tells it (`r`), or wait for their vote (`p`).
+    /// learners (`l`), in repair as kvd 0.2 tells it (`r`), wait for their vote (`p`), have a leader (`L`),
+    /// or refuse their peers (`x`).
     fn advice(members: &str, has_quorum: bool) -> String {
         let viewed = |(number, letter)| MemberView {
             member: Member {
@@ -261,6 +310,11 @@ mod tests {
                     "this member repairs its damaged store from another member".to_owned(),
                     Presence::Down,
                 ),
+                'x' => Presence::Rejects(kvd_api::refusal::PeerRefusal::OtherOrigin),
+                'L' => Presence::Answers(Box::new(kvd_api::pb::etcdserverpb::StatusResponse {
+                    leader: 1,
+                    ..Default::default()
+                })),
                 'n' => Presence::Unstarted,
                 _ => Presence::Answers(Box::default()),
             },
@@ -294,6 +348,9 @@ mod tests {
             ("a??", false, false, false),
             ("and", false, true, false),
             ("ard", false, false, false),
+            ("aLddd", false, false, false),
+            ("axd", false, false, true),
+            ("aax", true, false, true),
         ] {
             let text = advice(members, has_quorum);
             let named = (

@@ -7,6 +7,7 @@ use kvd_api::error::NotServing;
 use kvd_api::health::{Condition, member_name};
 use kvd_api::pb::etcdserverpb::{Member, StatusResponse};
 use kvd_api::pb::kvdpb::{Inspection, QuotaUsage, RateLimit};
+use kvd_api::refusal::PeerRefusal;
 use kvd_api::standing::Standing;
 
 use crate::Load;
@@ -26,6 +27,23 @@ pub struct ClusterView {
     pub rate_limits: Vec<RateLimit>,
     /// The work for each client.
     pub load: Load,
+}
+
+impl ClusterView {
+    /// Returns true if any member has a leader.
+    pub(crate) fn reports_leader(&self) -> bool {
+        let mut statuses = self.members.iter().filter_map(|it| it.presence.status());
+        statuses.any(|status| status.leader != 0)
+    }
+
+    /// Returns the names of the members that refuse the one that answers, with their reasons.
+    pub(crate) fn refusals(&self) -> Vec<(String, PeerRefusal)> {
+        let refusals = self.members.iter().filter_map(|it| match it.presence {
+            Presence::Rejects(refusal) => Some((it.name(), refusal)),
+            _ => None,
+        });
+        refusals.collect()
+    }
 }
 
 /// A member as the caller sees it.
@@ -54,6 +72,8 @@ pub enum Presence {
     Unknown(String),
     /// Its process runs, but refuses all calls with this message.
     Refuses(NotServing, String),
+    /// It runs, but does not accept the member that answers as a peer.
+    Rejects(PeerRefusal),
     /// It was added, and has not joined.
     Unstarted,
 }
@@ -61,9 +81,25 @@ pub enum Presence {
 impl Presence {
     /// Decodes the `reason` why a member has not answered. `otherwise` takes one that is no refusal.
     pub fn decode(reason: String, otherwise: fn(String) -> Presence) -> Presence {
+        if let Some(refusal) = PeerRefusal::decode(&reason) {
+            return Presence::Rejects(refusal);
+        }
         match NotServing::decode(&reason) {
             Some(refusal) => Presence::Refuses(refusal, reason),
             None => otherwise(reason),
+        }
+    }
+
+    /// Returns the state of a `member` that has not answered. `failure` is the state that its error implies.
+    ///
+    /// A member publishes its client URLs when it joins. But a restore erases those of all members, so their
+    /// absence does not outweigh a refusal.
+    pub fn of_silent(member: &Member, failure: Presence) -> Presence {
+        let is_refusal = matches!(failure, Presence::Rejects(_)) && !member.name.is_empty();
+        if member.client_ur_ls.is_empty() && !is_refusal {
+            Presence::Unstarted
+        } else {
+            failure
         }
     }
 
@@ -126,8 +162,10 @@ impl From<&Standing> for MemberView {
         let inspection = standing.clone().into_inspection();
         let presence = match &inspection.status {
             Some(status) => Presence::Answers(Box::new(status.clone())),
-            None if standing.member.client_ur_ls.is_empty() => Presence::Unstarted,
-            None => Presence::decode(inspection.failure.clone(), Presence::Down),
+            None => Presence::of_silent(
+                &standing.member,
+                Presence::decode(inspection.failure.clone(), Presence::Down),
+            ),
         };
         MemberView {
             member: standing.member.clone(),

@@ -206,7 +206,9 @@ pub(crate) fn advice(error: &Error) -> String {
             return "A quota is full: see `kvctl quota list`. Deleting keys frees bytes and keys, and \
                     `kvctl compaction now` frees history.\n".to_owned();
         }
-        _ if error.wire() == Some(WireError::NoSpace) => return no_space_remedy() + "\n",
+        _ if error.wire() == Some(WireError::NoSpace) => {
+            return format!("{}\n{WHICH_LIMIT}\n", no_space_remedy());
+        }
         // tonic drops the status that follows a partial message.
         _ if error.to_string().contains("Unexpected EOF decoding") => return CUT_OFF.to_owned(),
         _ => return error.wire().and_then(remedy).unwrap_or_default().to_owned(),
@@ -228,6 +230,10 @@ pub(crate) fn advice(error: &Error) -> String {
 fn is_about_tls(reason: &str) -> bool {
     reason.contains("TLS") || reason.contains("certificate")
 }
+
+/// The error of a full store, a full disk and a full memory is the same.
+const WHICH_LIMIT: &str = "If a member's disk or memory is what is full, adding more is enough. `kvctl doctor` \
+    shows which limit was reached.";
 
 /// Advice for an answer that ends in the middle.
 const CUT_OFF: &str = "The member aborted the response; its log has the reason. A member drops slow \

@@ -74,6 +74,9 @@ pub const LEASE_REPLY_BYTES_MAX: usize = 1 << 30;
 pub const STANDING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which the status of all members is reused.
 pub const STANDING_FRESH: Duration = Duration::from_millis(900);
+
+/// Free space that each disk needs before NOSPACE is disarmed, in percent of its reserve.
+pub(crate) const DISARM_RESERVE_PERCENT: u64 = 125;
 /// Time for which the connection to a member must have been open before the member counts as
 /// healthy in a change of the membership. etcd: `HealthInterval`.
 pub const HEALTH_INTERVAL: Duration = Duration::from_secs(5);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kvd_api::refusal::PeerRefusal;
 use kvd_base::ids::MemberId;
 
 /// Receives events. Every method does nothing by default. Implementations must be quick, because
@@ -15,6 +16,8 @@ pub trait Events: kvd_wal::Events {
     fn peer_round_trip(&self, _to: MemberId, _took: Duration) {}
     /// A peer could not be reached, or a message to it failed.
     fn peer_failed(&self, _to: MemberId) {}
+    /// A probe of a peer has ended. `refusal` is set if the peer has refused this member.
+    fn peer_probed(&self, _to: MemberId, _refusal: Option<PeerRefusal>) {}
     /// A peer became reachable.
     fn peer_connected(&self, _to: MemberId) {}
     /// A peer became unreachable.

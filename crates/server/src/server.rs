@@ -107,6 +107,7 @@ impl Server {
         Box::pin(async {
             self.publish().await;
             self.vote().await;
+            self.member.warn_if_alone();
         })
     }
 

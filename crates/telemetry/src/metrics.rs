@@ -23,6 +23,7 @@ mod table;
 pub mod v2;
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -133,6 +134,9 @@ impl Metrics {
         table.server_version.with_label_values(&[version]).set(1);
         let build = env!("CARGO_PKG_VERSION");
         table.build_info.with_label_values(&[build]).set(1);
+        // Metrics are floats, which hold 53 bits exactly.
+        let nonce = RandomState::new().hash_one(()) >> 11;
+        table.process_nonce.set(nonce.cast_signed());
         table.debugging_mvcc_compact_revision.set(-1);
         let slow_request = Arc::new(Slow::new(SLOW_REQUEST));
         let extensive = level == Level::Extensive;

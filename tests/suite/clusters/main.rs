@@ -21,6 +21,7 @@ mod ipv6;
 mod maintenance;
 mod members;
 mod misspelled;
+mod mistakes;
 mod no_space;
 mod quotas;
 mod rate_limits;

@@ -122,8 +122,49 @@ async fn an_index_that_fills_the_memory_raises_the_alarm_until_it_shrinks() -> R
         Ok(())
     })
     .await?;
+    expect_advice(
+        member,
+        "the memory of m0 is nearly full",
+        "Give the member more memory",
+    )
+    .await?;
     empty(member).await?;
     until_writable(member).await
+}
+
+/// Waits until `doctor` explains the alarm with `limit`, and begins its advice with `remedy`.
+async fn expect_advice(member: &Member, limit: &str, remedy: &str) -> Result<()> {
+    wait::until(limit, SOON, || async {
+        let text = String::from_utf8(member.kvctl(&["doctor"])?.stdout)?;
+        let mut lines = text
+            .lines()
+            .skip_while(|line| !line.contains("out of space"));
+        ensure!(lines.next().is_some_and(|it| it.contains(limit)), "{text}");
+        ensure!(
+            lines.next().is_some_and(|it| it.trim().starts_with(remedy)),
+            "{text}"
+        );
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
+async fn doctor_blames_the_disk_for_as_long_as_it_keeps_the_alarm_active() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &[])?;
+    let disk = Tmpfs::mount(&cluster.members[0].data_dir(), 1024)?;
+    cluster.start_all().await?;
+    let member = &cluster.members[0];
+    disk.leave_free(20)?;
+    wait::until("a refusal", SOON, || fill(member, 1, 1)).await?;
+    let log = member.log();
+    let raised = log.lines().find(|line| line.contains("raising NOSPACE"));
+    let raised: serde_json::Value = serde_json::from_str(raised.context("a log line")?)?;
+    // This is more than the reserve, but too little to disarm the alarm.
+    let reserve = raised["reserve"].as_u64().context("the reserve")?;
+    disk.leave_free((reserve * 9 / 8) >> 20)?;
+    expect_advice(member, "a disk of m0 is nearly full", "Free some space").await
 }
 
 /// The follower's quota is lower than the history that it replays, but not than the data that is left.

@@ -220,6 +220,7 @@ impl Command {
             self,
             Command::Endpoint(_)
                 | Command::Defrag(_)
+                | Command::Doctor(_)
                 | Command::Version(_)
                 | Command::Completion(_)
                 | Command::Options(_)

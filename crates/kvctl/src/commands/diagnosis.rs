@@ -75,9 +75,11 @@ pub(crate) async fn explain(globals: &Globals, diagnosis: Diagnosis) -> String {
 
 /// Finds a member that serves metrics, but no clients yet.
 async fn of_start(client: &Client, endpoint: &str) -> String {
-    match client.metrics(endpoint).await {
-        Ok(_) => format!("{endpoint} is running, but is waiting for a majority of the members.\n"),
-        Err(_) => String::new(),
+    match client.metrics(endpoint).await.map(Metrics) {
+        Ok(metrics) if metrics.lacks_leader() => {
+            format!("{endpoint} is running, but is waiting for a majority of the members.\n")
+        }
+        _ => String::new(),
     }
 }
 
@@ -134,7 +136,15 @@ async fn of_silence(client: &Client, endpoints: Vec<String>) -> String {
 fn describe_absence(contact: &Contact) -> Option<String> {
     let reason = match &contact.presence {
         Presence::Answers(_) | Presence::Connected => return None,
-        Presence::Unstarted => "it was never started".to_owned(),
+        Presence::Unstarted if contact.member.name.is_empty() => "it was never started".to_owned(),
+        // A restored member does not know which of the others have run.
+        Presence::Unstarted => "it does not answer".to_owned(),
+        Presence::Rejects(refusal) => {
+            format!(
+                "it is running, but refuses this member: {}",
+                refusal.reason()
+            )
+        }
         Presence::Down(reason) | Presence::Unknown(reason) | Presence::Refuses(_, reason) => {
             format!("{}: {reason}", contact.member.client_ur_ls.join(", "))
         }
@@ -148,7 +158,7 @@ async fn of_login(client: &Client, endpoint: &str) -> String {
         return String::new();
     };
     let others = metrics.sum(roster::KNOWN_PEERS) - 1.0;
-    if others < 1.0 || metrics.sum("etcd_server_has_leader") > 0.0 {
+    if others < 1.0 || metrics.has_leader() {
         return String::new();
     }
     let connected = metrics.sum(roster::ACTIVE_PEERS);

@@ -45,7 +45,7 @@ async fn delete(
     {
         return Err(Failure::new(format!(
             "history {history} has an upload from {}, so a cluster may still use it: add --force to delete \
-             it",
+             it permanently, even though it may be that cluster's only backup",
             time(written)
         )));
     }

@@ -20,6 +20,7 @@ use kvd_state::apply;
 use kvd_state::error::Result;
 use kvd_telemetry::metrics::recent_private_bytes;
 
+use crate::limits::DISARM_RESERVE_PERCENT;
 use crate::replica::context::MemberContext;
 use crate::replica::full::Full;
 use crate::replica::off_thread::off_thread;
@@ -37,8 +38,6 @@ const SETTLING: Duration = Duration::from_secs(2);
 const ROOM_PERCENT: u64 = 90;
 /// Part of the memory for the index above which deleted keys may be excused.
 const EXCUSED_PERCENT: u64 = 80;
-/// Part of its reserve that a disk with room has free.
-const RESERVE_PERCENT: u64 = 125;
 /// Time between two measurements of the index, relative to the time that one takes.
 const INDEX_PAUSE: u32 = 20;
 
@@ -223,7 +222,7 @@ impl Monitor {
         has_margin(member.counted_bytes(size), quota)
             && has_margin(self.index_bytes, member.config.index_bytes_max())
             && self.disk_full_since.is_none()
-            && (member.space.has_less_than(RESERVE_PERCENT)).is_ok_and(|is_short| !is_short)
+            && (member.space.has_less_than(DISARM_RESERVE_PERCENT)).is_ok_and(|is_short| !is_short)
     }
 }
 

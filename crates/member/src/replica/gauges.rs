@@ -78,6 +78,11 @@ impl MemberContext {
         let longest_turn = kvd_raft::longest_turn::get().as_micros();
         metrics.longest_turn.set(gauge(longest_turn as u64));
         metrics.client_memory.set(gauge(self.budget.shared()));
+        metrics.setting_unknown_member.reset();
+        for name in self.unknown_members() {
+            let unknown = &metrics.setting_unknown_member;
+            unknown.with_label_values(&[name]).set(1);
+        }
         metrics.set_alarms(&self.alarms.active());
         metrics
             .protocol_level

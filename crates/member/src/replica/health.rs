@@ -6,7 +6,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use kvd_api::health::{Condition, check_remedy};
+use kvd_api::health::{Condition, DOUBT_REMEDY, check_remedy};
+use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::kvdpeerpb::StandingReply;
 use kvd_base::amounts::{counted, size};
 use kvd_base::clock::unix_seconds;
@@ -20,6 +21,7 @@ use parking_lot::RwLock;
 
 use super::context::MemberContext;
 use super::status::status;
+use crate::limits;
 
 /// Number of panics in this process.
 static PANICS: AtomicU64 = AtomicU64::new(0);
@@ -77,7 +79,8 @@ impl MemberContext {
         });
         let name = &self.config.name;
         conditions.extend([
-            disk_space(name, &self.node, &self.space),
+            disk_space(name, &self.node, &self.space, self.has_raised_no_space()),
+            self.memory(),
             log(name, &self.node),
             panics(name),
         ]);
@@ -96,6 +99,56 @@ impl MemberContext {
                 .flat_map(|reporter| reporter.conditions()),
         );
         conditions
+    }
+
+    /// Returns the other members in `--initial-cluster` if this member has only ever been alone. A cluster
+    /// that has shrunk to one member has none, because removed members leave no names to compare.
+    pub(super) fn unknown_members(&self) -> Vec<&str> {
+        let config = &self.config;
+        if config.initial_cluster.len() < 2 || !apply::has_always_been_alone(&self.store) {
+            return Vec::new();
+        }
+        let others = config.initial_cluster.iter().filter(|(name, urls)| {
+            **name != config.name && !urls.iter().any(|url| config.peer_urls.contains(url))
+        });
+        others.map(|(name, _)| name.as_str()).collect()
+    }
+
+    /// Warns if this member was started alone or restored without `--initial-cluster`, and therefore ignores
+    /// that list. As in etcd, it still starts. Call this once the member has applied its log.
+    pub fn warn_if_alone(&self) {
+        let unknown_members = self.unknown_members().join(",");
+        if !unknown_members.is_empty() {
+            tracing::warn!(
+                unknown_members,
+                remedy = "add the others with `kvctl member add`, or remove them from --initial-cluster. If \
+                          they are already running, each may have its own data: see \
+                          docs/incidents.md#the-members-form-separate-clusters",
+                "this member is alone in its cluster, although --initial-cluster lists other members: its \
+                 data directory was created for a single member, so the list is ignored"
+            );
+        }
+    }
+
+    fn has_raised_no_space(&self) -> bool {
+        let alarms = self.alarms.list(AlarmType::Nospace);
+        alarms.iter().any(|it| it.member_id == self.member_id.0)
+    }
+
+    fn memory(&self) -> Condition {
+        let cause = self.requests.index_is_tight.load(Ordering::Relaxed).then(|| {
+            format!(
+                "the memory of {} is nearly full: its key index may use {} of the {} in --memory-limit",
+                self.config.name,
+                size(self.config.index_bytes_max()),
+                size(self.config.memory_limit)
+            )
+        });
+        Condition::checked(
+            "memory",
+            cause,
+            "Give the member more memory, raise --memory-limit if you have set it, and restart the member.",
+        )
     }
 
     fn judge_figures(&self) -> Result<Vec<Condition>> {
@@ -127,7 +180,7 @@ impl MemberContext {
     }
 }
 
-fn disk_space(name: &str, node: &Node, space: &Space) -> Condition {
+fn disk_space(name: &str, node: &Node, space: &Space, has_alarm: bool) -> Condition {
     if let Some(wanted) = node.room_for_snapshot().map(size) {
         return Condition::bad(
             "disk_space",
@@ -135,7 +188,13 @@ fn disk_space(name: &str, node: &Node, space: &Space) -> Condition {
             "Free some space on the disk, or enlarge it.",
         );
     }
-    match space.is_nearly_full() {
+    // The alarm remains until there is more room than the reserve, and the disk is its cause until then.
+    let is_full = if has_alarm {
+        space.has_less_than(limits::DISARM_RESERVE_PERCENT)
+    } else {
+        space.is_nearly_full()
+    };
+    match is_full {
         Ok(is_full) => Condition::checked(
             "disk_space",
             is_full.then(|| format!("a disk of {name} is nearly full")),
@@ -164,8 +223,7 @@ fn log(name: &str, node: &Node) -> Condition {
     Condition::checked(
         "log",
         doubt.map(|doubt| format!("{name} is in doubt: {doubt}")),
-        "Start the other members. If they are permanently lost, or a majority has lost entries, restore a \
-         backup, or start the member with the newest log once with --force-new-cluster.",
+        DOUBT_REMEDY,
     )
 }
 

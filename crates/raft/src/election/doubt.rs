@@ -142,9 +142,8 @@ fn publish(context: &NodeContext, doubt: String) {
     if is_news && context.refusals.allows(&doubt) {
         tracing::warn!(
             doubt,
-            "this member does not vote for a log that may lack its entries. Start the other \
-             members. If they are permanently lost, or a majority has lost entries, restore a backup, \
-             or start the member with the newest log once with --force-new-cluster"
+            "this member does not vote for a log that may lack its entries. {}",
+            kvd_api::health::DOUBT_REMEDY
         );
     }
 }

@@ -16,6 +16,7 @@ use std::task::{Context, Poll, ready};
 
 use hyper_util::rt::TokioIo;
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_api::refusal::PeerRefusal;
 use kvd_base::ids::MemberId;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -187,6 +188,9 @@ fn connect_error(status: &Status) -> Option<&io::Error> {
 
 /// Returns the message of the innermost error of a failed call.
 pub(crate) fn innermost(status: &Status) -> String {
+    if let Some(refusal @ PeerRefusal::OtherOrigin) = PeerRefusal::decode(status.message()) {
+        return refusal.reason().to_owned();
+    }
     let mut text = status.message().to_owned();
     let mut cause = status.source();
     while let Some(error) = cause {

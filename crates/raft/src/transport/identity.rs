@@ -54,8 +54,7 @@ pub(crate) enum Refusal {
     },
     #[error(
         "member {from:x} was restored from a different state than this member, or one of them was started \
-         empty, so their data differs: restore all members from one snapshot file, which kvutl restore \
-         --to-file creates from a backup"
+         empty, so their data differs"
     )]
     OtherOrigin { from: MemberId },
 }
@@ -172,6 +171,39 @@ mod tests {
             })
         );
         assert_eq!(two.check(&MetadataMap::new()), Err(Refusal::Anonymous));
+    }
+
+    #[test]
+    fn callers_can_decode_each_refusal() {
+        use kvd_api::refusal::PeerRefusal;
+
+        let from = MemberId(1);
+        let messages = [
+            Refusal::OtherOrigin { from }.to_string(),
+            Refusal::OtherCluster {
+                from,
+                ours: 1,
+                theirs: 2,
+            }
+            .to_string(),
+            Refusal::OtherMember {
+                from,
+                to: from,
+                ours: from,
+            }
+            .to_string(),
+            Refusal::BelowLevel {
+                from,
+                ours: 2,
+                theirs: 1,
+            }
+            .to_string(),
+            kvd_api::error::peer_removed().message().to_owned(),
+        ];
+        assert_eq!(
+            messages.map(|it| PeerRefusal::decode(&it)),
+            PeerRefusal::ALL.map(Some)
+        );
     }
 
     #[test]

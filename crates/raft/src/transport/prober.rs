@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_api::refusal::PeerRefusal;
 use kvd_base::ids::MemberId;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{sleep, timeout};
@@ -30,6 +31,7 @@ use crate::ticks::ticks;
 use crate::transport::channel::was_refused;
 use crate::transport::client::{Peer, preconnect};
 use crate::transport::codec;
+use crate::transport::sender_check::advise_on_other_origin;
 
 /// Interval between two probes of a peer.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
@@ -143,12 +145,17 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
 /// Probes a peer on the control connection. Returns true if it has answered.
 async fn probe(context: &NodeContext, peer: &Peer) -> bool {
     let started = Instant::now();
-    match timeout(
-        context.limits.answer().max(PATIENCE),
-        peer.probe(context.process),
-    )
-    .await
-    {
+    let patience = context.limits.answer().max(PATIENCE);
+    let outcome = timeout(patience, peer.probe(context.process)).await;
+    let refusal = match &outcome {
+        Ok(Err(status)) => PeerRefusal::decode(status.message()),
+        _ => None,
+    };
+    peer.events().peer_probed(peer.id, refusal);
+    if refusal == Some(PeerRefusal::OtherOrigin) {
+        advise_on_other_origin(context, peer.id);
+    }
+    match outcome {
         Ok(Ok(_)) if !peer.supports((context.options.protocol_level)()) => peer.connected(false),
         Ok(Ok(reply)) => {
             let took = started.elapsed();

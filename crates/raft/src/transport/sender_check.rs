@@ -101,5 +101,39 @@ fn refuse(context: &NodeContext, refusal: &Refusal) -> Status {
         let advice = is_about_ids.then_some("check --initial-cluster and --initial-cluster-token");
         tracing::warn!(refusal = text, advice, "refused a peer");
     }
+    if let Refusal::OtherOrigin { from } = refusal {
+        advise_on_other_origin(context, *from);
+    }
     peer_refused(text)
+}
+
+/// Logs what to do if `peer` began with other data than this member. Both sides see the same refusal, so only
+/// having a leader tells them apart.
+pub(crate) fn advise_on_other_origin(context: &NodeContext, peer: MemberId) {
+    let has_leader = context.status.borrow().leader.is_some();
+    if !context
+        .refusals
+        .allows(&format!("origin, leader: {has_leader}"))
+    {
+        return;
+    }
+    let advice = if has_leader {
+        format!(
+            "this member's cluster is serving, so replace the peer with `kvctl member replace {peer:x}`. \
+             Keep the peer's data directory, because it may hold writes that this cluster lacks"
+        )
+    } else {
+        format!(
+            "if the others are still serving, replace this member: point kvctl at one of them, and run \
+             `kvctl member replace {:x}`. Keep its data directory, because it may hold writes that they \
+             lack. Leave this member alone if it becomes ready. If no member is serving, start any stopped \
+             members, and see docs/incidents.md#members-refuse-each-other",
+            context.options.member_id
+        )
+    };
+    tracing::warn!(
+        peer = format!("{peer:x}"),
+        advice,
+        "this member and a peer began with different data, so they refuse each other"
+    );
 }

@@ -59,7 +59,7 @@ pub(crate) async fn conditions(call: Call, _: ReportRequest) -> Result<Report> {
 
 /// Answers Backup.
 pub(crate) async fn backup(call: Call, _: ReportRequest) -> Result<Report> {
-    Ok(report(&call.features.backup.report()))
+    Ok(report(&call.features.backup.report().await?))
 }
 
 /// Answers BackupNow.

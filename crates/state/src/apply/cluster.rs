@@ -49,6 +49,12 @@ pub fn is_removed(store: &Store, id: MemberId) -> bool {
     store.table_get(Table::MembersRemoved, &key(id)).is_some()
 }
 
+/// Returns true if the cluster has one member, and has never had another.
+pub fn has_always_been_alone(store: &Store) -> bool {
+    store.table_scan(Table::Members).len() == 1
+        && store.table_scan(Table::MembersRemoved).is_empty()
+}
+
 /// Returns the version that every member supports, or `None` until the first leader has set it.
 pub fn cluster_version(store: &Store) -> Option<String> {
     let version = store.table_get(Table::Cluster, CLUSTER_VERSION)?;

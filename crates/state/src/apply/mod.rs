@@ -46,7 +46,10 @@ pub(crate) use applier::store_position;
 pub use applier::{Answers, Applier, ApplierParts, Snapshot};
 pub(crate) use backup::RESTORED_FROM;
 pub use backup::{ancestors, backup};
-pub use cluster::{STORAGE_VERSION, cluster_version, is_removed, member, members, storage_version};
+pub use cluster::{
+    STORAGE_VERSION, cluster_version, has_always_been_alone, is_removed, member, members,
+    storage_version,
+};
 pub use deferred::{Deferred, possible_reads, previous_pairs};
 pub use downgrade::{Downgrade, downgrade};
 pub use follow::{Following, Owner, has_followed, has_skipped_after, key_prefix, stored_leases};

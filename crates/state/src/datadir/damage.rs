@@ -198,7 +198,8 @@ pub fn record(
     count_finding(config, damage.kind);
     if identity::is_removed(&config.data_dir) {
         return Err(StartError::Unrepairable(format!(
-            "{damage}, and the member was removed from its cluster: move its data directory away, and add it again"
+            "{damage}, and the member was removed from its cluster: move its data directory away, and add it \
+             again. Keep the directory: after --force-new-cluster, it may hold the only copy of some writes"
         )).into());
     }
     if !can_be_repaired(config) {

@@ -32,7 +32,8 @@ pub fn prepare(config: &Config) -> Result<()> {
     if database.exists() {
         tracing::warn!(
             path = %database.display(),
-            "kvd does not use this file, and serves its own data. To restore it, {}",
+            "kvd does not use this file, and serves its own data. To restore it and discard all writes since \
+             it was saved, {}",
             remedies::stray_snapshot(config)
         );
     }

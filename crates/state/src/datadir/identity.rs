@@ -380,8 +380,9 @@ fn read(path: &Path) -> Result<Option<Identity>> {
         StartError::Identity {
             path: path.to_owned(),
             what:
-                "this version of kvd cannot read the file: restore it from a backup, or start the \
-               member with an empty --data-dir"
+                "this version of kvd cannot read the file: run the release that wrote it. If the file is \
+               damaged, keep the data directory, because it may be the only copy. Then replace the member \
+               if the others are serving, or else restore a backup"
                     .to_owned(),
         }
         .into()

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kvd_api::refusal::PeerRefusal;
 use kvd_base::ids::MemberId;
 use prometheus::IntGaugeVec;
 
@@ -44,6 +45,19 @@ impl kvd_raft::Events for Metrics {
         self.table.heartbeat_send_failures.inc();
     }
 
+    fn peer_probed(&self, to: MemberId, refusal: Option<PeerRefusal>) {
+        let to = format!("{to:x}");
+        for reason in PeerRefusal::ALL {
+            let labels = [to.as_str(), reason.label()];
+            if refusal == Some(reason) {
+                self.table.refusing_peers.with_label_values(&labels).set(1);
+            } else {
+                // An error means that the series does not exist.
+                drop(self.table.refusing_peers.remove_label_values(&labels));
+            }
+        }
+    }
+
     fn peer_connected(&self, to: MemberId) {
         self.set_active(to, 1);
     }
@@ -59,6 +73,7 @@ impl kvd_raft::Events for Metrics {
     }
 
     fn peer_gone(&self, to: MemberId) {
+        self.peer_probed(to, None);
         if let Some(local) = self.local_id.get() {
             let to = format!("{to:x}");
             // An error means that the series does not exist.

@@ -272,6 +272,8 @@ metrics! {
         (0.0001, 2.0, 16);
     /// The number of connected peers.
     active_peers: IntGaugeVec = "etcd_network_active_peers" ["Local", "Remote"];
+    /// 1 for each peer that is running, but refuses this member.
+    refusing_peers: IntGaugeVec = "kvd_network_refusing_peers" ["Remote", "reason"];
     /// The number of disconnections of a peer.
     disconnected_peers: IntCounterVec = "etcd_network_disconnected_peers_total"
         ["Local", "Remote"];
@@ -313,6 +315,10 @@ metrics! {
     setting_enabled: IntGaugeVec = "kvd_setting_enabled" ["setting"];
     /// 1 for each setting that this member ignores because its name is misspelled.
     setting_misspelled: IntGaugeVec = "kvd_setting_misspelled" ["name", "correct"];
+    /// 1 for each other member in --initial-cluster, while this member has only ever been alone.
+    setting_unknown_member: IntGaugeVec = "kvd_setting_unknown_member" ["name"];
+    /// A random number that distinguishes this process from others with the same member ID.
+    process_nonce: IntGauge = "kvd_process_nonce";
     /// 1 for the current state of each health condition: good, bad or unknown.
     health_condition: IntGaugeVec = "kvd_health_condition" ["condition", "state"];
     /// The protocol level that the cluster uses.

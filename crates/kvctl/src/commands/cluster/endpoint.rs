@@ -86,37 +86,41 @@ async fn health(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outco
     let mut all = Vec::new();
     let mut is_unhealthy = false;
     let mut advice = String::new();
+    let mut is_unreached = false;
     while let Some(probed) = probes.join_next().await {
-        let (health, more) =
+        let (health, error) =
             probed.map_err(|err| Failure::error(format!("a probe ended early: {err}")))?;
         is_unhealthy |= !health.error.is_empty();
-        advice.push_str(&more);
+        if let Some(failure) = error.map(Failure::from) {
+            advice.push_str(&failure.details);
+            is_unreached |= failure.diagnosis == Some(failure::Diagnosis::Unreached);
+        }
         all.push(health);
     }
     session.printer.endpoint_health(to, &all)?;
     if is_unhealthy {
-        let is_unreached = !advice.is_empty() && all.len() == 1;
-        if !advice.is_empty() {
+        if is_unreached {
             advice.push_str(&forwarding_hint(&session, cluster).await);
         }
         let mut failure = Failure::error("unhealthy cluster").with_details(advice);
-        failure.diagnosis = is_unreached.then_some(failure::Diagnosis::Unreached);
+        failure.diagnosis =
+            (is_unreached && all.len() == 1).then_some(failure::Diagnosis::Unreached);
         return Err(failure);
     }
     Ok(())
 }
 
 /// Reads a key, then the alarms. The read is linearizable, so any answer shows that consensus
-/// works.
-async fn probe(client: Client, endpoint: String) -> (EndpointHealth, String) {
+/// works. Also returns the error of the read.
+async fn probe(client: Client, endpoint: String) -> (EndpointHealth, Option<Error>) {
     let started = Instant::now();
     let answer = client.get("health", GetOptions::new()).await;
     let took = format_duration(started.elapsed());
-    let (error, advice) = match answer {
+    let (error, cause) = match answer {
         Err(err) if err.wire() != Some(WireError::PermissionDenied) => {
-            (failure::text(&err), failure::advice(&err))
+            (failure::text(&err), Some(err))
         }
-        _ => (alarms(&client).await, String::new()),
+        _ => (alarms(&client).await, None),
     };
     (
         EndpointHealth {
@@ -125,7 +129,7 @@ async fn probe(client: Client, endpoint: String) -> (EndpointHealth, String) {
             took,
             error,
         },
-        advice,
+        cause,
     )
 }
 

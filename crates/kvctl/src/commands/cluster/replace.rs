@@ -61,7 +61,8 @@ pub(crate) async fn replace(
     writeln!(
         to.err,
         "Added it with the ID {new_id:x}. Stop it if it runs, move its data directory away, and its \
-         --wal-dir if it has one. Then start it with its other flags and these:"
+         --wal-dir if it has one. Keep them until you have checked the cluster's data. Then start \
+         it with its other flags and these:"
     )?;
     let cluster = initial_cluster(&added.members, new_id, &old.name);
     let settings = [

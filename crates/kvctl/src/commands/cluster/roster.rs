@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use kvd_api::health::member_name;
 use kvd_api::pb::kvdpb::ReportRequest;
+use kvd_api::refusal::PeerRefusal;
 use kvd_base::tasks;
 use kvd_client::pb::{
     DefragmentRequest, Member, MemberListResponse, MoveLeaderRequest, StatusResponse,
@@ -42,6 +43,8 @@ pub(crate) struct Contact {
     pub(crate) url: Option<String>,
     /// True if it is a learner, or a new voter that waits for its vote.
     pub(crate) lacks_vote: bool,
+    /// The reason why it refuses the member at the endpoints. It may answer kvctl nevertheless.
+    pub(crate) refusal: Option<PeerRefusal>,
     /// Its answer through the endpoints.
     pub(crate) inspection: Option<Inspection>,
 }
@@ -100,13 +103,16 @@ async fn locate(client: &Client, member: Member, cluster_id: u64, endpoints: &[P
     let url = direct.as_ref().ok().map(|(url, _)| url.clone());
     let presence = match (relayed, direct, &inspection) {
         (Some(status), ..) | (None, Ok((_, status)), _) => Presence::Answers(Box::new(status)),
-        _ if member.client_ur_ls.is_empty() => Presence::Unstarted,
-        (None, Err(_), Some(inspection)) => {
-            Presence::decode(inspection.failure.clone(), Presence::Down)
+        (None, Err(_), Some(inspection)) => Presence::of_silent(
+            &member,
+            Presence::decode(inspection.failure.clone(), Presence::Down),
+        ),
+        (None, Err(reason), None) => {
+            Presence::of_silent(&member, Presence::decode(reason, Presence::Unknown))
         }
-        (None, Err(reason), None) => Presence::decode(reason, Presence::Unknown),
     };
     Contact {
+        refusal: (inspection.as_ref()).and_then(|it| PeerRefusal::decode(&it.failure)),
         presence,
         url,
         lacks_vote: member.is_learner || inspection.as_ref().is_some_and(|it| it.lacks_vote),
@@ -196,6 +202,10 @@ impl Contact {
         match &self.presence {
             Presence::Down(reason) | Presence::Refuses(_, reason) => Some(format!(
                 "{name} does not answer the other members either ({reason}): see `kvctl doctor`.\n"
+            )),
+            Presence::Rejects(refusal) => Some(format!(
+                "{name} is running, but refuses its peers ({}): see `kvctl doctor`.\n",
+                refusal.reason()
             )),
             Presence::Connected => Some(format!(
                 "{name} is running, but is not reachable from here: forward its port, and point \

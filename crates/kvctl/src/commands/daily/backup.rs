@@ -114,16 +114,17 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
             None => "none so far".to_owned(),
         },
     ));
-    let failure = &status["failure"];
-    if let Some(at) = failure["time"].as_i64() {
-        let action = text_of(&failure["action"]);
-        let error = text_of(&failure["error"]);
-        rows.push((
-            "failure",
-            format!("{} s ago, cannot {action}: {error}", (now - at).max(0)),
-        ));
-    }
+    rows.extend(describe_failure(&status["failure"], now).map(|text| ("failure", text)));
     rows
+}
+
+fn describe_failure(failure: &Value, now: i64) -> Option<String> {
+    let age = (now - failure["time"].as_i64()?).max(0);
+    let action = text_of(&failure["action"]);
+    let error = text_of(&failure["error"]);
+    let member = failure["member_name"].as_str();
+    let member = member.map_or_else(String::new, |name| format!(" (on {name})"));
+    Some(format!("{age} s ago, cannot {action}: {error}{member}"))
 }
 
 fn text_of(value: &Value) -> String {

@@ -4,6 +4,7 @@
 //! what was not checked, or may be of use.
 
 mod copies;
+mod endpoints;
 mod fix;
 mod limits;
 mod names;
@@ -22,6 +23,7 @@ use kvd_health::{BACKUP_WAIT, ClusterView, Finding, Judgement, Load, MemberView,
 use serde_json::{Value, json};
 
 use self::copies::Survivor;
+use self::endpoints::Endpoints;
 use super::conditions;
 use super::metrics::Metrics;
 use super::{Session, counted, notify, wants_json};
@@ -56,8 +58,17 @@ struct Examination {
 
 pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Streams<'_>) -> Outcome {
     let json = wants_json(globals)?;
-    let session = Session::open(globals, to).await?;
+    let mut session = Session::open(globals, to).await?;
     let patience = globals.given_command_timeout().unwrap_or(roster::PATIENCE);
+    let endpoints = Endpoints::query(&session.client.with_timeout(patience)).await?;
+    if let Some(finding) = endpoints.separate_clusters() {
+        // Any other finding or repair would mix up the clusters.
+        print_findings(&[finding], json, to)?;
+        return Err(Failure::silent(failure::ERROR));
+    }
+    if let Some(serving) = endpoints.serving_subset() {
+        session.client = session.another(globals, serving)?;
+    }
     let client = session.client.with_timeout(patience);
     let mut examination = match examine_patiently(&client).await {
         Ok(examination) => examination,
@@ -74,6 +85,8 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
     if args.fix && fix::fix(globals, &session, &examination, args.yes, to).await? {
         examination = examine_patiently(&client).await?;
     }
+    let unreachable = endpoints.unreachable(&examination.contacts);
+    examination.findings.extend(unreachable);
     if args.production {
         production::check(&client, &mut examination).await;
     }
@@ -268,9 +281,14 @@ async fn ask(
         heartbeat_interval_ms: metrics.sum("kvd_heartbeat_interval_milliseconds") as u64,
         election_timeout_ms: metrics.sum("kvd_election_timeout_milliseconds") as u64,
     });
+    // A member that refuses its peers is no part of their cluster, although it has the expected IDs.
+    let presence = match contact.refusal {
+        Some(refusal) if contact.is_running() => Presence::Rejects(refusal),
+        _ => contact.presence.clone(),
+    };
     let view = MemberView {
         member: contact.member.clone(),
-        presence: contact.presence.clone(),
+        presence,
         inspection,
         asked,
     };

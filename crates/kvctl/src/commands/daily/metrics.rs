@@ -25,6 +25,21 @@ impl Metrics {
         self.samples(name).fold(0.0, |sum, (_, value)| sum + value)
     }
 
+    /// Returns the member's ID in hexadecimal. A member in repair reports none.
+    pub(crate) fn member_id(&self) -> Option<String> {
+        let (id, _) = self.each("etcd_server_id", "server_id").next()?;
+        Some(id)
+    }
+
+    pub(crate) fn has_leader(&self) -> bool {
+        self.sum("etcd_server_has_leader") > 0.0
+    }
+
+    /// Returns true if these are the metrics of a member that takes part in elections, and has no leader.
+    pub(crate) fn lacks_leader(&self) -> bool {
+        self.member_id().is_some() && !self.has_leader()
+    }
+
     /// Returns true if a health condition is bad.
     pub(crate) fn is_bad(&self, condition: &str) -> bool {
         self.samples("kvd_health_condition").any(|(labels, value)| {

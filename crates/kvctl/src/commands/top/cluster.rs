@@ -122,6 +122,7 @@ impl Overview {
 fn silent_row(contact: &Contact) -> MemberRow {
     let problem = match &contact.presence {
         Presence::Down(reason) | Presence::Refuses(_, reason) => reason.clone(),
+        Presence::Rejects(refusal) => refusal.reason().to_owned(),
         Presence::Unknown(reason) => format!("not reachable from here: {reason}"),
         Presence::Unstarted => "was never started".to_owned(),
         Presence::Connected | Presence::Answers(_) => {

@@ -117,10 +117,10 @@ async fn disarm(
             return notify(to, &format!("NOSPACE stays: {name} cannot be checked"));
         };
         let quota = (status.db_size_quota as f64).max(report.metrics.sum(QUOTA));
-        let is_disk_full = (contact.inspection.iter())
+        let is_machine_full = (contact.inspection.iter())
             .flat_map(|inspection| &inspection.conditions)
-            .any(|it| it.name == "disk_space" && it.state() == State::Bad);
-        if is_disk_full || quota > 0.0 && status.db_size as f64 > NO_ROOM * quota {
+            .any(|it| matches!(&*it.name, "disk_space" | "memory") && it.state() == State::Bad);
+        if is_machine_full || quota > 0.0 && status.db_size as f64 > NO_ROOM * quota {
             return notify(to, &format!("NOSPACE stays: {name} has no room"));
         }
     }

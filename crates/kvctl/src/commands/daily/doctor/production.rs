@@ -28,6 +28,7 @@ pub(super) async fn check(client: &Client, examination: &mut Examination) {
             .map(|it| MemberSettings::new(it, examination)),
     );
     let mut findings = Vec::from_iter(check_size(&examination.contacts));
+    findings.extend(members.iter().filter_map(check_initial_cluster));
     findings.extend(check_compaction(client, &members, &mut examination.notes).await);
     findings.extend(check_settings(&members));
     findings.extend(check_authentication(client).await);
@@ -128,6 +129,23 @@ fn check_size(contacts: &[Contact]) -> Option<Finding> {
         ),
         "Run three or five members on separate machines.",
     ))
+}
+
+fn check_initial_cluster(member: &MemberSettings) -> Option<Finding> {
+    let names = member.metrics.each("kvd_setting_unknown_member", "name");
+    let names = Vec::from_iter(names.map(|(name, _)| name)).join(", ");
+    (!names.is_empty()).then(|| {
+        Finding::new(
+            format!(
+                "{} is alone in its cluster, although its --initial-cluster also lists {}",
+                member.name,
+                escape::line(&names)
+            ),
+            "Its data directory was created for a single member, so the list is ignored. If the others are \
+             running, each may have its own data: run this command again with all of them in --endpoints. \
+             Otherwise add them with `kvctl member add`, or remove them from the list.",
+        )
+    })
 }
 
 /// Only the leader compacts, but any member can become the leader.

@@ -5,11 +5,12 @@ use std::time::Instant;
 
 use http::StatusCode;
 use kvd_api::error::NotServing;
-use kvd_api::health::START_MISSING;
+use kvd_api::health::{START_MISSING, replace_command};
+use kvd_api::refusal::PeerRefusal;
 use kvd_base::escape;
 use kvd_base::tasks;
 use kvd_client::{Client, Subject};
-use kvd_health::{Finding, RECOVERY_RUNBOOK, repair_remedy};
+use kvd_health::{Finding, RECOVERY_RUNBOOK, refused_member, repair_remedy};
 
 use super::super::metrics::Metrics;
 use super::copies::{self, Survivor};
@@ -17,11 +18,16 @@ use super::{BACKUP_POLL, BACKUP_WAIT};
 use crate::commands::cluster::roster::{ACTIVE_PEERS, KNOWN_PEERS};
 use crate::failure::{Diagnosis, Failure};
 
+const REFUSING_PEERS: &str = "kvd_network_refusing_peers";
 const ASK_ANOTHER: &str =
     "To see the state of the cluster, specify another member with --endpoints.";
 
 /// Explains the `failure` to list the members. Returns nothing if no endpoint waits.
 pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Finding> {
+    let refused = tasks::join_all(client.endpoints().map(|it| of_refused_member(client, it))).await;
+    if let Some(finding) = refused.into_iter().flatten().next() {
+        return vec![finding];
+    }
     let is_unreached = failure.diagnosis == Some(Diagnosis::Unreached);
     let questions = client.endpoints().map(|endpoint| async move {
         let member = async {
@@ -46,6 +52,23 @@ pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Find
         findings.extend(of_locked_copy(client).await);
     }
     findings
+}
+
+/// Finds a member without a leader that its peers refuse.
+async fn of_refused_member(client: &Client, endpoint: &str) -> Option<Finding> {
+    let metrics = Metrics(client.metrics(endpoint).await.ok()?);
+    let peers = metrics.each(REFUSING_PEERS, "Remote");
+    let refusals = peers.zip(metrics.each(REFUSING_PEERS, "reason"));
+    let refusals = Vec::from_iter(refusals.filter_map(|((peer, _), (label, _))| {
+        let refusal = PeerRefusal::ALL
+            .into_iter()
+            .find(|it| it.label() == label)?;
+        Some((escape::line(&peer).into_owned(), refusal))
+    }));
+    (metrics.lacks_leader() && !refusals.is_empty()).then(|| {
+        let member = format!("the member at {endpoint}");
+        refused_member(&member, &replace_command("NAME", 0), &refusals)
+    })
 }
 
 /// Finds a copy that does not know the users of its source cluster. It answers only `follow status`.
@@ -132,11 +155,10 @@ async fn leaderless_members(client: &Client) -> Option<Vec<Survivor>> {
         let Ok(metrics) = page.map(Metrics) else {
             continue;
         };
-        if metrics.sum("etcd_server_has_leader") > 0.0 {
+        if metrics.has_leader() {
             return None;
         }
-        // A member in repair has no ID in its metrics.
-        let Some((id, _)) = metrics.each("etcd_server_id", "server_id").next() else {
+        let Some(id) = metrics.member_id() else {
             continue;
         };
         let name = endpoint.to_owned();
@@ -176,7 +198,7 @@ async fn of_process(client: &Client, endpoint: &str) -> Option<Finding> {
 /// Finds a member that has not joined yet. It serves its metrics, and holds back all gRPC connections.
 async fn of_new_member(client: &Client, endpoint: &str) -> Option<Finding> {
     let metrics = Metrics(client.metrics(endpoint).await.ok()?);
-    let (cause, steps) = if metrics.sum("etcd_server_has_leader") == 0.0 {
+    let (cause, steps) = if !metrics.has_leader() {
         (
             "it is waiting for a majority of the members",
             "Start the other members in its --initial-cluster, and check that they can reach each \

@@ -1,0 +1,71 @@
+//! The reasons why a running member refuses all calls of a peer.
+//!
+//! A refusal shows that the peer is alive, so it rules out advice for a cluster whose members are lost.
+
+/// The reason why a member refuses a peer. A fragment of the message identifies it on the wire, also for
+/// older versions, so those fragments must not change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerRefusal {
+    /// The two members began with different data.
+    OtherOrigin,
+    /// The two members have different cluster IDs.
+    OtherCluster,
+    /// The call has reached another member than the one it was meant for.
+    OtherMember,
+    /// The caller does not support the cluster's protocol level.
+    BelowLevel,
+    /// The caller was removed from the cluster.
+    Removed,
+}
+
+impl PeerRefusal {
+    /// All reasons.
+    pub const ALL: [PeerRefusal; 5] = [
+        PeerRefusal::OtherOrigin,
+        PeerRefusal::OtherCluster,
+        PeerRefusal::OtherMember,
+        PeerRefusal::BelowLevel,
+        PeerRefusal::Removed,
+    ];
+
+    /// Decodes a peer's error message. Returns `None` if it is not a refusal.
+    pub fn decode(message: &str) -> Option<PeerRefusal> {
+        let mut all = PeerRefusal::ALL.into_iter();
+        all.find(|it| message.contains(it.fragment()))
+    }
+
+    fn fragment(self) -> &'static str {
+        match self {
+            PeerRefusal::OtherOrigin => "was restored from a different state",
+            PeerRefusal::OtherCluster => "is not this cluster's",
+            PeerRefusal::OtherMember => "is trying to reach member",
+            PeerRefusal::BelowLevel => "but the cluster uses level",
+            PeerRefusal::Removed => "has been permanently removed from the cluster",
+        }
+    }
+
+    /// Returns the label in metrics.
+    pub fn label(self) -> &'static str {
+        match self {
+            PeerRefusal::OtherOrigin => "other_origin",
+            PeerRefusal::OtherCluster => "other_cluster",
+            PeerRefusal::OtherMember => "other_member",
+            PeerRefusal::BelowLevel => "below_level",
+            PeerRefusal::Removed => "removed",
+        }
+    }
+
+    /// Explains the refusal. Show this instead of the peer's message, in which versions up to 0.4.0 advise
+    /// restoring all members.
+    pub fn reason(self) -> &'static str {
+        match self {
+            PeerRefusal::OtherOrigin => {
+                "one side was restored from a different state or started empty, so their data differs"
+            }
+            PeerRefusal::OtherCluster => "the two sides have different cluster IDs",
+            PeerRefusal::OtherMember => "a member with another ID answers at the peer URL",
+            PeerRefusal::BelowLevel => "the caller's version of kvd is too old for the cluster",
+            PeerRefusal::Removed => "the caller was removed from the cluster",
+        }
+    }
+}

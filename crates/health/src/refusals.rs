@@ -1,0 +1,59 @@
+//! Findings about members that are running, but refuse each other.
+//!
+//! Either side may have the data that the operator wants, so every remedy keeps the data directories.
+
+use kvd_api::health::replacement;
+use kvd_api::refusal::PeerRefusal;
+
+use crate::{Finding, MemberView};
+
+const RUNBOOK: &str = "docs/incidents.md#members-refuse-each-other";
+
+/// Returns the finding of a `member` without a quorum, whose peers refuse it. `replace` is the command that
+/// replaces it, in backquotes.
+pub fn refused_member(member: &str, replace: &str, refusals: &[(String, PeerRefusal)]) -> Finding {
+    let peers = refusals.iter().map(|(peer, refusal)| {
+        format!(
+            "member {peer} is running, but refuses it: {}",
+            refusal.reason()
+        )
+    });
+    let remedy = if refusals
+        .iter()
+        .any(|(_, it)| *it == PeerRefusal::BelowLevel)
+    {
+        "Upgrade kvd on this member to the version that the others run.".to_owned()
+    } else {
+        format!(
+            "If the others are still serving, replace this member: point --endpoints at one of them, and run \
+             {replace}. Keep its data directory, because it may hold writes that they lack. If they are not \
+             serving, start any stopped members, and do not change any data before you have read the runbook."
+        )
+    };
+    Finding {
+        problem: format!(
+            "{member} has no quorum; {}",
+            Vec::from_iter(peers).join("; ")
+        ),
+        remedy,
+        runbook: Some(RUNBOOK.to_owned()),
+    }
+}
+
+/// Returns the finding of a member that refuses a cluster with a quorum.
+pub(crate) fn refusing_member(viewed: &MemberView, refusal: PeerRefusal) -> Finding {
+    Finding {
+        problem: format!(
+            "member {} ({}) is running, but refuses the other members: {}",
+            viewed.name(),
+            viewed.member.peer_ur_ls.join(", "),
+            refusal.reason()
+        ),
+        remedy: format!(
+            "Check its --data-dir and its peer URL. If both are correct, replace it: {}. Keep its data \
+             directory, because it may hold writes that the cluster lacks.",
+            replacement(&viewed.member)
+        ),
+        runbook: Some(RUNBOOK.to_owned()),
+    }
+}

@@ -1,0 +1,221 @@
+//! `doctor` and the logs recognize an operator's ordinary mistakes, and advise no step that loses data.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
+use kvd_tests::ports::Port;
+use kvd_tests::{printed, wait};
+
+const SOON: Duration = Duration::from_secs(90);
+const SEPARATE: &str = "the endpoints belong to different clusters";
+const ALONE: &str = "is alone in its cluster";
+
+/// Runs a shell command until its output contains `expected`, whatever its exit code. Returns the output.
+async fn wait_for(member: &Member, line: &str, expected: &str) -> Result<String> {
+    wait::until(expected, SOON, || async {
+        let text = printed::at(member, &format!("{line} 2>&1 || echo failed"))?;
+        ensure!(text.contains(expected), "{text}");
+        Ok(text)
+    })
+    .await
+}
+
+async fn wait_for_log(member: &Member, expected: &str) -> Result<String> {
+    wait::until(expected, SOON, || async {
+        let log = member.log();
+        ensure!(log.contains(expected), "{log}");
+        Ok(log)
+    })
+    .await
+}
+
+fn doctor_at(endpoints: &[String]) -> String {
+    format!("kvctl --endpoints={} doctor", endpoints.join(","))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_that_were_restored_without_their_names_are_separate_clusters() -> Result<()> {
+    let source = Cluster::start(1, &[]).await?;
+    let file = source.folder().join("snapshot").display().to_string();
+    printed::at(&source.members[0], &format!("kvctl snapshot save {file}"))?;
+    // The clusters have the same IDs, and their members advertise the same URL.
+    let unused = Port::reserve()?;
+    let advertised = format!(
+        "--advertise-client-urls=http://127.0.0.1:{}",
+        unused.number()
+    );
+    let mut cluster = Cluster::prepare(2, &[&advertised])?;
+    for member in &cluster.members {
+        let data_dir = member.data_dir().display().to_string();
+        printed::at(
+            member,
+            &format!("kvutl --data-dir {data_dir} snapshot restore {file}"),
+        )?;
+    }
+    cluster.start_all().await?;
+    let member = &cluster.members[0];
+    let text = wait_for(member, &doctor_at(&cluster.client_urls()), SEPARATE).await?;
+    ensure!(
+        text.contains("save a snapshot of each") && text.ends_with("failed\n"),
+        "{text}"
+    );
+    wait_for(member, "kvctl doctor --production", "also lists m1").await?;
+    wait_for_log(member, ALONE).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_endpoint_must_answer_but_a_member_may_have_several() -> Result<()> {
+    let mut cluster = Cluster::start(3, &[]).await?;
+    let mut endpoints = cluster.client_urls();
+    endpoints.push(cluster.members[0].client_address());
+    wait_for(
+        &cluster.members[0],
+        &doctor_at(&endpoints),
+        "nothing was found",
+    )
+    .await?;
+
+    let unused = Port::reserve()?;
+    endpoints.push(format!("127.0.0.1:{}", unused.number()));
+    let problem = format!("the endpoint 127.0.0.1:{} is unreachable", unused.number());
+    let text = wait_for(&cluster.members[0], &doctor_at(&endpoints), &problem).await?;
+    ensure!(
+        !text.contains(SEPARATE) && text.ends_with("failed\n"),
+        "{text}"
+    );
+
+    // A cluster that has shrunk to one member has known the others.
+    cluster.members[0].add_arguments(&["--force-new-cluster"]);
+    for member in &mut cluster.members {
+        member.kill()?;
+    }
+    cluster.restart(0).await?;
+    let member = &cluster.members[0];
+    let text = wait_for(member, "kvctl doctor --production", "1 voting member").await?;
+    ensure!(
+        !text.contains(ALONE) && !member.log().contains(ALONE),
+        "{text}"
+    );
+    Ok(())
+}
+
+/// Restores a snapshot on the last member alone, and follows the advice. `login` holds kvctl's flags.
+async fn restore_one_member(mut cluster: Cluster, login: &str) -> Result<()> {
+    let file = cluster.folder().join("snapshot").display().to_string();
+    let save = format!("kvctl {login} snapshot save {file}");
+    wait_for(&cluster.members[0], &save, "Snapshot saved").await?;
+    cluster.members[2].kill()?;
+    wait_for(
+        &cluster.members[0],
+        &format!("kvctl {login} put a newer"),
+        "OK",
+    )
+    .await?;
+    let restored = &cluster.members[2];
+    std::fs::remove_dir_all(restored.data_dir())?;
+    let restore = format!(
+        "kvutl snapshot restore {file} --name=m2 --data-dir={} --initial-cluster={} \
+         --initial-advertise-peer-urls={} --initial-cluster-token=test",
+        restored.data_dir().display(),
+        cluster.initial_cluster(),
+        restored.peer_url()
+    );
+    printed::at(restored, &restore)?;
+    cluster.spawn(2)?;
+
+    let [healthy, _, restored] = &cluster.members[..] else {
+        anyhow::bail!("the cluster has three members");
+    };
+    let log = wait_for_log(
+        restored,
+        "if the others are still serving, replace this member",
+    )
+    .await?;
+    wait_for_log(healthy, "so replace the peer").await?;
+    let at_restored = format!("kvctl {login} doctor");
+    let at_restored = wait_for(restored, &at_restored, "If the others are still serving").await?;
+    ensure!(
+        at_restored.contains("restored from a different state"),
+        "{at_restored}"
+    );
+    let mut endpoints = cluster.client_urls();
+    endpoints.reverse();
+    let at_all = format!("{} {login}", doctor_at(&endpoints));
+    let at_all = wait_for(
+        healthy,
+        &at_all,
+        "is running, but refuses the other members",
+    )
+    .await?;
+    for text in [&log, &at_restored, &at_all] {
+        for harm in [
+            "restore all",
+            "never started",
+            "newest copy",
+            "force-new-cluster",
+        ] {
+            ensure!(!text.contains(harm), "{text}");
+        }
+    }
+
+    let replace = printed::command(&at_all, "kvctl member replace")?;
+    let flags = printed::at(healthy, &format!("{replace} {login}"))?;
+    let restored = &mut cluster.members[2];
+    restored.kill()?;
+    std::fs::remove_dir_all(restored.data_dir())?;
+    printed::add_settings(restored, &flags);
+    cluster.restart(2).await?;
+    wait_for(
+        &cluster.members[2],
+        &format!("kvctl {login} get a"),
+        "newer",
+    )
+    .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_was_restored_alone_is_to_be_replaced() -> Result<()> {
+    restore_one_member(Cluster::start(3, &[]).await?, "").await
+}
+
+/// Without a quorum nobody can log in, so `doctor` has only the metrics.
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_login_neither_doctor_nor_endpoint_health_guesses() -> Result<()> {
+    let cluster = Cluster::start(3, &["--bcrypt-cost=4"]).await?;
+    let member = &cluster.members[0];
+    printed::at(member, "kvctl user add root:secret; kvctl auth enable")?;
+    let text = wait_for(
+        member,
+        "kvctl endpoint health",
+        "Authentication is required",
+    )
+    .await?;
+    ensure!(!text.contains("majority"), "{text}");
+    restore_one_member(cluster, "--user=root:secret").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_member_shows_why_the_backup_failed() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let backup = folder.path().join("backup");
+    std::fs::create_dir(&backup)?;
+    let flag = format!("--backup-to=file://{}", backup.display());
+    let cluster = Cluster::start(3, &[&flag, "--backup-interval=1h"]).await?;
+    let first = &cluster.members[0];
+    wait::until("a backup", SOON, || async {
+        printed::at(first, "kvctl backup now")
+    })
+    .await?;
+    let moved = folder.path().join("moved");
+    std::fs::rename(&backup, &moved)?;
+    printed::at(first, "! kvctl backup now")?;
+    for member in &cluster.members {
+        let text = wait_for(member, "kvctl backup status", "\nfailure").await?;
+        let failure = text.lines().last().context("a line")?;
+        ensure!(failure.contains("No such file or directory"), "{text}");
+    }
+    Ok(())
+}
