@@ -175,3 +175,19 @@ async fn a_plain_watcher_on_the_same_stream_costs_no_previous_values() -> Result
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_get_does_not_probe_a_file_system_that_lacks_nowait() -> Result<()> {
+    let mut cluster = Cluster::start(1, &[]).await?;
+    let library = shim::compile(cluster.folder(), "no-nowait", include_str!("no_nowait.c"))?;
+    let member = &mut cluster.members[0];
+    member.put("a", "cold value").await?;
+    member.terminate(SOON).await?;
+    member.set_variable("LD_PRELOAD", library.display());
+    cluster.restart(0).await?;
+    for _ in 0..2 {
+        let answer = cluster.members[0].kv().await?.range(get("a")).await?;
+        ensure!(answer.get_ref().decode_kvs()?[0].value == "cold value");
+    }
+    Ok(())
+}

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use rustix::fs::{Advice, FsWord, MemfdFlags, fadvise, fstatfs, memfd_create};
+use rustix::fs::{Advice, FsWord, MemfdFlags, fadvise, memfd_create, statfs};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
 use crate::backend::read_error;
@@ -32,6 +32,33 @@ pub(super) struct Folder {
     path: Option<PathBuf>,
     next_id: AtomicU64,
     access: Access,
+    file_system: Arc<FileSystem>,
+}
+
+/// What a read from the page cache needs to know about the file system of the segments.
+struct FileSystem {
+    /// A tmpfs lacks `RWF_NOWAIT`, but has no disk to wait for.
+    is_in_memory: bool,
+    /// Set by the first read that is refused for its `RWF_NOWAIT`.
+    lacks_nowait: AtomicBool,
+}
+
+impl FileSystem {
+    /// Probes the file system at `path`. `None` stands for files in memory.
+    fn probe(path: Option<&Path>) -> Arc<FileSystem> {
+        let is_in_memory = match path.map(statfs) {
+            None => true,
+            Some(Ok(file_system)) => file_system.f_type == TMPFS,
+            Some(Err(error)) => {
+                tracing::debug!(%error, "the file system has no known type; assuming a disk");
+                false
+            }
+        };
+        Arc::new(FileSystem {
+            is_in_memory,
+            lacks_nowait: AtomicBool::new(false),
+        })
+    }
 }
 
 /// The open file of a segment. It stays readable after it was removed.
@@ -39,8 +66,7 @@ pub(super) struct SegmentFile {
     pub(super) id: u64,
     pub(super) path: PathBuf,
     file: File,
-    /// Set once the file is known to be on a tmpfs, which lacks `RWF_NOWAIT` but has no disk to wait for.
-    is_in_memory: AtomicBool,
+    file_system: Arc<FileSystem>,
 }
 
 impl Folder {
@@ -54,6 +80,7 @@ impl Folder {
         }
         let next_id = AtomicU64::new(1);
         Ok(Folder {
+            file_system: FileSystem::probe(path.as_deref()),
             path,
             next_id,
             access: Access::Write,
@@ -62,8 +89,10 @@ impl Folder {
 
     /// Opens the folder in `dir`.
     pub(super) fn open(dir: &Path, access: Access) -> Result<Folder> {
+        let path = dir.join(SEGMENTS);
         let folder = Folder {
-            path: Some(dir.join(SEGMENTS)),
+            file_system: FileSystem::probe(Some(&path)),
+            path: Some(path),
             next_id: AtomicU64::new(1),
             access,
         };
@@ -107,7 +136,7 @@ impl Folder {
         {
             tracing::debug!(%error, "a segment does not get the owner of its folder");
         }
-        Ok(Arc::new(SegmentFile::new(id, path, file)))
+        Ok(self.segment_file(id, path, file))
     }
 
     /// Opens a file.
@@ -120,7 +149,7 @@ impl Folder {
             .write(self.access == Access::Write)
             .open(&path);
         let file = opened.map_err(|error| read_error(&path, error))?;
-        Ok(Arc::new(SegmentFile::new(id, path, file)))
+        Ok(self.segment_file(id, path, file))
     }
 
     /// Removes a file if it exists.
@@ -145,6 +174,15 @@ impl Folder {
         self.path.is_some()
     }
 
+    fn segment_file(&self, id: u64, path: PathBuf, file: File) -> Arc<SegmentFile> {
+        Arc::new(SegmentFile {
+            id,
+            path,
+            file,
+            file_system: Arc::clone(&self.file_system),
+        })
+    }
+
     fn path_of(&self, id: u64) -> PathBuf {
         let folder = self.path.as_deref().unwrap_or(Path::new(SEGMENTS));
         folder.join(format!("{id:08}{EXTENSION}"))
@@ -152,28 +190,21 @@ impl Folder {
 }
 
 impl SegmentFile {
-    fn new(id: u64, path: PathBuf, file: File) -> SegmentFile {
-        SegmentFile {
-            id,
-            path,
-            file,
-            is_in_memory: AtomicBool::new(false),
-        }
-    }
-
     /// Fills `buffer` from the page cache. Returns false if some bytes are not cached, if the file system
     /// cannot tell, or if the read fails.
     pub(super) fn read_cached(&self, offset: u64, buffer: &mut [u8]) -> bool {
-        if !self.is_in_memory.load(Ordering::Relaxed) {
+        let FileSystem {
+            is_in_memory,
+            lacks_nowait,
+        } = &*self.file_system;
+        if !lacks_nowait.load(Ordering::Relaxed) {
             let buffers = &mut [IoSliceMut::new(buffer)];
             match preadv2(&self.file, buffers, offset, ReadWriteFlags::NOWAIT) {
-                Err(Errno::OPNOTSUPP) if fstatfs(&self.file).is_ok_and(|it| it.f_type == TMPFS) => {
-                    self.is_in_memory.store(true, Ordering::Relaxed);
-                }
+                Err(Errno::OPNOTSUPP) => lacks_nowait.store(true, Ordering::Relaxed),
                 length => return length == Ok(buffer.len()),
             }
         }
-        self.file.read_exact_at(buffer, offset).is_ok()
+        *is_in_memory && self.file.read_exact_at(buffer, offset).is_ok()
     }
 
     /// Asks the kernel to load these bytes into the page cache, without waiting for them.
