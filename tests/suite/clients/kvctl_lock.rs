@@ -1,4 +1,5 @@
-//! `kvctl lock` and `kvctl elect` notice when they lose their key, and only then.
+//! `kvctl lock` and `kvctl elect` notice when they lose their key, and only then. A lock outlasts the
+//! processes of an interrupted command.
 
 use std::fs;
 use std::process::Command;
@@ -13,13 +14,17 @@ use rustix::process::Signal;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOST: &str = "Error: the lock was lost while the command ran";
+const HOLDING: &str = "Holding the lock until";
 const DELETE: &str = "kvctl del --prefix jobs/";
 /// A command that runs until the file `done` exists.
 const JOB: &str = "echo started; until [ -e done ]; do sleep 0.1; done";
 
 fn start(cluster: &Cluster, arguments: &[&str]) -> Result<Process> {
-    let mut command = Command::new(binary("kvctl")?);
+    // The tests themselves may run in the background or under nohup.
+    let mut command = Command::new("env");
     command
+        .arg("--default-signal=INT,HUP")
+        .arg(binary("kvctl")?)
         .env("KVCTL_ENDPOINTS", cluster.client_urls().join(","))
         .current_dir(cluster.folder())
         .args(arguments);
@@ -148,5 +153,108 @@ async fn a_leader_and_a_holder_without_a_command_notice_a_deleted_key() -> Resul
         printed::at(&cluster.members[0], DELETE)?;
         expect_failure(&mut owner, "was lost: its key was deleted").await?;
     }
+    Ok(())
+}
+
+/// Writes the program `work`. After a signal, it cleans up until the file `done` exists.
+fn write_work(cluster: &Cluster) -> Result<()> {
+    let work = "clean_up() { echo cleaning; until [ -e done ]; do sleep 0.1; done; exit; }
+        trap clean_up TERM INT HUP
+        echo started $KVCTL $SCRIPT
+        while [ -e work ]; do sleep 0.1; done";
+    Ok(fs::write(cluster.folder().join("work"), work)?)
+}
+
+/// Runs `script` under the lock. `work` prints the IDs that `$KVCTL` and `$SCRIPT` stand for.
+async fn hold_with_work(cluster: &Cluster, script: &str) -> Result<Process> {
+    write_work(cluster)?;
+    let script = format!("export KVCTL=$PPID SCRIPT=$$; {script}");
+    hold(cluster, "1m", &script).await
+}
+
+/// Runs `kill ARGUMENTS` with the process IDs that `work` has printed.
+fn kill(holder: &Process, arguments: &str) -> Result<()> {
+    let log = holder.log();
+    let ids = log.lines().find_map(|line| line.strip_prefix("started "));
+    let (kvctl, script) = ids.and_then(|ids| ids.split_once(' ')).context("the IDs")?;
+    let line = format!("KVCTL={kvctl} SCRIPT={script}; kill {arguments}");
+    printed::succeed(&mut printed::shell(&line)?).map(drop)
+}
+
+fn is_locked(cluster: &Cluster) -> Result<bool> {
+    Ok(!printed::at(&cluster.members[0], "kvctl get --prefix jobs/")?.is_empty())
+}
+
+#[tokio::test]
+async fn a_signal_reaches_the_programs_of_a_script_and_the_lock_outlasts_them() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let done = cluster.folder().join("done");
+    for (script, arguments) in [
+        ("sh work; echo next line", "-TERM $KVCTL"),
+        ("(sh work &); sleep 600; echo next line", "-TERM $KVCTL"),
+        ("sh work; echo next line", "-TERM -$KVCTL"),
+        ("sh work; echo next line", "-KILL $SCRIPT"),
+        ("sh work; echo next line", "-HUP $KVCTL"),
+    ] {
+        let mut holder = hold_with_work(&cluster, script).await?;
+        kill(&holder, arguments)?;
+        holder.wait_log("cleaning", PATIENCE).await?;
+        holder.wait_log(HOLDING, PATIENCE).await?;
+        ensure!(is_locked(&cluster)?, "{script}: kill {arguments}");
+        fs::write(&done, "")?;
+        let status = holder.wait_exit(PATIENCE).await?;
+        let log = holder.log();
+        ensure!(
+            status.code() == Some(255) && !log.contains("next line"),
+            "{status}: {log}"
+        );
+        ensure!(!is_locked(&cluster)?);
+        fs::remove_file(&done)?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_background_job_keeps_the_lock_after_ctrl_c_until_a_second_one() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let mut holder = hold_with_work(&cluster, "sh work & wait").await?;
+    fs::write(cluster.folder().join("done"), "")?;
+    holder.signal(Signal::INT)?;
+    holder.wait_log(HOLDING, PATIENCE).await?;
+    ensure!(is_locked(&cluster)? && !holder.log().contains("cleaning"));
+    holder.signal(Signal::INT)?;
+    holder.wait_exit(PATIENCE).await?;
+    ensure!(holder.log().contains("cleaning") && !is_locked(&cluster)?);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_daemon_and_a_logger_do_not_keep_the_lock() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    write_work(&cluster)?;
+    let mut holder = start(&cluster, &["lock", "jobs", "--", "sh", "-c", "sh work &"])?;
+    ensure!(holder.wait_exit(PATIENCE).await?.success());
+    ensure!(!is_locked(&cluster)? && !holder.log().contains("cleaning"));
+
+    // The logger is a child of kvctl, and ends only after it.
+    let mut shell = printed::shell(
+        "mkfifo pipe; (cat pipe; echo logged) &
+         exec kvctl lock jobs -- sh -c 'kill $PPID; exec sleep 600' >pipe",
+    )?;
+    cluster.members[0].direct_kvctl(&mut shell);
+    let mut holder = Process::start(shell, cluster.folder(), "logged")?;
+    holder.wait_exit(PATIENCE).await?;
+    wait::until("the end of the logger", PATIENCE, || async {
+        ensure!(holder.log().contains("logged"));
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_hangup_stays_ignored_under_nohup() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let line = "trap '' HUP; kvctl lock jobs -- sh -c 'kill -HUP $PPID $$; echo survived'";
+    assert_eq!(printed::at(&cluster.members[0], line)?, "survived\n");
     Ok(())
 }

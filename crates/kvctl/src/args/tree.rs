@@ -235,6 +235,7 @@ impl Command {
 const LOCK_LONG: &str = "Acquires a named lock and holds it until kvctl is interrupted or the given \
     command exits.\n\n\
     The command gets the lock's key in ETCD_LOCK_KEY and its fencing token in KVD_FENCING_TOKEN.\n\
+    SIGTERM is passed on to the command and its descendants, and the lock is held until they end.\n\
     If the lock is lost, the command gets SIGTERM, then SIGKILL after 10 s, and kvctl fails.";
 
 const SNAPSHOT_LONG: &str = "Manages etcd node snapshots\n\n\

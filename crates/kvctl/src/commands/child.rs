@@ -1,14 +1,17 @@
 //! Commands that kvctl runs for the user, and signals that end kvctl.
 
 use std::ffi::OsString;
-use std::io;
+use std::future::poll_fn;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
+use std::task::Poll;
+use std::{fs, io};
 
 use kvd_base::go::error::os_error;
 use kvd_base::go::quote::quote;
+use rustix::process::Signal;
 use tokio::process::Command;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{self, SignalKind};
 
 use crate::failure::{self, Failure};
 
@@ -102,36 +105,47 @@ fn signal_name(number: i32) -> String {
     .to_owned()
 }
 
-/// A request to end kvctl.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum EndSignal {
-    /// Ctrl-C. The terminal sends it to the child as well.
-    Interrupt,
-    Terminate,
-}
-
 /// Catches SIGINT and SIGTERM from the time it is made.
-pub(crate) struct Signals {
-    interrupt: tokio::signal::unix::Signal,
-    terminate: tokio::signal::unix::Signal,
-}
+pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     pub(crate) fn new() -> Result<Self, Failure> {
-        Ok(Signals {
-            interrupt: listen(SignalKind::interrupt())?,
-            terminate: listen(SignalKind::terminate())?,
-        })
+        Ok(Signals(vec![listen(Signal::INT)?, listen(Signal::TERM)?]))
     }
 
-    pub(crate) async fn next(&mut self) -> EndSignal {
-        tokio::select! {
-            _ = self.interrupt.recv() => EndSignal::Interrupt,
-            _ = self.terminate.recv() => EndSignal::Terminate,
+    /// Also catches `signal`, unless kvctl was started to ignore it, as by `nohup`. A command would no longer
+    /// inherit that. Does nothing without `/proc`, which tells whether the signal is ignored.
+    pub(crate) fn catch_unless_ignored(&mut self, signal: Signal) -> Result<(), Failure> {
+        if ignored_signals().is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) == 0) {
+            self.0.push(listen(signal)?);
         }
+        Ok(())
+    }
+
+    pub(crate) async fn next(&mut self) -> Signal {
+        poll_fn(|context| {
+            for (signal, listener) in &mut self.0 {
+                if listener.poll_recv(context).is_ready() {
+                    return Poll::Ready(*signal);
+                }
+            }
+            Poll::Pending
+        })
+        .await
     }
 }
 
-fn listen(kind: SignalKind) -> Result<tokio::signal::unix::Signal, Failure> {
-    signal(kind).map_err(|err| Failure::error(format!("cannot listen to signals: {err}")))
+/// Returns the mask of the signals that this process ignores, in which signal 1 is the lowest bit.
+fn ignored_signals() -> Option<u128> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status
+        .lines()
+        .find_map(|line| line.strip_prefix("SigIgn:"))?;
+    u128::from_str_radix(mask.trim(), 16).ok()
+}
+
+fn listen(signal: Signal) -> Result<(Signal, unix::Signal), Failure> {
+    let listener = unix::signal(SignalKind::from_raw(signal.as_raw()))
+        .map_err(|err| Failure::error(format!("cannot listen to signals: {err}")))?;
+    Ok((signal, listener))
 }

@@ -1,30 +1,32 @@
 //! lock: holds a lock until a signal, or while a command runs.
 //!
-//! Differs from etcd: the command is stopped when the lock is lost, and SIGTERM is passed on to it, where
-//! etcdctl leaves it running. The lock's lease is revoked at the end, where etcdctl lets it expire.
+//! Differs from etcd: the command and its descendants are stopped when the lock is lost, and signals are
+//! passed on to them, where etcdctl leaves them running. The lock's lease is revoked at the end, where
+//! etcdctl lets it expire.
 //!
 //! Source: etcd `etcdctl/ctlv3/command/lock_command.go`.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _, Write as _};
+use std::os::unix::process::ExitStatusExt as _;
 use std::pin::pin;
 use std::process::ExitStatus;
 use std::time::Duration;
 
 use kvd_client::{Client, Error, GetOptions, Mutex, Session as Lease, SortOrder, SortTarget};
 use rustix::process::Signal;
-use tokio::process::Child;
 use tokio::time::sleep;
 
-use super::{ownership, process_tree};
+use super::ownership;
+use super::process_tree::{self, ProcessTree};
 use crate::args::{Globals, LockArgs};
-use crate::commands::child::{self, EndSignal, Signals};
+use crate::commands::child::{self, Signals};
 use crate::commands::silence::notify;
 use crate::commands::{Session, bytes};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::{Streams, ranged};
 
-/// Time after which a waiting user learns who holds the lock.
+/// Time after which a waiting user learns what kvctl waits for.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(globals: &Globals, args: &LockArgs, to: &mut Streams<'_>) -> Outcome {
@@ -137,6 +139,9 @@ async fn execute(
     signals: &mut Signals,
     command: &[OsString],
 ) -> Outcome {
+    // They would end kvctl, and the command would continue without the lock.
+    signals.catch_unless_ignored(Signal::HUP)?;
+    signals.catch_unless_ignored(Signal::QUIT)?;
     let status = match spawn(mutex, command) {
         Ok(mut running) => tokio::select! {
             status = wait_forwarding_signals(&mut running, signals) => status,
@@ -153,40 +158,81 @@ async fn execute(
     Ok(unlocked?)
 }
 
-fn spawn(mutex: &Mutex<'_>, command: &[OsString]) -> io::Result<Child> {
+fn spawn(mutex: &Mutex<'_>, command: &[OsString]) -> io::Result<ProcessTree> {
     use std::os::unix::ffi::OsStringExt as _;
     let key = mutex.key().cloned().unwrap_or_default();
     let revision = mutex.header().map_or(0, |header| header.revision);
     let token = mutex.fencing_token().unwrap_or_default();
-    child::command(command)
+    let mut command = child::command(command);
+    command
         .env("ETCD_LOCK_KEY", OsString::from_vec(key.to_vec()))
         .env("ETCD_LOCK_REV", revision.to_string())
-        .env("KVD_FENCING_TOKEN", token.to_string())
-        .spawn()
+        .env("KVD_FENCING_TOKEN", token.to_string());
+    ProcessTree::spawn(command.as_std_mut())
 }
 
+/// Waits until the lock may be released, and returns the command's status.
+///
+/// A command that ends by itself may leave a daemon behind on purpose. After a signal, its descendants are
+/// unfinished work, so they are waited for too.
 async fn wait_forwarding_signals(
-    running: &mut Child,
+    running: &mut ProcessTree,
     signals: &mut Signals,
 ) -> io::Result<ExitStatus> {
+    let mut is_signalled = false;
+    let status = loop {
+        tokio::select! {
+            // A signal to the process group also ends the command.
+            biased;
+            signal = signals.next() => {
+                is_signalled = true;
+                // The terminal sends Ctrl-C to the whole process group.
+                if signal != Signal::INT {
+                    running.signal(signal);
+                }
+            }
+            status = running.wait_for_command() => break status?,
+        }
+    };
+    if !is_signalled {
+        if status.signal().is_none() {
+            return Ok(status);
+        }
+        running.signal(Signal::TERM);
+    }
+    wait_for_descendants(running, signals).await?;
+    Ok(status)
+}
+
+/// Waits for the processes that have outlived the command. Any further signal sends them SIGTERM, because
+/// background processes ignore Ctrl-C.
+async fn wait_for_descendants(running: &mut ProcessTree, signals: &mut Signals) -> io::Result<()> {
+    let mut is_reported = false;
     loop {
         tokio::select! {
-            status = running.wait() => return status,
-            signal = signals.next() => if signal == EndSignal::Terminate {
-                process_tree::signal(running, Signal::TERM);
+            outcome = running.wait_for_all() => return outcome,
+            _ = signals.next() => running.signal(Signal::TERM),
+            () = sleep(PATIENCE), if !is_reported => {
+                is_reported = true;
+                let ids = Vec::from_iter(running.running().iter().map(ToString::to_string));
+                notify(&format!(
+                    "Holding the lock until the command's remaining processes have ended: {}. \
+                     Interrupt kvctl to send them SIGTERM.",
+                    ids.join(", ")
+                ));
             }
         }
     }
 }
 
 /// Stops the command after the loss of the lock. Always fails.
-async fn stop_command(lease: &Lease, running: &mut Child) -> Outcome {
+async fn stop_command(lease: &Lease, running: &mut ProcessTree) -> Outcome {
     let failure = lost_lock(lease);
     let seconds = process_tree::GRACE_PERIOD.as_secs();
     notify(&format!(
         "Lost the lock: sending SIGTERM to the command, and SIGKILL after {seconds} s."
     ));
-    match process_tree::stop(running).await {
+    match running.stop().await {
         Ok(()) => Err(failure),
         Err(error) => Err(failure.with_details(format!("Cannot wait for the command: {error}\n"))),
     }

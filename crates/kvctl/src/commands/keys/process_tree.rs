@@ -1,84 +1,156 @@
-//! Stops a command together with the processes that it has started.
+//! Runs a command, and keeps track of all processes that it starts.
 //!
 //! A shell script that gets SIGTERM leaves its current program running, so signalling the command is not
 //! enough. A separate process group would cut the command off from the terminal, and from signals to kvctl's
-//! group. So its descendants are looked up in `/proc`. Without `/proc`, only the command itself is stopped.
+//! group. So kvctl adopts the orphans of the command, and looks up its own descendants in `/proc`. Without
+//! `/proc`, only the command itself is signalled and waited for.
 
 use std::collections::HashSet;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 use std::{fs, io};
 
-use rustix::process::{Pid, Signal, getpid, kill_process};
-use tokio::process::Child;
-use tokio::time::{Instant, sleep};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
+use tokio::signal::unix::{self, SignalKind};
+use tokio::time::timeout;
+
+use crate::commands::silence::notify;
 
 /// Time between SIGTERM and SIGKILL.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Time between two checks for processes that are left.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time between two rounds of SIGKILL, because a process may be forked during a round.
+const KILL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A process. The start time distinguishes it from a later process with the same ID.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 struct Process {
     id: Pid,
     start_time: u64,
 }
 
-/// Sends a signal to the command alone.
-pub(super) fn signal(command: &Child, signal: Signal) {
-    if let Some(id) = id_of(command) {
-        // The command may have just ended, or belong to another user. The caller waits for it either way.
-        let _ = kill_process(id, signal);
-    }
+/// A command and its descendants. It collects the exits of all children of kvctl, so there can be only one.
+pub(super) struct ProcessTree {
+    command: Pid,
+    /// Set once the command has ended.
+    status: Option<ExitStatus>,
+    /// The descendants that kvctl had before the command, such as the `tee` in `kvctl … > >(tee log)`.
+    inherited: Vec<Process>,
+    child_exits: unix::Signal,
 }
 
-/// Sends SIGTERM to the command and its descendants, and SIGKILL after [`GRACE_PERIOD`]. Returns when all of
-/// them have ended.
-pub(super) async fn stop(command: &mut Child) -> io::Result<()> {
-    let deadline = Instant::now() + GRACE_PERIOD;
-    let mut descendants = HashSet::new();
-    let mut next_signal = Some(Signal::TERM);
-    loop {
-        descendants = find_descendants(id_of(command), &descendants);
-        if command.try_wait()?.is_some() && descendants.is_empty() {
-            return Ok(());
+impl ProcessTree {
+    pub(super) fn spawn(command: &mut Command) -> io::Result<ProcessTree> {
+        let child_exits = unix::signal(SignalKind::child())?;
+        #[cfg(target_os = "linux")]
+        if let Err(error) = rustix::process::set_child_subreaper(Some(getpid())) {
+            notify(&format!(
+                "Warning: processes that outlive their parent cannot be tracked: {error}"
+            ));
         }
-        if let Some(next_signal) = next_signal {
-            // The command is first, so that a script does not continue with its next line.
-            signal(command, next_signal);
-            let mut oldest_first = Vec::from_iter(&descendants);
-            oldest_first.sort_by_key(|it| (it.start_time, it.id.as_raw_nonzero()));
-            for process in oldest_first {
-                // The next round shows whether it has ended.
-                let _ = kill_process(process.id, next_signal);
+        let inherited = find_descendants(&[]);
+        Ok(ProcessTree {
+            command: Pid::from_child(&command.spawn()?),
+            status: None,
+            inherited,
+            child_exits,
+        })
+    }
+
+    /// Returns the running processes. Parents precede their children, so that a script that is signalled in
+    /// this order does not continue with its next line.
+    pub(super) fn running(&self) -> Vec<Pid> {
+        let descendants = find_descendants(&self.inherited).into_iter();
+        let others = descendants
+            .map(|it| it.id)
+            .filter(|id| self.status.is_some() || *id != self.command);
+        let command = self.status.is_none().then_some(self.command);
+        command.into_iter().chain(others).collect()
+    }
+
+    /// Sends a signal to the command and its descendants.
+    pub(super) fn signal(&self, signal: Signal) {
+        for id in self.running() {
+            match kill_process(id, signal) {
+                Ok(()) | Err(Errno::SRCH) => {}
+                // SIGKILL is repeated, and the SIGTERM before it has reported the error.
+                Err(_) if signal == Signal::KILL => {}
+                Err(error) => notify(&format!("Cannot signal process {id}: {error}")),
             }
         }
-        sleep(POLL_INTERVAL).await;
-        next_signal = (Instant::now() >= deadline).then_some(Signal::KILL);
     }
-}
 
-fn id_of(command: &Child) -> Option<Pid> {
-    Pid::from_raw(command.id()?.try_into().ok()?)
-}
-
-/// Returns the running descendants of `root`. Those found `earlier` count even if their parent has ended.
-fn find_descendants(root: Option<Pid>, earlier: &HashSet<Process>) -> HashSet<Process> {
-    let processes = running_processes();
-    let mut parents: HashSet<Pid> = root.into_iter().collect();
-    let mut descendants = HashSet::new();
-    loop {
-        let count = descendants.len();
-        for (process, parent) in &processes {
-            if parents.contains(parent) || earlier.contains(process) {
-                parents.insert(process.id);
-                descendants.insert(*process);
+    /// Waits until the command itself has ended. Safe to cancel.
+    pub(super) async fn wait_for_command(&mut self) -> io::Result<ExitStatus> {
+        loop {
+            if let Some(status) = self.status {
+                return Ok(status);
             }
-        }
-        if descendants.len() == count {
-            return descendants;
+            self.child_exits.recv().await;
+            self.reap()?;
         }
     }
+
+    /// Waits until the command and all its descendants have ended. Safe to cancel.
+    pub(super) async fn wait_for_all(&mut self) -> io::Result<()> {
+        loop {
+            let is_empty = self.running().is_empty();
+            // A process that ended during the search may have left a child that the search missed.
+            if self.reap()? > 0 {
+                continue;
+            }
+            if is_empty {
+                return Ok(());
+            }
+            // The last process has outlived its parent, so it is a child of kvctl.
+            self.child_exits.recv().await;
+        }
+    }
+
+    /// Sends SIGTERM, and SIGKILL after [`GRACE_PERIOD`]. Returns when all processes have ended.
+    pub(super) async fn stop(&mut self) -> io::Result<()> {
+        self.signal(Signal::TERM);
+        let mut patience = GRACE_PERIOD;
+        loop {
+            if let Ok(outcome) = timeout(patience, self.wait_for_all()).await {
+                return outcome;
+            }
+            self.signal(Signal::KILL);
+            patience = KILL_INTERVAL;
+        }
+    }
+
+    /// Collects the children that have ended, and returns their number.
+    fn reap(&mut self) -> io::Result<usize> {
+        let mut count = 0;
+        loop {
+            match wait(WaitOptions::NOHANG) {
+                Ok(Some((id, status))) if id == self.command && self.status.is_none() => {
+                    self.status = Some(ExitStatus::from_raw(status.as_raw()));
+                }
+                Ok(Some(_)) => {}
+                Ok(None) | Err(Errno::CHILD) => return Ok(count),
+                Err(error) => return Err(error.into()),
+            }
+            count += 1;
+        }
+    }
+}
+
+/// Returns the running descendants of kvctl, parents first. Omits the `excluded` ones and their descendants.
+fn find_descendants(excluded: &[Process]) -> Vec<Process> {
+    let mut others = running_processes();
+    others.retain(|(process, _)| !excluded.contains(process));
+    let mut descendants = Vec::new();
+    let mut parents = HashSet::from([getpid()]);
+    while !parents.is_empty() {
+        let children = others.extract_if(.., |(_, parent)| parents.contains(parent));
+        let children = Vec::from_iter(children.map(|(process, _)| process));
+        parents = children.iter().map(|process| process.id).collect();
+        descendants.extend(children);
+    }
+    descendants
 }
 
 /// Lists the processes with their parents. Returns none if `/proc` is missing or has the IDs of another
