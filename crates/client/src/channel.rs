@@ -47,6 +47,8 @@ const SILENCE: &str = "no answer to the connection attempt";
 pub(crate) struct DialOptions {
     /// Time limit of one connection attempt.
     pub(crate) dial_timeout: Duration,
+    /// Time limit of all attempts together, if a request allows more.
+    pub(crate) connect_timeout: Option<Duration>,
     /// Interval and answer timeout of HTTP/2 pings.
     pub(crate) keep_alive: Option<(Duration, Duration)>,
     /// Time after which refusals by all endpoints are final, if there was never a connection.
@@ -74,6 +76,7 @@ impl DialOptions {
 #[derive(Debug)]
 pub(crate) struct Balancer {
     slots: Vec<Arc<Slot>>,
+    connect_timeout: Option<Duration>,
     refused_max: Option<Duration>,
     next: AtomicUsize,
 }
@@ -163,6 +166,7 @@ impl Balancer {
             .collect::<Result<Vec<_>>>()?;
         Ok(Balancer {
             slots,
+            connect_timeout: options.connect_timeout,
             refused_max: options.refused_max,
             next: AtomicUsize::new(0),
         })
@@ -193,11 +197,15 @@ impl Balancer {
             || self.slots.iter().all(|slot| slot.state().rejected)
     }
 
-    /// Returns a connection, dialling until `deadline` if there is none.
+    /// Returns a connection, dialling until `deadline` or the connect timeout if there is none.
     ///
     /// Errors: [`Error::NoConnection`] if no endpoint could be reached.
     pub(crate) async fn connect(&self, deadline: Instant) -> Result<Connection> {
         let started = Instant::now();
+        let limit = self
+            .connect_timeout
+            .and_then(|timeout| started.checked_add(timeout));
+        let deadline = limit.map_or(deadline, |limit| limit.min(deadline));
         let mut pause = ROUND_PAUSE.0;
         let mut tried = Vec::new();
         loop {

@@ -6,12 +6,12 @@ use std::{fmt, io};
 
 use futures_util::future::BoxFuture;
 use kvd_api::ETCD_VERSION;
-use kvd_api::pb::etcdserverpb::WatchRequest;
 use kvd_api::pb::etcdserverpb::auth_client::AuthClient;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
+use kvd_api::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, WatchRequest};
 use kvd_api::wire::WatchResponse;
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -78,6 +78,12 @@ impl Builder {
     /// Sets the time limit of one request, including connecting and retries. Default 5 s.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = timeout;
+        self
+    }
+
+    /// Limits the time that a request waits for a connection, even if its own time limit is longer.
+    pub fn connect_timeout(mut self, timeout: Duration) -> Self {
+        self.dial.connect_timeout = Some(timeout);
         self
     }
 
@@ -238,6 +244,7 @@ impl Client {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
             dial: DialOptions {
                 dial_timeout: Duration::from_secs(2),
+                connect_timeout: None,
                 keep_alive: Some(KEEP_ALIVE),
                 refused_max: None,
                 tls: None,
@@ -314,7 +321,12 @@ impl Client {
 
     /// Returns the time limit of one request.
     pub fn request_timeout(&self) -> Duration {
-        self.request_timeout.unwrap_or(self.options.request_timeout)
+        self.request_timeout.unwrap_or(self.default_timeout())
+    }
+
+    /// Returns the time limit that [`Client::with_timeout`] replaces.
+    pub(crate) fn default_timeout(&self) -> Duration {
+        self.options.request_timeout
     }
 
     /// Returns this client for the part of the store below `prefix`. Its requests and answers leave
@@ -409,7 +421,7 @@ impl Client {
                 let token = self.who().await?;
                 match self.send(rule, call, token.as_ref()).await {
                     Err(error)
-                        if self.is_outdated(&error, token.as_ref()).await
+                        if self.is_outdated(&error, token.as_ref())
                             && refusals.allow_retry(&error).await => {}
                     other => return other,
                 }
@@ -434,25 +446,25 @@ impl Client {
 
     /// Returns the token of the client's user. Logs in if there is none.
     pub(crate) async fn who(&self) -> Result<Option<Token>> {
-        // Boxed, because authenticating is a request itself.
-        let authenticator = self.authenticator();
-        Box::pin(async move {
-            let authenticate = |request| async {
-                let call = Call::new(request, |channel, request| async move {
-                    AuthClient::new(channel).authenticate(request).await
-                });
-                self.send(Rule::Repeatable, &call, None).await?;
-                Ok(call.answer())
-            };
-            authenticator.token(authenticate).await
-        })
-        .await
+        self.authenticator().token(self).await
+    }
+
+    /// Exchanges a password for a token.
+    pub(crate) async fn send_login(
+        &self,
+        request: AuthenticateRequest,
+    ) -> Result<AuthenticateResponse> {
+        let call = Call::new(request, |channel, request| async move {
+            AuthClient::new(channel).authenticate(request).await
+        });
+        self.send(Rule::Repeatable, &call, None).await?;
+        Ok(call.answer())
     }
 
     /// Returns true if a request failed because its token is outdated. The next request gets
     /// another.
-    pub(crate) async fn is_outdated(&self, error: &Error, token: Option<&Token>) -> bool {
-        self.authenticator().outdated(error, token).await
+    pub(crate) fn is_outdated(&self, error: &Error, token: Option<&Token>) -> bool {
+        self.authenticator().outdated(error, token)
     }
 
     /// Sends one message that is answered by a stream. Only connecting has a time limit, because a
@@ -482,7 +494,7 @@ impl Client {
                 }
                 Err(status) => {
                     let error = retry::from_status(&status);
-                    let is_outdated = self.is_outdated(&error, token.as_ref()).await;
+                    let is_outdated = self.is_outdated(&error, token.as_ref());
                     if !is_outdated || !refusals.allow_retry(&error).await {
                         return Err(error);
                     }
@@ -522,7 +534,7 @@ impl Client {
             }
             Ok(Err(status)) => {
                 let error = retry::from_status(&status);
-                if self.is_outdated(&error, token.as_ref()).await {
+                if self.is_outdated(&error, token.as_ref()) {
                     return Err(connection.explain_loss("the token is out of date".to_owned()));
                 }
                 Err(error)

@@ -7,16 +7,26 @@
 //! A server also refuses a request if users or roles changed while it was under way. A client whose user
 //! is the name in its certificate repeats it without a login.
 //!
+//! A login costs the server a password hash, so it runs in a task of its own. If the request that began it is
+//! dropped or times out, the next request finds the token instead of logging in again.
+//!
 //! Source: etcd `client/v3/retry_interceptor.go`.
 
 use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
-use tokio::sync::Mutex;
+use tokio::time::error::Elapsed;
+use tokio::time::timeout_at;
 use tonic::metadata::{Ascii, MetadataValue};
 
+use crate::client::Client;
 use crate::error::{Error, Result};
+
+/// Time limit of a login for a request that has a longer one, because other requests queue behind the login.
+const LOGIN_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// A token that identifies the user of a request.
 pub(crate) type Token = MetadataValue<Ascii>;
@@ -52,6 +62,8 @@ enum TokenState {
 pub(crate) struct Authenticator {
     credentials: Option<Credentials>,
     state: Mutex<TokenState>,
+    /// Held during a login, so that there is one at a time.
+    login_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl fmt::Debug for Authenticator {
@@ -65,6 +77,7 @@ impl Authenticator {
         Authenticator {
             credentials,
             state: Mutex::default(),
+            login_turn: Arc::default(),
         }
     }
 
@@ -72,39 +85,68 @@ impl Authenticator {
         self.credentials.as_ref()
     }
 
-    /// Returns the token to send. Authenticates first if necessary. Returns `None` without a user,
-    /// or if authentication is disabled. `authenticate` sends the request.
+    fn state(&self) -> MutexGuard<'_, TokenState> {
+        // The state is replaced as a whole.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the token to send. Logs in through `client` first if necessary. Returns `None` without a
+    /// user, or if authentication is disabled.
     ///
-    /// Errors: [`Error::Login`].
-    pub(crate) async fn token<F>(
-        &self,
-        authenticate: impl FnOnce(AuthenticateRequest) -> F,
-    ) -> Result<Option<Token>>
-    where
-        F: Future<Output = Result<AuthenticateResponse>>,
-    {
+    /// Errors: [`Error::Login`], [`Error::BadToken`].
+    pub(crate) async fn token(self: Arc<Self>, client: &Client) -> Result<Option<Token>> {
         let (name, password) = match &self.credentials {
             None => return Ok(None),
             Some(Credentials::Token(token)) => return ascii(token).map(Some),
             Some(Credentials::Password { name, password }) => (name, password),
         };
-        let mut state = self.state.lock().await;
-        if let TokenState::Unknown = *state {
-            let request = AuthenticateRequest {
-                name: name.clone(),
-                password: password.clone(),
-            };
-            *state = TokenState::from(authenticate(request).await)?;
+        if let Some(token) = self.state().token() {
+            return Ok(token);
         }
-        Ok(match &*state {
-            TokenState::Known(token) => Some(token.clone()),
-            TokenState::Unknown | TokenState::NotEnabled => None,
-        })
+        let request = AuthenticateRequest {
+            name: name.clone(),
+            password: password.clone(),
+        };
+        Box::pin(self.log_in(client, request)).await
+    }
+
+    async fn log_in(
+        self: Arc<Self>,
+        client: &Client,
+        request: AuthenticateRequest,
+    ) -> Result<Option<Token>> {
+        let deadline = client.deadline();
+        // Here, because a caller that gives up before the login must still learn why no server answers.
+        client.balancer().connect(deadline).await.map_err(failed)?;
+        let turn = timeout_at(deadline, Arc::clone(&self.login_turn).lock_owned())
+            .await
+            .map_err(timed_out)?;
+        if let Some(token) = self.state().token() {
+            return Ok(token);
+        }
+        let limit = client.request_timeout().min(LOGIN_TIMEOUT_MAX);
+        let limit = limit.max(client.default_timeout());
+        let outlives_caller = limit > client.request_timeout();
+        let client = client.with_timeout(limit);
+        let login = tokio::spawn(async move {
+            let state = TokenState::from(client.send_login(request).await)?;
+            let token = state.token().flatten();
+            *self.state() = state;
+            drop(turn);
+            Ok(token)
+        });
+        let outcome = if outlives_caller {
+            timeout_at(deadline, login).await.map_err(timed_out)?
+        } else {
+            login.await
+        };
+        // The task is cancelled only when its runtime shuts down.
+        outcome.map_err(|_| failed(Error::Canceled))?
     }
 
     /// Returns true if `error` says that the caller's identity is outdated, and another attempt can succeed.
     /// The next call of [`Authenticator::token`] replaces the `attached` token.
-    pub(crate) async fn outdated(&self, error: &Error, attached: Option<&Token>) -> bool {
+    pub(crate) fn outdated(&self, error: &Error, attached: Option<&Token>) -> bool {
         match &self.credentials {
             Some(Credentials::Password { .. }) => {}
             Some(Credentials::Token(_)) => return false,
@@ -117,13 +159,9 @@ impl Authenticator {
             _ => false,
         };
         if refused {
-            let mut state = self.state.lock().await;
-            let current = match &*state {
-                TokenState::Known(token) => Some(token),
-                TokenState::Unknown | TokenState::NotEnabled => None,
-            };
+            let mut state = self.state();
             // Another request may have replaced the token already.
-            if current == attached {
+            if state.token().flatten().as_ref() == attached {
                 *state = TokenState::Unknown;
             }
         }
@@ -135,14 +173,31 @@ fn ascii(token: &str) -> Result<Token> {
     MetadataValue::try_from(token).map_err(|_| Error::BadToken)
 }
 
+fn failed(error: Error) -> Error {
+    Error::Login(Box::new(error))
+}
+
+fn timed_out(_: Elapsed) -> Error {
+    failed(Error::DeadlineExceeded)
+}
+
 impl TokenState {
+    /// Returns the token to send, which may be none. Returns `None` if a login is due.
+    fn token(&self) -> Option<Option<Token>> {
+        match self {
+            TokenState::Unknown => None,
+            TokenState::NotEnabled => Some(None),
+            TokenState::Known(token) => Some(Some(token.clone())),
+        }
+    }
+
     fn from(answer: Result<AuthenticateResponse>) -> Result<TokenState> {
         match answer {
             Ok(answer) => ascii(&answer.token).map(TokenState::Known),
             Err(error) if error.wire() == Some(WireError::AuthenticationIsNotEnabled) => {
                 Ok(TokenState::NotEnabled)
             }
-            Err(error) => Err(Error::Login(Box::new(error))),
+            Err(error) => Err(failed(error)),
         }
     }
 }

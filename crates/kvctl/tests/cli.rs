@@ -466,6 +466,46 @@ fn an_unhealthy_endpoint_fails_the_command() {
     assert!(ended.err.starts_with(&report), "{}", ended.err);
 }
 
+#[test]
+fn a_command_without_a_time_limit_gives_up_connecting() {
+    let silent = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let address = silent.local_addr().expect("address").to_string();
+    let lines = [
+        "backup now",
+        "backup verify",
+        "backup now --user=root:pw",
+        "follow status",
+        "follow check",
+        "follow take-over",
+        "follow give-back",
+        "follow finish",
+        "compaction --physical 1",
+        "defrag",
+    ];
+    let running = lines.map(|line| {
+        let mut command = kvctl(&["--endpoints", &address]);
+        command.args(line.split(' ')).stderr(Stdio::piped());
+        (line, command.spawn().expect("spawn"))
+    });
+    let started = Instant::now();
+    for (line, mut child) in running {
+        while child.try_wait().expect("wait").is_none() {
+            if started.elapsed() > Duration::from_secs(60) {
+                child.kill().expect("kill");
+                panic!("{line} goes on");
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        let output = child.wait_with_output().expect("wait");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success(), "{line}");
+        assert!(
+            error.contains("no answer to the connection"),
+            "{line}: {error}"
+        );
+    }
+}
+
 /// The address accepts connections, and never answers.
 #[test]
 fn every_command_ends_at_a_given_time_limit() {

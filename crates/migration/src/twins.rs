@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kvd_base::tasks;
 use kvd_client::Client;
 use tokio::time::timeout;
 
@@ -71,10 +70,8 @@ async fn ask(client: &Client) -> Option<i64> {
     let anonymous = client.with_token(None);
     match timeout(ANSWER_WAIT, revision_of(&anonymous)).await.ok()? {
         Err(kvd_client::Error::Etcd { code, .. }) if needs_login(code) => {
-            // A login is slow. If the connection gives up on it, the next one finds its token.
-            let client = client.clone();
-            let asking = tasks::spawn(async move { revision_of(&client).await });
-            asking.await.ok()?.ok()
+            // A login is slow, so it is not limited to `ANSWER_WAIT`.
+            revision_of(client).await.ok()
         }
         answer => answer.ok(),
     }

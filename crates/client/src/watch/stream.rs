@@ -347,7 +347,7 @@ impl Task {
     ) -> Result<()> {
         if message.canceled || message.watch_id == NO_WATCH {
             let refusal = canceled(message);
-            if self.client.is_outdated(&refusal, wire.token.as_ref()).await {
+            if self.client.is_outdated(&refusal, wire.token.as_ref()) {
                 // Another stream, with another token, is not refused.
                 self.waiting.push_front(entry);
                 return Err(stream_ended(&self.client));

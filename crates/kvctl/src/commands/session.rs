@@ -46,7 +46,8 @@ impl Session {
         self.client.endpoints().map(str::to_owned).collect()
     }
 
-    /// Returns a client for requests that may take long. Their only limit is a given `--command-timeout`.
+    /// Returns a client for requests that may take long. Their only limit is a given `--command-timeout`,
+    /// but connecting keeps its usual limit.
     pub(crate) fn without_default_timeout(&self, globals: &Globals) -> Client {
         let limit = globals.given_command_timeout();
         self.client.with_timeout(limit.unwrap_or(NO_LIMIT))
@@ -155,6 +156,7 @@ pub(crate) fn client(
     };
     let mut builder = Client::builder(endpoints)
         .dial_timeout(dial_timeout)
+        .connect_timeout(globals.command_timeout.max(globals.dial_timeout))
         .request_timeout(globals.command_timeout)
         .keep_alive(globals.keepalive_time, globals.keepalive_timeout);
     if globals.given_command_timeout().is_none() {

@@ -1,4 +1,4 @@
-//! Drops every future of locks, elections and sessions at each of its await points.
+//! Drops every future of locks, elections, sessions and logins at each of its await points.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_client::{Client, Election, Mutex, Session, WatchOptions};
+use kvd_tests::cluster::Cluster;
 use kvd_tests::wait;
 use tokio::time::timeout;
 
@@ -213,4 +214,31 @@ async fn a_watch_that_is_dropped_while_it_begins_leaves_its_stream_whole() -> Re
     at_each_point(async |times| Ok(polled(times, client.watch("w", WatchOptions::new())).await))
         .await?;
     wait_watchers(&client, 1).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_login_outlives_a_request_that_is_dropped_or_times_out() -> Result<()> {
+    const LOGINS: &str = "grpc_server_started_total{grpc_method=\"Authenticate\"";
+    let cluster = Cluster::start(1, &["--bcrypt-cost=11"]).await?;
+    let member = &cluster.members[0];
+    let builder = Client::builder([member.client_url()]).request_timeout(DEADLINE);
+    let admin = builder.clone().build()?;
+    admin.user_add("root", "secret").await?;
+    admin.user_grant_role("root", "root").await?;
+    admin.auth_enable().await?;
+    // Much shorter than the hash of the password.
+    let patience = Duration::from_millis(20);
+    for (logins, request_timeout) in [(1.0, DEADLINE), (2.0, patience)] {
+        let client = builder.clone().user("root", "secret").build()?;
+        let impatient = client.with_timeout(request_timeout);
+        wait::until("a login that has begun", DEADLINE, || async {
+            let _abandoned = timeout(2 * patience, impatient.value("a")).await;
+            ensure!(member.metric(LOGINS)? >= logins);
+            Ok(())
+        })
+        .await?;
+        client.value("a").await?;
+        assert_eq!(member.metric(LOGINS)?, logins);
+    }
+    Ok(())
 }

@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use kvd_base::go::format_duration;
 use kvd_base::go::number;
+use kvd_client::DowngradeAction;
 use kvd_client::pb::ResponseHeader;
-use kvd_client::{DowngradeAction, Error};
 
 use super::endpoint::targets;
 use super::member;
@@ -28,14 +28,10 @@ pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
         let bar = progress::busy(format!("defragmenting {endpoint}"));
         let answer = match contact.as_ref().filter(|it| it.status().is_some()) {
             Some(contact) => contact.defragment(&without_default_timeout).await,
-            // The limit for a connection is that of all commands.
-            None => match session.client.status(&endpoint).await {
-                Err(err @ Error::NoConnection { .. }) => Err(err),
-                _ => without_default_timeout
-                    .defragment(&endpoint)
-                    .await
-                    .map(drop),
-            },
+            None => without_default_timeout
+                .defragment(&endpoint)
+                .await
+                .map(drop),
         };
         drop(bar);
         let took = format_duration(started.elapsed());

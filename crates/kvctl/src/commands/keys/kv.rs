@@ -8,8 +8,7 @@ use bytes::Bytes;
 use kvd_base::go::number;
 use kvd_base::go::quote::quote;
 use kvd_client::{
-    DeleteOptions, Error, GetOptions, PutOptions, RangeResponse, SortOrder, SortTarget, Span,
-    WireError,
+    DeleteOptions, GetOptions, PutOptions, RangeResponse, SortOrder, SortTarget, Span, WireError,
 };
 use kvd_viewer::Viewer;
 use prost::Message as _;
@@ -294,15 +293,11 @@ pub(crate) async fn compaction(
         Err(why) => return Err(Failure::error(why)),
     };
     let session = Session::open(globals, to).await?;
-    let mut client = session.client.clone();
-    if args.physical {
-        // The limit for a connection is that of all commands.
-        let request = client.get("\0", GetOptions::new().serializable().keys_only());
-        if let Err(error @ Error::NoConnection { .. }) = request.await {
-            return Err(error.into());
-        }
-        client = session.without_default_timeout(globals);
-    }
+    let client = if args.physical {
+        session.without_default_timeout(globals)
+    } else {
+        session.client.clone()
+    };
     let bar = progress::busy(format!("compacting up to revision {revision}"));
     client.compact(revision, args.physical).await?;
     drop(bar);
