@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use crate::pb::{authpb, etcdserverpb, kvdcommandpb, kvdpeerpb, mvccpb, v3electionpb};
+use crate::pb::{authpb, etcdserverpb, kvdcommandpb, kvdpb, kvdpeerpb, mvccpb, v3electionpb};
 use crate::wire;
 
 /// Prints the length of a secret.
@@ -41,6 +41,7 @@ hide! {
     etcdserverpb::AuthenticateResponse { header; token }
     etcdserverpb::AuthUserAddRequest { name, options; password, hashed_password }
     etcdserverpb::AuthUserChangePasswordRequest { name; password, hashed_password }
+    kvdpb::ViewRequest { show_secrets; value }
     kvdpeerpb::FetchStoreReply { is_removed; chunk }
     v3electionpb::CampaignRequest { name, lease; value }
     v3electionpb::ProclaimRequest { leader; value }
@@ -179,8 +180,12 @@ mod tests {
     const ALL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/all_descriptor.bin"));
 
     /// Fields with bytes that a log may show.
-    const SHOWN: [&str; 10] = [
+    const SHOWN: [&str; 14] = [
         "key",
+        "from",
+        "next",
+        "containing",
+        "separator",
         "prefix",
         "keys",
         "range_end",
@@ -194,7 +199,7 @@ mod tests {
     /// Text fields with secrets.
     const SECRET_TEXTS: [&str; 3] = ["password", "hashedPassword", "token"];
     /// Fields whose messages have their `Debug` in this module.
-    const HIDDEN: [&str; 25] = [
+    const HIDDEN: [&str; 26] = [
         "authpb.User.password",
         "etcdserverpb.AuthUserAddRequest.hashedPassword",
         "etcdserverpb.AuthUserAddRequest.password",
@@ -211,6 +216,7 @@ mod tests {
         "kvdcommandpb.V2Node.value",
         "kvdcommandpb.V2Request.prev_value",
         "kvdcommandpb.V2Request.value",
+        "kvdpb.ViewRequest.value",
         "kvdpeerpb.Entry.commands",
         "kvdpeerpb.FetchRecordsReply.PairsEntry.value",
         "kvdpeerpb.FetchStoreReply.chunk",

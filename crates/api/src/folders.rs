@@ -2,34 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::pb::etcdserverpb::RangeRequest;
+pub use crate::pb::kvdpb::{Folder, Folders};
 
-/// A folder, or a key that is in none.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Folder {
-    /// The part that the names of its keys share, with the slash at its end. The whole name of a key that
-    /// is in no folder.
-    pub name: Vec<u8>,
-    /// Number of keys.
-    pub keys: u64,
-    /// Size of the keys with their values, as they are stored.
-    pub bytes: u64,
-    /// The same with all older revisions that are not compacted.
-    pub history_bytes: u64,
-    /// Size of the value of a single key, if its store knows it. `None` for a folder.
-    pub value_bytes: Option<u64>,
-}
-
-/// Folders in order of name.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Folders {
-    /// The folders.
-    pub folders: Vec<Folder>,
-    /// The revision at which the keys were counted.
-    pub revision: i64,
-    /// The key at which the next page begins. `None` after the last one.
-    pub next: Option<Vec<u8>>,
-}
+/// Length of the longest separator, which bounds the cost of searching a key for it.
+pub const SEPARATOR_BYTES_MAX: usize = 32;
 
 /// The keys to count by folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,15 +26,11 @@ pub struct FolderQuery {
     pub most: usize,
 }
 
-/// One level of a key hierarchy.
-#[derive(Clone, Debug)]
-pub struct LevelQuery {
-    /// The keys, the revision, and the maximum number of results.
-    pub range: RangeRequest,
-    /// Length of the prefix that all keys share. Folders begin after it.
-    pub skip: usize,
-    /// The bytes that end the name of a folder. Must not be empty.
-    pub separator: Bytes,
+/// Returns the first key and the end of the range that contains the keys with `prefix`, starting at `from`.
+pub fn prefix_range(prefix: &Bytes, from: &Bytes) -> (Bytes, Bytes) {
+    // As in etcd, a zero byte stands for the smallest key.
+    let smallest = Bytes::from_static(&[0]);
+    (prefix.max(from).max(&smallest).clone(), prefix_end(prefix))
 }
 
 /// Returns the smallest key above all keys with this prefix. Returns `\0`, which means "no end", if

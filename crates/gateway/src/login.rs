@@ -23,7 +23,7 @@ use crate::member::Member;
 /// The RPC that returns a token for a password.
 pub(crate) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 /// An RPC that any user may call, and that needs no leader.
-pub(crate) const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
 /// The member, and its services for checking a token.
 #[derive(Clone)]

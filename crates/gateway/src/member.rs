@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use http::HeaderMap;
 use kvd_api::call::PeerInfo;
-use kvd_api::folders::{FolderQuery, Folders, LevelQuery};
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::standing::Standing;
 use kvd_base::ids::MemberId;
@@ -137,21 +137,6 @@ pub trait Member: Send + Sync + 'static {
     /// Returns true if the member with this ID was removed from the cluster.
     fn is_removed(&self, id: MemberId) -> bool;
 
-    /// Counts keys by folder in a turn of the client at `peer`, confirmed by a quorum.
-    fn folders(
-        &self,
-        peer: &PeerInfo,
-        query: FolderQuery,
-    ) -> BoxFuture<'_, Result<Folders, tonic::Status>>;
-
-    /// Lists one level of keys as an encoded `RangeResponse`, which holds the memory for its JSON. A folder
-    /// is a pair that has only a key. Checks no permission.
-    fn level(
-        &self,
-        peer: &PeerInfo,
-        query: LevelQuery,
-    ) -> BoxFuture<'_, Result<Bytes, tonic::Status>>;
-
     /// Returns the lease that a key had at `revision`, or 0 if it had none. Checks no permission.
     fn lease_at(&self, key: Bytes, revision: i64) -> BoxFuture<'_, Result<i64, tonic::Status>>;
 
@@ -169,47 +154,31 @@ pub trait Member: Send + Sync + 'static {
     /// The command line of this process, without secrets.
     fn command_line(&self) -> Vec<String>;
 
-    /// Raft's state for `/debug/vars`, or `None` to leave it out.
-    fn raft_status(&self) -> Option<serde_json::Value> {
-        None
-    }
-
     /// The JSON of `/v1/autopilot`: the state of the members, and autopilot's plans for them. May
     /// ask the leader, but always returns an answer.
-    fn autopilot(&self) -> BoxFuture<'_, String> {
-        Box::pin(async { r#"{"enabled":false}"#.to_owned() })
-    }
+    fn autopilot(&self) -> BoxFuture<'_, String>;
 
     /// Returns true if users and roles are enabled.
-    fn auth_enabled(&self) -> bool {
-        false
-    }
+    fn auth_enabled(&self) -> bool;
 
     /// Returns true if auth is enabled, or may turn out to be.
-    fn requires_login(&self) -> bool {
-        self.auth_enabled()
-    }
+    fn requires_login(&self) -> bool;
 
     /// Returns true if the certificate of `peer` stands for a user.
-    fn is_certified_user(&self, _peer: &PeerInfo) -> bool {
-        false
-    }
+    fn is_certified_user(&self, peer: &PeerInfo) -> bool;
+
+    /// Returns false if an RPC would refuse the token in `metadata`, so that a new login is due.
+    fn accepts_token(&self, metadata: &HeaderMap) -> BoxFuture<'_, bool>;
 
     /// Returns once the member serves clients. Before that, it may not know that auth is enabled.
-    fn opened(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
-    }
+    fn opened(&self) -> BoxFuture<'_, ()>;
 
     /// Returns true if the member has an audit log.
-    fn is_audited(&self) -> bool {
-        false
-    }
+    fn is_audited(&self) -> bool;
 
     /// Writes the line of a request to the audit log.
-    fn audit(&self, _call: HttpCall) {}
+    fn audit(&self, call: HttpCall);
 
     /// Time limit of a probe. It is etcd's request timeout.
-    fn request_timeout(&self) -> Duration {
-        Duration::from_secs(7)
-    }
+    fn request_timeout(&self) -> Duration;
 }

@@ -164,7 +164,7 @@ paths:
         default: *problem
         '304': {description: Nothing changed during `wait`., headers: *revision-header}
         '200':
-          description: A list in JSON, or the server-sent events `put`, `delete`, `reset`, `synced` and `error`.
+          description: A list in JSON, or the server-sent events `put`, `delete`, `progress`, `reset`, `synced` and `error`.
           headers: *revision-header
           content:
             text/event-stream: {schema: *text}

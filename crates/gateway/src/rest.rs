@@ -34,12 +34,11 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use kvd_api::pb::etcdserverpb::StatusRequest;
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::timeout;
 
 use crate::audit;
-use crate::login::{STATUS, basic_credentials};
+use crate::login::basic_credentials;
 use crate::member::Member;
 use crate::v3::Gateway;
 use crate::v3::stream::Requests;
@@ -129,7 +128,7 @@ async fn accept_password(
 async fn log_in(rest: &Rest, head: Parts) -> Result<HeaderMap> {
     let (head, transcoder, _) = rest.gateway.open(Request::from_parts(head, Body::empty()));
     let mut session = rest.open_session(head, transcoder).await?;
-    session.call(STATUS, &StatusRequest {}).await?;
+    session.renew_token().await?;
     Ok(session.head.headers)
 }
 
@@ -176,9 +175,14 @@ async fn execute(
     let query = Query::read(&head)?;
     let mut session = rest.open_session(head, transcoder).await?;
     if let Some(wait) = query.wait
-        && let Outcome::Unchanged(revision) = wait::wait(&mut session, &query, wait).await?
+        && let Outcome::Unchanged {
+            revision,
+            mod_revision,
+        } = wait::wait(&mut session, &query, wait).await?
     {
-        return Ok((StatusCode::NOT_MODIFIED, [(read::REVISION, revision)]).into_response());
+        let etag = mod_revision.map(|it| [(header::ETAG, condition::etag(it))]);
+        let revision = [(read::REVISION, revision)];
+        return Ok((StatusCode::NOT_MODIFIED, etag, revision, ()).into_response());
     }
     match query.operation {
         Operation::Get => read::get(&mut session, &query).await,

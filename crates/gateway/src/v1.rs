@@ -9,15 +9,16 @@
 //! | `/v1/conditions` | the health conditions of this member | `Operations.Conditions` |
 //! | `/v1/times` | the times of revisions | `Operations.Times` |
 //! | `/v1/backup` | the state of the continuous backup | `Operations.Backup` |
-//! | `/v1/folders` | the number and size of keys by folder | reading these keys |
+//! | `/v1/folders` | the number and size of keys by folder | `Operations.CountFolders` |
 //! | `/v1/quotas` | the quotas that the caller may see, with their usage | `Operations.ListQuotas` |
 //! | `/v1/busiest` | the busiest prefixes, users and addresses | `Operations.Busiest` |
 //! | `/v1/follow` | the cluster that this one follows; below it, the take-over | `Operations.Follow` |
 //! | `/v1/snapshot` | the file that `etcdctl snapshot save` writes | `Maintenance.Snapshot` |
-//! | `/v1/view` | a value of Kubernetes as YAML | `Maintenance.Status` |
+//! | `/v1/view` | a value of Kubernetes as YAML | `Operations.View` |
 //!
-//! To check a permission, an RPC that needs it is called in process, with the credentials of the request.
-//! If it refuses them, its error is the answer.
+//! Each path calls its RPC in process, with the credentials of the request. If the RPC refuses them, its
+//! error is the answer. A path that reads keys, or whose cost a client can raise, must do its work in that
+//! RPC, so that the limits and the audit log apply.
 
 mod findings;
 mod keys;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt, stream};
+use http::HeaderMap;
 use kvd_api::ETCD_VERSION;
 use kvd_api::call::PeerInfo;
-use kvd_api::folders::{FolderQuery, Folders, LevelQuery};
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::pb::kvdcommandpb::{V2Event, V2Reply, V2Request};
 use kvd_api::standing::Standing;
@@ -17,7 +17,6 @@ use kvd_gateway::{Check, HttpCall, Member, Probe, ProcessStats, V2, V2Watching, 
 use kvd_member::admission::ClientId;
 use kvd_member::cluster::members;
 use kvd_member::replica::context::MemberContext;
-use kvd_member::replica::folders;
 use kvd_mvcc::RangeOptions;
 use kvd_net::opening::Opening;
 use kvd_server::features::Features;
@@ -26,7 +25,7 @@ use kvd_server::features::v2::{V2Keys, Watch, Wish};
 use kvd_setup::auto;
 use kvd_setup::flags::secrets;
 use kvd_state::apply::{self, STORAGE_VERSION};
-use kvd_state::auth::{Credentials, ROOT_USER};
+use kvd_state::auth::{Credentials, ROOT_USER, Rule};
 use kvd_state::rate_limits::{Cost, Sender};
 use kvd_telemetry::audit::{About, Pending};
 
@@ -170,24 +169,6 @@ impl Member for ServedMember {
         apply::is_removed(&self.member.store, id)
     }
 
-    fn folders(
-        &self,
-        peer: &PeerInfo,
-        query: FolderQuery,
-    ) -> BoxFuture<'_, Result<Folders, tonic::Status>> {
-        let client = ClientId::new(None, peer);
-        Box::pin(async move { Ok(folders::folders(&self.member, client, query).await?) })
-    }
-
-    fn level(
-        &self,
-        peer: &PeerInfo,
-        query: LevelQuery,
-    ) -> BoxFuture<'_, Result<Bytes, tonic::Status>> {
-        let client = ClientId::new(None, peer);
-        Box::pin(async move { Ok(self.member.level(client, query).await?) })
-    }
-
     fn lease_at(&self, key: Bytes, revision: i64) -> BoxFuture<'_, Result<i64, tonic::Status>> {
         Box::pin(async move { Ok(self.member.lease_at(key, revision).await?) })
     }
@@ -245,6 +226,21 @@ impl Member for ServedMember {
         let auth = &self.member.auth;
         let name = Credentials::name(peer, auth.by_certificate());
         name.is_some_and(|name| auth.view().user(&name).is_some())
+    }
+
+    fn accepts_token(&self, metadata: &HeaderMap) -> BoxFuture<'_, bool> {
+        let credentials = Credentials {
+            token: Credentials::token(metadata),
+            common_name: None,
+        };
+        Box::pin(async move {
+            let Ok(caller) = self.member.identify(&credentials).await else {
+                return false;
+            };
+            Rule::User
+                .check(&self.member.auth.view(), caller.as_ref())
+                .is_ok()
+        })
     }
 
     fn opened(&self) -> BoxFuture<'_, ()> {

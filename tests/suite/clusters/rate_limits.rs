@@ -158,6 +158,35 @@ async fn reads_of_the_v2_api_gain_nothing_by_running_at_once() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn folders_levels_and_views_keep_to_the_rate_of_bytes() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let address = member.client_address();
+    let long = "k".repeat(1_000_000);
+    member.put(&format!("app/{long}"), "").await?;
+    for (method, path, body) in [
+        ("GET", "/v1/folders?prefix=app/", ""),
+        ("GET", "/v1/kv/app/?prefix&separator=/", ""),
+        ("POST", "/v1/view", &long[..200_000]),
+    ] {
+        kvctl(member, "limit set --address=127.0.0.1 --bytes=1000")?;
+        let send = || {
+            let address = address.clone();
+            let body = body.to_owned();
+            spawn_blocking(move || http::request(&address, method, path, &body))
+        };
+        let mut statuses = Vec::new();
+        for reply in join_all((0..5).map(|_| send())).await {
+            statuses.push(reply??.status);
+        }
+        statuses.sort_unstable();
+        assert_eq!(statuses, [200, 429, 429, 429, 429], "{path}");
+        kvctl(member, "limit delete --address=127.0.0.1")?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> {
     let mut cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];

@@ -120,7 +120,8 @@ async fn requests_get_the_statuses_of_http() -> Result<()> {
         (412, "PUT a|If-Match: *"),
         (200, &format!("PUT /a|If-Match: \"{revision}\"")),
         (412, &format!("DELETE /a|If-Match: \"{revision}\"")),
-        (400, "PUT /a|If-Match: \"\""),
+        (412, "PUT /a|If-Match: \"\""),
+        (400, "PUT /a|If-None-Match: other"),
         (404, "GET a"),
         (404, "DELETE a"),
         (405, "POST a"),
@@ -364,6 +365,20 @@ fn fields<'s>(stream: &'s str, name: &str) -> Vec<&'s str> {
         .collect()
 }
 
+/// Returns the data of the `put` and `delete` events.
+fn changes(stream: &str) -> Vec<&str> {
+    let mut data = fields(stream, "data: ");
+    data.retain(|json| json.contains("\"type\":"));
+    data
+}
+
+/// Returns the names of the events, separated by spaces. Omits `progress`, which depends on timing.
+fn event_names(stream: &str) -> String {
+    let mut names = fields(stream, "event: ");
+    names.retain(|name| *name != "progress");
+    names.join(" ")
+}
+
 #[tokio::test]
 #[ignore = "needs curl"]
 async fn a_watch_resumes_at_another_member_behind_any_event() -> Result<()> {
@@ -380,15 +395,12 @@ async fn a_watch_resumes_at_another_member_behind_any_event() -> Result<()> {
     )?;
     first.wait_log(END, SOON).await?;
     let whole = first.log();
-    assert_eq!(fields(&whole, "data: ").len(), 10);
+    assert_eq!(changes(&whole).len(), 10);
     for id in fields(whole.split_once(END).context("the end")?.0, "id: ") {
         let mut resumed = watch(&production, 1, id)?;
         resumed.wait_log(END, SOON).await?;
         let (_, rest) = whole.split_once(&format!("id: {id}\n")).context("the ID")?;
-        ensure!(
-            fields(&resumed.log(), "data: ") == fields(rest, "data: "),
-            "behind {id}"
-        );
+        ensure!(changes(&resumed.log()) == changes(rest), "behind {id}");
     }
     Ok(())
 }

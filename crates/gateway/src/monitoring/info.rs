@@ -57,7 +57,6 @@ pub(crate) async fn vars(State(logins): State<Logins>, head: Parts) -> Response 
     ];
     if logins.may_see_command_line(&head).await {
         vars.insert(0, ("cmdline", json!(member.command_line())));
-        vars.extend(member.raft_status().map(|status| ("raft.status", status)));
     }
     let lines: Vec<String> = vars
         .iter()

@@ -20,7 +20,8 @@ pub(super) fn etag(mod_revision: i64) -> HeaderValue {
 enum Tags {
     /// Any key that exists.
     Any,
-    /// A key with one of these mod revisions, which are sorted and above 0.
+    /// A key with one of these mod revisions, which are sorted and above 0. Tags that kvd never issues are
+    /// left out, because they match no key.
     Revisions(Vec<i64>),
 }
 
@@ -35,10 +36,11 @@ impl Tags {
             return Ok(Some(Tags::Any));
         }
         let text = String::from_utf8_lossy(&value);
-        // A tag from another server matches no key, so a list may contain it.
-        let mut revisions = Vec::from_iter(text.split(',').filter_map(parse_tag));
-        if revisions.is_empty() || text.contains('*') {
-            let wanted = "one or more ETags, or *; If-None-Match: * creates a key";
+        let tags = split_list(&text);
+        let mut revisions = Vec::from_iter(tags.iter().copied().filter_map(parse_tag));
+        let is_malformed = revisions.is_empty() && !tags.iter().copied().all(is_quoted);
+        if is_malformed || tags.contains(&"*") {
+            let wanted = "one or more ETags in quotes, or *; If-None-Match: * creates a key";
             return Err(bad_value(name.as_str(), &value, wanted));
         }
         revisions.sort_unstable();
@@ -53,14 +55,36 @@ impl Tags {
     }
 }
 
+/// Returns the tags of a list, without the mark of a weak tag. A comma in quotes belongs to its tag.
+fn split_list(list: &str) -> Vec<&str> {
+    let mut is_in_quotes = false;
+    let elements = list.split(|character| {
+        is_in_quotes ^= character == '"';
+        character == ',' && !is_in_quotes
+    });
+    elements
+        .map(str::trim)
+        .filter(|element| !element.is_empty())
+        .map(|element| element.trim_start_matches("W/"))
+        .collect()
+}
+
+fn is_quoted(tag: &str) -> bool {
+    tag.strip_prefix('"')
+        .is_some_and(|rest| rest.ends_with('"'))
+}
+
+/// Returns the revision that kvd issues this tag for, if there is one.
 fn parse_tag(tag: &str) -> Option<i64> {
     // A shell removes the quotes easily, so they are optional.
-    let tag = tag.trim().trim_start_matches("W/").trim_matches('"');
+    let tag = tag.trim_matches('"');
     let digits = match tag.split_once('-') {
         Some((digits, "gzip" | "br" | "zstd")) => digits,
         _ => tag,
     };
-    digits.parse().ok().filter(|revision| *revision > 0)
+    let revision: i64 = digits.parse().ok()?;
+    // Tags are compared as text, so "07" is not "7".
+    (revision > 0 && revision.to_string() == digits).then_some(revision)
 }
 
 /// The state that a request requires of its key.
@@ -87,6 +111,13 @@ impl Condition {
 
     pub(super) fn passes_if_none_match(&self, mod_revision: i64) -> bool {
         (self.if_none_match.as_ref()).is_none_or(|tags| !tags.matches(mod_revision))
+    }
+
+    /// Returns true if a read may wait for a change to a key with this mod revision, or to a missing key. It
+    /// may not if the condition shows that the client's copy is outdated already.
+    pub(super) fn allows_wait(&self, mod_revision: Option<i64>) -> bool {
+        let mut headers = self.if_match.iter().chain(&self.if_none_match);
+        headers.all(|tags| mod_revision.is_some_and(|revision| tags.matches(revision)))
     }
 
     /// Returns a transaction that runs `operation` if `key` meets the condition, and otherwise nothing.

@@ -2,7 +2,7 @@
 //!
 //! An ID is a position in the history, and is the same on all members. `7` is the end of revision 7, and
 //! `8.2` is behind the second event of revision 8. An ID follows its data, so a client that has it has the
-//! event. An ID without data tells the client that it has all events up to there.
+//! event. A `progress` event tells the client that it has all events up to its ID.
 
 use std::fmt;
 
@@ -51,6 +51,13 @@ impl Position {
     /// Returns the first revision with events behind this position.
     pub(super) fn next_revision(self) -> i64 {
         self.revision.saturating_add((self.events == ALL).into())
+    }
+
+    /// Returns the `progress` event for this position. Some libraries ignore an ID without data, and an
+    /// event without a name would reach a client's `onmessage`.
+    pub(super) fn progress_event(self) -> String {
+        let revision = self.revision - i64::from(self.events != ALL);
+        format!("event: progress\ndata: {{\"revision\":{revision}}}\nid: {self}\n\n")
     }
 }
 
@@ -160,12 +167,12 @@ impl EventWriter {
         Ok(ids)
     }
 
-    /// Writes the ID for the end of a revision, if that is complete and new to the client.
+    /// Writes a `progress` event for the end of a revision, if that is complete and new to the client.
     fn write_progress(&mut self, revision: i64) -> Result<Text> {
         let mut text = String::new();
         if !self.is_in_pieces && Position::end_of(revision) > self.sent {
             self.sent = Position::end_of(revision);
-            text = format!("id: {}\n\n", self.sent);
+            text = self.sent.progress_event();
         }
         Text::new(Bytes::new(), move |output| {
             write!(output, "{text}");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, StatusCode, Uri, header};
-use kvd_api::folders::prefix_end;
+use kvd_api::folders::{SEPARATOR_BYTES_MAX, prefix_range};
 use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_base::go::{parse_bool, parse_duration};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -14,9 +14,6 @@ use super::PATH;
 use super::condition::Condition;
 use super::problem::{METHODS, Problem, Result, bad_value};
 use crate::form::{Form, unescape};
-
-/// Length of the longest separator, which bounds the cost of searching a key for it.
-const SEPARATOR_BYTES_MAX: usize = 32;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operation {
@@ -74,7 +71,7 @@ pub(super) struct Query {
     /// 0 for all keys.
     pub(super) limit: i64,
     /// The first key of a page.
-    from: Bytes,
+    pub(super) from: Bytes,
     pub(super) ttl_seconds: Option<i64>,
     pub(super) separator: Option<Bytes>,
     pub(super) wait: Option<Wait>,
@@ -196,11 +193,7 @@ impl Query {
         if !self.is_prefix {
             return (self.key.clone(), Bytes::new());
         }
-        let smallest = Bytes::from_static(b"\0");
-        (
-            smallest.max(self.key.clone()).max(self.from.clone()),
-            prefix_end(&self.key),
-        )
+        prefix_range(&self.key, &self.from)
     }
 }
 

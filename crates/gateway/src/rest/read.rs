@@ -3,9 +3,9 @@
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, StatusCode, header};
-use kvd_api::error::WireError;
-use kvd_api::folders::{LevelQuery, prefix_end};
+use kvd_api::folders::prefix_end;
 use kvd_api::pb::etcdserverpb::RangeRequest;
+use kvd_api::pb::kvdpb::ListLevelRequest;
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
 use prost::Message;
@@ -19,6 +19,7 @@ use super::text::{Output, Text};
 use crate::error::{JSON, TEXT};
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
+const LIST_LEVEL: &str = "/kvdpb.Operations/ListLevel";
 /// The header with the revision that an answer reflects. A client passes it to its next wait.
 pub(super) const REVISION: HeaderName = HeaderName::from_static("kvd-revision");
 const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
@@ -63,9 +64,18 @@ fn respond_with_value(session: &Session, query: &Query, reply: &RangeResponse) -
 }
 
 pub(super) async fn list(session: &mut Session, query: Query) -> Result<Response> {
-    let reply = match &query.separator {
-        Some(separator) => read_level(session, &query, separator).await?,
-        None => session.call(RANGE, &query.range()).await?.0,
+    let (reply, _) = match &query.separator {
+        Some(separator) => {
+            let request = ListLevelRequest {
+                prefix: query.key.clone(),
+                from: query.from.clone(),
+                revision: query.revision,
+                separator: separator.clone(),
+                limit: query.limit,
+            };
+            session.call(LIST_LEVEL, &request).await?
+        }
+        None => session.call(RANGE, &query.range()).await?,
     };
     let transcoder = session.transcoder.clone();
     let respond = move |reply: Bytes| {
@@ -78,31 +88,6 @@ pub(super) async fn list(session: &mut Session, query: Query) -> Result<Response
         Ok((headers, text.respond(&transcoder, length)).into_response())
     };
     session.transcoder.convert(reply, respond).await?
-}
-
-/// Reads one level, at a revision no later than the check of the client's permission.
-async fn read_level(session: &mut Session, query: &Query, separator: &Bytes) -> Result<Bytes> {
-    loop {
-        let current = current_revision(session, query).await?;
-        let mut range = query.range();
-        if range.revision > current {
-            return Err(WireError::FutureRevision.into());
-        }
-        if range.revision == 0 {
-            range.revision = current;
-        }
-        let level = LevelQuery {
-            range,
-            skip: query.key.len(),
-            separator: separator.clone(),
-        };
-        match session.member.level(&session.transcoder.peer, level).await {
-            // A compaction came between the two calls.
-            Err(status)
-                if query.revision == 0 && WireError::of(&status) == Some(WireError::Compacted) => {}
-            outcome => return Ok(outcome?),
-        }
-    }
 }
 
 /// Returns the JSON of a list, and its revision.

@@ -105,6 +105,15 @@ impl Session {
         Ok(session)
     }
 
+    /// Logs in again if the token is outdated, for a route that cannot repeat its call.
+    pub(super) async fn renew_token(&mut self) -> Result<()> {
+        let metadata = call::metadata(&self.head.headers);
+        if self.member.accepts_token(&metadata).await {
+            return Ok(());
+        }
+        self.log_in().await
+    }
+
     /// Exchanges the password, if there is one, for a token.
     async fn log_in(&mut self) -> Result<()> {
         let Some(login) = &self.login else {

@@ -1,10 +1,12 @@
 //! `?wait=30s&after=7`: holds a read back until its keys have changed after a revision.
 //!
 //! A wait may report a change that did not happen, but never misses one. If the history after the revision is
-//! compacted, or the store was restored to an earlier revision, the keys count as changed.
+//! compacted, or the store was restored to an earlier revision, the keys count as changed. So does a key
+//! that does not have the ETag in `If-None-Match` or `If-Match`, because a 304 would confirm that ETag.
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use kvd_api::call::{PIECES_MARK, before};
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::RangeRequest;
@@ -23,8 +25,12 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The end of a wait.
 pub(super) enum Outcome {
     Changed,
-    /// The time is over, and nothing has changed up to this revision.
-    Unchanged(i64),
+    /// The time is over, and nothing has changed up to `revision`.
+    Unchanged {
+        revision: i64,
+        /// `None` for a prefix or a missing key.
+        mod_revision: Option<i64>,
+    },
 }
 
 pub(super) async fn wait(session: &mut Session, query: &Query, wait: Wait) -> Result<Outcome> {
@@ -59,7 +65,7 @@ async fn wait_until(
     let reply: RangeResponse = session.ask(RANGE, &probe).await?;
     let current = reply.header.unwrap_or_default().revision;
     let mod_revision = reply.decode_kvs()?.pop().map(|pair| pair.mod_revision);
-    if after > current || mod_revision > Some(after) {
+    if after > current || mod_revision > Some(after) || !query.condition.allows_wait(mod_revision) {
         return Ok(Outcome::Changed);
     }
     if mod_revision.is_some() {
@@ -67,34 +73,37 @@ async fn wait_until(
         after = current;
     }
     let mut watcher = Watcher::open(session, query, after + 1, deadline, RETRY_PAUSE).await?;
-    if let Ok(outcome) = timeout_at(deadline, read_up_to(&mut watcher, i64::MAX)).await {
-        return outcome;
+    if let Ok(change) = timeout_at(deadline, has_event_up_to(&mut watcher, i64::MAX)).await {
+        change?;
+        return Ok(Outcome::Changed);
     }
     // Silence proves nothing, because the watcher or the member may be behind.
-    let current = current_revision(session, query).await?;
-    if current == after {
-        return Ok(Outcome::Unchanged(current));
+    let revision = current_revision(session, query).await?;
+    if revision != after {
+        let limit = Instant::now() + session.member.request_timeout();
+        if before(Some(limit), has_event_up_to(&mut watcher, revision).map(Ok)).await?? {
+            return Ok(Outcome::Changed);
+        }
     }
-    let limit = Instant::now() + session.member.request_timeout();
-    before(Some(limit), async {
-        Ok(read_up_to(&mut watcher, current).await)
+    Ok(Outcome::Unchanged {
+        revision,
+        mod_revision,
     })
-    .await?
 }
 
-/// Returns at the first event, or when the watcher has reached `revision` without one.
-async fn read_up_to(watcher: &mut Watcher, revision: i64) -> Result<Outcome> {
+/// Returns true at the first event, or false when the watcher has reached `revision` without one.
+async fn has_event_up_to(watcher: &mut Watcher, revision: i64) -> Result<bool> {
     loop {
         let reply = watcher.next().await?;
         if reply == PIECES_MARK {
-            return Ok(Outcome::Changed);
+            return Ok(true);
         }
         let response = watcher::decode(reply)?;
         if !response.events.is_empty() {
-            return Ok(Outcome::Changed);
+            return Ok(true);
         }
         if response.header.unwrap_or_default().revision >= revision {
-            return Ok(Outcome::Unchanged(revision));
+            return Ok(false);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Sends a watch as a stream of [server-sent events](super::events).
 //!
-//! A stream begins with an ID alone, so a client can also resume before its first event. With `initial`, a
+//! A stream begins with a `progress` event, so a client can resume before the first change. With `initial`, a
 //! client that has no position to resume from gets the current keys first:
 //!
 //! ```text
@@ -58,7 +58,7 @@ pub(super) async fn watch(mut session: Session, query: Query) -> Result<Response
     let mut first = None;
     if let Some(start) = start {
         match events.resume(start, current).await {
-            Ok(()) => first = Some(message(format!("id: {start}\n\n"))),
+            Ok(()) => first = Some(message(start.progress_event())),
             Err(problem) if events.resets_after(&problem) => {}
             Err(problem) => return Err(problem),
         }
@@ -67,7 +67,7 @@ pub(super) async fn watch(mut session: Session, query: Query) -> Result<Response
         let mut events = events?;
         Some(match events.next().await {
             Ok(text) => (text, Some(events)),
-            Err(problem) => (message(error_event(&problem)), None),
+            Err(problem) => (message(error_event(&problem, None)), None),
         })
     }));
     let with_heartbeats = stream::unfold(texts.boxed(), |mut texts| async {
@@ -99,12 +99,12 @@ pub(super) fn refuse_event_source(head: &Parts, problem: Problem) -> Response {
     }
     // By the standard, an event in a stream without IDs clears the client's last ID.
     let position = last_event_id(head).and_then(Position::parse);
-    let id = position.map_or(String::new(), |position| format!("id: {position}\n\n"));
-    (HEADERS, id + &error_event(&problem)).into_response()
+    (HEADERS, error_event(&problem, position)).into_response()
 }
 
-fn error_event(problem: &Problem) -> String {
-    format!("event: error\ndata: {}\n", problem.to_json())
+fn error_event(problem: &Problem, position: Option<Position>) -> String {
+    let id = position.map_or(String::new(), |position| format!("id: {position}\n"));
+    format!("event: error\ndata: {}{id}\n", problem.to_json())
 }
 
 fn message(text: String) -> Messages {

@@ -17,37 +17,53 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http::Method;
-use kvd_api::folders::{FolderQuery, prefix_end};
-use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use kvd_api::pb::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest, request_op};
-use serde_json::{Value, json};
+use futures_util::FutureExt;
+use http::{HeaderValue, Method, header};
+use kvd_api::call::before;
+use kvd_api::folders::Folders;
+use kvd_api::pb::kvdpb::CountFoldersRequest;
+use kvd_api::unread::keeping;
+use prost::Message;
+use serde_json::json;
+use tokio::time::Instant;
 
-use super::{V1, answer};
+use super::V1;
 use crate::call::peer_of;
-use crate::error::{self, Result, refuse_argument};
+use crate::error::{self, Error, JSON, Result, refuse_argument};
 use crate::form::Form;
+use crate::v3::transcoder::Transcoder;
 
-const TXN: &str = "/etcdserverpb.KV/Txn";
-/// Maximum number of folders in an answer.
-const FOLDERS_MAX: usize = 10_000;
+const COUNT_FOLDERS: &str = "/kvdpb.Operations/CountFolders";
 
-pub(super) async fn folders(State(v1): State<Arc<V1>>, request: Request) -> Response {
+pub(super) async fn folders(State(v1): State<Arc<V1>>, request: Request) -> Result<Response> {
     if request.method() != Method::GET {
-        return error::only_get();
+        return Ok(error::only_get());
     }
-    match count(&v1, request).await {
-        Ok(body) => answer(&body),
-        Err(error) => error.into_response(),
-    }
+    let (head, _) = request.into_parts();
+    let request = read(head.uri.query().unwrap_or_default())?;
+    // Counting has no time limit, but a member that has not joined a cluster would never begin.
+    let deadline = Instant::now() + v1.member.request_timeout();
+    before(Some(deadline), v1.member.opened().map(Ok)).await?;
+    let mut replies = v1.call(&head, COUNT_FOLDERS, &request, None).await?;
+    let reply = replies.next().await?.unwrap_or_default();
+    let transcoder = Transcoder {
+        rpcs: Arc::clone(&v1.rpcs),
+        peer: peer_of(&head),
+        max_message_bytes: usize::MAX,
+    };
+    let text = transcoder.convert(reply, write_json).await??;
+    let headers = [
+        (header::CONTENT_TYPE, JSON),
+        (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
+    ];
+    Ok((headers, transcoder.respond(text)).into_response())
 }
 
-async fn count(v1: &V1, request: Request) -> Result<Value> {
-    let (head, _) = request.into_parts();
-    let query = read(head.uri.query().unwrap_or_default())?;
-    v1.authorize(&head, TXN, &reading(&query)).await?;
-    let counted = v1.member.folders(&peer_of(&head), query).await?;
-    let folders = counted.folders.iter().map(|folder| {
+/// Returns the JSON of a reply. It keeps the reply, which holds the memory for both.
+fn write_json(reply: Bytes) -> Result<Bytes> {
+    let page =
+        Folders::decode(reply.clone()).map_err(|error| Error::BadReply(error.to_string()))?;
+    let folders = page.folders.iter().map(|folder| {
         let mut line = json!({
             "name": STANDARD.encode(&folder.name),
             "keys": folder.keys,
@@ -59,18 +75,17 @@ async fn count(v1: &V1, request: Request) -> Result<Value> {
         }
         line
     });
-    let mut body = json!({ "revision": counted.revision, "folders": folders.collect::<Vec<_>>() });
-    if let Some(next) = counted.next {
+    let mut body = json!({ "revision": page.revision, "folders": folders.collect::<Vec<_>>() });
+    if let Some(next) = page.next {
         body["next"] = json!(STANDARD.encode(next));
     }
-    Ok(body)
+    Ok(keeping(format!("{body}\n"), reply))
 }
 
-fn read(query: &str) -> Result<FolderQuery> {
+fn read(query: &str) -> Result<CountFoldersRequest> {
     let mut form = Form::default();
     form.parse(query.as_bytes()).map_err(refuse_argument)?;
     let bytes = |name| form.get(name).cloned().unwrap_or_default();
-    let prefix = bytes("prefix");
     let revision = match &bytes("revision")[..] {
         [] => 0,
         text => std::str::from_utf8(text)
@@ -78,57 +93,23 @@ fn read(query: &str) -> Result<FolderQuery> {
             .and_then(|text| text.parse().ok())
             .ok_or_else(|| refuse_argument("revision is no number".to_owned()))?,
     };
-    // As in etcd, a zero byte stands for the smallest key, and for no end.
-    let smallest = Bytes::from_static(b"\0");
-    let (first, end) = if prefix.is_empty() {
-        (smallest.clone(), smallest)
-    } else {
-        (prefix.clone(), prefix_end(&prefix))
-    };
-    let from = bytes("from");
-    Ok(FolderQuery {
-        key: first.max(from),
-        range_end: end,
+    Ok(CountFoldersRequest {
+        prefix: bytes("prefix"),
+        from: bytes("from"),
         revision,
-        skip: prefix.len(),
-        depth: read_number(&form, "depth", 1)?,
+        depth: read_number(&form, "depth")?.unwrap_or(1),
         containing: bytes("containing"),
-        most: read_number(&form, "limit", FOLDERS_MAX)?.clamp(1, FOLDERS_MAX),
+        limit: read_number(&form, "limit")?,
     })
 }
 
-fn read_number(form: &Form, name: &str, usual: usize) -> Result<usize> {
-    match form.get(name) {
-        None => Ok(usual),
-        Some(text) => std::str::from_utf8(text)
-            .ok()
-            .and_then(|text| text.parse::<u32>().ok())
-            .map(|number| number as usize)
-            .ok_or_else(|| refuse_argument(format!("{name} is no number: {text:?}"))),
-    }
-}
-
-/// Returns a transaction that only a caller who may read these keys can make. It reads none of them,
-/// because no key has a version below zero.
-fn reading(query: &FolderQuery) -> TxnRequest {
-    let never = Compare {
-        result: CompareResult::Equal as i32,
-        target: CompareTarget::Version as i32,
-        key: query.key.clone(),
-        target_union: Some(TargetUnion::Version(-1)),
-        ..Compare::default()
+fn read_number(form: &Form, name: &str) -> Result<Option<u32>> {
+    let Some(text) = form.get(name) else {
+        return Ok(None);
     };
-    let range = RangeRequest {
-        key: query.key.clone(),
-        range_end: query.range_end.clone(),
-        ..RangeRequest::default()
-    };
-    TxnRequest {
-        compare: vec![never],
-        success: vec![RequestOp {
-            request: Some(request_op::Request::RequestRange(range)),
-        }],
-        failure: Vec::new(),
+    match String::from_utf8_lossy(text).parse() {
+        Ok(number) => Ok(Some(number)),
+        Err(_) => Err(refuse_argument(format!("{name} is no number: {text:?}"))),
     }
 }
 
@@ -137,15 +118,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queries_name_a_range_and_a_place_in_it() {
-        let query = read("prefix=%2Fa%ff&from=%2Fa%ff%2Fx&depth=2").expect("a query");
-        assert_eq!(
-            (&query.key[..], &query.range_end[..]),
-            (&b"/a\xff/x"[..], &b"/b"[..])
-        );
-        assert_eq!((query.skip, query.depth, query.most), (3, 2, FOLDERS_MAX));
-        let all = read("").expect("a query");
-        assert_eq!((&all.key[..], &all.range_end[..]), (&b"\0"[..], &b"\0"[..]));
+    fn queries_name_a_prefix_and_a_place_in_it() {
+        let request = read("prefix=%2Fa%ff&from=%2Fa%ff%2Fx&depth=2").expect("a query");
+        assert_eq!(request.prefix, &b"/a\xff"[..]);
+        assert_eq!(request.from, &b"/a\xff/x"[..]);
+        assert_eq!((request.depth, request.limit), (2, None));
+        assert_eq!(read("").expect("a query").depth, 1);
         assert!(read("depth=x").is_err() && read("revision=x").is_err());
     }
 }

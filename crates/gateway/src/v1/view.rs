@@ -4,20 +4,17 @@ use std::sync::Arc;
 
 use axum::extract::{Query, Request, State};
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
 use http::{Method, header};
-use kvd_api::pb::etcdserverpb::StatusRequest;
+use kvd_api::pb::kvdpb::{Report, ViewRequest};
 use kvd_api::unread::keeping;
-use kvd_viewer::Viewer;
 use prost::Message;
 use serde::Deserialize;
-use serde_json::json;
 
-use crate::call::{self, Stage};
+use crate::call;
 use crate::error::{Error, JSON, Result};
-use crate::login::STATUS;
 use crate::v3::Gateway;
-use crate::v3::transcoder::{VALUE_BYTES, run_long};
+
+const VIEW: &str = "/kvdpb.Operations/View";
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -35,34 +32,19 @@ pub(crate) async fn view(
         return Err(Error::MethodNotAllowed);
     }
     let (head, transcoder, body) = gateway.open(request);
-    let value = body.whole().await?;
-    let rpcs = &transcoder.rpcs;
-    // Only users may give the member work.
-    let status = call::one(StatusRequest {}.encode_to_vec().into());
-    call::call(rpcs, STATUS, &head, status, None)
-        .await?
-        .next()
-        .await?;
-    // Each byte can be a value of the tree.
-    let bytes = value.len() as u64;
-    let memory = rpcs
-        .reserve(&transcoder.peer, Stage::Decoding, bytes * VALUE_BYTES)
-        .await?;
-    let text = run_long(&**rpcs, &transcoder.peer, bytes, move || {
-        keeping(render(&options, &value), memory)
-    })
-    .await?;
-    Ok(([(header::CONTENT_TYPE, JSON)], transcoder.respond(text)).into_response())
-}
-
-fn render(options: &Options, value: &Bytes) -> String {
-    let viewer = Viewer {
+    let request = ViewRequest {
+        value: body.whole().await?,
         salt: options.salt,
-        shows_secrets: options.show_secrets,
-        ..Viewer::default()
+        show_secrets: options.show_secrets,
     };
-    let view = viewer
-        .view(value)
-        .map(|view| json!({ "yaml": view.yaml, "title": view.title, "is_secret": view.is_secret }));
-    format!("{}\n", json!({ "object": view }))
+    let message = call::one(request.encode_to_vec().into());
+    let mut replies = call::call(&transcoder.rpcs, VIEW, &head, message, None).await?;
+    let reply = replies.next().await?.unwrap_or_default();
+    let text = transcoder
+        .convert(reply, |reply| {
+            Report::decode(reply.clone()).map(|report| keeping(report.text, reply))
+        })
+        .await?
+        .map_err(|error| Error::BadReply(error.to_string()))?;
+    Ok(([(header::CONTENT_TYPE, JSON)], transcoder.respond(text)).into_response())
 }

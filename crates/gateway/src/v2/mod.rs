@@ -68,29 +68,24 @@ pub trait V2: Send + Sync + 'static {
         as_root: bool,
     ) -> BoxFuture<'_, Result<V2Watching, String>>;
 
-    /// Waits until a request of `bytes` fits into the rate limits of its client. Without limits it returns
-    /// at once.
+    /// Waits until a request of `bytes` fits into the rate limits of its client.
     fn throttle(
         &self,
-        _peer: &PeerInfo,
-        _as_root: bool,
-        _bytes: u64,
-    ) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
+        peer: &PeerInfo,
+        as_root: bool,
+        bytes: u64,
+    ) -> BoxFuture<'_, Result<(), String>>;
 
     /// Waits until the long answer to a read fits into the rate limits of its client, and charges it.
     fn throttle_answer(
         &self,
-        _peer: &PeerInfo,
-        _as_root: bool,
-        _bytes: u64,
-    ) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
+        peer: &PeerInfo,
+        as_root: bool,
+        bytes: u64,
+    ) -> BoxFuture<'_, Result<(), String>>;
 
     /// Charges the bytes of any other answer to the rate limits of its client.
-    fn charge_answer(&self, _peer: &PeerInfo, _as_root: bool, _bytes: u64) {}
+    fn charge_answer(&self, peer: &PeerInfo, as_root: bool, bytes: u64);
 
     /// The committed log index and the term.
     fn raft(&self) -> (LogIndex, Term);

@@ -27,7 +27,7 @@ pub(crate) const LONG_BYTES: usize = 64 * 1024;
 /// Memory that a request takes relative to its JSON: the text, the message and the command.
 pub(crate) const COPIES: u64 = 3;
 /// Memory that a value takes while it is decoded, in bytes.
-pub(crate) const VALUE_BYTES: u64 = 128;
+const VALUE_BYTES: u64 = 128;
 
 /// Converts for one client.
 #[derive(Clone)]

@@ -9,7 +9,6 @@ use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::{WireError, unimplemented, unknown};
-use kvd_api::folders::{Folder, FolderQuery, Folders, LevelQuery};
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{Member as Record, *};
 use kvd_api::pb::mvccpb::KeyValue;
@@ -17,7 +16,7 @@ use kvd_api::pb::v3electionpb::*;
 use kvd_api::standing::{MemberStatus, Standing};
 use kvd_api::wire::{RangeResponse, WatchResponse};
 use kvd_base::ids::MemberId;
-use kvd_gateway::{Check, Member, Messages, Probe, ProcessStats, Rpcs, Versions};
+use kvd_gateway::{Check, HttpCall, Member, Messages, Probe, ProcessStats, Rpcs, Versions};
 use prost::Message;
 use tokio_stream::StreamExt;
 use tonic::Status;
@@ -104,33 +103,6 @@ impl Member for FakeMember {
 
     fn is_removed(&self, id: MemberId) -> bool {
         id == MemberId(0xdead)
-    }
-
-    fn folders(
-        &self,
-        _: &PeerInfo,
-        query: FolderQuery,
-    ) -> BoxFuture<'_, Result<Folders, tonic::Status>> {
-        Box::pin(async move {
-            if query.revision == 1 {
-                return Err(WireError::Compacted.into());
-            }
-            Ok(Folders {
-                folders: vec![Folder {
-                    name: b"a/".to_vec(),
-                    keys: 2,
-                    bytes: 30,
-                    history_bytes: 40,
-                    ..Folder::default()
-                }],
-                revision: 9,
-                next: Some(b"b".to_vec()),
-            })
-        })
-    }
-
-    fn level(&self, _: &PeerInfo, _: LevelQuery) -> BoxFuture<'_, Result<Bytes, tonic::Status>> {
-        Box::pin(async { Err(unimplemented("level")) })
     }
 
     fn lease_at(&self, _: bytes::Bytes, _: i64) -> BoxFuture<'_, Result<i64, tonic::Status>> {
@@ -295,6 +267,32 @@ impl Member for FakeMember {
     fn auth_enabled(&self) -> bool {
         self.says().auth_enabled
     }
+
+    fn autopilot(&self) -> BoxFuture<'_, String> {
+        Box::pin(async { r#"{"enabled":false}"#.to_owned() })
+    }
+
+    fn requires_login(&self) -> bool {
+        self.auth_enabled()
+    }
+
+    fn is_certified_user(&self, _: &PeerInfo) -> bool {
+        false
+    }
+
+    fn accepts_token(&self, _: &HeaderMap) -> BoxFuture<'_, bool> {
+        Box::pin(async { true })
+    }
+
+    fn opened(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    fn is_audited(&self) -> bool {
+        false
+    }
+
+    fn audit(&self, _: HttpCall) {}
 
     fn request_timeout(&self) -> Duration {
         Duration::from_secs(7)

@@ -9,7 +9,7 @@ use http::{HeaderMap, Request};
 use http_body_util::BodyExt;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
-use kvd_api::pb::kvdpb::{Report, TakeOverRequest, TakeOverResponse};
+use kvd_api::pb::kvdpb::{Folder, Folders, Report, TakeOverRequest, TakeOverResponse};
 use kvd_gateway::{Messages, Options, Rpcs, client_router, metrics_router};
 use prost::Message;
 use serde_json::{Value, json};
@@ -19,10 +19,9 @@ use tower::ServiceExt;
 
 use crate::fake::FakeMember;
 
-/// RPCs whose permission a path under `/v1` may need.
-const ASKED: [&str; 2] = ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.KV/Txn"];
+const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
-/// Accepts only the token `good`, and only for [`ASKED`] and kvd's own RPCs. These report their call;
+/// Accepts only the token `good`, and only for [`STATUS`] and kvd's own RPCs. These report their call;
 /// a take-over has its two options as the digits of its revision.
 struct Guarded;
 
@@ -35,13 +34,14 @@ impl Rpcs for Guarded {
         messages: Messages,
     ) -> BoxFuture<'static, Result<Messages, Status>> {
         let method = path.strip_prefix("/kvdpb.Operations/").map(str::to_owned);
-        assert!(method.is_some() || ASKED.contains(&path), "{path}");
+        assert!(method.is_some() || path == STATUS, "{path}");
         let reports = messages.map(move |message| {
             let options = TakeOverRequest::decode(message?).unwrap_or_default();
             let revision = 10 * i64::from(options.force) + i64::from(options.is_old_lost);
             let text = format!("{method:?}");
             Ok(match method.as_deref() {
                 Some("TakeOver") => TakeOverResponse { revision }.encode_to_vec().into(),
+                Some("CountFolders") => folders().encode_to_vec().into(),
                 _ => Report { text }.encode_to_vec().into(),
             })
         });
@@ -52,6 +52,20 @@ impl Rpcs for Guarded {
             None => Err(WireError::UserNameIsEmpty.into()),
         };
         Box::pin(std::future::ready(reply))
+    }
+}
+
+fn folders() -> Folders {
+    Folders {
+        folders: vec![Folder {
+            name: "a/".into(),
+            keys: 2,
+            bytes: 30,
+            history_bytes: 40,
+            value_bytes: None,
+        }],
+        revision: 9,
+        next: Some("b".into()),
     }
 }
 
@@ -166,9 +180,7 @@ async fn folders_and_busy_keys_are_on_the_client_port_for_those_who_may_read() {
         body,
         json!({ "revision": 9, "folders": [folder], "next": "Yg==" })
     );
-    for path in ["/v1/folders?revision=1", "/v1/folders?depth=-1"] {
-        assert_eq!(ask(path).await.0, 400, "{path}");
-    }
+    assert_eq!(ask("/v1/folders?depth=-1").await.0, 400);
 }
 
 #[tokio::test]

@@ -11,7 +11,6 @@
 mod admit;
 mod clock;
 pub mod context;
-pub mod folders;
 pub(crate) mod full;
 mod gauges;
 pub mod health;

@@ -39,11 +39,11 @@ fn count(index: &Index, query: &FolderQuery) -> Result<Folders> {
         // Keys come in order, so those of a folder follow each other.
         if counted.folders.last().is_none_or(|last| last.name != name) {
             if counted.folders.len() == query.most {
-                counted.next = Some(key.to_vec());
+                counted.next = Some(key.to_vec().into());
                 return false;
             }
             counted.folders.push(Folder {
-                name: name.to_vec(),
+                name: name.to_vec().into(),
                 ..Folder::default()
             });
         }

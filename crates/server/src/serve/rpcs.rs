@@ -141,6 +141,9 @@ rpcs! {
         unary::handler "ListRateLimits" Admin All Always rate_limit::list;
         unary::handler "Upgrade" User Voters Always operations::upgrade;
         unary::handler "FinalizeUpgrade" Admin Voters Always operations::finalize_upgrade;
+        unary::handler "CountFolders" User Voters Agreed kv::folders::count;
+        unary::handler "ListLevel" User Voters Agreed kv::folders::list_level;
+        unary::handler "View" User All Always operations::view;
     }
     // It tells no secrets, and probes have no user.
     "grpc.health.v1.Health" {

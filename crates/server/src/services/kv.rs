@@ -8,6 +8,8 @@
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/{key,quota}.go`, `server/etcdserver/v3_server.go`.
 
+pub(crate) mod folders;
+
 use std::sync::Arc;
 use std::time::Instant;
 

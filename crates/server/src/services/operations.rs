@@ -6,15 +6,22 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvd_api::pb::kvdpb::{
     CheckFollowRequest, CheckFollowResponse, Report, ReportRequest, TakeOverRequest,
-    TakeOverResponse, UpgradeStatus,
+    TakeOverResponse, UpgradeStatus, ViewRequest,
 };
+use kvd_member::admission::budget::Use;
 use kvd_member::cluster::protocol;
+use kvd_member::replica::off_thread::transcode;
 use kvd_telemetry::busiest::Busiest;
 use kvd_telemetry::busiest::Load;
+use kvd_viewer::Viewer;
 use serde_json::{Value, json};
 
+use super::answers::long::Answer;
 use super::call::Call;
 use crate::error::Result;
+
+/// Memory that View needs per byte of its input, because each byte can be a node of the decoded tree.
+const VIEW_MEMORY_FACTOR: u64 = 128;
 
 /// Answers Times with a line for each revision whose time is known: the revision, and the seconds since 1970.
 pub(crate) async fn times(call: Call, _: ReportRequest) -> Result<Report> {
@@ -117,6 +124,31 @@ pub(crate) async fn give_back(call: Call, _: ReportRequest) -> Result<Report> {
 pub(crate) async fn finish_follow(call: Call, _: ReportRequest) -> Result<Report> {
     kvd_migration::finish(&call.features.migration).await?;
     Ok(report(&json!({})))
+}
+
+/// Answers View.
+pub(crate) async fn view(call: Call, request: ViewRequest) -> Result<Answer<Report>> {
+    let client = call.client();
+    let bytes = request.value.len() as u64;
+    let budget = &call.member.budget;
+    let share = budget
+        .share(client, Use::Decoded, bytes * VIEW_MEMORY_FACTOR)
+        .await?;
+    transcode(client, bytes, move || {
+        let viewer = Viewer {
+            salt: request.salt,
+            shows_secrets: request.show_secrets,
+            ..Viewer::default()
+        };
+        let object = viewer.view(&request.value).map(
+            |view| json!({ "yaml": view.yaml, "title": view.title, "is_secret": view.is_secret }),
+        );
+        Ok(Answer::Whole(
+            report(&json!({ "object": object })),
+            Some(share),
+        ))
+    })
+    .await
 }
 
 fn report(body: &Value) -> Report {

@@ -1,12 +1,13 @@
 //! The content of a request, for its line in the audit log and for the busiest names.
 
 use bytes::Bytes;
+use kvd_api::folders::prefix_range;
 use kvd_api::pb::etcdserverpb::request_op::Request as OpRequest;
 use kvd_api::pb::etcdserverpb::*;
 use kvd_api::pb::healthpb::{HealthCheckRequest, HealthListRequest};
 use kvd_api::pb::kvdpb::{
-    CheckFollowRequest, InspectRequest, ListLimitsRequest, Prefix, Quota, RateLimit, RelayRequest,
-    ReportRequest, TakeOverRequest,
+    CheckFollowRequest, CountFoldersRequest, InspectRequest, ListLevelRequest, ListLimitsRequest,
+    Prefix, Quota, RateLimit, RelayRequest, ReportRequest, TakeOverRequest, ViewRequest,
 };
 use kvd_api::pb::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
@@ -98,6 +99,11 @@ impl About {
         self
     }
 
+    fn of_prefix(prefix: &Bytes, from: &Bytes) -> About {
+        let (key, range_end) = prefix_range(prefix, from);
+        About::default().op("range", &key, &range_end)
+    }
+
     fn names<const N: usize>(names: [&str; N]) -> About {
         About {
             names: names
@@ -161,6 +167,7 @@ describe_nothing! {
     MemberUpdateRequest MemberPromoteRequest AlarmRequest StatusRequest DefragmentRequest HashRequest
     HashKvRequest SnapshotRequest MoveLeaderRequest DowngradeRequest HealthCheckRequest HealthListRequest
     ReportRequest TakeOverRequest InspectRequest RelayRequest CheckFollowRequest ListLimitsRequest
+    ViewRequest
 }
 
 macro_rules! describe {
@@ -190,6 +197,8 @@ describe! {
     ProclaimRequest(r) => About::default().leader("proclaim", r.leader.as_ref());
     LeaderRequest(r) => About::default().op("leader", &r.name, &Bytes::new());
     ResignRequest(r) => About::default().leader("resign", r.leader.as_ref());
+    CountFoldersRequest(r) => About::of_prefix(&r.prefix, &r.from);
+    ListLevelRequest(r) => About::of_prefix(&r.prefix, &r.from);
     Quota(r) => About::of_key("quota", &r.prefix);
     Prefix(r) => About::of_key("quota", &r.prefix);
     RateLimit(r) => About::names([if r.user.is_empty() { &r.address } else { &r.user }]);

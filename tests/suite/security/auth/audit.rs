@@ -9,7 +9,7 @@ use kvd_api::pb::authpb::permission::Type;
 use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::tmpfs::Tmpfs;
-use kvd_tests::{http, wait};
+use kvd_tests::{http, printed, wait};
 use prost::Message;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
@@ -102,6 +102,40 @@ async fn requests_are_written_down_without_what_is_secret() -> Result<()> {
         line["rpc"] == "etcdserverpb.KV/Put"
     })
     .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_of_folders_is_logged_as_one_call_with_its_range() -> Result<()> {
+    let cluster = Cluster::start(1, &AUDITED).await?;
+    let member = &cluster.members[0];
+    let log = member.data_dir().join("audit.log");
+    let root = Session::enable(member).await?;
+    for (path, rpc) in [
+        ("/v1/folders?prefix=a/", "kvdpb.Operations/CountFolders"),
+        ("/v1/kv/a/?prefix&separator=/", "kvdpb.Operations/ListLevel"),
+    ] {
+        let reply = http::request_with(&member.client_address(), "GET", path, AS_ROOT, "")?;
+        ensure!(reply.status == 200, "{reply:?}");
+        let logged = line(&log, rpc, |line| line["rpc"] == rpc).await?;
+        assert_eq!(logged["user"], "root");
+        let range = json!({"op": "range", "key": "a/", "range_end": "a0"});
+        assert_eq!(logged["ops"], json!([range]));
+    }
+    let text = fs::read_to_string(&log)?;
+    let lines = text.lines().flat_map(serde_json::from_str::<Value>);
+    let calls = lines.filter(|line| line["gateway"] == true);
+    let calls = Vec::from_iter(calls.map(|line| line["rpc"].clone()));
+    ensure!(calls.len() == 3, "not one login and two lists: {calls:?}");
+
+    // This ends the token that the member has cached for the password.
+    root.put("a/b", "").await?;
+    printed::at(
+        member,
+        "echo pw | kvctl --user=root:pw user passwd root --interactive=false",
+    )?;
+    let reply = http::request_with(&member.client_address(), "GET", "/v1/folders", AS_ROOT, "")?;
+    ensure!(reply.json()?["folders"][0]["keys"] == 1, "{reply:?}");
     Ok(())
 }
 

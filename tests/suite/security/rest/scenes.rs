@@ -10,7 +10,7 @@ use kvd_tests::{printed, wait};
 use serde_json::{Value, json};
 
 use super::curl::{Curl, escape};
-use super::{SOON, fields, proxy};
+use super::{SOON, event_names, fields, proxy};
 
 /// In the order of a list.
 const AWKWARD_KEYS: [&str; 12] = [
@@ -68,6 +68,7 @@ async fn play(cluster: &Cluster, curl: &Curl) -> Result<()> {
     conditions_accept_weak_tags_and_lists(curl)?;
     a_separator_lists_one_level(curl)?;
     a_wait_ends_at_a_change_or_its_timeout(cluster, curl)?;
+    a_wait_confirms_only_the_current_tag(curl)?;
     the_loop_of_the_manual_prints_each_change(cluster, curl).await?;
     a_watch_begins_with_the_current_keys(cluster, curl).await
 }
@@ -133,6 +134,11 @@ fn conditions_accept_weak_tags_and_lists(curl: &Curl) -> Result<()> {
         (412, "PUT", r#"If-None-Match: "1", TAG"#),
         (200, "PUT", r#"If-None-Match: "1", "2""#),
         (200, "DELETE", r#"If-Match: "1",TAG"#),
+        (412, "GET", r#"If-Match: "other""#),
+        (412, "DELETE", r#"If-Match: W/"other", "*""#),
+        (412, "PUT", r#"If-Match: "0REV", "+REV", "1,REV,2""#),
+        (200, "PUT", r#"If-None-Match: "other""#),
+        (304, "GET", r#"If-None-Match: "a*,b", TAG"#),
     ] {
         let revision = curl.put("/tagged", [b'x'; 5000])?;
         let before = curl.get(200, "?key=/tagged")?;
@@ -204,6 +210,28 @@ fn a_wait_ends_at_a_change_or_its_timeout(cluster: &Cluster, curl: &Curl) -> Res
     Ok(())
 }
 
+fn a_wait_confirms_only_the_current_tag(curl: &Curl) -> Result<()> {
+    let old = curl.put("polled", "blue")?;
+    let new = curl.put("polled", "green")?;
+    let poll = |status, rest: &str| curl.get(status, &format!("/polled?wait={rest}"));
+    for rest in [
+        format!("1h|If-None-Match: \"{old}\""),
+        format!("1h&after={new}|If-None-Match: \"{old}\""),
+        "1h|If-None-Match: \"other\"".to_owned(),
+    ] {
+        assert_eq!(poll(200, &rest)?.body, b"green");
+    }
+    poll(412, &format!("1h|If-Match: \"{old}\""))?;
+    let current = format!("|If-None-Match: \"{new}\"");
+    let start = Instant::now();
+    let unchanged = poll(304, &format!("200ms{current}"))?;
+    ensure!(start.elapsed() >= Duration::from_millis(200));
+    ensure!(unchanged.header("etag")?.ends_with(&format!("\"{new}\"")));
+    curl.send(200, "DELETE /polled", b"")?;
+    poll(404, &format!("1h{current}"))?;
+    Ok(())
+}
+
 async fn the_loop_of_the_manual_prints_each_change(cluster: &Cluster, curl: &Curl) -> Result<()> {
     let mut blocks = include_str!("../../../../docs/http-api.md").split("```");
     let block = blocks.find(|block| block.contains("while true"));
@@ -246,7 +274,7 @@ async fn a_watch_begins_with_the_current_keys(cluster: &Cluster, curl: &Curl) ->
     ] {
         let mut stream = curl.open(&format!("{WATCH}|Last-Event-ID: {id}"))?;
         stream.wait_log(&format!("id: {last}\n"), SOON).await?;
-        assert_eq!(fields(&stream.log(), "event: ").join(" "), events, "{id}");
+        assert_eq!(event_names(&stream.log()), events, "{id}");
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use kvd_tests::{printed, wait};
 use rustix::process::Signal;
 
 use super::curl::Curl;
-use super::{SOON, basic, fields};
+use super::{SOON, basic, event_names};
 
 #[tokio::test]
 #[ignore = "needs curl"]
@@ -18,7 +18,7 @@ async fn an_event_source_gets_an_outage_as_an_event() -> Result<()> {
     stream.wait_log("id: 1\n", SOON).await?;
     cluster.members[1].kill()?;
     stream.wait_exit(SOON).await?;
-    assert_eq!(fields(&stream.log(), "event: "), ["error"]);
+    assert_eq!(event_names(&stream.log()), "error");
     let answer = curl.get(200, "/a?watch|Accept: text/event-stream|Last-Event-ID: 1")?;
     assert_eq!(
         answer.header("content-type")?,
@@ -26,7 +26,7 @@ async fn an_event_source_gets_an_outage_as_an_event() -> Result<()> {
     );
     let text = String::from_utf8(answer.body)?;
     ensure!(
-        text.starts_with("id: 1\n\nevent: error\n") && text.ends_with("\"status\":503}\n\n"),
+        text.starts_with("event: error\n") && text.ends_with("\"status\":503}\nid: 1\n\n"),
         "{text}"
     );
     curl.get(503, "/a?watch")?;
@@ -46,6 +46,11 @@ async fn a_quiet_watch_resumes_after_a_compaction() -> Result<()> {
         "kvctl put a 1; kvctl put a 2; kvctl compaction now",
     )?;
     stream.wait_log("id: 3\n", SOON).await?;
+    // Node's eventsource ignores an ID without data.
+    for revision in [1, 3] {
+        let event = format!("event: progress\ndata: {{\"revision\":{revision}}}\nid: {revision}\n");
+        ensure!(stream.log().contains(&event), "{}", stream.log());
+    }
     curl.get(
         410,
         "/quiet?watch|Accept: text/event-stream|Last-Event-ID: 1",
@@ -82,7 +87,7 @@ async fn a_stream_that_a_compaction_overtakes_starts_over() -> Result<()> {
     printed::at(&cluster.members[0], "kvctl compaction now")?;
     stream.signal(Signal::CONT)?;
     stream.wait_log(&format!("id: {last}\n"), SOON).await?;
-    let events = fields(&stream.log(), "event: ").join(" ");
+    let events = event_names(&stream.log());
     ensure!(events.ends_with("put reset put synced"), "{events}");
     Ok(())
 }

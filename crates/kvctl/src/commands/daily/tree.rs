@@ -151,7 +151,7 @@ async fn counted_by_server(client: &Client, scope: &Scope<'_>) -> Result<Option<
         let page: Page = serde_json::from_slice(&body).map_err(unreadable)?;
         for line in page.folders {
             counted.folders.push(Folder {
-                name: STANDARD.decode(line.name).map_err(unreadable)?,
+                name: STANDARD.decode(line.name).map_err(unreadable)?.into(),
                 keys: line.keys,
                 bytes: line.bytes,
                 history_bytes: line.history_bytes,
@@ -193,7 +193,7 @@ async fn read(client: &Client, scope: &Scope<'_>) -> Result<Folders, Failure> {
             // Keys come in order, so those of a folder follow each other.
             if folders.last().is_none_or(|last| last.name != name) {
                 folders.push(Folder {
-                    name: name.to_vec(),
+                    name: name.to_vec().into(),
                     ..Folder::default()
                 });
             }

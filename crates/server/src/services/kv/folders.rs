@@ -1,0 +1,184 @@
+//! Reads keys as a hierarchy: counts them by folder, and lists one level.
+//!
+//! Both require the permission to read the whole range, and are linearizable. The walk through a level seeks
+//! past each folder after its first key, so it costs one index lookup per result. It runs twice: once to
+//! learn the size of the answer, and once to collect the results.
+
+use bytes::Bytes;
+use futures_util::stream;
+use kvd_api::folders::{FolderQuery, Folders, SEPARATOR_BYTES_MAX, prefix_end, prefix_range};
+use kvd_api::pb::etcdserverpb::RangeRequest;
+use kvd_api::pb::kvdpb::{CountFoldersRequest, ListLevelRequest};
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_api::wire::RangeResponse;
+use kvd_member::limits;
+use kvd_member::replica::off_thread::{in_turn, read_off_thread};
+use kvd_mvcc::{Pin, RangeOptions};
+use kvd_state::auth::PermittedRead;
+use prost::Message;
+
+use super::{as_txn, hide_v2, prepare_read};
+use crate::error::{Error, Result};
+use crate::services::answers::long::{Answer, Pieces};
+use crate::services::answers::reads;
+use crate::services::call::Call;
+
+/// Maximum number of folders in an answer to CountFolders.
+const FOLDERS_MAX: u32 = 10_000;
+
+/// Answers CountFolders.
+pub(crate) async fn count(call: Call, request: CountFoldersRequest) -> Result<Answer<Folders>> {
+    let (range, reading) = begin_read(&call, &request.prefix, &request.from).await?;
+    let query = FolderQuery {
+        key: range.key,
+        range_end: range.range_end,
+        revision: request.revision,
+        skip: request.prefix.len(),
+        depth: request.depth as usize,
+        containing: request.containing,
+        most: request.limit.unwrap_or(FOLDERS_MAX).clamp(1, FOLDERS_MAX) as usize,
+    };
+    let folders = read_off_thread(&call.member.store, call.client(), move |store| {
+        Ok(store.folders(&query)?)
+    })
+    .await?;
+    reading.finish(&call.member.auth)?;
+    let length = folders.encoded_len() as u64;
+    let answer = reads::keep(&call, folders)?;
+    call.prepay(length).await?;
+    Ok(answer)
+}
+
+/// Answers ListLevel.
+pub(crate) async fn list_level(
+    call: Call,
+    request: ListLevelRequest,
+) -> Result<Answer<RangeResponse>> {
+    if !(1..=SEPARATOR_BYTES_MAX).contains(&request.separator.len()) {
+        return Err(Error::Invalid(format!(
+            "the separator has {} bytes: give 1 to {SEPARATOR_BYTES_MAX} bytes, such as /",
+            request.separator.len()
+        )));
+    }
+    let member = &call.member;
+    let client = call.client();
+    let (range, reading) = begin_read(&call, &request.prefix, &request.from).await?;
+    let level = Level {
+        pin: member.store.pin(request.revision)?,
+        range,
+        request,
+    };
+    reading.finish(&member.auth)?;
+    let mut response = RangeResponse {
+        header: Some(member.header(level.pin.revision())),
+        ..RangeResponse::default()
+    };
+    let (length, pairs, level) = in_turn(client, limits::INLINE_RANGE_BYTES as u64, move || {
+        let mut length = 0;
+        let mut pairs = 0;
+        level.walk(|pair| {
+            length += pair.encoded_len() as u64;
+            pairs += 1;
+        })?;
+        Ok((length, pairs, level))
+    })
+    .await?;
+    call.prepay(length).await?;
+    let memory = (length + pairs * limits::LONG_ANSWER_KEY_BYTES) * limits::JSON_ANSWER_FACTOR;
+    let share = member.budget.share_for_list(client, memory).await?;
+    let encoded = in_turn(client, length, move || {
+        response.more = level.walk(|pair| response.kvs.push(pair.encode_to_vec().into()))?;
+        Ok(Bytes::from(response.encode_to_vec()))
+    })
+    .await?;
+    let length = encoded.len() as u64;
+    let pieces = encoded.chunks(limits::PIECE_BYTES);
+    let pieces = Vec::from_iter(pieces.map(|piece| Ok(encoded.slice_ref(piece))));
+    let pieces = Pieces::new(length, stream::iter(pieces), Some(share))?;
+    Ok(Answer::Long(pieces))
+}
+
+/// Waits for the read barrier, and checks that the caller may read the keys with `prefix`, starting at
+/// `from`. Returns their range.
+async fn begin_read(
+    call: &Call,
+    prefix: &Bytes,
+    from: &Bytes,
+) -> Result<(RangeRequest, PermittedRead)> {
+    let member = &call.member;
+    let (key, range_end) = prefix_range(prefix, from);
+    let mut range = RangeRequest {
+        key,
+        range_end,
+        ..RangeRequest::default()
+    };
+    prepare_read(call, false, || as_txn(&range)).await?;
+    let reading = member
+        .auth
+        .reading(call.current_caller()?, |view, caller| {
+            view.read(caller, &range.key, &range.range_end)
+        })?;
+    hide_v2(&member.config, &mut range);
+    Ok((range, reading))
+}
+
+/// One level of the keys in `range`, at the revision of `pin`.
+struct Level {
+    pin: Pin,
+    range: RangeRequest,
+    request: ListLevelRequest,
+}
+
+impl Level {
+    /// Passes the keys and folders to `visit` in order. Returns true if the limit has cut some off.
+    fn walk(&self, mut visit: impl FnMut(&KeyValue)) -> Result<bool> {
+        let Level {
+            pin,
+            range,
+            request,
+        } = self;
+        let separator = &request.separator;
+        let skip = request.prefix.len();
+        let mut from = range.key.clone();
+        let mut count = 0;
+        while let Some(pair) = first_pair(pin, &from, &range.range_end)? {
+            if request.limit > 0 && count == request.limit {
+                return Ok(true);
+            }
+            count += 1;
+            let mut candidates = pair.key.windows(separator.len()).skip(skip);
+            let Some(position) = candidates.position(|candidate| candidate == separator) else {
+                visit(&pair);
+                from = [&pair.key[..], b"\0"].concat().into();
+                continue;
+            };
+            let folder = KeyValue {
+                key: pair.key.slice(..skip + position + separator.len()),
+                ..KeyValue::default()
+            };
+            visit(&folder);
+            from = prefix_end(&folder.key);
+            if from == "\0" {
+                // No key can follow this folder.
+                break;
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn first_pair(pin: &Pin, from: &[u8], end: &[u8]) -> Result<Option<KeyValue>> {
+    let options = RangeOptions {
+        limit: 1,
+        count_max: 1,
+        keys_only: true,
+        ..RangeOptions::default()
+    };
+    let pair = pin
+        .range(from, end, &options)?
+        .kvs
+        .pop()
+        .map(KeyValue::decode);
+    pair.transpose()
+        .map_err(|error| Error::Internal(format!("a stored pair: {error}")))
+}
