@@ -13,6 +13,7 @@
 //! - [`hosts`]: hosts with names and addresses of their own on this machine.
 //! - [`programs`]: etcd, and released versions.
 //! - [`cluster`]: several members, and the data that they must agree on.
+//! - [`mirror`]: an etcd that is restored from kvd and mirrors it.
 //! - [`production`]: three members with mTLS, authentication, a backup and traffic.
 //! - [`browser`]: Chromium without a window, driven by WebDriver.
 //! - [`wait`]: conditions with a deadline, instead of sleeps.
@@ -33,6 +34,7 @@ pub mod hosts;
 pub mod http;
 pub mod linearizable;
 pub mod member;
+pub mod mirror;
 pub mod pki;
 pub mod ports;
 pub mod printed;

@@ -20,6 +20,7 @@ mod hosts;
 mod ipv6;
 mod maintenance;
 mod members;
+mod mirror;
 mod misspelled;
 mod mistakes;
 mod no_space;

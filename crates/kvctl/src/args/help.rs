@@ -64,6 +64,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "endpoint",
             "follow",
             "member",
+            "mirror",
             "move-leader",
             "snapshot",
             "upgrade",

@@ -50,7 +50,9 @@ pub(crate) use kv::{
 pub(crate) use limits::{LimitCommand, Limited, QuotaCommand};
 pub(crate) use parse::{Parsed, line_op, parse, watch_line};
 pub(crate) use suggest::{Sources, suggesting};
-pub(crate) use tools::{CheckCommand, DatascaleArgs, MirrorArgs, PerfArgs};
+pub(crate) use tools::{
+    CheckCommand, DatascaleArgs, GoBackArgs, MirrorArgs, MirrorCommand, PerfArgs,
+};
 pub(crate) use tree::{Command, command};
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Arguments of the checks and of make-mirror. Texts are etcdctl's.
+//! Arguments of the checks and of make-mirror, whose texts are etcdctl's, and of mirror.
 
 use std::ffi::OsString;
 
@@ -101,6 +101,43 @@ pub(crate) struct MirrorArgs {
     /// include password)
     #[arg(long, value_name = "string", default_value = "")]
     pub(crate) dest_password: String,
+}
+
+#[derive(Subcommand, Clone, Debug)]
+pub(crate) enum MirrorCommand {
+    /// Replays each revision of kvd into etcd until it is stopped
+    #[command(override_usage = "run [options] <etcd-endpoints>")]
+    Run(EtcdArgs),
+    /// Fences kvd, waits until the running mirror has copied everything, and reports that clients can move
+    #[command(override_usage = "go-back [options] <etcd-endpoints>")]
+    GoBack(GoBackArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct EtcdArgs {
+    #[arg(hide = true)]
+    pub(crate) words: Vec<OsString>,
+    /// CA bundle for etcd. Without any of the three TLS flags, kvd's files are used
+    #[arg(long, value_name = "string")]
+    pub(crate) dest_cacert: Option<String>,
+    /// Client certificate for etcd
+    #[arg(long, value_name = "string")]
+    pub(crate) dest_cert: Option<String>,
+    /// Key of the client certificate for etcd
+    #[arg(long, value_name = "string")]
+    pub(crate) dest_key: Option<String>,
+    /// User for etcd, as name or name:password (default: the user for kvd)
+    #[arg(long, value_name = "string")]
+    pub(crate) dest_user: Option<String>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct GoBackArgs {
+    #[command(flatten)]
+    pub(crate) etcd: EtcdArgs,
+    /// Accept users whose password hashes differ, as they do after you set a password on both clusters
+    #[arg(long)]
+    pub(crate) ignore_passwords: bool,
 }
 
 fn unsigned(text: &str) -> Result<u64, String> {

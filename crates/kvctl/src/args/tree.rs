@@ -20,7 +20,7 @@ use super::kv::{
     WatchArgs, WatchLine,
 };
 use super::limits::{LIMIT_LONG, LimitCommand, QUOTA_LONG, QuotaCommand};
-use super::tools::{CheckCommand, MirrorArgs};
+use super::tools::{CheckCommand, MirrorArgs, MirrorCommand};
 
 #[derive(Parser, Debug)]
 #[command(
@@ -131,6 +131,9 @@ pub(crate) enum Command {
     /// subcommands
     #[command(subcommand, long_about = FOLLOW_LONG)]
     Follow(FollowCommand),
+    /// Keeps an etcd in step with kvd, and goes back to it. Use `kvctl mirror --help` to see subcommands
+    #[command(subcommand, long_about = MIRROR_LONG)]
+    Mirror(MirrorCommand),
     /// Manages storage quotas for key prefixes. Use `kvctl quota --help` to see subcommands
     #[command(subcommand, long_about = QUOTA_LONG)]
     Quota(QuotaCommand),
@@ -193,6 +196,7 @@ impl Command {
                 | Command::Upgrade(_)
                 | Command::Backup(_)
                 | Command::Follow(_)
+                | Command::Mirror(_)
                 | Command::Quota(_)
                 | Command::Limit(_)
                 | Command::History(_)
@@ -267,6 +271,12 @@ const COMPACTION_LONG: &str = "Compacts the event history in kvd\n\n\
 
 const FOLLOW_LONG: &str = "Controls a live migration or a standby (kvd --follow), and its cutover.\n\n\
     $ kvctl follow status\n$ kvctl follow check\n$ kvctl follow take-over\n";
+
+const MIRROR_LONG: &str = "Keeps an etcd that was restored from a snapshot of kvd in step with kvd, with \
+    the same revisions, and goes back to that etcd. --endpoints specifies kvd, and the argument specifies \
+    etcd.\n\n\
+    $ kvctl mirror run etcd-1:2379,etcd-2:2379,etcd-3:2379\n\
+    $ kvctl mirror go-back etcd-1:2379,etcd-2:2379,etcd-3:2379\n";
 
 const HISTORY_LONG: &str = "Shows every change to a key since the last compaction, newest first.\n\n\
     $ kvctl history app/color\n$ kvctl history app/config --diff --limit=3\n";

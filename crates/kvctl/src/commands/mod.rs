@@ -21,6 +21,7 @@ mod daily;
 mod datascale;
 mod diagnosis;
 pub(crate) mod discovery;
+mod etcd_mirror;
 mod keys;
 mod profile;
 mod progress;
@@ -110,6 +111,7 @@ fn dispatch(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outco
         Command::Autopilot(AutopilotCommand::Status(_)) => Box::pin(autopilot::status(globals, to)),
         Command::Backup(command) => Box::pin(daily::backup(globals, command, to)),
         Command::Follow(command) => Box::pin(migration::run(globals, command, to)),
+        Command::Mirror(command) => Box::pin(etcd_mirror::run(globals, command, to)),
         Command::Upgrade(command) => Box::pin(daily::upgrade(globals, command, to)),
         Command::Quota(command) => Box::pin(daily::quota(globals, command, to)),
         Command::Limit(command) => Box::pin(daily::limit(globals, command, to)),

@@ -61,6 +61,18 @@ impl Session {
     ) -> Result<Client, Failure> {
         client(globals, endpoints, &self.identity, self.tls.clone())
     }
+
+    /// Makes a client for another cluster. The user and the TLS options default to those of this session.
+    pub(crate) fn another_cluster(
+        &self,
+        globals: &Globals,
+        endpoints: Vec<String>,
+        identity: Option<&Identity>,
+        tls: Option<TlsOptions>,
+    ) -> Result<Client, Failure> {
+        let identity = identity.unwrap_or(&self.identity);
+        client(globals, endpoints, identity, tls.or(self.tls.clone()))
+    }
 }
 
 /// The user, or the token, that a client logs in with.

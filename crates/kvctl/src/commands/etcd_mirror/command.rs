@@ -1,0 +1,59 @@
+//! Connects to both clusters, and starts the subcommand.
+
+use super::go_back::go_back;
+use super::run::mirror;
+use super::side::{Role, Side};
+use crate::args::{Files, Globals, MirrorCommand};
+use crate::commands::child::Signals;
+use crate::commands::session::{Identity, Session};
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+
+pub(crate) async fn run(
+    globals: &Globals,
+    command: &MirrorCommand,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let args = match command {
+        MirrorCommand::Run(args) => args,
+        MirrorCommand::GoBack(args) => &args.etcd,
+    };
+    let [endpoints] = &args.words[..] else {
+        return Err(Failure::bad_args(
+            "expected one argument: the endpoints of etcd, separated by commas",
+        ));
+    };
+    let endpoints = endpoints.to_string_lossy();
+    let session = Session::open(globals, to).await?;
+    let identity = match &args.dest_user {
+        Some(user) => Some(Identity::user(user, None, "etcd password: ", to).await?),
+        None => None,
+    };
+    let files = Files {
+        cert: args.dest_cert.as_deref(),
+        key: args.dest_key.as_deref(),
+        cacert: args.dest_cacert.as_deref(),
+    };
+    // Only etcd decides whether a revision is too large.
+    let mut unlimited = globals.clone();
+    unlimited.max_request_bytes = i32::MAX.into();
+    unlimited.max_recv_bytes = 0;
+    let etcd = session.another_cluster(
+        &unlimited,
+        endpoints.split(',').map(str::to_owned).collect(),
+        identity.as_ref(),
+        files.options(true)?,
+    )?;
+    let etcd = Side::new(Role::Etcd, etcd, false)?;
+    let kvd = Side::new(Role::Kvd, session.client, globals.tls()?.is_some())?;
+    match command {
+        MirrorCommand::Run(_) => {
+            let mut signals = Signals::new()?;
+            tokio::select! {
+                failure = mirror(&kvd, &etcd) => Err(failure),
+                _ = signals.next() => Ok(()),
+            }
+        }
+        MirrorCommand::GoBack(args) => go_back(&kvd, &etcd, args, to).await,
+    }
+}

@@ -1,0 +1,152 @@
+//! The fence around kvd, and the care for clients that stay behind it.
+//!
+//! As in a migration, the fence is a CORRUPT alarm of a member that does not exist. The first half of that
+//! member's ID comes from etcd's cluster ID, and the second half is the [`Stage`] of the handover.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::time::Duration;
+
+use kvd_client::pb::{AlarmMember, AlarmType};
+use tokio::time::{Instant, sleep};
+
+use super::leases;
+use super::side::{At as _, Side, Step, Stop};
+use crate::commands::silence::notify;
+use crate::failure::Failure;
+
+/// Time between two checks of the fenced kvd, and what each lease adds to it.
+const INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL_PER_LEASE: Duration = Duration::from_millis(2);
+/// Time that a lease is held beyond its TTL, for rounding and slow answers.
+const MARGIN: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy)]
+pub(super) enum Stage {
+    /// etcd is catching up. No client has been told to move, so this alarm may be disarmed.
+    Pausing = 1,
+    /// Clients may have moved. No command disarms this alarm.
+    HandedOver = 2,
+}
+
+/// Returns the alarm for a handover to the etcd with `cluster_id`.
+pub(super) fn alarm(cluster_id: u64, stage: Stage) -> AlarmMember {
+    AlarmMember {
+        member_id: ((cluster_id >> 32).max(1) << 32) | stage as u64,
+        alarm: AlarmType::Corrupt.into(),
+    }
+}
+
+/// Returns true if kvd has `alarm`.
+pub(super) async fn is_raised(kvd: &Side, alarm: &AlarmMember) -> Step<bool> {
+    let answer = kvd.client.alarm_list().await.at(kvd)?;
+    Ok(answer.alarms.contains(alarm))
+}
+
+/// Keeps kvd fenced after the handover, and keeps each lease alive at etcd while it is alive at kvd.
+///
+/// The fence does not stop renewals, so a lock holder that is still connected to kvd would not notice that
+/// its lease has expired at etcd. Returns only if etcd refuses the renewals for good.
+pub(super) async fn guard(kvd: &Side, etcd: &Side, cluster_id: u64, alarm: AlarmMember) -> Failure {
+    notify(
+        "etcd has taken over. Leave the mirror running until you have stopped kvd: it keeps kvd fenced, and \
+         protects the leases of clients that have not moved.",
+    );
+    let guard = Guard {
+        kvd,
+        cluster_id,
+        alarm,
+        since: Instant::now(),
+        held_until: RefCell::new(None),
+    };
+    let is_held = |id| match &*guard.held_until.borrow() {
+        Some(deadlines) => deadlines.get(&id).is_some_and(|end| *end > Instant::now()),
+        None => true,
+    };
+    tokio::select! {
+        failure = leases::keep_alive(etcd, is_held) => failure,
+        failure = guard.run() => failure,
+    }
+}
+
+struct Guard<'s> {
+    kvd: &'s Side,
+    /// kvd's ID. Its endpoints may be pointed at etcd, which must not be fenced.
+    cluster_id: u64,
+    alarm: AlarmMember,
+    since: Instant,
+    /// How long a client of kvd may rely on each lease. `None` until kvd was asked.
+    held_until: RefCell<Option<HashMap<i64, Instant>>>,
+}
+
+impl Guard<'_> {
+    async fn run(&self) -> Failure {
+        let mut final_revision = None;
+        let mut last_report = String::new();
+        loop {
+            let report = match self.check(&mut final_revision).await {
+                Ok(report) => report,
+                Err(Stop::Retry(reason)) => {
+                    format!(
+                        "Cannot reach {reason}. If all its members are stopped, stop the mirror."
+                    )
+                }
+                Err(Stop::Fail(failure)) => return failure,
+            };
+            if report != last_report {
+                notify(&report);
+                last_report = report;
+            }
+            let count = self.held_until.borrow_mut().get_or_insert_default().len();
+            sleep(pause(count)).await;
+        }
+    }
+
+    /// Checks the fence and the leases. Returns a description of kvd's state.
+    async fn check(&self, final_revision: &mut Option<i64>) -> Step<String> {
+        let kvd = self.kvd;
+        let answer = kvd.client.alarm_list().await.at(kvd)?;
+        let header = answer.header.unwrap_or_default();
+        if header.cluster_id != self.cluster_id {
+            let reason = "kvd: its endpoints lead to another cluster";
+            return Err(Stop::Retry(reason.to_owned()));
+        }
+        if !answer.alarms.contains(&self.alarm) {
+            kvd.client.alarm_raise(&self.alarm).await.at(kvd)?;
+            notify("Somebody lifted kvd's fence. The mirror has raised it again.");
+        }
+        let ids = leases::list(kvd, &kvd.client).await?;
+        let grace = pause(ids.len()) + MARGIN;
+        let answers = leases::for_each(ids, |id| async move {
+            kvd.client.lease_time_to_live(id, false).await.at(kvd)
+        });
+        let mut deadlines = HashMap::new();
+        let mut renewed = Vec::new();
+        for lease in answers.await?.iter().filter(|lease| lease.ttl >= 0) {
+            let ttl = Duration::from_secs(lease.granted_ttl.unsigned_abs());
+            deadlines.insert(lease.id, Instant::now() + ttl + grace);
+            let used = ttl.saturating_sub(Duration::from_secs(lease.ttl.unsigned_abs()));
+            if self.since.elapsed() > used + grace {
+                renewed.push(lease.id);
+            }
+        }
+        self.held_until.replace(Some(deadlines));
+        let mut report = "kvd is fenced.".to_owned();
+        if let Some(id) = renewed.iter().min() {
+            let count = renewed.len();
+            report +=
+                &format!(" Leases renewed at kvd since the handover: {count}, such as {id:016x}.");
+        }
+        let first = *final_revision.get_or_insert(header.revision) + 1;
+        let last = header.revision;
+        if last >= first {
+            report +=
+                &format!(" It accepted revisions {first} to {last}, which etcd does not have.");
+        }
+        Ok(report)
+    }
+}
+
+fn pause(leases: usize) -> Duration {
+    INTERVAL + INTERVAL_PER_LEASE * u32::try_from(leases).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,346 @@
+//! mirror go-back: fences kvd, waits until etcd has everything, and tells the clients to move.
+//!
+//! All work that depends on the size of the store happens before the fence. The revisions after the hashed
+//! one are compared change by change as they arrive, so equal revision numbers cannot hide a foreign write.
+
+use std::time::Duration;
+
+use kvd_client::pb::AlarmMember;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::fence::{self, Stage};
+use super::history::{self, Comparison, Feed, OnDisconnect};
+use super::leases;
+use super::side::{At as _, Side, Step, Stop, check_pair, fail};
+use super::users::{self, Passwords};
+use crate::args::GoBackArgs;
+use crate::commands::child::Signals;
+use crate::commands::silence::notify;
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+
+/// Time after which a handover is given up, and the fence is lifted.
+const FENCED_MAX: Duration = Duration::from_secs(3);
+/// Lag up to which kvd is fenced.
+const LAG_MAX: Duration = Duration::from_millis(500);
+/// Time for the mirror to show that it runs, or to catch up.
+const MIRROR_WAIT: Duration = Duration::from_secs(20);
+/// Time for which a step is repeated while a cluster is unavailable.
+const PATIENCE: Duration = Duration::from_secs(10);
+const POLL_PAUSE: Duration = Duration::from_millis(100);
+
+const STILL_FENCED: &str = "kvd may still be fenced, and reject writes. To go back, remove the cause and \
+    run this command again. To stay on kvd, make sure that no client uses etcd, stop the mirror, and run \
+    `kvctl alarm disarm` on kvd.\n";
+
+pub(super) async fn go_back(
+    kvd: &Side,
+    etcd: &Side,
+    args: &GoBackArgs,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let direct = kvd.bypass_load_balancer(&kvd.roster().await?).await;
+    let cluster_id = etcd.roster().await?.cluster_id;
+    let handover = Handover {
+        kvd: direct.as_ref().unwrap_or(kvd),
+        etcd,
+        pausing: fence::alarm(cluster_id, Stage::Pausing),
+        handed_over: fence::alarm(cluster_id, Stage::HandedOver),
+    };
+    let revision = if fence::is_raised(handover.kvd, &handover.handed_over).await? {
+        handover.confirm().await?
+    } else {
+        let was_fenced = fence::is_raised(handover.kvd, &handover.pausing).await?;
+        match handover.prepare(args).await {
+            Ok(tail) => handover.hand_over(tail).await?,
+            Err(stop) if was_fenced => return Err(Failure::from(stop).with_more(STILL_FENCED)),
+            Err(stop) => return Err(Failure::from(stop).with_more("kvd was not fenced.\n")),
+        }
+    };
+    writeln!(
+        to.out,
+        "etcd has taken over at revision {revision}. Move the clients to etcd now.\n\
+         Then stop kvd, and stop the mirror last."
+    )?;
+    Ok(())
+}
+
+struct Handover<'s> {
+    kvd: &'s Side,
+    etcd: &'s Side,
+    pausing: AlarmMember,
+    handed_over: AlarmMember,
+}
+
+/// The revisions of both clusters after the hashed one.
+struct Tail {
+    kvd: Feed,
+    etcd: Feed,
+    /// The last revision that is known to be the same in both.
+    equal_through: i64,
+    /// The revision of kvd's users and roles before they were compared.
+    auth_revision: u64,
+}
+
+impl Tail {
+    /// Waits until both clusters have `revision`, and compares the revisions on the way. Safe to cancel.
+    async fn reach(&mut self, revision: i64) -> Step {
+        while self.equal_through < revision {
+            self.kvd.fill().await?;
+            self.etcd.fill().await?;
+            let next = self.equal_through + 1;
+            if self.kvd.peek() != self.etcd.peek() {
+                return Err(history::diverged(format!("revision {next} differs")));
+            }
+            self.kvd.pop();
+            self.etcd.pop();
+            self.equal_through = next;
+        }
+        Ok(())
+    }
+}
+
+impl Handover<'_> {
+    /// Runs the checks that need no fence. Returns when etcd is close behind kvd.
+    async fn prepare(&self, args: &GoBackArgs) -> Step<Tail> {
+        let Handover { kvd, etcd, .. } = *self;
+        if check_pair(kvd, etcd).await?.can_give_back {
+            return Err(fail(
+                "the migration to kvd can still be given back, which would make its source writable too",
+                "Run `kvctl follow finish` first, or return to the source with `kvctl follow give-back`.",
+            ));
+        }
+        self.check_alarms().await?;
+        let auth_revision = self.auth_revision().await?;
+        let passwords = if args.ignore_passwords {
+            Passwords::Ignore
+        } else {
+            Passwords::Compare
+        };
+        users::compare(kvd, etcd, passwords).await?;
+        notify("Comparing the histories.");
+        let mut tail = patiently(async || self.compare(auth_revision).await).await?;
+        self.check_lease_ttls().await?;
+        notify("Waiting for the mirror.");
+        let catching_up = async {
+            self.wait_for_mirror().await?;
+            loop {
+                let started = Instant::now();
+                tail.reach(kvd.revision().await?).await?;
+                if started.elapsed() <= LAG_MAX {
+                    return Ok(());
+                }
+            }
+        };
+        match timeout(MIRROR_WAIT, catching_up).await {
+            Ok(caught_up) => caught_up.map(|()| tail),
+            Err(_) => Err(fail(
+                format!(
+                    "the mirror is not running, or does not keep up: etcd is at revision {} of {}",
+                    etcd.revision().await?,
+                    kvd.revision().await?
+                ),
+                "Start `kvctl mirror run`, or reduce the write load, and try again.",
+            )),
+        }
+    }
+
+    /// Refuses an etcd with an alarm, and a kvd that was fenced for another cluster.
+    async fn check_alarms(&self) -> Step {
+        let answer = self.etcd.client.alarm_list().await.at(self.etcd)?;
+        if let Some(alarm) = answer.alarms.first() {
+            return Err(fail(
+                format!("etcd has a {} alarm", alarm.alarm().as_str_name()),
+                "Remove its cause, run `etcdctl alarm disarm`, and try again.",
+            ));
+        }
+        let client = &self.kvd.client;
+        let mut alarms = client.alarm_list().await.at(self.kvd)?.alarms;
+        alarms.retain(|alarm| ![self.pausing, self.handed_over].contains(alarm));
+        let members = client.member_list(false).await.at(self.kvd)?.members;
+        if kvd_health::fence(&alarms, &members).is_some() {
+            return Err(fail(
+                "kvd is fenced for another cluster, which may be accepting writes",
+                "Use that cluster. If no client has moved to it, stop it, and run `kvctl alarm disarm` on kvd.",
+            ));
+        }
+        Ok(())
+    }
+
+    async fn auth_revision(&self) -> Step<u64> {
+        let status = self.kvd.client.auth_status().await.at(self.kvd)?;
+        Ok(status.auth_revision)
+    }
+
+    async fn compare(&self, auth_revision: u64) -> Step<Tail> {
+        let revision = self.etcd.revision().await?;
+        match history::compare(self.kvd, self.etcd, revision).await? {
+            Comparison::Equal => Ok(Tail {
+                kvd: Feed::after(self.kvd, revision, OnDisconnect::Reconnect).await?,
+                etcd: Feed::after(self.etcd, revision, OnDisconnect::Reconnect).await?,
+                equal_through: revision,
+                auth_revision,
+            }),
+            _ => Err(Stop::Retry(format!(
+                "kvd has compacted the history at etcd's revision {revision}: is the mirror running?"
+            ))),
+        }
+    }
+
+    /// Refuses a lease that would expire at etcd before its holder expects it.
+    async fn check_lease_ttls(&self) -> Step {
+        let Handover { kvd, etcd, .. } = *self;
+        let checks = leases::for_each(leases::list(kvd, &kvd.client).await?, |id| async move {
+            let original = leases::granted_ttl(kvd, id).await?;
+            match original.zip(leases::granted_ttl(etcd, id).await?) {
+                Some((original, copied)) if copied < original => Err(fail(
+                    format!(
+                        "lease {id:016x} has a TTL of {original} s in kvd, but {copied} s in etcd"
+                    ),
+                    "Its ID was used twice. Revoke the lease in kvd, or restore etcd again.",
+                )),
+                _ => Ok(()),
+            }
+        });
+        checks.await.map(drop)
+    }
+
+    /// Waits until the mirror has revoked a lease that only etcd has, which proves that it runs.
+    async fn wait_for_mirror(&self) -> Step {
+        let etcd = self.etcd;
+        let ttl = 2 * MIRROR_WAIT.as_secs().cast_signed();
+        let probe = etcd.client.lease_grant(ttl, 0).await.at(etcd)?;
+        while leases::granted_ttl(etcd, probe.id).await?.is_some() {
+            sleep(POLL_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Fences kvd and completes the handover. Returns kvd's last revision.
+    async fn hand_over(&self, mut tail: Tail) -> Result<i64, Failure> {
+        let mut signals = Signals::new()?;
+        let started = Instant::now();
+        // Not cancelled, because an alarm that is still in flight could be raised after it was disarmed.
+        let fenced = self.raise(&self.pausing).await;
+        let finishing = async {
+            fenced?;
+            timeout(FENCED_MAX, self.finish_copy(&mut tail))
+                .await
+                .unwrap_or_else(|_| {
+                    Err(Stop::Retry(format!(
+                        "etcd did not catch up within {FENCED_MAX:?}"
+                    )))
+                })
+        };
+        let copied = tokio::select! {
+            copied = finishing => copied,
+            _ = signals.next() => Err(Stop::Retry("interrupted".to_owned())),
+        };
+        if let Err(stop) = copied {
+            let state = match patiently(async || self.lift(&mut tail).await).await {
+                Ok(()) => {
+                    "The fence is lifted, and kvd accepts writes. Leave the clients on kvd.\n"
+                        .to_owned()
+                }
+                Err(why) => format!(
+                    "The fence was not lifted: {}\n{STILL_FENCED}",
+                    Failure::from(why).message
+                ),
+            };
+            return Err(Failure::from(stop).with_more(&state));
+        }
+        let committed = self.raise(&self.handed_over).await;
+        committed.map_err(|stop| Failure::from(stop).with_more(STILL_FENCED))?;
+        // Somebody may have disarmed the first alarm in between.
+        let revision = patiently(async || self.kvd.revision().await).await;
+        match revision.map_err(|stop| Failure::from(stop).with_more(STILL_FENCED))? {
+            revision if revision == tail.equal_through => {
+                notify(&format!(
+                    "kvd has been fenced for {} ms.",
+                    started.elapsed().as_millis()
+                ));
+                Ok(revision)
+            }
+            revision => Err(slipped(revision, tail.equal_through).into()),
+        }
+    }
+
+    async fn raise(&self, alarm: &AlarmMember) -> Step {
+        let kvd = self.kvd;
+        patiently(async || kvd.client.alarm_raise(alarm).await.map(drop).at(kvd)).await
+    }
+
+    /// Waits until etcd has all revisions and leases of the fenced kvd, and nothing else.
+    async fn finish_copy(&self, tail: &mut Tail) -> Step {
+        let Handover { kvd, etcd, .. } = *self;
+        let last = kvd.revision().await?;
+        tail.reach(last).await?;
+        let originals = leases::list(kvd, kvd.current_member().await?).await?;
+        let copied = leases::list(etcd, etcd.current_member().await?).await?;
+        let missing = originals.difference(&copied).copied();
+        leases::for_each(missing, |id| leases::copy(kvd, etcd, id)).await?;
+        self.check_alarms().await?;
+        if self.auth_revision().await? != tail.auth_revision {
+            let reason = "kvd's users or roles have changed since they were compared";
+            return Err(Stop::Retry(reason.to_owned()));
+        }
+        self.check_no_own_write(tail).await
+    }
+
+    async fn check_no_own_write(&self, tail: &mut Tail) -> Step {
+        let revision = self.etcd.revision().await?;
+        let last = self.kvd.revision().await?;
+        if revision > last {
+            return Err(history::diverged(format!(
+                "etcd is at revision {revision}, but kvd only at {last}"
+            )));
+        }
+        let compared = timeout(FENCED_MAX, tail.reach(revision)).await;
+        compared.unwrap_or_else(|_| {
+            Err(Stop::Retry(
+                "etcd's last revisions cannot be read".to_owned(),
+            ))
+        })
+    }
+
+    /// Lifts the fence, unless a client may have used etcd.
+    async fn lift(&self, tail: &mut Tail) -> Step {
+        let kvd = self.kvd;
+        self.check_no_own_write(tail).await?;
+        if fence::is_raised(kvd, &self.handed_over).await? {
+            return Err(fail("another go-back has told the clients to move", ""));
+        }
+        kvd.client.alarm_disarm(&self.pausing).await.at(kvd)?;
+        Ok(())
+    }
+
+    /// Returns kvd's last revision after an earlier command has completed the handover.
+    async fn confirm(&self) -> Step<i64> {
+        let last = self.kvd.revision().await?;
+        match self.etcd.revision().await? {
+            revision if revision < last => Err(slipped(last, revision)),
+            _ => Ok(last),
+        }
+    }
+}
+
+fn slipped(last: i64, copied: i64) -> Stop {
+    fail(
+        format!(
+            "kvd is fenced at revision {last}, but etcd has only {copied}: the fence was lifted for a while, or etcd was restored"
+        ),
+        "If no client uses etcd, stop the mirror, run `kvctl alarm disarm` on kvd, restart the mirror, and try \
+         again.",
+    )
+}
+
+/// Repeats `step` while it may succeed later, for at most [`PATIENCE`].
+async fn patiently<T>(mut step: impl AsyncFnMut() -> Step<T>) -> Step<T> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match step().await {
+            Err(Stop::Retry(_)) if Instant::now() < deadline => sleep(POLL_PAUSE).await,
+            result => return result,
+        }
+    }
+}

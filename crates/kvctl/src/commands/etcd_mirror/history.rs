@@ -1,0 +1,245 @@
+//! Reads the revisions of a cluster, and compares the histories of both.
+//!
+//! `HashKV` covers the records that a compaction has left, so two hashes are comparable only if both
+//! clusters are compacted at the same revision.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use kvd_client::pb::HashKvResponse;
+use kvd_client::{
+    Error, EventType, GetOptions, KeyValue, Watch, WatchOptions, WatchStream, WatchUpdate,
+};
+use tokio::time::timeout;
+
+use super::side::{At as _, Side, Step, Stop, fail};
+
+const RESTORE: &str = "Restore etcd again from a new snapshot of kvd, and restart the mirror. If \
+    clients have moved to etcd, leave it as it is. If kvd was restored or has lost data, save a \
+    snapshot of etcd first, because it may hold the only copy of some writes.";
+/// Time limit of a request that reads the whole store.
+const SCAN_WAIT: Duration = Duration::from_secs(600);
+/// kvd stores its v2 keys after this key. It hides them from v3 clients, but etcd does not.
+const V3_END: [u8; 16] = [0xff; 16];
+/// Number of keys that must match before etcd is compacted.
+const SAMPLE_KEYS: i64 = 8;
+
+/// Returns the error for an etcd that cannot be brought into step.
+pub(super) fn needs_restore(cause: String) -> Stop {
+    fail(cause, RESTORE)
+}
+
+/// Returns the error for an etcd with a change that kvd did not make.
+pub(super) fn diverged(evidence: String) -> Stop {
+    needs_restore(format!(
+        "{evidence}: a client wrote to etcd, a lease expired there while the mirror was down or \
+         disconnected, or one of the clusters was restored from different data"
+    ))
+}
+
+/// The changes of one revision, in order. There is at least one.
+#[derive(PartialEq)]
+pub(super) struct Revision {
+    pub(super) number: i64,
+    pub(super) changes: Vec<(EventType, KeyValue)>,
+}
+
+/// What a [`Feed`] does when its connection breaks.
+#[derive(Clone, Copy)]
+pub(super) enum OnDisconnect {
+    Reconnect,
+    /// Returns [`Stop::Retry`], because the cluster may come back with another history.
+    Stop,
+}
+
+/// The consecutive revisions of a cluster.
+pub(super) struct Feed {
+    side: Side,
+    stream: WatchStream,
+    watch: Watch,
+    on_disconnect: OnDisconnect,
+    queue: VecDeque<Revision>,
+    /// The last revision that was received.
+    last: i64,
+}
+
+impl Feed {
+    /// Starts with the revision that follows `last`.
+    pub(super) async fn after(side: &Side, last: i64, on_disconnect: OnDisconnect) -> Step<Feed> {
+        let stream = side.client.with_required_leader().watch_stream();
+        let options = WatchOptions::new().from_key().revision(last + 1);
+        let watch = timeout(side.client.request_timeout(), stream.watch(b"\0", options)).await;
+        Ok(Feed {
+            side: side.clone(),
+            watch: watch.unwrap_or(Err(Error::DeadlineExceeded)).at(side)?,
+            stream,
+            on_disconnect,
+            queue: VecDeque::new(),
+            last,
+        })
+    }
+
+    /// Waits until [`Feed::pop`] has a revision. Safe to cancel.
+    pub(super) async fn fill(&mut self) -> Step {
+        while self.queue.is_empty() {
+            let update = self.watch.next_update().await.at(&self.side)?;
+            let response = match (update, self.on_disconnect) {
+                (WatchUpdate::Response(response), _) => response,
+                (_, OnDisconnect::Reconnect) => continue,
+                (_, OnDisconnect::Stop) => {
+                    return Err(Stop::Retry(format!("{}: connection lost", self.side)));
+                }
+            };
+            if response.is_progress_notify() && response.header.revision > self.last {
+                return Err(self.skipped());
+            }
+            for event in response.events {
+                let kind = event.r#type();
+                let pair = event.kv.unwrap_or_default();
+                let number = pair.mod_revision;
+                match self.queue.back_mut() {
+                    Some(last) if last.number == number => last.changes.push((kind, pair)),
+                    _ if number != self.last + 1 => return Err(self.skipped()),
+                    _ => self.queue.push_back(Revision {
+                        number,
+                        changes: vec![(kind, pair)],
+                    }),
+                }
+                self.last = number;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn peek(&self) -> Option<&Revision> {
+        self.queue.front()
+    }
+
+    pub(super) fn pop(&mut self) -> Option<Revision> {
+        self.queue.pop_front()
+    }
+
+    /// Makes [`Feed::fill`] notice a skipped revision even if no event follows it.
+    pub(super) async fn request_progress(&self) -> Step {
+        self.stream.request_progress().await.at(&self.side)
+    }
+
+    fn skipped(&self) -> Stop {
+        needs_restore(format!(
+            "{} skipped revision {}: it was written through the v2 API, which cannot be mirrored, or \
+             the revision was bumped",
+            self.side,
+            self.last + 1
+        ))
+    }
+}
+
+/// Returns the oldest revision that can be read, which is not before `known`.
+pub(super) async fn oldest_revision(side: &Side, known: i64) -> Step<i64> {
+    let options = GetOptions::new().count_only().revision(known);
+    match side.client.get(b"\0", options).await {
+        Err(error) if error.is_compacted() => {}
+        answer => return answer.map(|_| known).at(side),
+    }
+    // Only the cancellation of a watch contains the compacted revision.
+    let options = WatchOptions::new().revision(known);
+    let watching = async { side.client.watch(b"\0", options).await?.next().await };
+    match timeout(side.client.request_timeout(), watching).await {
+        Ok(Err(Error::WatchCanceled {
+            compact_revision, ..
+        })) if compact_revision > 0 => Ok(compact_revision),
+        Ok(Err(error)) => Err(error).at(side),
+        _ => Err(Stop::Retry(format!(
+            "{side}: no answer about its compacted revision"
+        ))),
+    }
+}
+
+/// Compacts etcd at `revision`, unless it is compacted there already.
+pub(super) async fn compact(etcd: &Side, revision: i64, physical: bool) -> Step {
+    match etcd.client.compact(revision, physical).await {
+        Err(error) if error.is_compacted() => Ok(()),
+        answer => answer.map(drop).at(etcd),
+    }
+}
+
+/// The result of a comparison that found no difference.
+#[derive(PartialEq, Eq)]
+pub(super) enum Comparison {
+    Equal,
+    /// A compaction got in the way. A later revision can be compared.
+    Postponed,
+    /// kvd is compacted at this later revision.
+    Compacted(i64),
+}
+
+/// Compares the histories up to `revision`, which etcd has reached.
+pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comparison> {
+    let current = kvd.revision().await?;
+    if current < revision {
+        return Err(diverged(format!(
+            "etcd is at revision {revision}, but kvd only at {current}"
+        )));
+    }
+    let oldest = oldest_revision(kvd, 1).await?;
+    if oldest > revision {
+        return Ok(Comparison::Compacted(oldest));
+    }
+    // An unrelated cluster must not lose its history to the compaction below.
+    let (kvd_keys, etcd_keys) = tokio::try_join!(sample(kvd, revision), sample(etcd, revision))?;
+    if kvd_keys != etcd_keys {
+        return Err(diverged(format!("the keys differ at revision {revision}")));
+    }
+    let etcd_oldest = oldest_revision(etcd, oldest).await?;
+    if etcd_oldest > oldest_revision(kvd, oldest).await? {
+        return Err(fail(
+            format!(
+                "etcd is compacted at revision {etcd_oldest}, ahead of kvd, so the hashes cannot be compared"
+            ),
+            &format!(
+                "Turn off etcd's --auto-compaction-retention, run `kvctl compaction {etcd_oldest}` on kvd, \
+                      and restart the mirror."
+            ),
+        ));
+    }
+    if oldest > 1 {
+        // The hash of an etcd without keys depends on the progress of its compaction.
+        compact(etcd, oldest, etcd_keys.0 == 0).await?;
+    }
+    // For the compacted revision, servers return an error or an older hash. 0 asks for the current revision.
+    let hashed = if oldest == revision { 0 } else { revision };
+    if hashed == 0 && current != revision {
+        return Ok(Comparison::Postponed);
+    }
+    let (kvd_hash, etcd_hash) = tokio::try_join!(hash(kvd, hashed), hash(etcd, hashed))?;
+    let is_comparable = [&kvd_hash, &etcd_hash].iter().all(|answer| {
+        let has_moved = hashed == 0 && answer.header.unwrap_or_default().revision != revision;
+        answer.compact_revision.max(1) == oldest && !has_moved
+    });
+    if !is_comparable {
+        Ok(Comparison::Postponed)
+    } else if kvd_hash.hash == etcd_hash.hash {
+        Ok(Comparison::Equal)
+    } else {
+        Err(diverged(format!(
+            "the hashes differ at revision {revision}"
+        )))
+    }
+}
+
+/// Returns the number of keys at `revision`, and the first of them.
+async fn sample(side: &Side, revision: i64) -> Step<(i64, Vec<KeyValue>)> {
+    let options = GetOptions::new().range(V3_END).revision(revision);
+    let client = side.client.with_timeout(SCAN_WAIT);
+    let page = client
+        .get(b"\0", options.limit(SAMPLE_KEYS))
+        .await
+        .at(side)?;
+    Ok((page.count, page.kvs))
+}
+
+async fn hash(side: &Side, revision: i64) -> Step<HashKvResponse> {
+    let member = side.current_member().await?.with_timeout(SCAN_WAIT);
+    let endpoint: String = member.endpoints().collect();
+    member.hash_kv(&endpoint, revision).await.at(side)
+}

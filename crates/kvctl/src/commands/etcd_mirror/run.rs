@@ -1,0 +1,281 @@
+//! mirror run: replays kvd's revisions into etcd until etcd takes over.
+//!
+//! After every interruption the mirror starts as it does after a crash: it reads etcd's revision, compares
+//! the histories, and watches from the next revision. Renewals run beside all of this.
+
+use std::time::Duration;
+
+use kvd_client::pb::{AlarmMember, AlarmType};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::fence::{self, Stage};
+use super::history::{self, Comparison, Feed, OnDisconnect};
+use super::leases;
+use super::replay::{Replayed, replay};
+use super::side::{At as _, Roster, Side, Step, Stop, check_pair, fail};
+use crate::commands::silence::notify;
+use crate::failure::Failure;
+
+const NOT_COPIED: &str = "The mirror copies v3 keys, leases and compactions. It cannot copy v2 keys, \
+    quotas, rate limits, or changes to users and roles after the snapshot. A v2 write stops the mirror.";
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// Time between two checks of leases, compactions and alarms.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Shortest time between two comparisons. etcd may apply no writes while it hashes, so the time is also at
+/// least [`VERIFY_SPACING`] times the duration of the last comparison.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(30);
+const VERIFY_SPACING: u32 = 100;
+/// How often another writer may replay a revision first. A late transaction does so once.
+const OVERTAKEN_MAX: u32 = 3;
+
+/// Mirrors kvd, and guards it after a handover. Returns only with the reason why it cannot continue.
+pub(super) async fn mirror(kvd: &Side, etcd: &Side) -> Failure {
+    notify(NOT_COPIED);
+    let mut log = Log::default();
+    // Nothing is renewed before kvd answers. Otherwise a forgotten mirror would keep all leases alive in an
+    // etcd that has taken over.
+    let roster = loop {
+        match kvd.roster().await {
+            Ok(roster) => break roster,
+            Err(Stop::Retry(reason)) => log.wait(&reason).await,
+            Err(Stop::Fail(failure)) => return failure,
+        }
+    };
+    let mut mirror = Mirror {
+        kvd: kvd.clone(),
+        etcd,
+        roster,
+        log,
+        revision: 0,
+        verified: None,
+        verify_at: Instant::now(),
+        compacted: 1,
+        overtaken: 0,
+        ended_leases: (0, Vec::new()),
+    };
+    let handover = tokio::select! {
+        failure = leases::keep_alive(etcd, |_| true) => Err(failure),
+        handover = mirror.run(kvd) => handover,
+    };
+    match handover {
+        Ok(alarm) => fence::guard(&mirror.kvd, etcd, mirror.roster.cluster_id, alarm).await,
+        Err(failure) => failure,
+    }
+}
+
+/// Prints the state of the mirror, without repeating itself.
+#[derive(Default)]
+struct Log {
+    last_line: String,
+}
+
+impl Log {
+    fn print(&mut self, line: String) {
+        if line != self.last_line {
+            notify(&line);
+            self.last_line = line;
+        }
+    }
+
+    async fn wait(&mut self, reason: &str) {
+        self.print(format!("Waiting for {reason}"));
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+struct Mirror<'s> {
+    kvd: Side,
+    etcd: &'s Side,
+    /// kvd's members, as last seen.
+    roster: Roster,
+    log: Log,
+    /// The revision that etcd is known to have. 0 until etcd has answered.
+    revision: i64,
+    /// The last revision at which the hashes were equal.
+    verified: Option<i64>,
+    verify_at: Instant,
+    /// The last compaction that was copied.
+    compacted: i64,
+    /// How often etcd's revision has changed unexpectedly since the last outage.
+    overtaken: u32,
+    /// Leases that only etcd has, and the revision of kvd by which their keys are deleted.
+    ended_leases: (i64, Vec<i64>),
+}
+
+impl Mirror<'_> {
+    /// Returns the alarm of the handover once kvd has it.
+    async fn run(&mut self, given_kvd: &Side) -> Result<AlarmMember, Failure> {
+        loop {
+            let session = async {
+                if let Some(alarm) = self.locate(given_kvd).await? {
+                    return Ok(Some(alarm));
+                }
+                self.follow().await.map(|()| None)
+            };
+            match session.await {
+                Ok(Some(alarm)) => {
+                    if let Some(direct) = given_kvd.bypass_load_balancer(&self.roster).await {
+                        self.kvd = direct;
+                    }
+                    return Ok(alarm);
+                }
+                Ok(None) => self.overtaken += 1,
+                Err(Stop::Retry(reason)) => {
+                    self.overtaken = 0;
+                    self.log.wait(&reason).await;
+                }
+                Err(Stop::Fail(failure)) => return Err(failure),
+            }
+        }
+    }
+
+    /// Finds both clusters and reads etcd's revision. Returns the alarm of the handover if kvd has it.
+    async fn locate(&mut self, given_kvd: &Side) -> Step<Option<AlarmMember>> {
+        // Read before the alarms, so that a write after a handover is not mistaken for a divergence.
+        let revision = self.etcd.revision().await?;
+        if self.revision == 0 {
+            self.revision = revision;
+        }
+        self.kvd = match given_kvd.revision().await {
+            Ok(_) => given_kvd.clone(),
+            Err(stop) => match given_kvd.bypass_load_balancer(&self.roster).await {
+                Some(direct) => direct,
+                // One revision may have been in flight. More mean that etcd has replaced a lost kvd.
+                None if revision > self.revision + 1 => {
+                    return Err(history::diverged(format!(
+                        "etcd went from revision {} to {revision} while kvd was unreachable",
+                        self.revision
+                    )));
+                }
+                None => return Err(stop),
+            },
+        };
+        let alarm = fence::alarm(self.etcd.roster().await?.cluster_id, Stage::HandedOver);
+        if fence::is_raised(&self.kvd, &alarm).await? {
+            return Ok(Some(alarm));
+        }
+        check_pair(&self.kvd, self.etcd).await?;
+        self.roster = self.kvd.roster().await?;
+        self.revision = revision;
+        Ok(None)
+    }
+
+    /// Replays revisions. Returns when the state of the clusters must be read again.
+    async fn follow(&mut self) -> Step {
+        self.verified = None;
+        self.verify_at = Instant::now();
+        self.compacted = 1;
+        self.ended_leases = (0, Vec::new());
+        if let Comparison::Compacted(oldest) = self.verify().await? {
+            return Err(history::needs_restore(format!(
+                "etcd is at revision {}, but kvd has compacted the revisions before {oldest}",
+                self.revision
+            )));
+        }
+        if self.overtaken >= OVERTAKEN_MAX {
+            return Err(fail(
+                "another mirror is writing to this etcd",
+                "Run only one mirror per etcd cluster.",
+            ));
+        }
+        let mut feed = Feed::after(&self.kvd, self.revision, OnDisconnect::Stop).await?;
+        let mut upkeep_at = Instant::now();
+        let mut report_at = Instant::now();
+        loop {
+            if Instant::now() >= upkeep_at {
+                let Some(current) = self.upkeep().await? else {
+                    return Ok(());
+                };
+                if current > self.revision {
+                    feed.request_progress().await?;
+                }
+                if Instant::now() >= report_at {
+                    self.report(current);
+                    report_at = Instant::now() + REPORT_INTERVAL;
+                }
+                upkeep_at = Instant::now() + UPKEEP_INTERVAL;
+            }
+            tokio::select! {
+                filled = feed.fill() => filled?,
+                () = sleep_until(upkeep_at) => {}
+            }
+            if let Some(revision) = feed.pop() {
+                match replay(&self.kvd, self.etcd, &revision).await? {
+                    Replayed::Applied => self.revision = revision.number,
+                    Replayed::Overtaken => return Ok(()),
+                }
+            }
+            if Instant::now() >= self.verify_at {
+                self.verify().await?;
+            }
+        }
+    }
+
+    async fn verify(&mut self) -> Step<Comparison> {
+        let started = Instant::now();
+        let comparison = history::compare(&self.kvd, self.etcd, self.revision).await?;
+        if comparison == Comparison::Equal {
+            self.verified = Some(self.revision);
+            self.verify_at =
+                Instant::now() + VERIFY_INTERVAL.max(started.elapsed() * VERIFY_SPACING);
+        }
+        Ok(comparison)
+    }
+
+    fn report(&mut self, current: i64) {
+        let revision = self.revision;
+        let hashes = match self.verified {
+            Some(verified) => format!("hashes equal at revision {verified}"),
+            None => "hashes not compared yet".to_owned(),
+        };
+        let lag = current - revision;
+        self.log.print(format!(
+            "mirroring: revision {revision} of {current}, {lag} behind, {hashes}"
+        ));
+    }
+
+    /// Copies leases and compactions. Returns kvd's revision, or `None` if the state of the clusters must be
+    /// read again.
+    async fn upkeep(&mut self) -> Step<Option<i64>> {
+        let kvd = &self.kvd;
+        let etcd = self.etcd;
+        let copied = leases::list(etcd, &etcd.client).await?;
+        let originals = leases::list(kvd, &kvd.client).await?;
+        let current = kvd.revision().await?;
+        if etcd.revision().await? != self.revision || current < self.revision {
+            return Ok(None);
+        }
+        // Listing alarms writes to kvd's log, so the status is asked first.
+        let errors = kvd.client.any_status().await.at(kvd)?.errors;
+        let corrupt = AlarmType::Corrupt.as_str_name();
+        if errors.iter().any(|error| error.contains(corrupt)) {
+            let alarm = fence::alarm(etcd.roster().await?.cluster_id, Stage::HandedOver);
+            if fence::is_raised(kvd, &alarm).await? {
+                return Ok(None);
+            }
+        }
+        let missing = originals.difference(&copied).copied();
+        leases::for_each(missing, |id| leases::copy(kvd, etcd, id)).await?;
+        // These are from an earlier round, so they cannot belong to a client that has moved since a handover.
+        let (deleted_by, ended) = &self.ended_leases;
+        if self.revision >= *deleted_by {
+            leases::for_each(ended.iter().copied(), |id| async move {
+                // The member that listed kvd's leases may have lagged.
+                if leases::granted_ttl(kvd, id).await?.is_none() {
+                    leases::revoke_if_empty(etcd, id).await?;
+                }
+                Ok(())
+            })
+            .await?;
+            let unmatched = copied.difference(&originals);
+            self.ended_leases = (current, unmatched.copied().collect());
+        }
+        let oldest = history::oldest_revision(kvd, self.compacted).await?;
+        if oldest > self.compacted && oldest <= self.revision {
+            history::compact(etcd, oldest, false).await?;
+            self.compacted = oldest;
+        }
+        Ok(Some(current))
+    }
+}

@@ -1,0 +1,209 @@
+//! One of the two clusters, and the errors of requests to it.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use futures_util::future::{FutureExt as _, select_ok};
+use kvd_api::follow::Status;
+use kvd_base::tasks;
+use kvd_client::{Client, Code, Error, GetOptions, Subject, WireError};
+
+use crate::commands::session::read_report;
+use crate::failure::{self, Failure};
+
+/// Time for a member to identify itself.
+const IDENTIFY_WAIT: Duration = Duration::from_secs(1);
+
+/// The reason why a step ended early.
+pub(super) enum Stop {
+    /// The same step may succeed later.
+    Retry(String),
+    Fail(Failure),
+}
+
+pub(super) type Step<T = ()> = Result<T, Stop>;
+
+/// Returns the error for a `cause` that the operator must remove.
+pub(super) fn fail(cause: impl Into<String>, remedy: &str) -> Stop {
+    Stop::Fail(Failure::error(cause).with_details(format!("{remedy}\n")))
+}
+
+impl From<Stop> for Failure {
+    fn from(stop: Stop) -> Self {
+        match stop {
+            Stop::Retry(reason) => {
+                Failure::error(reason).with_details("Check both clusters, and try again.\n")
+            }
+            Stop::Fail(failure) => failure,
+        }
+    }
+}
+
+/// Attributes the error of a request to the cluster that was asked.
+pub(super) trait At<T> {
+    fn at(self, side: &Side) -> Step<T>;
+}
+
+impl<T> At<T> for kvd_client::Result<T> {
+    fn at(self, side: &Side) -> Step<T> {
+        self.map_err(|error| side.classify(&error))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Kvd,
+    Etcd,
+}
+
+#[derive(Clone)]
+pub(super) struct Side {
+    role: Role,
+    pub(super) client: Client,
+    /// One client per endpoint.
+    members: Vec<Client>,
+    requires_tls: bool,
+    /// Leases that were granted since the last round of renewals. One may replace a longer lease with its ID.
+    pub(super) new_leases: RefCell<BTreeSet<i64>>,
+}
+
+impl fmt::Display for Side {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        to.write_str(match self.role {
+            Role::Kvd => "kvd",
+            Role::Etcd => "etcd",
+        })
+    }
+}
+
+/// The identity of a cluster, and the client URLs that its members advertise.
+#[derive(PartialEq)]
+pub(super) struct Roster {
+    pub(super) cluster_id: u64,
+    urls: BTreeSet<Vec<String>>,
+}
+
+impl Side {
+    pub(super) fn new(role: Role, client: Client, has_tls_files: bool) -> Result<Side, Failure> {
+        let members = client.endpoints().map(|endpoint| client.only(endpoint));
+        let has_https = client.endpoints().any(|it| it.starts_with("https://"));
+        Ok(Side {
+            role,
+            members: members.collect::<Result<_, _>>()?,
+            requires_tls: has_tls_files || has_https,
+            client: client.clone(),
+            new_leases: RefCell::default(),
+        })
+    }
+
+    fn classify(&self, error: &Error) -> Stop {
+        let cause = format!("{self}: {}", failure::reason(error));
+        match (self.role, error.wire()) {
+            (Role::Etcd, Some(WireError::NoSpace)) => fail(
+                cause,
+                "Raise etcd's --quota-backend-bytes or defragment it, run `etcdctl alarm disarm`, and \
+                 restart the mirror.",
+            ),
+            (Role::Etcd, Some(WireError::CorruptCluster)) => fail(
+                cause,
+                "etcd has a CORRUPT alarm. Restore it again from a snapshot of kvd that has no alarm.",
+            ),
+            (_, Some(WireError::Compacted | WireError::TooManyRequests)) => Stop::Retry(cause),
+            _ if error.is_temporary() || error.is_fate_unknown() => Stop::Retry(cause),
+            _ if error.is_permission_denied() || failure::is_refused_login(error) => fail(
+                cause,
+                "The mirror requires a user with the root role on both clusters: see --user and \
+                 --dest-user.",
+            ),
+            _ => Stop::Fail(Failure::error(cause).with_details(failure::advice(error))),
+        }
+    }
+
+    /// Returns the current revision, by a linearizable read.
+    pub(super) async fn revision(&self) -> Step<i64> {
+        revision_of(&self.client).await.at(self)
+    }
+
+    /// Returns a member that has applied every earlier write, for requests that members answer locally.
+    pub(super) async fn current_member(&self) -> Step<&Client> {
+        let reads = self
+            .members
+            .iter()
+            .map(|member| async move { revision_of(member).await.map(|_| member) }.boxed());
+        Ok(select_ok(reads).await.at(self)?.0)
+    }
+
+    pub(super) async fn roster(&self) -> Step<Roster> {
+        let list = self.client.member_list(false).await.at(self)?;
+        Ok(Roster {
+            cluster_id: list.header.unwrap_or_default().cluster_id,
+            urls: list.members.into_iter().map(|it| it.client_ur_ls).collect(),
+        })
+    }
+
+    /// Connects to the members' advertised URLs, because a load balancer drops members that are fenced.
+    /// Returns `None` unless a majority of the members answer there.
+    pub(super) async fn bypass_load_balancer(&self, roster: &Roster) -> Option<Side> {
+        let probes = roster.urls.iter().map(|urls| async move {
+            let is_safe = |url: &&String| !self.requires_tls || url.starts_with("https://");
+            let url = urls.iter().find(is_safe)?;
+            let cluster_id = cluster_id_of(&self.client.only(url).ok()?).await?;
+            (cluster_id == roster.cluster_id).then_some(url)
+        });
+        let urls = Vec::from_iter(tasks::join_all(probes).await.into_iter().flatten());
+        if urls.len() * 2 <= roster.urls.len() {
+            return None;
+        }
+        let client = self.client.only(urls[0]).ok()?;
+        client.set_endpoints(urls).ok()?;
+        Side::new(self.role, client, self.requires_tls).ok()
+    }
+}
+
+async fn revision_of(client: &Client) -> kvd_client::Result<i64> {
+    let answer = client.get(b"\0", GetOptions::new().count_only()).await?;
+    Ok(answer.header.unwrap_or_default().revision)
+}
+
+/// Returns `None` if the member does not answer in time.
+async fn cluster_id_of(member: &Client) -> Option<u64> {
+    let status = member.with_timeout(IDENTIFY_WAIT).any_status().await.ok()?;
+    Some(status.header?.cluster_id)
+}
+
+/// Checks that the endpoints lead to a kvd that owns its data, and to one other cluster. Returns kvd's
+/// migration status.
+pub(super) async fn check_pair(kvd: &Side, etcd: &Side) -> Step<Status> {
+    let report = match kvd.client.report(Subject::Follow).await {
+        Err(error) if error.code() == Some(Code::Unimplemented) => {
+            return Err(fail(
+                "--endpoints does not lead to kvd",
+                "Pass kvd's members in --endpoints, and etcd's members as the argument.",
+            ));
+        }
+        report => report.at(kvd)?,
+    };
+    let migration: Status = read_report(&report).map_err(Stop::Fail)?;
+    if migration.phase != "none" && migration.taken_over_at.is_none() {
+        return Err(fail(
+            "kvd follows another cluster, which owns the data",
+            "Complete the migration first: see `kvctl follow status`.",
+        ));
+    }
+    if kvd.roster().await? == etcd.roster().await? {
+        return Err(fail(
+            "--endpoints and the argument lead to the same cluster",
+            "Pass kvd's members in --endpoints, and etcd's members as the argument.",
+        ));
+    }
+    let cluster_ids = tasks::join_all(etcd.members.iter().map(cluster_id_of)).await;
+    if BTreeSet::from_iter(cluster_ids.into_iter().flatten()).len() > 1 {
+        return Err(fail(
+            "the endpoints of etcd belong to different clusters",
+            "Correct the list, or restore all members with the same --initial-cluster.",
+        ));
+    }
+    Ok(migration)
+}

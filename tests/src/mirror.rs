@@ -1,0 +1,56 @@
+//! An etcd that is restored from a snapshot of kvd, and the commands of `kvctl mirror` between the two.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+
+use crate::cluster::Cluster;
+use crate::member::binary;
+use crate::process::Process;
+use crate::programs::etcd;
+
+/// Restores `size` members of etcd from a new snapshot of `kvd`, and does not start them.
+///
+/// Errors: when etcd is missing, or a command fails.
+pub fn restore_etcd(kvd: &Cluster, size: usize, arguments: &[&str]) -> Result<Cluster> {
+    let program = etcd()?;
+    let mut cluster = Cluster::prepare(size, arguments)?;
+    let file = cluster.folder().join("snapshot.db").display().to_string();
+    let saved = kvd.members[0].kvctl(&["snapshot", "save", &file])?;
+    ensure!(saved.status.success(), "{saved:?}");
+    // etcd 3.4 has no etcdutl.
+    let tool = Some(program.with_file_name("etcdutl")).filter(|tool| tool.exists());
+    let tool = tool.unwrap_or_else(|| program.with_file_name("etcdctl"));
+    let initial_cluster = cluster.initial_cluster().to_owned();
+    for member in &mut cluster.members {
+        member.set_program(Some(&program));
+        let output = Command::new(&tool)
+            .args(["snapshot", "restore", &file, "--name", member.name()])
+            .args(["--initial-cluster", &initial_cluster])
+            .args(["--initial-advertise-peer-urls", &member.peer_url()])
+            .arg("--data-dir")
+            .arg(member.data_dir())
+            .output()?;
+        ensure!(output.status.success(), "{output:?}");
+    }
+    Ok(cluster)
+}
+
+/// Returns `kvctl mirror` with `words`, from `kvd` to `etcd`.
+///
+/// Errors: when there is no `kvctl`.
+pub fn command(kvd: &Cluster, etcd: &Cluster, words: &[&str]) -> Result<Command> {
+    let mut command = Command::new(binary("kvctl")?);
+    command.env_remove("KVCTL_BIN");
+    command.args(["--endpoints", &kvd.client_urls().join(","), "mirror"]);
+    command.args(words).arg(etcd.client_urls().join(","));
+    Ok(command)
+}
+
+/// Starts [`command`] in the background.
+///
+/// Errors: when it cannot be started.
+pub fn start(kvd: &Cluster, etcd: &Cluster, words: &[&str]) -> Result<Process> {
+    let log = format!("{}.log", words[0]);
+    Process::start(command(kvd, etcd, words)?, etcd.folder(), &log)
+}

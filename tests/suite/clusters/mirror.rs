@@ -1,0 +1,314 @@
+//! `kvctl mirror`: a real etcd keeps kvd's revisions through kills, reports every divergence, and takes over.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use kvd_base::seed::seed;
+use kvd_client::{Client, DeleteOptions, GetOptions, Op, PutOptions, Txn, WireError};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::mirror::{self, restore_etcd};
+use kvd_tests::process::Process;
+use kvd_tests::workload::{self, Histories, Options, SHORT_PATIENCE, Workload};
+use kvd_tests::{http, wait};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use rustix::process::Signal;
+use tokio::time::sleep;
+
+const SOON: Duration = Duration::from_secs(90);
+/// TTL in seconds of the leases that must outlast a restart of the mirror on a busy machine.
+const TTL: i64 = 10;
+const RESTORE: &str = "Restore etcd again from a new snapshot";
+
+fn client(cluster: &Cluster) -> Result<Client> {
+    let builder = Client::builder(cluster.client_urls());
+    Ok(builder.request_timeout(Duration::from_secs(20)).build()?)
+}
+
+async fn revision(client: &Client) -> Result<i64> {
+    let answer = client.get("any", GetOptions::new()).await?;
+    Ok(answer.header.unwrap_or_default().revision)
+}
+
+/// Puts `count` keys. Every other key has `lease`.
+async fn put_many(kvd: &Client, prefix: &str, lease: i64, count: usize) -> Result<()> {
+    for first in (0..count).step_by(100) {
+        let puts = (first..count.min(first + 100)).map(|number| {
+            let options = PutOptions::new().lease(if number % 2 == 0 { lease } else { 0 });
+            Op::put(format!("{prefix}/{number:03}"), "value", options)
+        });
+        kvd.txn(Txn::new().and_then(puts)).await?;
+    }
+    Ok(())
+}
+
+/// Makes a change of the given kind. Its range deletes and expiries are too large for a transaction.
+async fn change(kvd: &Client, etcd: &Client, kind: u32, round: u32) -> Result<()> {
+    let prefix = || DeleteOptions::new().prefix();
+    match kind {
+        0 => {
+            let lease = kvd.lease_grant(TTL, 0).await?.id;
+            put_many(kvd, &format!("expiring/{}", round % 8), lease, 280).await?;
+        }
+        1 => {
+            put_many(kvd, "range/a", 0, 150).await?;
+            put_many(kvd, "range/c", 0, 150).await?;
+            let operations = [
+                Op::delete("range/a/", prefix()),
+                Op::put("range/b", "between", PutOptions::new()),
+                Op::delete("range/c/", prefix()),
+            ];
+            kvd.txn(Txn::new().and_then(operations)).await?;
+        }
+        2 => {
+            let lease = kvd.lease_grant(TTL, 0).await?.id;
+            kvd.put("lock", "", PutOptions::new().lease(lease)).await?;
+            kvd.lease_revoke(lease).await?;
+        }
+        // The mirror needs nothing before etcd's revision.
+        _ => drop(kvd.compact(revision(etcd).await?, false).await?),
+    }
+    Ok(())
+}
+
+/// Makes random changes until `stop` is set.
+async fn keep_changing(kvd: &Client, etcd: &Client, stop: &AtomicBool) {
+    let mut random = StdRng::seed_from_u64(seed());
+    for round in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+        if let Err(error) = change(kvd, etcd, random.random_range(0..4), round).await {
+            println!("a change failed, as it may while a leader is killed: {error}");
+        }
+        sleep(Duration::from_millis(500)).await;
+    }
+}
+
+/// Waits until etcd has the current revision of kvd.
+async fn caught_up(kvd: &Cluster, etcd: &Cluster, running: &Process) -> Result<()> {
+    let target = revision(&client(kvd)?).await?;
+    let etcd = client(etcd)?;
+    wait::until("the mirror", SOON, || async {
+        ensure!(revision(&etcd).await? >= target, "{}", running.log());
+        Ok(())
+    })
+    .await
+}
+
+/// Waits until `process` has failed, and checks that it has printed all `texts`.
+async fn fails_with(mut process: Process, texts: &[&str]) -> Result<()> {
+    let status = process.wait_exit(SOON).await?;
+    let log = process.log();
+    let has_all = texts.iter().all(|text| log.contains(text));
+    ensure!(status.code() == Some(1) && has_all, "{status}: {log}");
+    Ok(())
+}
+
+async fn succeeds(mut process: Process) -> Result<()> {
+    let status = process.wait_exit(SOON).await?;
+    ensure!(status.success(), "{}", process.log());
+    Ok(())
+}
+
+/// Restores an etcd with one member, and mirrors `kvd` to it.
+async fn start_mirrored(kvd: &Cluster, arguments: &[&str]) -> Result<(Cluster, Process)> {
+    let mut etcd = restore_etcd(kvd, 1, arguments)?;
+    let mut running = mirror::start(kvd, &etcd, &["run"])?;
+    running.wait_log("Waiting for etcd", SOON).await?;
+    etcd.start_all().await?;
+    running.wait_log("hashes equal", SOON).await?;
+    Ok((etcd, running))
+}
+
+/// Kills the mirror, kvd's leader and etcd's leader in turn.
+async fn kill_in_turn(
+    kvd: &mut Cluster,
+    etcd: &mut Cluster,
+    running: &mut Process,
+    load: &Workload,
+) -> Result<()> {
+    let kills = std::env::var("KVD_MIRROR_KILLS").map_or(Ok(3), |text| text.parse())?;
+    for kill in 0..kills {
+        load.progress(20).await?;
+        if kill % 3 == 0 {
+            running.signal(Signal::KILL)?;
+            running.wait_exit(SOON).await?;
+            *running = mirror::start(kvd, etcd, &["run"])?;
+        } else {
+            let cluster = if kill % 3 == 1 { &mut *kvd } else { &mut *etcd };
+            let leader = wait::until("a leader", SOON, || cluster.leader()).await?;
+            cluster.members[leader].kill()?;
+            cluster.restart(leader).await?;
+        }
+        caught_up(kvd, etcd, running).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn etcd_stays_equal_while_the_mirror_and_both_leaders_are_killed() -> Result<()> {
+    let mut kvd = Cluster::start(3, &[]).await?;
+    let source = client(&kvd)?;
+    put_many(&source, "before", 0, 10).await?;
+    let mut etcd = restore_etcd(&kvd, 3, &[])?;
+    let mut running = mirror::start(&kvd, &etcd, &["run"])?;
+    etcd.start_all().await?;
+    let copy = client(&etcd)?;
+    for kind in 0..4 {
+        change(&source, &copy, kind, 0).await?;
+    }
+    let options = Options {
+        clients: 2,
+        keys: 4,
+        seed: seed(),
+        operations: 100,
+        pause: Duration::from_millis(50),
+        patience: SHORT_PATIENCE,
+    };
+    let load = Workload::start(&kvd.client_urls(), &options)?;
+    let stop = AtomicBool::new(false);
+    let killing = async {
+        let killed = kill_in_turn(&mut kvd, &mut etcd, &mut running, &load).await;
+        stop.store(true, Ordering::Relaxed);
+        killed
+    };
+    tokio::join!(killing, keep_changing(&source, &copy, &stop)).0?;
+    let mut histories = load.finish(&Histories::new()).await?;
+    wait::until("the end of all leases", SOON, || async {
+        ensure!(source.leases().await?.leases.is_empty());
+        ensure!(copy.leases().await?.leases.is_empty(), "{}", running.log());
+        Ok(())
+    })
+    .await?;
+    caught_up(&kvd, &etcd, &running).await?;
+    let expected = kvd.equal_hashes(SOON).await?;
+    let last = revision(&source).await?;
+    for member in &etcd.members {
+        wait::until("equal hashes", SOON, || async {
+            let hash = member.hash_kv(0).await?;
+            ensure!(hash.header.unwrap_or_default().revision == last, "{hash:?}");
+            ensure!(
+                hash.compact_revision == expected.compact_revision,
+                "{hash:?}"
+            );
+            ensure!(hash.hash == expected.hash, "{hash:?} {expected:?}");
+            Ok(())
+        })
+        .await?;
+    }
+    println!("revision {last}, {expected:?}");
+    workload::read_back(&mut histories, &etcd.members[0].client_url()).await?;
+    workload::verify(&histories)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn an_outage_that_outlasts_a_lease_is_reported() -> Result<()> {
+    let kvd = Cluster::start(1, &[]).await?;
+    let source = client(&kvd)?;
+    let (etcd, running) = start_mirrored(&kvd, &[]).await?;
+    let lease = source.lease_grant(5, 0).await?.id;
+    let _renewals = source.lease_keep_alive(lease);
+    source
+        .put("lock", "", PutOptions::new().lease(lease))
+        .await?;
+    caught_up(&kvd, &etcd, &running).await?;
+    drop(running);
+    let copy = client(&etcd)?;
+    expires(&copy, "lock").await?;
+    let restarted = mirror::start(&kvd, &etcd, &["run"])?;
+    fails_with(restarted, &["a lease expired", RESTORE]).await?;
+    // Give both clusters the same revision and the same keys, but different histories.
+    source.delete("lock", DeleteOptions::new()).await?;
+    source.set("same", "kvd").await?;
+    copy.set("same", "etcd").await?;
+    source.set("same", "both").await?;
+    copy.set("same", "both").await?;
+    let restarted = mirror::start(&kvd, &etcd, &["run"])?;
+    fails_with(restarted, &["hashes differ", RESTORE]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn the_mirror_exits_with_the_cause_and_the_remedy() -> Result<()> {
+    let kvd = Cluster::start(1, &["--enable-v2"]).await?;
+    let source = client(&kvd)?;
+    let (etcd, running) = start_mirrored(&kvd, &[]).await?;
+    client(&etcd)?.set("foreign", "write").await?;
+    fails_with(running, &["a client wrote to etcd", RESTORE]).await?;
+
+    let (etcd, running) = start_mirrored(&kvd, &["--max-txn-ops=5"]).await?;
+    put_many(&source, "many", 0, 6).await?;
+    fails_with(running, &["refuses revision 2", "--max-txn-ops=6"]).await?;
+    source.compact(revision(&source).await?, true).await?;
+    let restarted = mirror::start(&kvd, &etcd, &["run"])?;
+    fails_with(restarted, &["kvd has compacted", RESTORE]).await?;
+
+    let (_etcd, running) = start_mirrored(&kvd, &[]).await?;
+    let form = "Content-Type: application/x-www-form-urlencoded\r\n";
+    let address = kvd.members[0].client_address();
+    let reply = http::request_with(&address, "PUT", "/v2/keys/old", form, "value=1")?;
+    ensure!(reply.status == 201, "{reply:?}");
+    fails_with(running, &["kvd skipped revision 3", "v2 API", RESTORE]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn going_back_leaves_exactly_one_cluster_writable() -> Result<()> {
+    let kvd = Cluster::start(1, &["--bcrypt-cost=4"]).await?;
+    let source = client(&kvd)?;
+    source.user_add("ann", "old").await?;
+    let (etcd, mut running) = start_mirrored(&kvd, &[]).await?;
+    let copy = client(&etcd)?;
+    source.user_change_password("ann", "new").await?;
+    source.role_add("late").await?;
+    let refused = mirror::start(&kvd, &etcd, &["go-back"])?;
+    let differences = [
+        r#"password of user "ann" differs"#,
+        r#"role "late" is missing"#,
+    ];
+    fails_with(refused, &differences).await?;
+    copy.role_add("late").await?;
+
+    // A change after the checks fails the handover while kvd is fenced.
+    let go_back = ["go-back", "--ignore-passwords"];
+    running.signal(Signal::STOP)?;
+    let mut failing = mirror::start(&kvd, &etcd, &go_back)?;
+    failing.wait_log("Waiting for the mirror", SOON).await?;
+    source.role_delete("late").await?;
+    running.signal(Signal::CONT)?;
+    fails_with(failing, &["roles have changed", "The fence is lifted"]).await?;
+    copy.role_delete("late").await?;
+
+    let held = source.lease_grant(5, 0).await?.id;
+    let renewals = source.lease_keep_alive(held);
+    source
+        .put("held", "", PutOptions::new().lease(held))
+        .await?;
+    succeeds(mirror::start(&kvd, &etcd, &go_back)?).await?;
+    let fenced = source.set("late", "write").await.err();
+    ensure!(fenced.and_then(|error| error.wire()) == Some(WireError::CorruptCluster));
+    ensure!(revision(&copy).await? == revision(&source).await?);
+
+    // The holder that stays at kvd outlasts a lease of a client that has moved.
+    let moved = copy.lease_grant(7, 0).await?.id;
+    copy.put("moved", "", PutOptions::new().lease(moved))
+        .await?;
+    running.wait_log("etcd has taken over", SOON).await?;
+    source.alarm_disarm_all().await?;
+    running.wait_log("raised it again", SOON).await?;
+    expires(&copy, "moved").await?;
+    ensure!(copy.value("held").await?.is_some(), "{}", running.log());
+    running.wait_log("Leases renewed at kvd", SOON).await?;
+    drop(renewals);
+    succeeds(mirror::start(&kvd, &etcd, &go_back)?).await?;
+    expires(&copy, "held").await
+}
+
+async fn expires(client: &Client, key: &str) -> Result<()> {
+    wait::until("the expiry", SOON, || async {
+        ensure!(client.value(key).await?.is_none(), "{key} exists");
+        Ok(())
+    })
+    .await
+}
