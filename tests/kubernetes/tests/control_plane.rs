@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use kvd_kubernetes::api_server::ApiServer;
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::programs::etcd;
-use kvd_tests::{http, wait};
+use kvd_tests::{http, mirror, wait};
 use serde_json::json;
 
 /// Time between two faults.
@@ -251,6 +251,91 @@ async fn api_servers_move_from_etcd_one_by_one_without_a_failed_request() -> Res
     })?;
     let failures = [while_copying, while_moving, while_taking_over].concat();
     ensure!(failures.is_empty(), "{failures:#?}");
+    Ok(())
+}
+
+/// Creates pods until `is_done`. Returns the acknowledged ones with their resource versions.
+fn create_versioned(
+    api: &ApiServer,
+    prefix: &str,
+    is_done: impl Fn(usize) -> bool,
+) -> Vec<(String, u64)> {
+    let mut pods = Vec::new();
+    for number in (0..).take_while(|number| !is_done(*number)) {
+        let name = format!("{prefix}-{number}");
+        let container = json!({ "name": "app", "image": "app" });
+        let pod = json!({ "metadata": { "name": name }, "spec": { "containers": [container] } });
+        let answer = api
+            .call("POST", "/api/v1/namespaces/default/pods", &pod)
+            .ok();
+        let version =
+            answer.and_then(|pod| pod["metadata"]["resourceVersion"].as_str()?.parse().ok());
+        pods.extend(version.map(|version| (name, version)));
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    pods
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kube-apiserver, kubectl, etcd"]
+async fn an_api_server_moves_to_kvd_and_back_to_an_etcd() -> Result<()> {
+    let old = Cluster::start_program(Some(&etcd()?), 1, &[]).await?;
+    let api = ApiServer::start(&old.client_urls()).await?;
+    let mut pods = create_versioned(&api, "etcd", |count| count == 20);
+    let follow = format!("--follow={}", old.client_urls().join(","));
+    let kvd = Cluster::start(3, &[FLAGS, &[&follow]].concat()).await?;
+    drop(api);
+    let api = ApiServer::start(&kvd.client_urls()).await?;
+    wait::until("the cutover", 2 * READY_DEADLINE, || async {
+        let taken_over = kvd.members[0].kvctl(&["follow", "take-over", "--quiet-for=2s"])?;
+        ensure!(taken_over.status.success(), "{taken_over:?}");
+        Ok(())
+    })
+    .await?;
+    drop(old);
+    pods.extend(create_versioned(&api, "kvd", |count| count == 20));
+
+    let mut new = mirror::restore_etcd(&kvd, 1, &[])?;
+    let mut running = mirror::start(&kvd, &new, &["run"])?;
+    new.start_all().await?;
+    running.wait_log("hashes equal", 2 * READY_DEADLINE).await?;
+    let (_, watched_from) = api.list()?;
+    let stop = AtomicBool::new(false);
+    let (mirrored, went_back) = std::thread::scope(|threads| {
+        let writer =
+            threads.spawn(|| create_versioned(&api, "mirror", |_| stop.load(Ordering::Relaxed)));
+        let went_back =
+            mirror::command(&kvd, &new, &["go-back"]).and_then(|mut it| Ok(it.output()?));
+        stop.store(true, Ordering::Relaxed);
+        (writer.join(), went_back)
+    });
+    let went_back = went_back?;
+    ensure!(
+        went_back.status.success(),
+        "{went_back:?}\n{}",
+        running.log()
+    );
+    let mirrored = mirrored.ok().context("the writer panicked")?;
+    ensure!(!mirrored.is_empty() && api.create("fenced").is_err());
+    pods.extend(mirrored);
+    drop(api);
+
+    let api = ApiServer::start(&new.client_urls()).await?;
+    drop((kvd, running));
+    pods.extend(create_versioned(&api, "back", |count| count == 20));
+    let (listed, version) = api.list()?;
+    for prefix in ["etcd", "kvd", "back"] {
+        ensure!(
+            pods.iter().any(|(name, _)| name.starts_with(prefix)),
+            "{pods:?}"
+        );
+    }
+    ensure!(
+        pods.iter().all(|(name, _)| listed.contains(name)),
+        "{pods:?}\n{listed:?}"
+    );
+    ensure!(pods.is_sorted_by(|one, next| one.1 < next.1), "{pods:?}");
+    ensure!(version.parse::<u64>()? > watched_from.parse()?);
     Ok(())
 }
 
