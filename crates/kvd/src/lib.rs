@@ -10,7 +10,7 @@
 pub mod calls;
 pub mod logging;
 pub mod member;
-pub mod notify;
+mod notify;
 pub mod run;
 pub mod signals;
 pub mod version;

@@ -25,7 +25,9 @@ fn main() -> ExitCode {
     // is lost.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     if let Err(error) = repair::import_settings() {
-        eprintln!("kvd has lost its settings: {error}; start it again to repair the damage");
+        logging::print_fatal(&format!(
+            "kvd has lost its settings: {error}; start it again to repair the damage"
+        ));
         return EXIT_FAILURE.into();
     }
     let arguments: Vec<String> = std::env::args_os().map(decode_lossily).collect();
@@ -58,7 +60,7 @@ fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
     let guard = match logging::init(&settings.log) {
         Ok(guard) => guard,
         Err(error) => {
-            eprintln!("{error}");
+            logging::print_fatal(&error.to_string());
             return EXIT_FAILURE.into();
         }
     };
@@ -69,10 +71,10 @@ fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
         Ok(run::Exit::Restart) => {
             info!("restarting to repair the damage");
             drop(guard);
-            eprintln!(
+            logging::print_fatal(&format!(
                 "kvd cannot start itself again: {}; start it to repair the damage",
                 repair::restart()
-            );
+            ));
             EXIT_FAILURE.into()
         }
         Err(error) => {
@@ -155,13 +157,14 @@ fn is_denied(cause: &(dyn std::error::Error + 'static)) -> bool {
 fn fail(failure: &Failure) -> ExitCode {
     let code = failure.error.exit_code();
     if code == EXIT_USAGE {
-        eprintln!("{}\n{}", failure.error, help::USAGE);
+        logging::print_fatal(&failure.error.to_string());
+        eprintln!("{}", help::USAGE);
         return code.into();
     }
     let _guard = match logging::init(&LogSettings::default()) {
         Ok(guard) => guard,
         Err(_) => {
-            eprintln!("{}", failure.error);
+            logging::print_fatal(&failure.error.to_string());
             return code.into();
         }
     };
@@ -177,7 +180,8 @@ fn fail(failure: &Failure) -> ExitCode {
         );
         return code.into();
     }
-    warn!(error, "failed to verify flags");
+    // etcd logs a warning, which `journalctl -p err` would hide.
+    error!(target: logging::FATAL, error, "failed to verify flags");
     if let Error::AdvertiseClientMissing = &failure.error {
         warn!(error, "advertise client URLs are not set");
     }

@@ -7,6 +7,7 @@ use anyhow::Context;
 use futures_util::FutureExt;
 use kvd_base::urls::texts;
 use kvd_gateway::V2;
+use kvd_member::cluster::damage::repair;
 use kvd_member::limits as member_limits;
 use kvd_net::opening::Opening;
 use kvd_net::serve::announcement::ClientListener;
@@ -16,7 +17,7 @@ use kvd_net::serve::{
 use kvd_server::features::autopilot;
 use kvd_server::peers::peer_routes;
 use kvd_server::serve::ClientPort;
-use kvd_server::{Ending, Server, StartError};
+use kvd_server::{Config, Ending, Server, StartError};
 use kvd_setup::auto::early::Ports;
 use kvd_setup::auto::peer::MemberPeer;
 use kvd_setup::memory;
@@ -31,7 +32,7 @@ use tracing::{info, warn};
 use crate::calls::{self, ThroughGateway};
 use crate::logging;
 use crate::member::ServedMember;
-use crate::notify;
+use crate::notify::{Activity, Notifier};
 use crate::signals::Signals;
 
 /// Number of CPU cores for each thread of consensus. It also applies entries and serves peers, so a
@@ -102,6 +103,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
             security,
             opening: Arc::new(Opening::new(settings.root_password.clone())),
             tracer: OnceLock::new(),
+            notifier: Notifier::start().context("starting threads")?,
         }
         .member(listeners),
     );
@@ -122,6 +124,7 @@ struct Run<'a> {
     security: Security,
     opening: Arc<Opening>,
     tracer: OnceLock<Option<Tracer>>,
+    notifier: Notifier,
 }
 
 impl Run<'_> {
@@ -139,10 +142,13 @@ impl Run<'_> {
         let mut config = start::config(self.settings, &self.security);
         let mut features = self.settings.features.clone();
         let ports = self.ports(&listeners);
+        self.notifier.report(self.preparation(&config));
         features.autopilot = tokio::select! {
             prepared = start::prepare(self.settings, &mut config, &self.metrics, ports) => prepared?,
             signal = signals.next() => return stopped_early(signal),
         };
+        let loading = Activity::Working("loading the data".into());
+        self.notifier.report(loading);
         let metrics = Arc::clone(&self.metrics);
         let server = tokio::select! {
             server = Server::start(config, features, metrics) => match server {
@@ -169,6 +175,7 @@ impl Run<'_> {
             ending = server.ended() => Some(ending),
             ending = start::removed_early(&server, &self.security) => Some(ending),
             never = self.opening.open_without_leader(server.member()) => match never {},
+            never = self.notifier.track(server.member(), &self.opening) => match never {},
             signal = signals.next() => {
                 info!(signal, "received signal; stopping before the member was ready");
                 return outcome(None, stop(server, clients, peers, Shutdown::Minimal).await);
@@ -177,11 +184,7 @@ impl Run<'_> {
         if early.is_some() {
             return outcome(early, stop(server, clients, peers, Shutdown::Minimal).await);
         }
-        self.opening.set_ready();
-        client_listeners.iter().for_each(ClientListener::emit);
-        info!("ready to serve client requests");
-        self.print_addresses();
-        notify::ready();
+        self.announce_ready(&client_listeners);
 
         let ending = tokio::select! {
             signal = signals.next() => {
@@ -189,12 +192,34 @@ impl Run<'_> {
                 None
             }
             ending = server.ended() => Some(ending),
+            never = self.notifier.track(server.member(), &self.opening) => match never {},
         };
+        self.notifier.report(Activity::Working("stopping".into()));
         let shutdown = match ending {
             None => Shutdown::Graceful,
             Some(_) => Shutdown::Minimal,
         };
         outcome(ending, stop(server, clients, peers, shutdown).await)
+    }
+
+    fn announce_ready(&self, client_listeners: &[ClientListener]) {
+        self.opening.set_ready();
+        client_listeners.iter().for_each(ClientListener::emit);
+        info!("ready to serve client requests");
+        self.print_addresses();
+        self.notifier.report(Activity::Serving);
+    }
+
+    /// Describes what [`start::prepare`] is doing if it takes long.
+    fn preparation(&self, config: &Config) -> Activity {
+        let text = if repair::is_needed(config) {
+            "waiting for a healthy member's data to repair the damaged store"
+        } else if self.settings.recovery.is_some() {
+            "waiting for the backup to be restored, or for the other members"
+        } else {
+            "waiting to find the other members"
+        };
+        Activity::Waiting(text.into())
     }
 
     fn ports<'a>(&'a self, listeners: &'a Listeners) -> Ports<'a> {

@@ -1,5 +1,6 @@
 //! Runs the binary: output streams and exit codes.
 
+use std::os::unix::fs::MetadataExt;
 use std::process::{Command, Output};
 
 fn kvd(arguments: &[&str]) -> Output {
@@ -87,7 +88,7 @@ fn a_refused_setting_is_a_log_line_and_exits_1() {
     let text = String::from_utf8(output.stderr).expect("text");
     let last = text.lines().last().expect("a line");
     let line: serde_json::Value = serde_json::from_str(last).expect("json");
-    assert_eq!(line["level"], "warn");
+    assert_eq!(line["level"], "fatal");
     assert_eq!(line["msg"], "failed to verify flags");
     assert!(
         line["error"]
@@ -134,6 +135,57 @@ fn a_taken_port_is_named_with_advice() {
         "{error}"
     );
     assert!(error.contains("another process listens there"), "{error}");
+}
+
+/// Runs kvd with a file in place of the journal as its standard error. Returns that file's text, and
+/// standard output.
+fn with_journal(arguments: &[&str]) -> (String, String) {
+    let journal = tempfile::NamedTempFile::new().expect("a file");
+    let stat = journal.as_file().metadata().expect("metadata");
+    let output = Command::new(env!("CARGO_BIN_EXE_kvd"))
+        .env_clear()
+        .env("JOURNAL_STREAM", format!("{}:{}", stat.dev(), stat.ino()))
+        .env("KVD_CAUSES_A_WARNING", "1")
+        .args(arguments)
+        .stderr(journal.reopen().expect("reopen"))
+        .output()
+        .expect("run kvd");
+    (
+        std::fs::read_to_string(journal.path()).expect("the journal"),
+        String::from_utf8(output.stdout).expect("text"),
+    )
+}
+
+#[test]
+fn only_the_journal_gets_priorities() {
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
+    let url = format!("http://{}", taken.local_addr().expect("address"));
+    let (journal, stdout) = with_journal(&[
+        &format!("--listen-peer-urls={url}"),
+        "--log-outputs=systemd/journal,stdout",
+    ]);
+    let expected = stdout
+        .replace(r#"{"level":"info""#, r#"<6>{"level":"info""#)
+        .replace(r#"{"level":"warn""#, r#"<4>{"level":"warn""#)
+        .replace(r#"{"level":"fatal""#, r#"<2>{"level":"fatal""#);
+    assert_eq!(journal, expected);
+    assert!(
+        journal.contains("<4>") && journal.contains("<2>"),
+        "{journal}"
+    );
+}
+
+#[test]
+fn the_journal_gets_the_reason_for_a_refused_start_as_critical() {
+    for (argument, reason) in [
+        ("--nope", "not defined"),
+        ("--election-timeout=1", "failed to verify flags"),
+        ("--log-outputs=/dev/null/kvd.log", "cannot write logs"),
+    ] {
+        let (journal, _) = with_journal(&[argument]);
+        let mut critical = journal.lines().filter(|line| line.starts_with("<2>"));
+        assert!(critical.any(|line| line.contains(reason)), "{journal}");
+    }
 }
 
 #[test]

@@ -4,15 +4,16 @@
 use std::fs;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::os::unix::net::UnixDatagram;
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::hosts::{Names, Record, isolated, replace};
 use kvd_tests::member::READY;
 use kvd_tests::ports::Port;
 use kvd_tests::process::{Process, kvd};
-use kvd_tests::{http, wait};
+use kvd_tests::{http, printed, wait};
 use rustix::process::Signal;
 
 const SOON: Duration = Duration::from_secs(30);
@@ -113,6 +114,83 @@ fn words(arguments: &[String]) -> Vec<&str> {
     arguments.iter().map(String::as_str).collect()
 }
 
+/// Returns the messages to systemd before the first one that begins with `wanted`.
+fn receive_until(supervisor: &UnixDatagram, wanted: &str) -> Result<Vec<String>> {
+    let deadline = Instant::now() + SOON;
+    let mut earlier = Vec::new();
+    while Instant::now() < deadline {
+        let mut buffer = [0; 256];
+        let length = supervisor.recv(&mut buffer);
+        let length = length.with_context(|| format!("no {wanted} after {earlier:?}"))?;
+        let message = String::from_utf8(buffer[..length].to_vec())?;
+        if message.starts_with(wanted) {
+            return Ok(earlier);
+        }
+        earlier.push(message);
+    }
+    bail!("no {wanted} after {earlier:?}")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn systemd_is_told_whenever_the_quorum_is_missing() -> Result<()> {
+    const NO_QUORUM: &str = "STATUS=waiting for a quorum: 2 of the 2 voting members";
+    let mut cluster = Cluster::prepare(2, &[])?;
+    let socket = cluster.folder().join("notify");
+    let supervisor = UnixDatagram::bind(&socket)?;
+    supervisor.set_read_timeout(Some(SOON))?;
+    cluster.members[0].set_variable("NOTIFY_SOCKET", socket.display());
+    cluster.spawn(0)?;
+    let earlier = receive_until(&supervisor, NO_QUORUM)?;
+    ensure!(!earlier.contains(&"READY=1".to_owned()), "{earlier:?}");
+    cluster.spawn(1)?;
+    receive_until(&supervisor, "READY=1")?;
+    cluster.members[1].kill()?;
+    receive_until(&supervisor, NO_QUORUM)?;
+    cluster.spawn(1)?;
+    receive_until(&supervisor, "STATUS=serving clients")?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs namespaces"]
+async fn the_readmes_trial_runs_on_the_machine_of_its_source() -> Result<()> {
+    if !isolated("surroundings::the_readmes_trial_runs_on_the_machine_of_its_source")? {
+        return Ok(());
+    }
+    let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md");
+    let readme = fs::read_to_string(readme)?
+        .replace("\\\n", "")
+        .replace("YOUR-ETCD", "127.0.0.1");
+    let (_, trial) = readme.split_once("## Try it beside").context("the trial")?;
+    let (trial, _) = trial.split_once("\n## ").context("the next section")?;
+    let lines = |program| trial.lines().filter(move |line| line.starts_with(program));
+
+    let folder = tempfile::tempdir()?;
+    let mut source = Process::start(kvd(&[])?, folder.path(), "source.log")?;
+    source.wait_log(READY, SOON).await?;
+    printed::succeed(&mut printed::shell("kvctl put app/color blue")?)?;
+    let start = lines("kvd ").next().context("the standby's command")?;
+    let mut standby = Process::start(printed::shell(start)?, folder.path(), "standby.log")?;
+    standby.wait_log(READY, SOON).await?;
+    let commands: Vec<&str> = lines("kvctl ").collect();
+    let output = wait::until("the copy", SOON, || async {
+        let output = printed::succeed(&mut printed::shell(&commands.join("\n"))?)?;
+        ensure!(output.contains("app/"), "{output}");
+        Ok(output)
+    })
+    .await?;
+    // Without the standby, no command may fall back to the source.
+    standby.signal(Signal::KILL)?;
+    standby.wait_exit(SOON).await?;
+    for command in commands {
+        let mut shell = printed::shell(command)?;
+        shell.env("KVCTL_DIAL_TIMEOUT", "200ms");
+        shell.env("KVCTL_COMMAND_TIMEOUT", "1s");
+        ensure!(printed::succeed(&mut shell).is_err(), "{command}: {output}");
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_supervisor_is_told_and_one_that_cannot_be_reached_stops_nothing() -> Result<()> {
     let folder = tempfile::tempdir()?;
@@ -125,9 +203,7 @@ async fn a_supervisor_is_told_and_one_that_cannot_be_reached_stops_nothing() -> 
     let mut command = kvd(&words(&arguments))?;
     command.env("NOTIFY_SOCKET", &socket);
     let member = Process::start(command, folder.path(), "log.1")?;
-    let mut message = [0; 64];
-    let length = supervisor.recv(&mut message)?;
-    assert_eq!(&message[..length], b"READY=1");
+    receive_until(&supervisor, "READY=1")?;
     drop(member);
 
     let mut command = kvd(&words(&arguments))?;

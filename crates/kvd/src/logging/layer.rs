@@ -11,7 +11,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::line::{Fields, Head};
-use super::writer::{Guard, Queue, StartError, start};
+use super::writer::{Guard, Line, Priority, Queue, StartError, start};
 
 /// The target of the line that ends the process. It has the level `fatal` and is written with any
 /// `--log-level`.
@@ -111,13 +111,21 @@ impl Lines {
 
     fn write(&self, metadata: &Metadata<'_>, fields: Fields) {
         let fatal = metadata.target() == FATAL;
+        let (level, priority) = match *metadata.level() {
+            _ if fatal => ("fatal", Priority::Critical),
+            Level::ERROR => ("error", Priority::Error),
+            Level::WARN => ("warn", Priority::Warning),
+            Level::INFO => ("info", Priority::Info),
+            _ => ("debug", Priority::Debug),
+        };
         let head = Head {
             time: SystemTime::now(),
-            level: level_name(*metadata.level(), fatal),
+            level,
             file: metadata.file(),
             line: metadata.line(),
         };
-        self.queue.push(fields.finish(self.format, &head), fatal);
+        let text = fields.finish(self.format, &head);
+        self.queue.push(Line { priority, text }, fatal);
     }
 }
 
@@ -154,15 +162,5 @@ impl<S: Subscriber> Layer<S> for Lines {
                 "log lines were dropped because the outputs are too slow"
             );
         }
-    }
-}
-
-fn level_name(level: Level, fatal: bool) -> &'static str {
-    match level {
-        _ if fatal => "fatal",
-        Level::ERROR => "error",
-        Level::WARN => "warn",
-        Level::INFO => "info",
-        _ => "debug",
     }
 }

@@ -11,9 +11,11 @@ use std::time::SystemTime;
 use chrono::{DateTime, Local};
 use kvd_base::escape;
 use kvd_setup::settings::LogFormat;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tracing::field::{Field, Visit};
 
+/// The keys with which every JSON line begins.
+const HEAD_KEYS: [&str; 4] = ["level", "ts", "caller", "msg"];
 /// The field with the number of lines that were left out.
 const LEFT_OUT: &str = "repeats_left_out";
 
@@ -29,8 +31,7 @@ pub(super) struct Head<'a> {
 #[derive(Default)]
 pub(super) struct Fields {
     message: String,
-    fields: Map<String, Value>,
-    order: Vec<String>,
+    fields: Vec<(String, Value)>,
 }
 
 impl Fields {
@@ -44,9 +45,18 @@ impl Fields {
         }
         // The bridge of the `log` crate adds fields that repeat the caller.
         if !field.name().starts_with("log.") {
-            self.order.push(field.name().to_owned());
-            self.fields.insert(field.name().to_owned(), value);
+            self.push(field.name(), value);
         }
+    }
+
+    /// Adds a field. If the line already has that key, the name gets a `_` appended: log collectors
+    /// refuse duplicate keys, or keep only one of the values.
+    fn push(&mut self, name: &str, value: Value) {
+        let mut key = name.to_owned();
+        while HEAD_KEYS.contains(&&*key) || self.fields.iter().any(|(taken, _)| *taken == key) {
+            key.push('_');
+        }
+        self.fields.push((key, value));
     }
 
     pub(super) fn message(&self) -> &str {
@@ -58,7 +68,7 @@ impl Fields {
         if let Some(short) = truncated(&self.message, bytes_max) {
             self.message = short;
         }
-        for value in self.fields.values_mut() {
+        for (_, value) in &mut self.fields {
             let short = match &*value {
                 Value::String(text) => truncated(text, bytes_max),
                 list @ Value::Array(_) => truncated(&list.to_string(), bytes_max),
@@ -73,8 +83,7 @@ impl Fields {
     /// Adds the number of lines with this message that were left out, unless it is 0.
     pub(super) fn note_left_out(&mut self, lines: u64) {
         if lines > 0 {
-            self.order.push(LEFT_OUT.to_owned());
-            self.fields.insert(LEFT_OUT.to_owned(), lines.into());
+            self.push(LEFT_OUT, lines.into());
         }
     }
 
@@ -83,15 +92,9 @@ impl Fields {
         let time = humantime::format_rfc3339_micros(head.time);
         let caller = caller(head.file, head.line);
         let fields: Vec<String> = self
-            .order
+            .fields
             .iter()
-            .filter_map(|name| {
-                Some(format!(
-                    "{}:{}",
-                    quote_text(name),
-                    json(self.fields.get(name)?)
-                ))
-            })
+            .map(|(name, value)| format!("{}:{}", quote_text(name), json(value)))
             .collect();
         match format {
             LogFormat::Json => {
@@ -135,14 +138,14 @@ impl Fields {
             _ => "error: ",
         };
         let texts: Vec<String> = self
-            .order
+            .fields
             .iter()
-            .filter_map(|name| {
-                let value = match self.fields.get(name)? {
+            .map(|(name, value)| {
+                let value = match value {
                     Value::String(text) => escape::line(text).into_owned(),
                     other => json(other),
                 };
-                Some(format!("{name}: {value}"))
+                format!("{name}: {value}")
             })
             .collect();
         let fields = match &texts[..] {
@@ -231,8 +234,7 @@ mod tests {
             ("path", Value::from("/a\x1b[2J")),
             ("seconds", Value::from(2)),
         ] {
-            fields.order.push(name.into());
-            fields.fields.insert(name.into(), value);
+            fields.push(name, value);
         }
         let head = Head {
             time: SystemTime::now(),
@@ -245,6 +247,27 @@ mod tests {
         assert_eq!(time.len(), "03:04:05".len(), "{line}");
         let want = "warning: slow disk (path: /a\\u{1b}[2J, seconds: 2)\n";
         assert_eq!(rest, want);
+    }
+
+    #[test]
+    fn no_json_line_has_a_key_twice() {
+        let mut fields = Fields::default();
+        let names = ["level", "level_", "ts", "caller", "msg", "a", "a", LEFT_OUT];
+        for name in names {
+            fields.push(name, 4.into());
+        }
+        fields.note_left_out(1);
+        let head = Head {
+            time: SystemTime::now(),
+            level: "warn",
+            file: None,
+            line: None,
+        };
+        let line = fields.finish(LogFormat::Json, &head);
+        let object: serde_json::Map<String, Value> = serde_json::from_str(&line).unwrap();
+        assert_eq!(object.len(), HEAD_KEYS.len() + names.len() + 1, "{line}");
+        assert_eq!(object["level"], "warn");
+        assert_eq!(object["level_"], 4);
     }
 
     #[test]

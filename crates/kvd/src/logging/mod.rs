@@ -4,6 +4,8 @@
 //! queue, so that a slow disk or a blocked pipe never delays the async runtime. If the queue is
 //! full, lines are dropped, and the next line that is written reports their number.
 //!
+//! An output that systemd has connected to its journal gets each line with its priority.
+//!
 //! Clients choose some texts and cause some warnings. So long texts are truncated (`line`), and warnings that
 //! repeat are limited here for all places that log.
 
@@ -13,4 +15,4 @@ mod rotate;
 mod writer;
 
 pub use layer::{FATAL, init, stopping};
-pub use writer::Guard;
+pub use writer::{Guard, print_fatal};

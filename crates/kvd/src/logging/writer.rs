@@ -26,8 +26,50 @@ pub struct OpenError {
     source: io::Error,
 }
 
+/// The priority of a line in systemd's journal, numbered as in syslog.
+#[derive(Clone, Copy)]
+pub(super) enum Priority {
+    Critical = 2,
+    Error = 3,
+    Warning = 4,
+    Info = 6,
+    Debug = 7,
+}
+
+/// A formatted line, with its newline.
+pub(super) struct Line {
+    pub(super) priority: Priority,
+    pub(super) text: String,
+}
+
+/// Joins lines for one write. The journal removes the prefix that specifies a line's priority.
+///
+/// Source: `sd-daemon(3)`.
+fn join(lines: &[Line], is_journal: bool) -> String {
+    let mut text = String::new();
+    for line in lines {
+        if is_journal {
+            text.push_str(&format!("<{}>", line.priority as u8));
+        }
+        text.push_str(&line.text);
+    }
+    text
+}
+
+/// Prints the reason for an exit to standard error, for use while logging is not running.
+pub fn print_fatal(reason: &str) {
+    let lines: Vec<Line> = reason
+        .split('\n')
+        .map(|line| Line {
+            priority: Priority::Critical,
+            text: format!("{line}\n"),
+        })
+        .collect();
+    eprint!("{}", join(&lines, LogOutput::Stderr.is_journal()));
+}
+
 enum Message {
-    Line(String),
+    Line(Line),
     End,
 }
 
@@ -41,7 +83,7 @@ pub(super) struct Queue {
 
 impl Queue {
     /// Adds a line, or drops it if the queue is full. With `must` it adds the line in any case. Never waits.
-    pub(super) fn push(&self, line: String, must: bool) {
+    pub(super) fn push(&self, line: Line, must: bool) {
         if !must && self.waiting.load(Ordering::Relaxed) >= QUEUE_LINES_MAX {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             return;
@@ -78,6 +120,11 @@ impl Drop for Guard {
     }
 }
 
+struct Output {
+    sink: Sink,
+    is_journal: bool,
+}
+
 enum Sink {
     Stderr,
     Stdout,
@@ -102,9 +149,9 @@ impl Sink {
 
 /// Opens the outputs and starts the thread.
 pub(super) fn start(settings: &LogSettings) -> Result<(Queue, Guard), StartError> {
-    let mut sinks = Vec::new();
+    let mut outputs = Vec::new();
     for output in &settings.outputs {
-        sinks.push(match output {
+        let sink = match output {
             LogOutput::Stderr => Sink::Stderr,
             LogOutput::Stdout => Sink::Stdout,
             LogOutput::File(path) => {
@@ -117,7 +164,9 @@ pub(super) fn start(settings: &LogSettings) -> Result<(Queue, Guard), StartError
                     source,
                 })?
             }
-        });
+        };
+        let is_journal = output.is_journal();
+        outputs.push(Output { sink, is_journal });
     }
     let (sender, receiver) = channel();
     let (running, ended) = channel();
@@ -130,7 +179,7 @@ pub(super) fn start(settings: &LogSettings) -> Result<(Queue, Guard), StartError
     std::thread::Builder::new()
         .name("kvd-log".into())
         .spawn(move || {
-            write_all(&receiver, &waiting, sinks);
+            write_all(&receiver, &waiting, outputs);
             drop(running);
         })
         .map_err(StartError::Thread)?;
@@ -149,29 +198,28 @@ pub enum StartError {
 }
 
 /// Writes lines until `End`. All waiting lines go out in one write.
-fn write_all(receiver: &Receiver<Message>, waiting: &AtomicUsize, mut sinks: Vec<Sink>) {
-    let mut batch = String::new();
+fn write_all(receiver: &Receiver<Message>, waiting: &AtomicUsize, mut outputs: Vec<Output>) {
     while let Ok(Message::Line(line)) = receiver.recv() {
-        batch.push_str(&line);
-        let mut lines = 1;
+        let mut bytes = line.text.len();
+        let mut batch = vec![line];
         let mut end = false;
-        while batch.len() < 1 << 20 && !end {
+        while bytes < 1 << 20 && !end {
             match receiver.try_recv() {
                 Ok(Message::Line(line)) => {
-                    batch.push_str(&line);
-                    lines += 1;
+                    bytes += line.text.len();
+                    batch.push(line);
                 }
                 Ok(Message::End) => end = true,
                 Err(_) => break,
             }
         }
-        waiting.fetch_sub(lines, Ordering::Relaxed);
-        for sink in &mut sinks {
+        waiting.fetch_sub(batch.len(), Ordering::Relaxed);
+        for output in &mut outputs {
+            let text = join(&batch, output.is_journal);
             // A log that cannot be written has no place to report that. As in etcd, the server
             // continues.
-            let _lost = sink.write(batch.as_bytes());
+            let _lost = output.sink.write(text.as_bytes());
         }
-        batch.clear();
         if end {
             return;
         }

@@ -51,6 +51,7 @@ pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
         let output = match name.as_str() {
             "default" | "stderr" => LogOutput::Stderr,
             "stdout" => LogOutput::Stdout,
+            "systemd/journal" if LogOutput::Stderr.is_journal() => LogOutput::Stderr,
             "systemd/journal" => {
                 given.note(|| {
                     warn!(

@@ -227,3 +227,19 @@ pub enum LogOutput {
     /// A file, which is appended to.
     File(PathBuf),
 }
+
+impl LogOutput {
+    /// Returns true if systemd has connected this output to its journal. `JOURNAL_STREAM` is inherited
+    /// even if the output is redirected, so its device and inode must match.
+    pub fn is_journal(&self) -> bool {
+        let stat = match self {
+            LogOutput::Stderr => rustix::fs::fstat(std::io::stderr()),
+            LogOutput::Stdout => rustix::fs::fstat(std::io::stdout()),
+            LogOutput::File(_) => return false,
+        };
+        match (stat, std::env::var("JOURNAL_STREAM")) {
+            (Ok(stat), Ok(journal)) => journal == format!("{}:{}", stat.st_dev, stat.st_ino),
+            _ => false,
+        }
+    }
+}
