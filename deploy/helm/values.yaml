@@ -25,7 +25,8 @@ imagePullSecrets: []
 #   size: 8Gi
 #   storageClass: ""
 
-# Each member requests 1 CPU and 1Gi by default. See examples/small.yaml for smaller requests.
+# By default, each member requests and is limited to 1 CPU and 1Gi. If you set resources, only limits.cpu limits the CPU.
+# See examples/small.yaml for smaller requests.
 resources: {}
 
 # autoCompactionMode: periodic
@@ -73,7 +74,8 @@ podLabels: {}
 podAnnotations: {}
 podSecurityContext: {}
 containerSecurityContext: {}
-# These apply to the members, which prefer different nodes and zones by default.
+# These add to the members' preference for different nodes and zones. The preset hard requires different nodes.
+podAntiAffinityPreset: soft
 affinity: {}
 topologySpreadConstraints: []
 
@@ -104,6 +106,8 @@ monitoring: false
 # monitoringNamespace: monitoring
 # runbookUrl: ""
 metrics:
+  # Adds the prometheus.io annotations to the members. Port 2381 serves metrics in any case.
+  enabled: false
   serviceMonitor:
     labels: {}
 

@@ -36,7 +36,6 @@ kubeVersion: {advice: use helm template --kube-version}
 lifecycleHooks: {advice: "remove it, because the chart's preStop hook hands over leadership and autopilot removes surplus members"}
 logLevel: {accepted: info, advice: use config.log-level}
 maxProcs: {advice: use config.worker-threads}
-metrics.enabled: {advice: "use monitoring=true, or scrape port 2381, which always serves metrics"}
 metrics.podAnnotations: {advice: "use podAnnotations, with port 2381"}
 metrics.podMonitor: {advice: use monitoring=true}
 metrics.prometheusRule: {advice: use monitoring=true}
@@ -56,7 +55,6 @@ persistence.labels: {advice: label the claims with kubectl}
 persistence.selector: {advice: use persistence.storageClass}
 persistentVolumeClaimRetentionPolicy: {advice: "remove it, and delete unused claims with kubectl"}
 podAffinityPreset: {advice: use affinity}
-podAntiAffinityPreset: {accepted: soft, advice: use affinity.podAntiAffinity}
 podManagementPolicy: {accepted: Parallel, advice: "use Parallel, because no member is ready without a quorum"}
 preUpgradeJob: {advice: "remove it, because autopilot removes surplus members"}
 removeMemberOnContainerTermination: {advice: "remove it, because autopilot removes surplus members"}

@@ -57,18 +57,56 @@ imagePullPolicy: {{ . }}
   {{- end }}
 {{- end }}
 
-{{/* Prints a member's resources. Requests and limits default to each other, so the pod is Guaranteed. Takes VALUES. */}}
+{{/*
+Prints a member's resources. Takes VALUES.
+
+A missing request defaults to its limit. The memory limit defaults to its request, because kvd sizes itself by that
+limit. A CPU request never becomes a limit, which would throttle logins and heartbeats on an idle node.
+*/}}
 {{- define "kvd.resources" }}
   {{- $givenRequests := (.resources).requests | default dict }}
   {{- $givenLimits := (.resources).limits | default dict }}
   {{- $defaults := dict "cpu" "1" "memory" "1Gi" }}
   {{- $requests := merge dict $givenRequests $givenLimits $defaults }}
-  {{- $limits := merge dict $givenLimits $givenRequests $defaults }}
-  {{- /* If the pod is not Guaranteed anyway, a CPU limit would only throttle it. */}}
-  {{- if and (not $givenLimits.cpu) (ne (toString $requests.memory) (toString $limits.memory)) }}
-    {{- $_ := unset $limits "cpu" }}
+  {{- $limits := merge dict $givenLimits (omit $requests "cpu" "ephemeral-storage") }}
+  {{- if not (or $givenRequests $givenLimits) }}
+    {{- $limits = $defaults }}
+  {{- else if not $limits.cpu }}
+    {{- $limits = omit $limits "cpu" }}
   {{- end }}
   {{- dict "requests" $requests "limits" $limits | toYaml }}
+{{- end }}
+
+{{/*
+Prints the members' affinity and topology spread constraints. Takes VALUES.
+
+The chart's preferences stay beside the user's rules, which select no pod if they were written for another chart's labels.
+*/}}
+{{- define "kvd.placement" }}
+  {{- $members := dict "matchLabels" (dict "app" .fullname) }}
+  {{- $otherNode := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $members }}
+  {{- $rules := dict "preferredDuringSchedulingIgnoredDuringExecution" (dict "weight" 100 "podAffinityTerm" $otherNode) }}
+  {{- if eq (toString .podAntiAffinityPreset) "hard" }}
+    {{- $_ := set $rules "requiredDuringSchedulingIgnoredDuringExecution" $otherNode }}
+  {{- end }}
+  {{- $affinity := .affinity | default dict | deepCopy }}
+  {{- $antiAffinity := $affinity.podAntiAffinity | default dict }}
+  {{- range $field, $rule := $rules }}
+    {{- $_ := set $antiAffinity $field (append (get $antiAffinity $field | default list) $rule) }}
+  {{- end }}
+  {{- $_ := set $affinity "podAntiAffinity" $antiAffinity }}
+
+  {{- /* Kubernetes allows only one constraint for each pair of topologyKey and whenUnsatisfiable. */}}
+  {{- $zones := dict "maxSkew" 1 "topologyKey" "topology.kubernetes.io/zone" "whenUnsatisfiable" "ScheduleAnyway" "labelSelector" $members }}
+  {{- $constraints := .topologySpreadConstraints | default list }}
+  {{- $isReplaced := false }}
+  {{- range $constraints }}
+    {{- $isReplaced = or $isReplaced (and (eq .topologyKey $zones.topologyKey) (eq .whenUnsatisfiable $zones.whenUnsatisfiable)) }}
+  {{- end }}
+  {{- if not $isReplaced }}
+    {{- $constraints = append $constraints $zones }}
+  {{- end }}
+  {{- dict "affinity" $affinity "topologySpreadConstraints" $constraints | toYaml }}
 {{- end }}
 
 {{/* Prints the timing of a probe. Takes (list DEFAULTS OVERRIDES). */}}

@@ -12,6 +12,10 @@ pods of the previous revision. storage-size restarts the members, which measure 
   "kvd/prestop.sh" (.Files.Get "files/prestop.sh")
   "kvd/render.sh" (.Files.Get "files/render.sh")
   "storage-size" $values.persistence.size }}
+{{- if ($values.metrics).enabled }}
+  {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "2381" }}
+  {{- $annotations = merge $annotations $values.podAnnotations $scrape }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -40,31 +44,7 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 60
       {{- include "kvd.podSpec" (dict "values" $values "securityContext" (dict "fsGroupChangePolicy" "OnRootMismatch")) | nindent 6 }}
-      affinity:
-        {{- with $values.affinity }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-        {{- if not (hasKey ($values.affinity | default dict) "podAntiAffinity") }}
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels:
-                    app: {{ quote $name }}
-        {{- end }}
-      topologySpreadConstraints:
-        {{- with $values.topologySpreadConstraints }}
-        {{- toYaml . | nindent 8 }}
-        {{- else }}
-        - maxSkew: 1
-          topologyKey: topology.kubernetes.io/zone
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              app: {{ quote $name }}
-        {{- end }}
+      {{- include "kvd.placement" $values | nindent 6 }}
       initContainers:
         - name: config
           {{- include "kvd.container" $values | nindent 10 }}
