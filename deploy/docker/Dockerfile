@@ -4,7 +4,8 @@
 #   docker build --file deploy/docker/Dockerfile --tag kvd:local .
 #   docker build --file deploy/docker/Dockerfile --target bare --tag kvd:bare .     # no shell
 #
-# The image runs as user 65532. It declares no volumes or ports, so specify them when you run it.
+# The image runs as user 65532, or as root with `--target kubeadm`. It declares no volumes or ports, so specify
+# them when you run it.
 
 FROM docker.io/library/rust:1.90-alpine3.22 AS build
 # cargo-auditable embeds the list of crates in each program, where image scanners find it.
@@ -49,3 +50,11 @@ CMD ["kvd"]
 # Adds a small shell for the manifests' commands and scripts.
 FROM bare AS kvd
 COPY --from=shell /bin/ /bin/
+
+# For kubeadm's static pod, whose data and keys belong to root.
+FROM kvd AS kubeadm
+# hadolint ignore=DL3002
+USER 0:0
+
+# The last stage is the default target.
+FROM kvd

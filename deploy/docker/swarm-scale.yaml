@@ -15,6 +15,10 @@
 #
 # There is no health check: Docker lists only healthy tasks in `tasks.etcd`, but members must find each other
 # before they can be healthy.
+
+# Docker 20.10 refuses a stack without a version.
+version: "3.8"
+
 services:
   etcd:
     image: ${KVD_IMAGE:-kvd:local}
@@ -61,6 +65,8 @@ services:
     user: "0:0"
     command: [nginx, -c, /etc/docker-api/nginx.conf, -g, "daemon off;"]
     cap_drop: [ALL]
+    # nginx's worker exits if it cannot set its groups.
+    cap_add: [SETGID]
     networks: [members]
     configs:
       - source: docker-api

@@ -9,6 +9,10 @@
 #
 # There is no health check: Docker resolves only healthy tasks, but members must find each other before they
 # can be healthy. Use `kvctl endpoint health` instead.
+
+# Docker 20.10 refuses a stack without a version.
+version: "3.8"
+
 x-member: &member
   image: ${KVD_IMAGE:-kvd:local}
   stop_grace_period: 30s

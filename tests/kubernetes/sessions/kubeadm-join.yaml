@@ -9,4 +9,3 @@ nodeRegistration:
   criSocket: unix:///run/containerd/containerd.sock
   imagePullPolicy: Never
   taints: []
-patches: {directory: PATCHES}

@@ -5,7 +5,6 @@ nodeRegistration:
   criSocket: unix:///run/containerd/containerd.sock
   imagePullPolicy: Never
   taints: []
-patches: {directory: PATCHES}
 bootstrapTokens: [{token: abcdef.0123456789abcdef}]
 certificateKey: "0123456789012345678901234567890123456789012345678901234567890123"
 # They are DaemonSets, and have nothing to do with the store.
