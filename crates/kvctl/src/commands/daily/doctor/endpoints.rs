@@ -23,6 +23,13 @@ use crate::commands::daily::metrics::Metrics;
 use crate::failure;
 
 const RUNBOOK: &str = "docs/incidents.md#the-members-form-separate-clusters";
+/// The remedy if only one of the clusters is serving, as after a restore of one member with another token.
+const REPLACE_STRAY: &str = "If a member without a leader belongs to the serving cluster, replace it: point \
+    --endpoints at the serving cluster, and run `kvctl member replace NAME`. Keep its data directory, \
+    because it may hold writes that the cluster lacks.";
+const CHOOSE_DATA: &str = "If these members were meant to form one cluster, stop the clients, and save a \
+    snapshot of each cluster: any of them may hold the only copy of some writes. Then follow the runbook. \
+    If a serving cluster already lists the stray member, `kvctl member replace NAME` there is enough.";
 
 /// The answers of all endpoints. Empty if there is only one, which the examination itself covers.
 pub(super) struct Endpoints(Vec<Answer>);
@@ -111,13 +118,17 @@ impl Endpoints {
         for failure in self.0.iter().filter_map(Answer::failure) {
             problem = format!("{problem}; {}", failure.problem);
         }
+        let serving = groups
+            .iter()
+            .filter(|group| group.iter().any(|it| it.is_serving()));
+        let remedy = if serving.count() == 1 {
+            REPLACE_STRAY
+        } else {
+            CHOOSE_DATA
+        };
         Some(Finding {
             problem,
-            remedy: "If --endpoints lists the wrong addresses, correct it. If these members were meant to \
-                     form one cluster, stop the clients, and save a snapshot of each cluster: any of them \
-                     may hold the only copy of some writes. Then follow the runbook. If a serving cluster \
-                     already lists the stray member, `kvctl member replace NAME` there is enough."
-                .to_owned(),
+            remedy: format!("If --endpoints lists the wrong addresses, correct it. {remedy}"),
             runbook: Some(RUNBOOK.to_owned()),
         })
     }
