@@ -182,7 +182,7 @@ async fn raise(member: &MemberContext, standings: &[Standing], level: u32) -> Re
     propose_level(member, standings, level).await?;
     if apply::protocol_level(&member.store) >= level {
         tracing::info!(
-            level,
+            protocol_level = level,
             "raised the protocol level; kvd releases with a lower level can no longer join"
         );
     }

@@ -482,7 +482,7 @@ impl Peer {
             tracing::warn!(
                 peer = format!("{:x}", self.id),
                 urls = self.urls.lock().join(","),
-                level,
+                protocol_level = level,
                 "a member is below the cluster's protocol level: update kvd on it"
             );
         }
