@@ -49,7 +49,8 @@ pub struct Builder {
     endpoints: Vec<String>,
     dial: DialOptions,
     credentials: Option<Credentials>,
-    request_timeout: Duration,
+    pub(crate) refused_login_pause: Duration,
+    pub(crate) request_timeout: Duration,
     require_leader: bool,
     send_bytes_max: Option<usize>,
     receive_bytes_max: Option<usize>,
@@ -161,6 +162,12 @@ impl Builder {
         self
     }
 
+    /// After the server has refused the password, fails requests for this long without another login.
+    pub fn refused_login_pause(mut self, pause: Duration) -> Self {
+        self.refused_login_pause = pause;
+        self
+    }
+
     /// Sends this token with every request, for example a JWT from another issuer.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.credentials = Some(Credentials::Token(token.into()));
@@ -224,7 +231,7 @@ impl Builder {
 pub struct Client {
     shared: Arc<Shared>,
     namespace: Namespace,
-    options: Arc<Builder>,
+    pub(crate) options: Arc<Builder>,
     request_timeout: Option<Duration>,
     /// Replaces the user that the clones share.
     authenticator: Option<Arc<Authenticator>>,
@@ -252,6 +259,7 @@ impl Client {
                 verifier: None,
             },
             credentials: None,
+            refused_login_pause: Duration::ZERO,
             request_timeout: Duration::from_secs(5),
             require_leader: false,
             send_bytes_max: None,
@@ -321,12 +329,7 @@ impl Client {
 
     /// Returns the time limit of one request.
     pub fn request_timeout(&self) -> Duration {
-        self.request_timeout.unwrap_or(self.default_timeout())
-    }
-
-    /// Returns the time limit that [`Client::with_timeout`] replaces.
-    pub(crate) fn default_timeout(&self) -> Duration {
-        self.options.request_timeout
+        self.request_timeout.unwrap_or(self.options.request_timeout)
     }
 
     /// Returns this client for the part of the store below `prefix`. Its requests and answers leave

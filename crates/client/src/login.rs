@@ -19,11 +19,12 @@ use std::time::Duration;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use tokio::time::error::Elapsed;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use tonic::metadata::{Ascii, MetadataValue};
 
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::retry::from_status;
 
 /// Time limit of a login for a request that has a longer one, because other requests queue behind the login.
 const LOGIN_TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -56,6 +57,8 @@ enum TokenState {
     /// Authentication is disabled on the server.
     NotEnabled,
     Known(Token),
+    /// The server has refused the password, and is not asked again before this time.
+    Refused(Instant),
 }
 
 /// The user of a client and all its clones, with the token.
@@ -101,7 +104,7 @@ impl Authenticator {
             Some(Credentials::Password { name, password }) => (name, password),
         };
         if let Some(token) = self.state().token() {
-            return Ok(token);
+            return token;
         }
         let request = AuthenticateRequest {
             name: name.clone(),
@@ -122,18 +125,17 @@ impl Authenticator {
             .await
             .map_err(timed_out)?;
         if let Some(token) = self.state().token() {
-            return Ok(token);
+            return token;
         }
         let limit = client.request_timeout().min(LOGIN_TIMEOUT_MAX);
-        let limit = limit.max(client.default_timeout());
+        let limit = limit.max(client.options.request_timeout);
         let outlives_caller = limit > client.request_timeout();
         let client = client.with_timeout(limit);
         let login = tokio::spawn(async move {
-            let state = TokenState::from(client.send_login(request).await)?;
-            let token = state.token().flatten();
-            *self.state() = state;
-            drop(turn);
-            Ok(token)
+            let answer = client.send_login(request).await;
+            let _turn = turn;
+            self.state()
+                .update(answer, client.options.refused_login_pause)
         });
         let outcome = if outlives_caller {
             timeout_at(deadline, login).await.map_err(timed_out)?
@@ -161,7 +163,12 @@ impl Authenticator {
         if refused {
             let mut state = self.state();
             // Another request may have replaced the token already.
-            if state.token().flatten().as_ref() == attached {
+            let is_current = match &*state {
+                TokenState::Known(token) => attached == Some(token),
+                TokenState::Unknown | TokenState::NotEnabled => attached.is_none(),
+                TokenState::Refused(_) => false,
+            };
+            if is_current {
                 *state = TokenState::Unknown;
             }
         }
@@ -182,22 +189,42 @@ fn timed_out(_: Elapsed) -> Error {
 }
 
 impl TokenState {
-    /// Returns the token to send, which may be none. Returns `None` if a login is due.
-    fn token(&self) -> Option<Option<Token>> {
+    /// Returns the outcome of the last login, or `None` if another login is due.
+    fn token(&self) -> Option<Result<Option<Token>>> {
         match self {
-            TokenState::Unknown => None,
-            TokenState::NotEnabled => Some(None),
-            TokenState::Known(token) => Some(Some(token.clone())),
+            TokenState::Refused(until) if Instant::now() < *until => {
+                Some(Err(failed(from_status(&WireError::AuthFailed.into()))))
+            }
+            TokenState::Unknown | TokenState::Refused(_) => None,
+            TokenState::NotEnabled => Some(Ok(None)),
+            TokenState::Known(token) => Some(Ok(Some(token.clone()))),
         }
     }
 
-    fn from(answer: Result<AuthenticateResponse>) -> Result<TokenState> {
+    /// Keeps the answer to a login, and returns the token to send. A refusal is kept for `pause`.
+    fn update(
+        &mut self,
+        answer: Result<AuthenticateResponse>,
+        pause: Duration,
+    ) -> Result<Option<Token>> {
         match answer {
-            Ok(answer) => ascii(&answer.token).map(TokenState::Known),
-            Err(error) if error.wire() == Some(WireError::AuthenticationIsNotEnabled) => {
-                Ok(TokenState::NotEnabled)
+            Ok(answer) => {
+                let token = ascii(&answer.token)?;
+                *self = TokenState::Known(token.clone());
+                Ok(Some(token))
             }
-            Err(error) => Err(failed(error)),
+            Err(error) if error.wire() == Some(WireError::AuthenticationIsNotEnabled) => {
+                *self = TokenState::NotEnabled;
+                Ok(None)
+            }
+            Err(error) => {
+                if error.wire() == Some(WireError::AuthFailed)
+                    && let Some(until) = Instant::now().checked_add(pause)
+                {
+                    *self = TokenState::Refused(until);
+                }
+                Err(failed(error))
+            }
         }
     }
 }

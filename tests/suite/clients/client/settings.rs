@@ -199,3 +199,26 @@ async fn operations_run_alone_and_each_request_is_told() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_password_is_not_tried_again_during_the_pause() -> Result<()> {
+    let cluster = Cluster::start(1, &["--bcrypt-cost=4"]).await?;
+    let member = &cluster.members[0];
+    let client = Client::builder([member.client_url()])
+        .request_timeout(DEADLINE)
+        .refused_login_pause(Duration::from_secs(3600))
+        .build()?;
+    client.user_add("root", "secret").await?;
+    client.user_grant_role("root", "root").await?;
+    client.auth_enable().await?;
+    client.set_user("root", "wrong");
+    for _ in 0..3 {
+        let refusal = client.value("a").await;
+        ensure!(refusal.is_err_and(|error| error.wire() == Some(WireError::AuthFailed)));
+    }
+    let logins = member.metric("grpc_server_started_total{grpc_method=\"Authenticate\"")?;
+    assert_eq!(logins, 1.0);
+    client.set_user("root", "secret");
+    client.value("a").await?;
+    Ok(())
+}
