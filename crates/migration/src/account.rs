@@ -6,6 +6,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_base::secret::Secret;
@@ -15,8 +16,12 @@ use kvd_state::auth::ROOT_ROLE;
 use kvd_state::error::Result;
 use parking_lot::Mutex;
 
-use crate::source::SourceCluster;
+use crate::source::{SourceCluster, header_of};
 use crate::steps::failed;
+
+/// Time before a client tries a refused password again, because each attempt costs the source a password hash.
+/// A new password in the file is tried immediately.
+const REFUSED_PAUSE: Duration = Duration::from_secs(15);
 
 /// A user of the source cluster, whose password is in a file.
 #[derive(Debug)]
@@ -42,7 +47,9 @@ impl Account {
 
     /// Makes the clients of `builder` log in.
     pub(crate) fn log_in(&self, builder: Builder) -> Builder {
-        builder.user(self.user.expose(), self.password.lock().expose())
+        builder
+            .user(self.user.expose(), self.password.lock().expose())
+            .refused_login_pause(REFUSED_PAUSE)
     }
 
     /// Returns the password in the file, or `None` if that cannot be read.
@@ -87,7 +94,11 @@ pub(crate) async fn is_locked_out(source: &SourceCluster) -> bool {
 }
 
 async fn is_refused(client: &Client) -> bool {
-    let refusal = client.user_list().await.err();
+    let refusal = match client.user_list().await {
+        // etcd lists users for a JSON web token from before a password change, but lets it read no keys.
+        Ok(_) => header_of(client).await.err(),
+        Err(error) => Some(error),
+    };
     matches!(
         refusal.and_then(|error| error.wire()),
         Some(WireError::AuthFailed | WireError::PermissionDenied | WireError::UserNameIsEmpty)
