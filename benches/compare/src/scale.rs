@@ -1,4 +1,4 @@
-//! The costs of maintaining a large store: starts, compactions, a snapshot, a join, and its disk over time.
+//! The costs of maintaining a large store: starts, compactions, a snapshot, a join, and deleting it all.
 
 use std::fmt;
 use std::future::Future;
@@ -21,6 +21,8 @@ const PUTS_PER_SECOND: u32 = 1000;
 const WRITERS: u32 = 50;
 /// Time between two compactions, as in Kubernetes.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(300);
+/// Number of records that a small compaction removes. They are spread over the whole store.
+const FEW_RECORDS: usize = 1000;
 const PATIENCE: Duration = Duration::from_secs(3600);
 
 /// The size of the store, and the steps that are optional.
@@ -111,7 +113,8 @@ pub async fn measure(kind: &Kind, start: Start<'_>, size: Size) -> Result<Vec<St
         noise,
         steps: Vec::new(),
     };
-    run.step("fill", async |run| run.fill().await).await?;
+    run.step("fill", async |run| run.put_all(0..size.keys).await)
+        .await?;
     for (name, signal) in [
         ("start", Signal::TERM),
         ("start after a kill", Signal::KILL),
@@ -120,6 +123,10 @@ pub async fn measure(kind: &Kind, start: Start<'_>, size: Size) -> Result<Vec<St
         let took = run.cluster.restart(signal).await?;
         run.note(name, took, 0.0, String::new())?;
     }
+    run.step("first compaction", async |run| run.compact().await)
+        .await?;
+    run.put_all((0..size.keys).step_by(size.keys.div_ceil(FEW_RECORDS).max(1)))
+        .await?;
     run.step("compaction of a few records", async |run| {
         run.compact().await
     })
@@ -133,10 +140,12 @@ pub async fn measure(kind: &Kind, start: Start<'_>, size: Size) -> Result<Vec<St
         run.step("overwrites", async |run| run.overwrite().await)
             .await?;
     }
-    run.step("half deleted and compacted", async |run| {
-        run.delete_half().await
-    })
-    .await?;
+    run.step("all deleted", async |run| run.delete_all().await)
+        .await?;
+    let took = run.cluster.restart(Signal::KILL).await?;
+    run.note("start after the deletion", took, 0.0, String::new())?;
+    run.step("all compacted", async |run| run.reclaim().await)
+        .await?;
     Ok(run.steps)
 }
 
@@ -179,14 +188,16 @@ impl Run {
         &self.noise[number * length % (self.noise.len() - length)..][..length]
     }
 
-    async fn fill(&self) -> Result<String> {
+    /// Puts the keys with these `numbers`.
+    async fn put_all(&self, numbers: impl Iterator<Item = usize>) -> Result<String> {
         let each = (1_000_000 / (self.size.value_bytes + 60)).clamp(1, 128);
-        let txns = (0..self.size.keys).step_by(each).map(|first| {
-            let numbers = first..self.size.keys.min(first + each);
-            let puts = numbers.map(|it| Op::put(key(it), self.value(it), PutOptions::new()));
+        let txns = stream::iter(numbers).chunks(each).map(|numbers| {
+            let puts = numbers
+                .into_iter()
+                .map(|it| Op::put(key(it), self.value(it), PutOptions::new()));
             self.client.txn(Txn::new().and_then(puts))
         });
-        let answers = stream::iter(txns).buffer_unordered(4);
+        let answers = txns.buffer_unordered(4);
         answers.try_for_each(async |_| Ok(())).await?;
         Ok(String::new())
     }
@@ -324,14 +335,28 @@ impl Run {
         ))
     }
 
-    /// Deletes every other key in the order of time, and waits until the disk has not shrunk for 10 s.
-    async fn delete_half(&self) -> Result<String> {
-        for folders in 0..25 {
-            let prefix = format!("/registry/pods/space-{folders:02}");
-            self.client
-                .delete(prefix, DeleteOptions::new().prefix())
-                .await?;
-        }
+    /// Deletes all keys with one request. The member may need longer than its own request timeout.
+    async fn delete_all(&self) -> Result<String> {
+        let before = self.revision().await?;
+        let deletion = self
+            .client
+            .delete("/registry/", DeleteOptions::new().prefix())
+            .await;
+        let applied = async {
+            while self.revision().await? == before {
+                sleep(Duration::from_millis(100)).await;
+            }
+            anyhow::Ok(())
+        };
+        tokio::time::timeout(PATIENCE, applied).await??;
+        Ok(deletion.map_or_else(
+            |error| format!("; the request failed: {error}"),
+            |_| String::new(),
+        ))
+    }
+
+    /// Compacts the deleted keys, and waits until the disk has not shrunk for 10 s.
+    async fn reclaim(&self) -> Result<String> {
         self.client.set("small", "2").await?;
         self.compact().await?;
         let mut least = u64::MAX;

@@ -3,14 +3,16 @@
 //! ```text
 //! Writer::compact(R)   reads below R fail from now on; scheduledCompactRev = R
 //! Writer::commit       the schedule is part of a closed unit: the job is queued
-//! compaction thread    index: remove old revisions slice by slice; returns those at or below R that stay
-//!                      records: mark the others as dead batch by batch, and hash all of them
-//!                      finishedCompactRev = R, in the same unit as the last batch
+//! compaction thread    index: remove old revisions slice by slice, and list their records
+//!                      hash the records since the previous compaction
+//!                      records: mark the listed ones as dead, batch by batch
+//!                      finishedCompactRev = R, with the last batch or after it
+//!                      complete the hash with the older records that remain
 //! ```
 //!
 //! It reads no values. A [rewrite](crate::storage::rewrite) returns the space later.
 //!
-//! A job visits every key, and all members run it at the same moment. While clients write, it therefore
+//! A job's cost follows the changes since the previous one. All members run it at the same moment. While clients write, it therefore
 //! [rests](Pacer) after each step, which leaves the lock of the index and the CPU to them.
 //!
 //! If a crash comes before `finishedCompactRev` is written, the job runs again after the restart.
@@ -29,13 +31,12 @@ use parking_lot::MutexGuard;
 
 use crate::backend::schema::Table;
 use crate::error::{Error, Result, catch_panic};
-use crate::index::Kept;
-use crate::integrity::hash_kv::Hasher;
-use crate::integrity::local_digest::Summary;
+use crate::index::{Compacted, Garbage};
+use crate::integrity::hash_kv::{Checksum, HashKv};
 use crate::jobs::{self, FINISHED, HOLD_POLL, Job, REPLACED, WAITING, encode_revision};
 use crate::options::CompactionStep;
 use crate::parts::StoreParts;
-use crate::revision::{RevKey, Revision, RevisionCursor};
+use crate::revision::{RevKey, Revision};
 use crate::storage::records::{CompactionChanges, TableChange};
 use crate::store::Store;
 use crate::transfer::edits::WAIT_MAX;
@@ -70,6 +71,8 @@ impl Store {
 
 /// Length of the rest after a step, relative to the time that the step took.
 const REST_FACTOR: u32 = 2;
+/// Shortest work that is worth a rest, which costs a system call or two.
+const STEP_MIN: Duration = Duration::from_micros(200);
 
 /// Inserts the pauses between the steps of a job.
 struct Pacer<'a> {
@@ -91,6 +94,9 @@ impl<'a> Pacer<'a> {
     /// Pauses in proportion to the last step, unless nothing was written during the job or the job is
     /// urgent. Returns true if the job was interrupted.
     fn rest(&mut self) -> bool {
+        if self.step_start.elapsed() < STEP_MIN {
+            return false;
+        }
         if self.parts.index.current() == self.first_revision || self.parts.queue.is_urgent() {
             return self.pause(Duration::ZERO);
         }
@@ -144,56 +150,39 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     let awaited = parts.edits.needs(job.revision).then_some(job.revision);
     note(parts, WAITING, awaited);
     let mut pacer = Pacer::new(parts);
-    let Some(kept) = compact_index(parts, job.revision, &mut pacer) else {
+    let Some(compacted) = compact_index(parts, job.revision, &mut pacer) else {
         return Ok(false);
     };
-    if kept.lacks_value {
+    if compacted.lacks_value {
         let error = parts.records.write_back.abandon("compaction");
         tracing::error!(revision = job.revision, %error, "cannot compact");
         return Ok(true);
     }
-    if kept.has_replaced_key {
+    if compacted.replaced_keys > 0 {
         note(parts, REPLACED, Some(job.revision));
     }
     report(parts, CompactionStep::Index(started.elapsed()));
     if !wait_for_backup(parts, job.revision) {
         return Ok(false);
     }
-    let mut hasher = Hasher::new(job.previous, job.revision, &kept.revisions);
-    let mut survivors = RevisionCursor(&kept.revisions);
-    let mut from = Revision::default();
-    let mut removed = 0;
-    loop {
-        let Some(in_batch) = wait_for_turn(parts) else {
-            return Ok(false);
-        };
-        let batch = Instant::now();
-        let limit = parts.options.compaction_batch_limit.max(1);
-        let last = Revision::new(job.revision, i64::MAX);
-        let page = parts.records.summaries(from, last);
-        let (deletes, next) = sift(page, &mut survivors, limit, &mut hasher);
-        // Only removing is worth the full pause.
-        let is_pause_due = (removed + deletes.len()) / limit > removed / limit;
-        removed += deletes.len();
-        let tables = match next {
-            Some(_) => Vec::new(),
-            None => vec![finish(parts, job.revision)],
-        };
-        parts.records.append(CompactionChanges { deletes, tables });
-        drop(in_batch);
-        report(parts, CompactionStep::Batch(batch.elapsed()));
-        let Some(next) = next else { break };
-        from = next;
-        let is_interrupted = if is_pause_due {
-            pacer.pause(parts.options.compaction_sleep)
-        } else {
-            pacer.rest()
-        };
-        if is_interrupted {
-            return Ok(false);
-        }
-    }
-    let hash = hasher.finish(parts.index.current(), kept.has_keys);
+    let first_recent = Revision::new(job.previous + 1, 0);
+    let Some(recent) = hash_recent(parts, first_recent, job.revision, &mut pacer) else {
+        return Ok(false);
+    };
+    let Some(removed) = remove(parts, compacted.garbage, job.revision, &mut pacer) else {
+        return Ok(false);
+    };
+    parts.records.write_back.write_out()?;
+    let Some(older) = hash_older(parts, first_recent, &mut pacer) else {
+        return Ok(false);
+    };
+    let hash = HashKv {
+        hash: older.and(recent).crc,
+        compact_revision: job.previous,
+        revision: job.revision,
+        current_revision: parts.index.current(),
+        has_keys: compacted.has_keys,
+    };
     if job.previous_finished {
         parts.hashes.store(hash);
     }
@@ -202,12 +191,76 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     tracing::info!(
         revision = job.revision,
         removed,
-        kept = kept.revisions.len(),
         hash = hash.hash,
         ?took,
         "finished compaction"
     );
     Ok(true)
+}
+
+/// Returns the checksum of all records from `first` up to `revision`, or `None` if the job was interrupted.
+fn hash_recent(
+    parts: &StoreParts,
+    first: Revision,
+    revision: i64,
+    pacer: &mut Pacer<'_>,
+) -> Option<Checksum> {
+    let last = Revision::new(revision, i64::MAX);
+    let mut checksum = Checksum::default();
+    let mut next = Some(first);
+    while let Some(from) = next {
+        if pacer.rest() {
+            return None;
+        }
+        let page = parts.records.summaries(from, last);
+        next = page.last().and_then(|record| record.key.revision().next());
+        checksum = page.into_iter().fold(checksum, Checksum::and_record);
+    }
+    Some(checksum)
+}
+
+/// Returns the beginning of a hash: the live records below `end`, which must all be in the segments. Returns
+/// `None` if the job was interrupted.
+fn hash_older(parts: &StoreParts, end: Revision, pacer: &mut Pacer<'_>) -> Option<Checksum> {
+    let segments = parts.records.write_back.segments();
+    let mut checksum = Checksum::of_bucket();
+    let mut from = Revision::default();
+    while let Some((next, resume)) = segments.checksum(from, end) {
+        if pacer.rest() {
+            return None;
+        }
+        checksum = checksum.and(next);
+        from = resume;
+    }
+    Some(checksum)
+}
+
+/// Marks `garbage` as dead, and the compaction at `revision` as finished. Returns the number of records, or
+/// `None` if the job was interrupted.
+fn remove(
+    parts: &StoreParts,
+    mut garbage: Garbage,
+    revision: i64,
+    pacer: &mut Pacer<'_>,
+) -> Option<usize> {
+    let limit = parts.options.compaction_batch_limit.max(1);
+    let mut removed = 0;
+    loop {
+        let in_batch = wait_for_turn(parts)?;
+        let started = Instant::now();
+        let deletes: Vec<RevKey> = garbage.by_ref().take(limit).collect();
+        removed += deletes.len();
+        let tables = Vec::from_iter(garbage.is_empty().then(|| finish(parts, revision)));
+        parts.records.append(CompactionChanges { deletes, tables });
+        drop(in_batch);
+        report(parts, CompactionStep::Batch(started.elapsed()));
+        if garbage.is_empty() {
+            return Some(removed);
+        }
+        if pacer.pause(parts.options.compaction_sleep) {
+            return None;
+        }
+    }
 }
 
 fn report(parts: &StoreParts, step: CompactionStep) {
@@ -216,32 +269,8 @@ fn report(parts: &StoreParts, step: CompactionStep) {
     }
 }
 
-/// Hashes the records of `page` until `limit` of them are not in `kept`. Returns those, and the revision
-/// after the last hashed one.
-fn sift(
-    page: Vec<Summary>,
-    kept: &mut RevisionCursor<'_>,
-    limit: usize,
-    hasher: &mut Hasher<'_>,
-) -> (Vec<RevKey>, Option<Revision>) {
-    let mut deletes = Vec::new();
-    let mut next = None;
-    for record in page {
-        if deletes.len() == limit {
-            break;
-        }
-        if !kept.seek(record.key.revision()) {
-            deletes.push(record.key);
-        }
-        hasher.write(record);
-        next = record.key.revision().next();
-    }
-    (deletes, next)
-}
-
-/// Compacts the index when no reader holds an older revision. Returns the revisions that stay, or `None` if
-/// the job was interrupted.
-fn compact_index(parts: &StoreParts, revision: i64, pacer: &mut Pacer<'_>) -> Option<Kept> {
+/// Compacts the index when no reader holds an older revision. Returns `None` if the job was interrupted.
+fn compact_index(parts: &StoreParts, revision: i64, pacer: &mut Pacer<'_>) -> Option<Compacted> {
     while !parts.index.holds.admit_compaction(revision) {
         if parts.queue.pause(HOLD_POLL) {
             return None;
@@ -310,3 +339,6 @@ fn finish(parts: &StoreParts, revision: i64) -> TableChange {
         value: Some(value),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -9,6 +9,7 @@
 mod bounded;
 mod content;
 pub(crate) mod folders;
+mod garbage;
 pub(crate) mod key_index;
 pub(crate) mod key_tree;
 mod loader;
@@ -30,6 +31,7 @@ use crate::pin::Holds;
 use crate::revision::Revision;
 pub(crate) use bounded::Place;
 pub(crate) use content::IndexContent;
+pub(crate) use garbage::{Compacted, Garbage};
 pub(crate) use loader::IndexLoader;
 pub use walk::RevisionFilter;
 use walk::Walk;
@@ -105,19 +107,6 @@ pub(crate) struct Visited {
     pub(crate) count: i64,
     /// The store's current revision at the start of the visit.
     pub(crate) current: i64,
-}
-
-/// The result of a compaction of the index.
-#[derive(Debug, Default)]
-pub(crate) struct Kept {
-    /// The remaining revisions at or below the compacted one, in order.
-    pub(crate) revisions: Vec<Revision>,
-    /// See [`HashKv::has_keys`](crate::HashKv::has_keys).
-    pub(crate) has_keys: bool,
-    /// True if the compacted revision has deleted a key and put it again.
-    pub(crate) has_replaced_key: bool,
-    /// True if `revisions` lacks a value that a read at the compacted revision returns. That is a bug.
-    pub(crate) lacks_value: bool,
 }
 
 /// A key's state before a change.
@@ -343,15 +332,18 @@ impl Index {
         self.state.read().keys.get(key)?.latest()
     }
 
-    /// Returns the keys that exist at the current revision and have a lease, in order.
-    pub(crate) fn leased(&self) -> Vec<(Box<[u8]>, i64)> {
-        let mut leased = Vec::new();
-        self.visit_latest(KeyRange::new(b"", b"\0"), None, |key, _, lease| {
-            if lease != 0 {
-                leased.push((key.into(), lease));
-            }
-        });
-        leased
+    /// Calls `each` with the next few keys that exist in `range` now, after the key `resume`, until it returns
+    /// false. Returns the key to resume after, or `None` at the end. Only the writer may call this.
+    pub(crate) fn visit_next_keys(
+        &self,
+        range: KeyRange<'_>,
+        resume: Option<&[u8]>,
+        mut each: impl FnMut(&[u8]) -> bool,
+    ) -> Option<Key> {
+        let state = self.state.read();
+        state.slice_at(range, resume, Some(i64::MAX), SLICE, |key, entry| {
+            !entry.exists() || each(key)
+        })
     }
 
     /// Adds a put above the current revision. `revision` must be newer than all others. `length`
@@ -386,46 +378,21 @@ impl Index {
         previous
     }
 
-    /// Adds tombstones above the current revision. The first gets `revision`, and each further one
-    /// the next `sub`. The keys must exist.
-    pub(crate) fn tombstones(&self, keys: &[impl AsRef<[u8]>], revision: Revision) {
-        let mut revision = revision;
-        for keys in keys.chunks(SLICE / 4) {
-            let mut state = self.state.write();
-            for key in keys {
-                state
-                    .delete(key.as_ref(), revision)
-                    .expect("the writer has just seen it");
-                revision.sub += 1;
-            }
-        }
-    }
-
-    /// Adds tombstones above the current revision for those of `keys` that exist, and calls
-    /// `deleted` for them in order. The first gets `revision`, and each further one the next `sub`.
-    /// It looks up each key once, and releases the lock at intervals.
-    pub(crate) fn delete_present<'k>(
+    /// Adds tombstones above the current revision for those of `keys` that exist, and returns the previous
+    /// state of each key. The first tombstone gets `revision`, and each further one the next `sub`. Readers
+    /// wait meanwhile, so the keys must be few.
+    pub(crate) fn delete<'k>(
         &self,
-        keys: impl IntoIterator<Item = &'k [u8]>,
-        revision: Revision,
-        mut deleted: impl FnMut(&'k [u8]),
-    ) {
-        let mut revision = revision;
-        let mut keys = keys.into_iter();
-        loop {
-            let mut some: Vec<&[u8]> = keys.by_ref().take(SLICE / 4).collect();
-            if some.is_empty() {
-                return;
-            }
-            let mut state = self.state.write();
-            some.retain(|key| {
-                let exists = state.delete(key, revision).is_some();
-                revision.sub += i64::from(exists);
-                exists
-            });
-            drop(state);
-            some.into_iter().for_each(&mut deleted);
-        }
+        keys: impl Iterator<Item = &'k [u8]>,
+        mut revision: Revision,
+    ) -> Vec<Previous> {
+        let mut state = self.state.write();
+        keys.map(|key| {
+            let previous = state.delete(key, revision);
+            revision.sub += i64::from(previous.is_some());
+            previous
+        })
+        .collect()
     }
 
     /// Makes all changes up to `revision` visible.
@@ -457,38 +424,6 @@ impl Index {
         let previous = state.compacted;
         state.set_compacted(revision);
         Ok(previous)
-    }
-
-    /// Removes revisions that are not visible at `at` or above. `at` must already be the compacted
-    /// revision. Returns `None` if `stop` returned true. It is called between slices, without the lock.
-    pub(crate) fn compact(&self, at: i64, mut stop: impl FnMut() -> bool) -> Option<Kept> {
-        let mut kept = Kept::default();
-        let mut resume: Option<Key> = None;
-        loop {
-            if stop() {
-                return None;
-            }
-            let mut state = self.state.write();
-            let slice = state.keys.retain(resume.as_deref(), SLICE / 4, |entry| {
-                let is_hashed = entry.keep(at).is_some();
-                kept.has_keys |= is_hashed;
-                let visible = entry.get(at).map(|it| it.modified);
-                kept.has_replaced_key |= !is_hashed && visible.is_some();
-                entry.compact(at, &mut kept.revisions);
-                kept.lacks_value |= visible.is_some_and(|it| kept.revisions.last() != Some(&it));
-                !entry.is_empty()
-            });
-            if slice.is_none() {
-                break;
-            }
-            resume = slice;
-        }
-        kept.revisions.sort_unstable();
-        debug_assert!(
-            kept.revisions.is_sorted_by(|a, b| a < b),
-            "a record has one key"
-        );
-        Some(kept)
     }
 
     /// Returns the revisions at or below `at` that count in a hash at `at`, in order. No compaction

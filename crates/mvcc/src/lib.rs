@@ -100,6 +100,7 @@ pub use transfer::edits::{Changes, TableEdit};
 pub use transfer::replace::Replacement;
 pub use transfer::snapshot::SnapshotReader;
 pub use watch::{
-    Delivery, Event, WatchError, WatchLag, WatchOptions, WatchStats, WatchStream, Watching,
+    Delivery, Event, StoredEvents, WatchError, WatchLag, WatchOptions, WatchStats, WatchStream,
+    Watching,
 };
 pub use write::{PrevKv, WriteTxn, Writer};

@@ -340,14 +340,11 @@ fn encode_bytes(key: &[u8], buffer: &mut impl BufMut) {
     }
 }
 
-/// Returns the record of a deletion, which is a `KeyValue` with only a key, and the key as a slice
-/// of it.
-pub(crate) fn encode_tombstone(key: &[u8]) -> (Bytes, Bytes) {
+/// Returns the record of a deletion, which is a `KeyValue` with only a key.
+pub(crate) fn encode_tombstone(key: &[u8]) -> Bytes {
     let mut buffer = Vec::with_capacity(1 + encoded_len_varint(key.len() as u64) + key.len());
     encode_bytes(key, &mut buffer);
-    let record = Bytes::from(buffer);
-    let key = record.slice(record.len() - key.len()..);
-    (record, key)
+    buffer.into()
 }
 
 #[cfg(test)]
@@ -380,10 +377,6 @@ mod tests {
             key: key.clone().into(),
             ..KeyValue::default()
         };
-        let (record, slice) = encode_tombstone(&key);
-        assert_eq!(
-            (record, slice),
-            (message.encode_to_vec().into(), key.into())
-        );
+        assert_eq!(encode_tombstone(&key), message.encode_to_vec());
     }
 }

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use crate::backend::schema::Table;
 use crate::error::{Error, Result};
 use crate::index::KeyRange;
-use crate::integrity::hash_kv::{HashKv, Hasher, append_record};
+use crate::integrity::hash_kv::{Checksum, HashKv};
 use crate::listing::{self, ListOptions, Listing, LongRange, RangeSize, Weight};
 use crate::options::Position;
 use crate::parts::{OpenStore, StoreParts};
 use crate::pin::Pin;
 use crate::read::{self, RangeOptions, RangeResult, View};
-use crate::revision::Revision;
+use crate::revision::{Revision, RevisionCursor};
 use crate::storage::records::Prepared;
 use crate::storage::rewrite::Defragmented;
 use crate::transfer::content::Content;
@@ -162,11 +162,20 @@ impl Store {
     /// Returns the existing keys that have a lease, with the lease, in order of key. Visits all
     /// keys.
     pub fn leased_keys(&self) -> Vec<(Bytes, i64)> {
-        let leased = self.parts().index.leased();
+        let mut leased = Vec::new();
+        self.visit_leased_keys(|key, lease| leased.push((key, lease)));
         leased
-            .into_iter()
-            .map(|(key, lease)| (key.into(), lease))
-            .collect()
+    }
+
+    /// Passes the [leased keys](Store::leased_keys) to `each`, which must not use the store.
+    pub fn visit_leased_keys(&self, mut each: impl FnMut(Bytes, i64)) {
+        let everything = KeyRange::new(b"", b"\0");
+        let index = &self.parts().index;
+        index.visit_latest(everything, None, |key, _, lease| {
+            if lease != 0 {
+                each(Bytes::copy_from_slice(key), lease);
+            }
+        });
     }
 
     /// Returns the hash of all pairs up to `revision`, or up to the current revision if it is 0.
@@ -218,12 +227,23 @@ impl Store {
             keep = parts.index.keep(compacted);
         }
         drop(gate);
-        let mut hasher = Hasher::new(compacted, revision, &keep);
+        let mut keep = RevisionCursor(&keep);
+        let mut checksum = Checksum::of_bucket();
         let last = Revision::new(revision, i64::MAX);
-        parts
-            .records
-            .each_summary(last, |record| hasher.write(record));
-        Ok(hasher.finish(current, has_keys))
+        parts.records.each_summary(last, |record| {
+            // `keep` lists no tombstones.
+            let at = record.key.revision();
+            if at.main > compacted || keep.seek(at) {
+                checksum = checksum.and_record(record);
+            }
+        });
+        Ok(HashKv {
+            hash: checksum.crc,
+            compact_revision: compacted,
+            revision,
+            current_revision: current,
+            has_keys,
+        })
     }
 
     /// Returns the hashes that the last compactions computed, ordered by revision.
@@ -238,11 +258,12 @@ impl Store {
         let parts = self.parts();
         let _hold = parts.records.compaction_hold();
         let (tables, _, revision) = parts.ledger.committed(|| parts.index.current());
-        let mut hash = 0;
+        let mut checksum = Checksum::default();
         let last = Revision::new(revision, i64::MAX);
         parts
             .records
-            .each_summary(last, |record| hash = append_record(hash, record));
+            .each_summary(last, |record| checksum = checksum.and_record(record));
+        let mut hash = checksum.crc;
         for (table, key, value) in tables {
             hash = crc32c::crc32c_append(hash, format!("{table:?}").as_bytes());
             hash = crc32c::crc32c_append(hash, &key);

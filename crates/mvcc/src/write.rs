@@ -1,5 +1,7 @@
 //! The writer and its transactions. There is only one writer.
 
+mod delete;
+
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
@@ -66,6 +68,8 @@ impl Writer {
         WriteTxn {
             writer: self,
             main,
+            staged: 0,
+            tombstone_bytes: 0,
             records: Vec::new(),
             lease_changes: Vec::new(),
         }
@@ -223,8 +227,12 @@ impl Writer {
 pub struct WriteTxn<'a> {
     writer: &'a mut Writer,
     main: i64,
-    /// The changes so far. The index of a change is its `sub` revision.
+    /// Number of changes that a large deletion has already passed to the store.
+    staged: usize,
+    /// The changes after those, in order of their `sub` revisions.
     records: Vec<(RevKey, Bytes)>,
+    /// The memory of the tombstones among them.
+    tombstone_bytes: usize,
     lease_changes: Vec<LeaseChange>,
 }
 
@@ -329,66 +337,6 @@ impl WriteTxn<'_> {
         Ok(previous)
     }
 
-    /// Deletes the keys in `[key, range_end)`, in etcd's notation. Returns the number of deleted
-    /// keys. With `want_prev` it also returns their encoded pairs, in order of key.
-    ///
-    /// Errors: only faults of this member, if a requested pair cannot be read.
-    pub fn delete_range(
-        &mut self,
-        key: &[u8],
-        range_end: &[u8],
-        want_prev: bool,
-    ) -> Result<(u64, Vec<Bytes>)> {
-        let first = self.next();
-        let range = KeyRange::new(key, range_end);
-        let mut revisions = Vec::new();
-        let mut keys = Vec::new();
-        let index = &self.writer.store.parts.index;
-        index.visit_latest(range, None, |key, key_state, lease| {
-            let (record, key) = read::encode_tombstone(key);
-            let revision = Revision::new(self.main, self.records.len() as i64);
-            if want_prev {
-                revisions.push(key_state.modified);
-            }
-            self.writer.store.parts.records.replaced(key_state.modified);
-            if lease != 0 {
-                self.lease_changes.push(LeaseChange {
-                    key: key.clone(),
-                    from: lease,
-                    to: 0,
-                });
-            }
-            self.records.push((revision.tombstone_key(), record));
-            keys.push(key);
-        });
-        index.tombstones(&keys, first);
-        let mut prev = Vec::with_capacity(revisions.len());
-        for (record, revision) in self.all(&revisions)?.into_iter().zip(revisions) {
-            prev.push(record.ok_or_else(|| {
-                let place = format!("the record of {revision}");
-                Error::corrupt(place, "the segments do not have it, but the index does")
-            })?);
-        }
-        Ok((keys.len() as u64, prev))
-    }
-
-    /// Deletes those of `keys` that exist, in this order, and returns their number. For many keys
-    /// this is faster than [`Self::delete_range`]. But it does not record that the keys leave their
-    /// lease, so use it only if the lease itself is removed.
-    pub fn delete_keys<'k>(&mut self, keys: impl IntoIterator<Item = &'k [u8]>) -> u64 {
-        let main = self.main;
-        let first = self.next();
-        let records = &mut self.records;
-        let before = records.len();
-        let index = &self.writer.store.parts.index;
-        index.delete_present(keys, first, |key| {
-            let revision = Revision::new(main, records.len() as i64);
-            let (record, _) = read::encode_tombstone(key);
-            records.push((revision.tombstone_key(), record));
-        });
-        (self.records.len() - before) as u64
-    }
-
     /// Returns the deleted keys that had a lease, with the lease, in order of deletion.
     pub fn detached(&self) -> Vec<(Bytes, i64)> {
         let detached = self.lease_changes.iter().filter(|change| change.to == 0);
@@ -404,7 +352,7 @@ impl WriteTxn<'_> {
 
     /// Returns true if the transaction has changes.
     pub fn changed(&self) -> bool {
-        !self.records.is_empty()
+        self.next().sub > 0
     }
 
     /// The revision of this transaction's changes.
@@ -424,6 +372,8 @@ impl WriteTxn<'_> {
             self.writer.open_unit();
             let parts = &self.writer.store.parts;
             let records = std::mem::take(&mut self.records);
+            // Makes the call that follows from `drop` do nothing.
+            self.staged = 0;
             let watched = parts.hub.is_listened_to().then(|| records.clone());
             parts.records.stage(records, Vec::new());
             parts.index.publish(self.main);
@@ -442,17 +392,24 @@ impl WriteTxn<'_> {
     }
 
     fn next(&self) -> Revision {
-        Revision::new(self.main, self.records.len() as i64)
+        Revision::new(self.main, (self.staged + self.records.len()) as i64)
     }
 
     fn fetch(&self, revision: Revision) -> Result<Option<Bytes>> {
-        if revision.main == self.main {
-            return Ok(usize::try_from(revision.sub)
-                .ok()
-                .and_then(|sub| self.records.get(sub))
-                .map(|(_, record)| record.clone()));
+        match self.unstaged(revision) {
+            Some(record) => Ok(Some(record)),
+            None => self.writer.store.parts.records.get(revision),
         }
-        self.writer.store.parts.records.get(revision)
+    }
+
+    /// Returns a record that only this transaction has.
+    fn unstaged(&self, revision: Revision) -> Option<Bytes> {
+        if revision.main != self.main {
+            return None;
+        }
+        let place = usize::try_from(revision.sub).ok()?;
+        let (_, record) = self.records.get(place.checked_sub(self.staged)?)?;
+        Some(record.clone())
     }
 }
 
@@ -460,8 +417,8 @@ impl Fetch for WriteTxn<'_> {
     fn all(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>> {
         let mut records = self.writer.store.parts.records.all(revisions)?;
         for (record, revision) in records.iter_mut().zip(revisions) {
-            if revision.main == self.main {
-                *record = self.fetch(*revision)?;
+            if record.is_none() {
+                *record = self.unstaged(*revision);
             }
         }
         Ok(records)

@@ -161,9 +161,7 @@ impl Leases {
             }
         }
         if !lessor.is_empty() {
-            for (key, to) in store.leased_keys() {
-                lessor.change(&LeaseChange { key, from: 0, to });
-            }
+            store.visit_leased_keys(|key, to| lessor.change(&LeaseChange { key, from: 0, to }));
         }
         let position = store.applied().map(|position| position.bytes);
         let term = match position.map(kvd_raft::read_position) {

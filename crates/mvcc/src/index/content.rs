@@ -3,7 +3,7 @@
 use super::meters::Meters;
 use super::{KeyRange, Previous, RangeEnd};
 use crate::error::{Error, Result};
-use crate::index::key_index::{KeyIndex, KeyState};
+use crate::index::key_index::{KeyIndex, KeyState, RecordId};
 use crate::index::key_tree::{CountLimits, Key, KeySlot, KeyTree};
 use crate::integrity::logical_digest::key_change;
 use crate::revision::Revision;
@@ -16,6 +16,9 @@ pub(crate) struct IndexContent {
     pub(super) compacted: i64,
     pub(super) digest: u64,
     pub(super) meters: Meters,
+    /// Records that no key refers to, because the revisions after them were compacted before they were
+    /// loaded or copied. The next compaction removes them.
+    pub(super) orphans: Vec<RecordId>,
 }
 
 impl Default for IndexContent {
@@ -26,6 +29,7 @@ impl Default for IndexContent {
             compacted: -1,
             digest: 0,
             meters: Meters::default(),
+            orphans: Vec::new(),
         }
     }
 }
@@ -37,7 +41,7 @@ impl IndexContent {
         let previous = self.keys.change(key, revision.main, |place| match place {
             KeySlot::Taken(entry) => {
                 let previous = entry.latest();
-                entry.restore(key_state, lease);
+                entry.restore(key_state, lease, &mut self.orphans);
                 previous
             }
             KeySlot::Free(vacancy) => {
@@ -52,7 +56,7 @@ impl IndexContent {
     /// Adds a tombstone from a record. Records must come in order of revision.
     pub(crate) fn restore_tombstone(&mut self, key: &[u8], revision: Revision) {
         let previous = self.keys.change(key, revision.main, |place| match place {
-            KeySlot::Taken(entry) => entry.restore_tombstone(revision),
+            KeySlot::Taken(entry) => entry.restore_tombstone(revision, &mut self.orphans),
             KeySlot::Free(vacancy) => {
                 vacancy.insert(KeyIndex::from_tombstone(revision));
                 None
@@ -60,6 +64,13 @@ impl IndexContent {
         });
         self.note(key, previous, None);
         self.current = revision.main;
+    }
+
+    /// Removes the orphans up to revision `at`, and returns them.
+    pub(super) fn take_orphans(&mut self, at: i64) -> Vec<RecordId> {
+        let mut due = std::mem::take(&mut self.orphans);
+        self.orphans = due.extract_if(.., |it| it.revision().main > at).collect();
+        due
     }
 
     /// Returns the lease of a key, or 0 if it has none or does not exist.

@@ -19,13 +19,19 @@
 //! A transaction can delete a key and put it again: `{1.0, 2.0(t)} {2.1}`. Differs from etcd: `compact(2)`
 //! keeps the put as well as the tombstone.
 //!
-//! In most stores, most keys have one live revision. They need only a 32-byte [`Head`]. All others
-//! have a [`History`] on the heap.
+//! Most keys have one or two puts, which are [packed]. A deleted key has no lease, so its tombstone takes
+//! the lease's place, and deleting such a key allocates nothing. All other keys have a [`History`].
 
-use std::num::NonZeroI64;
+#[cfg(test)]
+mod former;
+mod history;
+mod packed;
 
 use prost::encoding::encoded_len_varint;
 
+pub(crate) use self::history::{Change, RecordId};
+use self::history::{Changes, History};
+use self::packed::{Fate, Put, TwoPuts};
 use crate::revision::Revision;
 
 /// The state of a key at some revision.
@@ -65,234 +71,115 @@ fn head_bytes(number: u64) -> u64 {
     }
 }
 
-/// The only revision of a key, which must be live. There is no tombstone.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Head {
-    // Never 0, so that the compiler can use 0 to mark a `History`.
-    main: NonZeroI64,
-    lease: i64,
-    /// The main revision minus that of the key's creation.
-    age: u32,
-    sub: u32,
-    version: u32,
-    length: u32,
-}
+/// The revisions of one key, in 32 bytes.
+#[derive(Clone, Debug)]
+pub(crate) struct KeyIndex(Form);
 
-impl Head {
-    /// Returns `None` if the numbers are too large. A [`History`] must then hold them.
-    fn new(key_state: KeyState, lease: i64) -> Option<Self> {
-        Some(Head {
-            main: NonZeroI64::new(key_state.modified.main)?,
-            lease,
-            age: u32::try_from(key_state.modified.main.checked_sub(key_state.created)?).ok()?,
-            sub: u32::try_from(key_state.modified.sub).ok()?,
-            version: u32::try_from(key_state.version).ok()?,
-            length: key_state.length,
-        })
-    }
-
-    fn key_state(&self) -> KeyState {
-        KeyState {
-            modified: Revision::new(self.main.get(), i64::from(self.sub)),
-            created: self.main.get() - i64::from(self.age),
-            version: i64::from(self.version),
-            length: self.length,
-        }
-    }
-}
-
-/// One change of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Change {
-    main: i64,
-    sub: u32,
-    /// Length of the encoded pair, or 0 for a tombstone.
-    length: u32,
-}
-
-impl Change {
-    /// Panics if a transaction has more than 4 billion changes, which no memory can hold.
-    fn new(revision: Revision, length: u32) -> Self {
-        Change {
-            main: revision.main,
-            sub: u32::try_from(revision.sub).expect("a transaction of less than 4 billion changes"),
-            length,
-        }
-    }
-
-    fn revision(&self) -> Revision {
-        Revision::new(self.main, i64::from(self.sub))
-    }
-}
-
-/// One life of a key.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Generation {
-    created: i64,
-    /// The version of the last revision.
-    version: i64,
-    /// The changes in order of revision. In an ended generation, the last one is the tombstone.
-    changes: Vec<Change>,
-}
-
-impl Generation {
-    fn of(key_state: KeyState) -> Self {
-        let KeyState {
-            modified,
-            created,
-            version,
-            length,
-        } = key_state;
-        Generation {
-            created,
-            version,
-            changes: vec![Change::new(modified, length)],
-        }
-    }
-
-    fn push(&mut self, change: Change) {
-        debug_assert!(self.last() < Some(change.revision()), "revisions ascend");
-        if self.changes.is_empty() {
-            self.created = change.main;
-        }
-        self.changes.push(change);
-        self.version += 1;
-    }
-
-    fn is_empty(&self) -> bool {
-        self.changes.is_empty()
-    }
-
-    /// Returns the position of the newest revision at or below `at`.
-    fn position(&self, at: i64) -> Option<usize> {
-        self.changes
-            .partition_point(|change| change.main <= at)
-            .checked_sub(1)
-    }
-
-    fn key_state(&self, position: usize) -> KeyState {
-        let later = (self.changes.len() - position - 1) as i64;
-        let change = self.changes[position];
-        KeyState {
-            modified: change.revision(),
-            created: self.created,
-            version: self.version - later,
-            length: change.length,
-        }
-    }
-
-    fn last(&self) -> Option<Revision> {
-        self.changes.last().map(Change::revision)
-    }
-}
-
-/// All revisions of a key that has more than one, or a tombstone.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct History {
-    /// Ended generations, oldest first. None of them is empty.
-    ended: Vec<Generation>,
-    /// The current generation. Empty if the key does not exist.
-    open: Generation,
-    /// The lease of the open generation's last revision.
-    lease: i64,
-}
-
-impl History {
-    fn get(&self, at: i64) -> Option<KeyState> {
-        if let Some(position) = self.open.position(at) {
-            return Some(self.open.key_state(position));
-        }
-        self.before(Revision::new(at, i64::MAX))
-    }
-
-    /// Returns the state that the changes below `bound` have left.
-    fn before(&self, bound: Revision) -> Option<KeyState> {
-        let is_below = |change: &Change| change.revision() < bound;
-        let has_ended = |generation: &Generation| generation.changes.last().is_some_and(is_below);
-        let current = self.ended.get(self.ended.partition_point(has_ended));
-        let generation = current.unwrap_or(&self.open);
-        let position = generation
-            .changes
-            .partition_point(is_below)
-            .checked_sub(1)?;
-        Some(generation.key_state(position))
-    }
-
-    /// Returns the index of the first generation that a compaction at `at` keeps. Also returns the
-    /// position of the first kept revision in it, if one is at or below `at`.
-    fn first_kept(&self, at: i64) -> (usize, Option<usize>) {
-        let index = self
-            .ended
-            .iter()
-            .position(|generation| generation.last().is_some_and(|t| t.main >= at))
-            .unwrap_or(self.ended.len());
-        (
-            index,
-            self.ended.get(index).unwrap_or(&self.open).position(at),
-        )
-    }
-
-    fn compact(&mut self, at: i64) {
-        let (index, position) = self.first_kept(at);
-        self.ended.drain(..index);
-        let generation = self.ended.first_mut().unwrap_or(&mut self.open);
-        if let Some(position) = position {
-            generation.changes.drain(..position);
-            generation.changes.shrink_to_fit();
-        }
-    }
-}
-
-/// The revisions of one key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum KeyIndex {
-    /// One live revision.
-    Head(Head),
-    /// Anything else: several revisions, a tombstone, or large numbers.
-    History(Box<History>),
+#[derive(Clone, Debug)]
+enum Form {
+    One(Put, Fate),
+    /// Two puts of the same generation.
+    Two(Box<TwoPuts>, Fate),
+    /// A tombstone whose generation is compacted.
+    Tombstone(Change),
+    /// Anything else, including numbers that are too large to pack.
+    Many(Box<History>),
 }
 
 impl KeyIndex {
     /// Creates a key with the single revision `key_state`. The key may be new, or `key_state` is its oldest
     /// remaining revision.
     pub(crate) fn new(key_state: KeyState, lease: i64) -> Self {
-        match Head::new(key_state, lease) {
-            Some(head) => KeyIndex::Head(head),
-            None => {
-                let open = Generation::of(key_state);
-                KeyIndex::History(Box::new(History {
-                    ended: Vec::new(),
-                    open,
-                    lease,
-                }))
-            }
-        }
+        let changes = Changes {
+            puts: &[Change::new(key_state.modified, key_state.length)],
+            tombstones: &[],
+            created: key_state.created,
+            version: key_state.version,
+            lease,
+        };
+        KeyIndex::pack(changes)
     }
 
     /// Creates a key with only a tombstone, because the generation that it ended is compacted.
     pub(crate) fn from_tombstone(revision: Revision) -> Self {
-        let ended = vec![Generation::of(KeyState {
-            modified: revision,
-            created: 0,
-            version: 1,
-            length: 0,
-        })];
-        KeyIndex::History(Box::new(History {
-            ended,
-            ..History::default()
-        }))
+        KeyIndex(Form::Tombstone(Change::new(revision, 0)))
+    }
+
+    /// Returns the smallest form that can hold `changes`.
+    fn pack(changes: Changes<'_>) -> Self {
+        let fate = match (changes.puts.last(), changes.tombstones) {
+            (None, [tombstone]) => return KeyIndex(Form::Tombstone(*tombstone)),
+            (Some(_), []) => Some(Fate::live(changes.lease)),
+            (Some(put), [tombstone]) => Fate::deleted(put.revision(), tombstone.revision()),
+            _ => None,
+        };
+        let packed = fate.and_then(|fate| match changes.puts.len() {
+            1 => Some(Form::One(Put::new(changes.key_state(0))?, fate)),
+            2 => {
+                let puts = TwoPuts::new(changes.key_state(0), changes.key_state(1))?;
+                Some(Form::Two(Box::new(puts), fate))
+            }
+            _ => None,
+        });
+        KeyIndex(packed.unwrap_or_else(|| Form::Many(Box::new(History::new(changes)))))
+    }
+
+    /// Passes the key's changes to `read`, whatever their form.
+    #[inline]
+    fn read<T>(&self, read: impl FnOnce(Changes<'_>) -> T) -> T {
+        let (oldest, newest, count, fate) = match &self.0 {
+            Form::One(put, fate) => (put.key_state(), put.key_state(), 1, fate),
+            Form::Two(puts, fate) => (puts.older(), puts.newer.key_state(), 2, fate),
+            Form::Tombstone(tombstone) => {
+                return read(Changes {
+                    tombstones: &[*tombstone],
+                    ..Changes::default()
+                });
+            }
+            Form::Many(history) => return read(history.changes()),
+        };
+        let puts = [oldest, newest].map(|put| Change::new(put.modified, put.length));
+        read(Changes {
+            puts: &puts[..count],
+            tombstones: fate.tombstone(newest.modified).as_slice(),
+            created: oldest.created,
+            version: oldest.version,
+            lease: fate.lease().unwrap_or(0),
+        })
+    }
+
+    /// Converts the key to the form that can hold any change.
+    fn unpack(&mut self) -> &mut History {
+        if !matches!(self.0, Form::Many(_)) {
+            self.0 = Form::Many(Box::new(self.read(History::new)));
+        }
+        match &mut self.0 {
+            Form::Many(history) => history,
+            _ => unreachable!("replaced above"),
+        }
     }
 
     /// Adds a put at `revision`, which must be the newest. `length` is that of the encoded pair.
     pub(crate) fn put(&mut self, revision: Revision, lease: i64, length: u32) {
-        let history = self.history();
-        history.open.push(Change::new(revision, length));
-        history.lease = lease;
+        if let Form::One(put, Fate::Live { .. }) = &self.0 {
+            let older = put.key_state();
+            let newer = KeyState {
+                modified: revision,
+                version: older.version + 1,
+                length,
+                ..older
+            };
+            if let Some(puts) = TwoPuts::new(older, newer) {
+                self.0 = Form::Two(Box::new(puts), Fate::live(lease));
+                return;
+            }
+        }
+        self.unpack().put(Change::new(revision, length), lease);
     }
 
     /// Adds a put from a record, which must be the newest. If the puts before it are compacted, only this one
-    /// remains.
-    pub(crate) fn restore(&mut self, key_state: KeyState, lease: i64) {
+    /// remains, and the key's older records are added to `orphans`.
+    pub(crate) fn restore(&mut self, key_state: KeyState, lease: i64, orphans: &mut Vec<RecordId>) {
         let (created, version) = match self.latest() {
             Some((latest, _)) => (latest.created, latest.version + 1),
             None => (key_state.modified.main, 1),
@@ -300,87 +187,93 @@ impl KeyIndex {
         if (key_state.created, key_state.version) == (created, version) {
             self.put(key_state.modified, lease, key_state.length);
         } else {
+            self.read(|changes| changes.list_below(Revision::LAST, orphans));
             *self = KeyIndex::new(key_state, lease);
         }
     }
 
-    /// Adds a tombstone from a record, like [`tombstone`](KeyIndex::tombstone).
-    pub(crate) fn restore_tombstone(&mut self, revision: Revision) -> Option<(KeyState, i64)> {
-        self.tombstone(revision).or_else(|| {
+    /// Adds a tombstone from a record, like [`tombstone`](KeyIndex::tombstone). If the key does not exist,
+    /// the record is added to `orphans`.
+    pub(crate) fn restore_tombstone(
+        &mut self,
+        revision: Revision,
+        orphans: &mut Vec<RecordId>,
+    ) -> Option<(KeyState, i64)> {
+        let previous = self.tombstone(revision);
+        if previous.is_none() {
             tracing::warn!(%revision, "found a tombstone for a key that does not exist");
-            None
-        })
+            orphans.push(Change::new(revision, 0).record(true));
+        }
+        previous
     }
 
     /// Ends the current generation at `revision`. Returns the deleted state with its lease. If the
     /// key does not exist, it returns `None` and changes nothing.
     pub(crate) fn tombstone(&mut self, revision: Revision) -> Option<(KeyState, i64)> {
-        let previous = self.latest()?;
-        let history = self.history();
-        history.open.push(Change::new(revision, 0));
-        history.ended.push(std::mem::take(&mut history.open));
-        history.lease = 0;
-        Some(previous)
-    }
-
-    fn history(&mut self) -> &mut History {
-        if let KeyIndex::Head(head) = self {
-            let open = Generation::of(head.key_state());
-            let history = History {
-                ended: Vec::new(),
-                open,
-                lease: head.lease,
-            };
-            *self = KeyIndex::History(Box::new(history));
+        let (latest, lease) = self.latest()?;
+        match (&mut self.0, Fate::deleted(latest.modified, revision)) {
+            (Form::One(_, fate) | Form::Two(_, fate), Some(deleted)) => *fate = deleted,
+            _ => self.unpack().delete(Change::new(revision, 0)),
         }
-        match self {
-            KeyIndex::History(history) => history,
-            KeyIndex::Head(_) => unreachable!("replaced above"),
-        }
+        Some((latest, lease))
     }
 
     /// Returns the key's state at revision `at`, if it existed.
+    #[inline]
     pub(crate) fn get(&self, at: i64) -> Option<KeyState> {
-        match self {
-            KeyIndex::Head(head) if head.main.get() <= at => Some(head.key_state()),
-            KeyIndex::Head(_) => None,
-            KeyIndex::History(history) => history.get(at),
-        }
+        self.before(Revision::new(at, i64::MAX))
     }
 
     /// Returns the state that the changes below `bound` have left, or `None` if the key did not exist then.
+    #[inline]
     pub(crate) fn before(&self, bound: Revision) -> Option<KeyState> {
-        match self {
-            KeyIndex::Head(head) => Some(head.key_state()).filter(|it| it.modified < bound),
-            KeyIndex::History(history) => history.before(bound),
+        match &self.0 {
+            Form::One(put, Fate::Live { .. }) => {
+                Some(put.key_state()).filter(|it| it.modified < bound)
+            }
+            _ => self.read(|changes| changes.before(bound)),
+        }
+    }
+
+    /// Returns the key's newest state with its lease, if it exists.
+    #[inline]
+    pub(crate) fn latest(&self) -> Option<(KeyState, i64)> {
+        match &self.0 {
+            Form::One(put, fate) => Some((put.key_state(), fate.lease()?)),
+            Form::Two(puts, fate) => Some((puts.newer.key_state(), fate.lease()?)),
+            Form::Tombstone(_) => None,
+            Form::Many(history) => history.changes().latest(),
         }
     }
 
     /// Returns the lease that the key had in `key_state`, or `None` if it has changed since.
+    #[inline]
     pub(crate) fn lease_of(&self, key_state: KeyState) -> Option<i64> {
         let (latest, lease) = self.latest()?;
         (latest.modified == key_state.modified).then_some(lease)
     }
 
     /// Returns true if the key exists after its newest change.
+    #[inline]
     pub(crate) fn exists(&self) -> bool {
-        match self {
-            KeyIndex::Head(_) => true,
-            KeyIndex::History(history) => !history.open.is_empty(),
+        match &self.0 {
+            Form::One(_, fate) | Form::Two(_, fate) => fate.lease().is_some(),
+            Form::Tombstone(_) => false,
+            Form::Many(history) => history.changes().exists(),
         }
     }
 
     /// Returns the first revision from which on [`Self::get`] finds the key, if it exists, or nothing.
     pub(crate) fn stable_since(&self) -> i64 {
-        match self {
-            KeyIndex::Head(head) => head.main.get(),
-            KeyIndex::History(history) => {
-                let first = history.open.changes.first().map(Change::revision);
-                first
-                    .or_else(|| history.ended.last().and_then(Generation::last))
-                    .unwrap_or_default()
-                    .main
-            }
+        self.read(|changes| changes.stable_since())
+    }
+
+    /// Returns the lowest revision at which a compaction must visit the key, or `i64::MAX` if none must.
+    #[inline]
+    pub(crate) fn compaction_due(&self) -> i64 {
+        match &self.0 {
+            Form::One(_, Fate::Live { .. }) => i64::MAX,
+            _ => self.read(|changes| changes.compaction_due()),
         }
     }
 
@@ -388,107 +281,45 @@ impl KeyIndex {
     pub(crate) fn memory_bytes(&self, key: &[u8]) -> usize {
         // Inner nodes and the unused places of leaves add about a quarter.
         let in_tree = (size_of::<(Box<[u8]>, KeyIndex)>() + allocated_bytes(key.len())) * 5 / 4;
-        let KeyIndex::History(history) = self else {
-            return in_tree;
-        };
-        let generations = history.ended.iter().chain([&history.open]);
-        let changes =
-            generations.map(|it| allocated_bytes(it.changes.capacity() * size_of::<Change>()));
-        let ended = history.ended.capacity() * size_of::<Generation>();
-        in_tree + allocated_bytes(size_of::<History>()) + ended + changes.sum::<usize>()
+        match &self.0 {
+            Form::One(..) | Form::Tombstone(_) => in_tree,
+            Form::Two(..) => in_tree + allocated_bytes(size_of::<TwoPuts>()),
+            Form::Many(history) => in_tree + history.memory_bytes(),
+        }
     }
 
     /// Returns the size of all revisions of the key, without tombstones.
     pub(crate) fn history_bytes(&self) -> u64 {
-        match self {
-            KeyIndex::Head(head) => u64::from(head.length),
-            KeyIndex::History(history) => {
-                let generations = history.ended.iter().chain([&history.open]);
-                let changes = generations.flat_map(|generation| &generation.changes);
-                changes.map(|change| u64::from(change.length)).sum()
-            }
-        }
+        self.read(|changes| changes.puts.iter().map(|put| u64::from(put.length)).sum())
     }
 
-    /// Calls `each` with the main revision and the length of each change after `revision`, newest first. A
-    /// tombstone has length 0.
-    pub(crate) fn changes_after(&self, revision: i64, mut each: impl FnMut(i64, u32)) {
-        match self {
-            KeyIndex::Head(head) if head.main.get() > revision => {
-                each(head.main.get(), head.length)
+    /// Calls `each` with the main revision and the length of each put after `revision`, newest first.
+    pub(crate) fn puts_after(&self, revision: i64, mut each: impl FnMut(i64, u32)) {
+        self.read(|changes| {
+            let puts = changes.puts.iter().rev();
+            for put in puts.take_while(|put| put.main > revision) {
+                each(put.main, put.length);
             }
-            KeyIndex::Head(_) => {}
-            KeyIndex::History(history) => {
-                let generations = history.ended.iter().chain([&history.open]);
-                let changes = generations.flat_map(|generation| &generation.changes).rev();
-                for change in changes.take_while(|change| change.main > revision) {
-                    each(change.main, change.length);
-                }
-            }
-        }
+        });
     }
 
-    /// Returns the key's newest state with its lease, if it exists.
-    pub(crate) fn latest(&self) -> Option<(KeyState, i64)> {
-        match self {
-            KeyIndex::Head(head) => Some((head.key_state(), head.lease)),
-            KeyIndex::History(history) => {
-                let last = history.open.changes.len().checked_sub(1)?;
-                Some((history.open.key_state(last), history.lease))
-            }
-        }
-    }
-
-    /// Removes revisions that are not visible at `at` or above. Adds all remaining revisions at
-    /// or below `at` to `kept`, so that each revision in the index keeps its record.
-    pub(crate) fn compact(&mut self, at: i64, kept: &mut Vec<Revision>) {
-        let history = match self {
-            KeyIndex::Head(head) => {
-                let revision = head.key_state().modified;
-                return kept.extend((revision.main <= at).then_some(revision));
-            }
-            KeyIndex::History(history) => history,
-        };
-        let visible = cfg!(debug_assertions).then(|| history.get(at));
-        history.compact(at);
-        debug_assert_eq!(Some(history.get(at)), visible, "a read at {at} is the same");
-        debug_assert!(!history.ended.iter().any(Generation::is_empty));
-        let generations = history.ended.iter().chain([&history.open]);
-        let changes = generations.flat_map(|generation| &generation.changes);
-        kept.extend(changes.take_while(|it| it.main <= at).map(Change::revision));
-        if history.ended.is_empty()
-            && history.open.changes.len() == 1
-            && let Some(head) = Head::new(history.open.key_state(0), history.lease)
-        {
-            *self = KeyIndex::Head(head);
-        }
+    /// Returns the key without the revisions that are not visible at `at` or above, or `None` if none
+    /// remains. Adds the records of those revisions to `removed`.
+    pub(crate) fn compact(&self, at: i64, removed: &mut Vec<RecordId>) -> Option<KeyIndex> {
+        self.read(|changes| {
+            let first_kept = changes.first_kept(at);
+            changes.list_below(first_kept, removed);
+            changes.since(first_kept).map(KeyIndex::pack)
+        })
     }
 
     /// Returns the revision at or below `at` that counts in a hash at `at`. Unlike
     /// [`Self::compact`] it leaves out a tombstone at `at` itself, as etcd does to agree with its
     /// older releases. Like etcd, it also leaves out a put at `at` that follows this tombstone.
     pub(crate) fn keep(&self, at: i64) -> Option<Revision> {
-        let history = match self {
-            KeyIndex::Head(head) => {
-                return Some(head.key_state().modified).filter(|revision| revision.main <= at);
-            }
-            KeyIndex::History(history) => history,
-        };
-        let (index, position) = history.first_kept(at);
-        let position = position?;
-        match history.ended.get(index) {
-            Some(ended) if position == ended.changes.len() - 1 => None,
-            Some(ended) => Some(ended.changes[position].revision()),
-            None => Some(history.open.changes[position].revision()),
-        }
-    }
-
-    /// Returns true if the key has no revisions.
-    pub(crate) fn is_empty(&self) -> bool {
-        match self {
-            KeyIndex::Head(_) => false,
-            KeyIndex::History(history) => history.ended.is_empty() && history.open.is_empty(),
-        }
+        let visible = self.get(at)?.modified;
+        let is_replaced = visible.main == at && self.read(|it| it.tombstone_in(at).is_some());
+        (!is_replaced).then_some(visible)
     }
 }
 

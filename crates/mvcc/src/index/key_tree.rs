@@ -11,6 +11,9 @@
 //! Read at revision 9, the left node has 310 keys, and the right one must be visited. Most revisions
 //! replace the value of a key, and change no tally. So counting takes the logarithm of the number of keys
 //! and, for an old revision, the nodes that have changed since.
+//!
+//! A tally also has the lowest revision at which a compaction finds garbage in the node, so a compaction
+//! skips all other nodes.
 
 use std::cmp::Ordering;
 use std::ops::Bound;
@@ -20,7 +23,7 @@ use crate::index::key_index::KeyIndex;
 /// Number of entries at which a node is split.
 const WIDTH: usize = if cfg!(test) { 8 } else { 16 };
 /// Number of entries in the nodes of keys that come in order.
-const FILL: usize = WIDTH - WIDTH / 8;
+const FILL: usize = WIDTH - 1;
 /// Number of entries by which a node's memory grows.
 const GROWTH: usize = WIDTH / 4;
 
@@ -30,19 +33,39 @@ pub(crate) type Key = Box<[u8]>;
 /// The bounds of a range of keys. The first is the start.
 pub(crate) type Span<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// The number of existing keys of a node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// A summary of the keys of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Tally {
+    /// Number of existing keys.
     live: i64,
     /// No key was created or deleted after this revision.
     changed: i64,
+    /// No compaction below this revision has to visit a key.
+    compaction_due: i64,
+}
+
+impl Default for Tally {
+    fn default() -> Self {
+        Tally {
+            live: 0,
+            changed: 0,
+            compaction_due: i64::MAX,
+        }
+    }
 }
 
 impl Tally {
+    /// Counts an entry that is new or has changed. The caller updates `changed`.
+    fn add(&mut self, entry: &KeyIndex) {
+        self.live += i64::from(entry.exists());
+        self.compaction_due = self.compaction_due.min(entry.compaction_due());
+    }
+
     fn and(self, other: Tally) -> Tally {
         Tally {
             live: self.live + other.live,
             changed: self.changed.max(other.changed),
+            compaction_due: self.compaction_due.min(other.compaction_due),
         }
     }
 }
@@ -186,16 +209,18 @@ impl KeyTree {
         (count.counted, count.last)
     }
 
-    /// Calls `keep` for `most` entries or a few more, in order, and removes those for which it returns
-    /// false. Begins after the key `after`. Returns the last visited key if there may be more.
-    pub(crate) fn retain(
+    /// Calls `compact` for the entries that a compaction at `at` must visit, in order, and removes those for
+    /// which it returns false. Begins after the key `after`, and stops after about `most` entries. Returns the
+    /// last visited key if there may be more.
+    pub(crate) fn compact(
         &mut self,
+        at: i64,
         after: Option<&[u8]>,
         most: usize,
-        mut keep: impl FnMut(&mut KeyIndex) -> bool,
+        mut compact: impl FnMut(&mut KeyIndex) -> bool,
     ) -> Option<Key> {
         let mut left = most;
-        let last = self.root.retain(after, &mut left, &mut keep);
+        let last = self.root.compact(at, after, &mut left, &mut compact);
         while let Node::Inner(children) = &mut self.root
             && children.len() < 2
         {
@@ -286,6 +311,7 @@ impl Node {
                 let tallies = entries.iter().map(|(_, entry)| Tally {
                     live: i64::from(entry.exists()),
                     changed: entry.stable_since(),
+                    compaction_due: entry.compaction_due(),
                 });
                 tallies.fold(Tally::default(), Tally::and)
             }
@@ -311,14 +337,15 @@ impl Node {
                     let entry = &mut entries[at].1;
                     tally.live -= i64::from(entry.exists());
                     let result = change(KeySlot::Taken(entry));
-                    tally.live += i64::from(entry.exists());
+                    tally.add(entry);
                     result
                 }
                 Err(at) => {
                     let len = entries.len();
                     let result = change(KeySlot::Free(Vacancy { entries, at, key }));
-                    let is_live = entries.len() > len && entries[at].1.exists();
-                    tally.live += i64::from(is_live);
+                    if entries.len() > len {
+                        tally.add(&entries[at].1);
+                    }
                     result
                 }
             },
@@ -328,6 +355,7 @@ impl Node {
                 tally.live -= child.tally.live;
                 let result = child.node.change(key, revision, &mut child.tally, change);
                 tally.live += child.tally.live;
+                tally.compaction_due = tally.compaction_due.min(child.tally.compaction_due);
                 if child.node.len() == WIDTH {
                     let next = child.split(key);
                     make_room(children);
@@ -362,11 +390,12 @@ impl Node {
     }
 
     /// Returns the last visited key once `left` is 0.
-    fn retain(
+    fn compact(
         &mut self,
+        at: i64,
         mut after: Option<&[u8]>,
         left: &mut usize,
-        keep: &mut impl FnMut(&mut KeyIndex) -> bool,
+        compact: &mut impl FnMut(&mut KeyIndex) -> bool,
     ) -> Option<Key> {
         let mut last = None;
         match self {
@@ -378,17 +407,21 @@ impl Node {
                 if *left == 0 {
                     last = entries.last().map(|(key, _)| key.clone());
                 }
-                let mut at = 0;
+                let mut seen = 0;
                 entries.retain_mut(|(_, entry)| {
-                    at += 1;
-                    at <= from || keep(entry)
+                    seen += 1;
+                    seen <= from || entry.compaction_due() > at || compact(entry)
                 });
                 trim(entries);
             }
             Node::Inner(children) => {
                 let from = after.map_or(0, |after| child_of(children, after));
                 for child in &mut children[from..] {
-                    last = child.node.retain(after.take(), left, keep);
+                    let after = after.take();
+                    if child.tally.compaction_due > at {
+                        continue;
+                    }
+                    last = child.node.compact(at, after, left, compact);
                     child.tally = child.node.tally();
                     if last.is_some() {
                         break;

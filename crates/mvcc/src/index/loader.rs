@@ -20,7 +20,9 @@ impl IndexLoader {
     pub(crate) fn add_put(&mut self, key: &[u8], key_state: KeyState, lease: i64) {
         self.content.raise_current(key_state.modified.main);
         match &mut self.last {
-            Some((last, entry)) if **last == *key => entry.restore(key_state, lease),
+            Some((last, entry)) if **last == *key => {
+                entry.restore(key_state, lease, &mut self.content.orphans);
+            }
             _ => self.begin(key, KeyIndex::new(key_state, lease)),
         }
     }
@@ -29,7 +31,9 @@ impl IndexLoader {
     pub(crate) fn add_tombstone(&mut self, key: &[u8], revision: Revision) {
         self.content.raise_current(revision.main);
         match &mut self.last {
-            Some((last, entry)) if **last == *key => drop(entry.restore_tombstone(revision)),
+            Some((last, entry)) if **last == *key => {
+                entry.restore_tombstone(revision, &mut self.content.orphans);
+            }
             _ => self.begin(key, KeyIndex::from_tombstone(revision)),
         }
     }

@@ -127,7 +127,7 @@ impl IndexContent {
             let range = KeyRange::new(prefix, &end);
             let last = self.slice(range, resume.as_deref(), SLICE, |key, entry| {
                 meter.change(key, None, entry.latest());
-                entry.changes_after(self.compacted, |revision, length| {
+                entry.puts_after(self.compacted, |revision, length| {
                     meter.add_history(revision, length);
                     changes += 1;
                 });

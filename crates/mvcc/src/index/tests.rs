@@ -75,7 +75,7 @@ impl Walked {
         let range = KeyRange::new(from, to);
         self.index
             .visit_latest(range, None, |key, _, _| keys.push(key.to_vec()));
-        self.index.tombstones(&keys, revision);
+        self.index.delete(keys.iter().map(Vec::as_slice), revision);
         for key in keys {
             let changes = self.changes.get_mut(&key).expect("a key that was put");
             changes.push((revision.main, false));

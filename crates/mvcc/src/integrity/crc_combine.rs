@@ -9,14 +9,14 @@ use std::sync::LazyLock;
 /// The polynomial of CRC-32C, without x^32.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 const ONE: u32 = 1 << 31;
-/// A length has three digits of this many bits.
+/// A length has six digits of this many bits.
 const DIGIT_BITS: u32 = 11;
 
 /// `POWERS[place][digit]` is x^(8n) for the length n that has only this digit at this place.
 static POWERS: LazyLock<Vec<Vec<u32>>> = LazyLock::new(|| {
     let mut unit = ONE >> 8;
     let mut places = Vec::new();
-    for _ in 0..u32::BITS.div_ceil(DIGIT_BITS) {
+    for _ in 0..u64::BITS.div_ceil(DIGIT_BITS) {
         let powers = std::iter::successors(Some(ONE), |power| Some(multiply(*power, unit)));
         let powers: Vec<u32> = powers.take((1 << DIGIT_BITS) + 1).collect();
         unit = powers[1 << DIGIT_BITS];
@@ -26,10 +26,13 @@ static POWERS: LazyLock<Vec<Vec<u32>>> = LazyLock::new(|| {
 });
 
 /// Returns the CRC of some bytes with the CRC `first`, followed by `length` bytes with the CRC `second`.
-pub(crate) fn combine(first: u32, second: u32, length: u32) -> u32 {
+pub(crate) fn combine(first: u32, second: u32, length: u64) -> u32 {
     let mut shifted = first;
     let mut rest = length;
     for powers in POWERS.iter() {
+        if rest == 0 {
+            break;
+        }
         let digit = rest % (1 << DIGIT_BITS);
         if digit != 0 {
             shifted = multiply(shifted, powers[digit as usize]);
@@ -58,7 +61,7 @@ mod tests {
             let first = crc32c::crc32c(first);
             let second = crc32c::crc32c(second);
             let whole = crc32c::crc32c(&bytes[..10 + length]);
-            assert_eq!(super::combine(first, second, length as u32), whole);
+            assert_eq!(super::combine(first, second, length as u64), whole);
         }
     }
 }

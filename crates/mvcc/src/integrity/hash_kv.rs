@@ -13,13 +13,16 @@
 //!
 //! The hash is [combined](crate::integrity::crc_combine) from the records' own checksums, so it reads no
 //! values. Finding damage on the disk is the job of the [scrub](crate::integrity::scrub).
+//!
+//! Each compaction also computes a hash, which cannot be computed later because it covers removed records.
+//! It joins two [`Checksum`]s: that of the records since the previous compaction, taken before the removal,
+//! and that of the older records, taken afterwards from the segments' cached checksums.
 
 use parking_lot::Mutex;
 
 use crate::backend::schema;
 use crate::integrity::crc_combine;
 use crate::integrity::local_digest::Summary;
-use crate::revision::{Revision, RevisionCursor};
 
 /// Name of etcd's bucket of revisions.
 const BUCKET: &[u8] = b"key";
@@ -41,58 +44,39 @@ pub struct HashKv {
     pub has_keys: bool,
 }
 
-/// A hash in progress. Records must be added in order.
-pub(crate) struct Hasher<'a> {
-    hash: u32,
-    compacted: i64,
-    revision: i64,
-    keep: RevisionCursor<'a>,
+/// The CRC-32C of the keys and pairs of some consecutive records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Checksum {
+    pub(crate) crc: u32,
+    bytes: u64,
 }
 
-impl<'a> Hasher<'a> {
-    /// Starts a hash of everything up to `revision`. `keep` lists the revisions at or below
-    /// `compacted` that count, in order.
-    pub(crate) fn new(compacted: i64, revision: i64, keep: &'a [Revision]) -> Self {
-        Hasher {
-            hash: crc32c::crc32c(BUCKET),
-            compacted,
-            revision,
-            keep: RevisionCursor(keep),
+impl Checksum {
+    /// Returns the checksum with which a [`HashKv`] begins.
+    pub(crate) fn of_bucket() -> Checksum {
+        Checksum {
+            crc: crc32c::crc32c(BUCKET),
+            bytes: BUCKET.len() as u64,
         }
     }
 
-    /// Adds a record, if it counts.
-    pub(crate) fn write(&mut self, record: Summary) {
-        let revision = record.key.revision();
-        if revision.main > self.revision {
-            return;
-        }
-        if revision.main <= self.compacted && !self.keep.seek(revision) {
-            return;
-        }
-        if revision.main == self.compacted && record.key.is_tombstone() {
-            return;
-        }
-        self.hash = append_record(self.hash, record);
+    /// Returns the checksum of these records followed by `record`.
+    pub(crate) fn and_record(self, record: Summary) -> Checksum {
+        // The record's crc has begun with that of a prefix. The prefix cancels, because the operation is linear.
+        let crc = self.crc ^ schema::record_prefix_crc();
+        Checksum { crc, ..self }.and(Checksum {
+            crc: record.crc,
+            bytes: record.digest().bytes,
+        })
     }
 
-    /// Returns the hash of all added records.
-    pub(crate) fn finish(self, current_revision: i64, has_keys: bool) -> HashKv {
-        HashKv {
-            hash: self.hash,
-            compact_revision: self.compacted,
-            revision: self.revision,
-            current_revision,
-            has_keys,
+    /// Returns the checksum of these records followed by those of `next`.
+    pub(crate) fn and(self, next: Checksum) -> Checksum {
+        Checksum {
+            crc: crc_combine::combine(self.crc, next.crc, next.bytes),
+            bytes: self.bytes + next.bytes,
         }
     }
-}
-
-/// Returns `hash` extended by the key and the pair of a record.
-pub(crate) fn append_record(hash: u32, record: Summary) -> u32 {
-    // The record's crc has begun with that of a prefix. The prefix cancels, because the operation is linear.
-    let first = hash ^ schema::record_prefix_crc();
-    crc_combine::combine(first, record.crc, record.digest().bytes as u32)
 }
 
 /// The hashes that compactions computed while they ran, each starting at the previous compaction.

@@ -149,16 +149,21 @@ impl WriteBack {
     fn next_task(&self, since: &mut Option<Instant>) -> Task {
         let mut control = self.control.lock();
         loop {
-            let (written, due, waiting) = {
-                let tail = self.tail.read();
-                let written = tail.written_count();
-                (written, is_due(&tail), tail.closed_count() > written)
-            };
+            let tail = self.tail.read();
+            let written = tail.written_count();
+            let due = is_due(&tail);
+            let waiting = tail.closed_count() > written;
+            let has_written_part = tail.has_written_part();
+            drop(tail);
             if control.failure.is_some() {
                 return Task::Abort;
             }
             if control.closing {
                 return Task::End;
+            }
+            if has_written_part && !waiting {
+                self.wake.wait(&mut control);
+                continue;
             }
             if control.flush_wanted > control.durable_count {
                 return Task::Flush;
@@ -222,9 +227,12 @@ impl WriteBack {
         Ok(is_due)
     }
 
-    /// Makes the written units durable. The last chunk must have ended one.
+    /// Makes the written units durable. Does nothing in the middle of a unit.
     fn commit(&self) -> Result<()> {
         let mut generation = self.lock_generation()?;
+        if self.tail.read().has_written_part() {
+            return Ok(());
+        }
         let count = self.tail.read().written_count();
         let started = Instant::now();
         let before = generation.committed_index();

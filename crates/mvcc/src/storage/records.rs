@@ -212,6 +212,17 @@ impl Records {
         self.write_back.tail.write().stage(records, tables);
     }
 
+    /// [Stages](Records::stage) records of a unit that may not fit into memory. They are written before the
+    /// unit is closed, but become durable only with it. Until then, a [flush](Records::flush) may wait.
+    pub(crate) fn stage_part(&self, records: Vec<(RevKey, Bytes)>) {
+        self.write_back.wait_for_room();
+        self.write_back.change_and_wake(|tail| {
+            tail.stage(records, Vec::new());
+            tail.split();
+            true
+        });
+    }
+
     /// Closes the open unit. Everything since the last commit becomes durable together with
     /// `position`, or not at all.
     pub(crate) fn commit(&self, position: Position) {
@@ -221,8 +232,8 @@ impl Records {
         });
     }
 
-    /// Adds the changes of a compaction. They become durable with the open unit, or if there is
-    /// none, by themselves after all earlier commits.
+    /// Adds the changes of a compaction. They become durable after all earlier commits, and with the open
+    /// unit at the latest.
     pub(crate) fn append(&self, aside: CompactionChanges) {
         self.write_back.wait_for_room();
         self.write_back.change_and_wake(|tail| tail.append(aside));

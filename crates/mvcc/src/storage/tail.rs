@@ -9,6 +9,9 @@
 //! A chunk is written at once. It has some whole units and the last one's position. If a unit is longer than
 //! a chunk, the chunk has some of its records without a position, and no commit follows it. Tables and
 //! deletions are in the chunk that ends their unit.
+//!
+//! A unit that is too large for memory is [split](Tail::split): its records are queued in parts while it is
+//! open. No commit follows a part either, so a crash still keeps all of the unit or nothing.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -48,6 +51,8 @@ struct Pending {
     position: Option<Position>,
     /// The newest revision at the end of the unit.
     revision: Revision,
+    /// True if the segments have only some records of a unit once this is written.
+    is_part: bool,
 }
 
 impl Pending {
@@ -62,6 +67,10 @@ pub(crate) struct Tail {
     records: VecDeque<(RevKey, Bytes)>,
     closed: VecDeque<Pending>,
     open: Pending,
+    /// True if parts of the open unit are queued or written.
+    is_split: bool,
+    /// True if the last written change was such a part.
+    has_written_part: bool,
     /// Number of units closed since the start, and number of those that are written.
     closed_count: u64,
     written_count: u64,
@@ -84,6 +93,7 @@ pub(crate) struct Chunk {
     pub(crate) bytes: usize,
     units: usize,
     changes: usize,
+    ends_with_part: bool,
 }
 
 /// Limits for the size of a chunk.
@@ -96,7 +106,7 @@ pub(crate) struct ChunkLimit {
 impl Chunk {
     /// Returns true if the chunk ends a unit.
     pub(crate) fn ends_unit(&self) -> bool {
-        self.units > 0
+        self.units > 0 && !self.ends_with_part
     }
 }
 
@@ -131,7 +141,17 @@ impl Tail {
     pub(crate) fn commit(&mut self, position: Position) {
         self.open.position = Some(position);
         self.last_commit = Some(Instant::now());
+        self.is_split = false;
         self.close();
+    }
+
+    /// Lets the flush thread write the records of the open unit, but not commit them.
+    pub(crate) fn split(&mut self) {
+        let tables = std::mem::take(&mut self.open.tables);
+        self.open.bytes -= table_bytes(&tables);
+        self.is_split = true;
+        self.close();
+        self.stage_tables(tables);
     }
 
     /// Returns the time of the last commit if the closed units are few and small, and free no space.
@@ -146,35 +166,44 @@ impl Tail {
         }
     }
 
-    /// Adds changes that are not the writer's. They join the open unit if there is one. Otherwise
-    /// they form their own. Returns true in the second case.
+    /// Adds changes that are not the writer's, and returns true if they have closed a unit. Deletions never
+    /// wait for the open unit. Tables join it if there is one, to keep their order with the writer's.
     pub(crate) fn append(&mut self, aside: CompactionChanges) -> bool {
-        let alone = self.open.is_empty();
-        self.open.deletes.extend(aside.deletes);
-        self.stage_tables(aside.tables);
-        if alone && !self.open.is_empty() {
-            self.close();
+        let mut unit = Pending {
+            deletes: aside.deletes,
+            ..Pending::default()
+        };
+        if self.open.is_empty() && !self.is_split {
+            unit.bytes = table_bytes(&aside.tables);
+            unit.tables = aside.tables;
+        } else {
+            self.stage_tables(aside.tables);
         }
-        alone
+        let has_changes = !unit.is_empty();
+        if has_changes {
+            self.enqueue(unit);
+        }
+        has_changes
     }
 
     /// Closes an empty unit before the open one, so that a commit follows.
     pub(crate) fn close_empty(&mut self) {
-        self.closed_count += 1;
-        self.closed.push_back(Pending::default());
+        self.enqueue(Pending::default());
     }
 
     fn stage_tables(&mut self, tables: Vec<TableChange>) {
-        let bytes = tables
-            .iter()
-            .map(|change| change.key.len() + change.value.as_ref().map_or(0, cost));
-        self.open.bytes += bytes.sum::<usize>();
+        self.open.bytes += table_bytes(&tables);
         self.open.tables.extend(tables);
     }
 
     fn close(&mut self) {
         let mut unit = std::mem::take(&mut self.open);
         unit.revision = self.revision;
+        self.enqueue(unit);
+    }
+
+    fn enqueue(&mut self, mut unit: Pending) {
+        unit.is_part = self.is_split;
         self.closed_bytes += unit.bytes;
         self.closed_changes += unit.records + unit.deletes.len() + unit.tables.len();
         self.closed_count += 1;
@@ -221,6 +250,7 @@ impl Tail {
                 break;
             }
             chunk.units += 1;
+            chunk.ends_with_part = unit.is_part;
             chunk.changes += changes;
             chunk.bytes += unit.bytes;
             chunk.deletes.extend_from_slice(&unit.deletes);
@@ -259,6 +289,7 @@ impl Tail {
         self.closed_bytes -= chunk.bytes;
         self.closed_changes -= chunk.changes;
         self.written_count += chunk.units as u64;
+        self.has_written_part = !chunk.ends_unit();
         if chunk.units == 0
             && let Some(unit) = self.closed.front_mut()
         {
@@ -295,6 +326,11 @@ impl Tail {
         self.written_count
     }
 
+    /// Returns true if no commit is possible until the rest of a unit is written.
+    pub(crate) fn has_written_part(&self) -> bool {
+        self.has_written_part
+    }
+
     /// Drops everything, because the content was replaced by that of `durable`. Threads that wait
     /// for a unit stop waiting.
     pub(crate) fn replace(&mut self, durable: &DurablePosition) {
@@ -306,6 +342,13 @@ impl Tail {
 
 /// Number of records that the queue keeps memory for when it is empty after a burst.
 const SPARE_RECORDS: usize = 16_384;
+
+fn table_bytes(tables: &[TableChange]) -> usize {
+    tables
+        .iter()
+        .map(|change| change.key.len() + change.value.as_ref().map_or(0, cost))
+        .sum()
+}
 
 fn cost(value: &Bytes) -> usize {
     value.len() + size_of::<(RevKey, Bytes)>()

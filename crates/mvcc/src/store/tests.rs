@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvd_api::pb::mvccpb::KeyValue;
 use prost::Message;
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::index::restore::{build_index, resume};
-use crate::jobs::{FINISHED, Job, SCHEDULED, encode_revision};
+use crate::jobs::{FINISHED, SCHEDULED, encode_revision};
 use crate::open;
 use crate::options::{CompactionStep, EngineKind, Options};
 use crate::write::{WriteTxn, Writer};
@@ -475,14 +475,11 @@ fn a_compaction_waits_while_a_snapshot_is_read() {
     let snapshot = store.snapshot().expect("starts");
     compact(&mut writer, 4);
     steps.wait(|step| matches!(step, CompactionStep::Index(_)));
-    // Returns when the job has ended. It ends before its first batch if it waits, and after it otherwise.
-    store.parts().queue.interrupt();
+    // A job that did not wait would end meanwhile. A slow machine cannot make this fail.
+    let started = Instant::now();
+    store.wait_compacted_unless(4, || started.elapsed() > Duration::from_millis(100));
+    store.flush().expect("flushes");
     assert_eq!(records(&store), 3);
-    store.parts().queue.extend([Job {
-        revision: 4,
-        previous: -1,
-        previous_finished: false,
-    }]);
     drop(snapshot);
     store.wait_compacted(4);
     assert_eq!(records(&store), 1);

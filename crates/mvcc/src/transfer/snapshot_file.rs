@@ -113,10 +113,10 @@ impl Frames {
         let length = frame.entries_bytes() as u32;
         let mut head = &mut frame.bytes[..HEAD_BYTES];
         head.put_u32(1 + length);
-        head.put_u32(combine(seed(self.count, kind), frame.entries_crc, length));
+        head.put_u32(combine(seed(self.count, kind), frame.entries_crc, length.into()));
         head.put_u8(kind);
         let before = crc32c::crc32c_append(self.stream_crc, &frame.bytes[..HEAD_BYTES]);
-        self.stream_crc = combine(before, frame.entries_crc, length);
+        self.stream_crc = combine(before, frame.entries_crc, length.into());
         self.count += 1;
         frame.bytes.freeze()
     }
@@ -131,7 +131,7 @@ fn seed(number: u64, kind: u8) -> u32 {
 fn append_record(crc: u32, fields: &[u8], record: Summary) -> u32 {
     // The record's crc also covers its key. A CRC is linear, so adding that part again removes it.
     let before = crc32c::crc32c_append(crc, fields) ^ record_crc(&record.key, &[]);
-    combine(before, record.crc, record.length)
+    combine(before, record.crc, record.length.into())
 }
 
 pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {

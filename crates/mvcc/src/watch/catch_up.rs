@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::batch::Batch;
 use super::group::Group;
-use super::hub::{Batch, SyncedWatchers};
+use super::hub::SyncedWatchers;
 use super::outbox::{Delivery, QueuedDelivery, WhenFull};
 use super::watcher::{SyncState, Watcher};
 use crate::error::{Error, Result, catch_panic};
@@ -71,6 +72,18 @@ fn run(parts: &StoreParts) {
 struct Slice {
     records: Vec<(RevKey, Bytes)>,
     end: i64,
+    /// If the slice is a single large revision, the first of its records that is not read yet.
+    rest: Option<Revision>,
+}
+
+impl Slice {
+    fn whole(records: Vec<(RevKey, Bytes)>, end: i64) -> Slice {
+        Slice {
+            records,
+            end,
+            rest: None,
+        }
+    }
 }
 
 /// Serves one group of watchers. Returns true if there may be more work.
@@ -115,7 +128,7 @@ fn serve(
         if from <= to {
             let slice = read_slice(parts, from, to)?;
             from = slice.end + 1;
-            hand_out(parts, group, slice, behind, None);
+            hand_out(parts, group, slice, behind, None)?;
         }
         let mut state = parts.hub.lock();
         if move_to_hub(parts, &mut state, group, from, behind)? {
@@ -126,7 +139,7 @@ fn serve(
 }
 
 /// Moves the watchers, which have everything before `from`, to the hub. Returns false if too many
-/// revisions are left to read under the hub's lock.
+/// records are left to read under the hub's lock.
 fn move_to_hub(
     parts: &StoreParts,
     state: &mut SyncedWatchers,
@@ -140,8 +153,11 @@ fn move_to_hub(
     let mut from = from;
     while from <= state.revision {
         let slice = read_slice(parts, from, state.revision)?;
+        if slice.rest.is_some() {
+            return Ok(false);
+        }
         from = slice.end + 1;
-        hand_out(parts, group, slice, behind, Some(state));
+        hand_out(parts, group, slice, behind, Some(state))?;
     }
     for watcher in group.take_all() {
         // A watcher of the group may start at a later revision.
@@ -162,7 +178,7 @@ fn read_slice(parts: &StoreParts, from: i64, to: i64) -> Result<Slice> {
         let limit = SLICE_RECORDS.saturating_sub(records.len()).max(1);
         let page = parts.records.scan_page(next, last, limit)?;
         let Some((key, _)) = page.last() else {
-            return Ok(Slice { records, end: to });
+            return Ok(Slice::whole(records, to));
         };
         let after = key.revision().next();
         for (key, record) in page {
@@ -176,7 +192,7 @@ fn read_slice(parts: &StoreParts, from: i64, to: i64) -> Result<Slice> {
             break;
         }
         let Some(after) = after else {
-            return Ok(Slice { records, end: to });
+            return Ok(Slice::whole(records, to));
         };
         next = after;
     }
@@ -184,31 +200,45 @@ fn read_slice(parts: &StoreParts, from: i64, to: i64) -> Result<Slice> {
 }
 
 /// Removes the records after the last complete revision. If there is only one revision, it reads
-/// the rest of it.
+/// the rest of it, unless that is another slice's worth.
 fn finish_revision(
     parts: &StoreParts,
     mut records: Vec<(RevKey, Bytes)>,
     to: i64,
 ) -> Result<Slice> {
     let Some(last) = records.last().map(|(key, _)| key.revision()) else {
-        return Ok(Slice { records, end: to });
+        return Ok(Slice::whole(records, to));
     };
     let whole = records.partition_point(|(key, _)| key.revision().main < last.main);
     if whole > 0 {
         records.truncate(whole);
-        let end = last.main - 1;
-        return Ok(Slice { records, end });
+        return Ok(Slice::whole(records, last.main - 1));
     }
-    let mut next = last.next();
-    while let Some(from) = next {
-        let end = Revision::new(last.main, i64::MAX);
-        let page = parts.records.scan_page(from, end, SLICE_RECORDS)?;
-        let Some((key, _)) = page.last() else { break };
-        next = key.revision().next();
-        records.extend(page);
+    let mut slice = Slice {
+        records,
+        end: last.main,
+        rest: last.next(),
+    };
+    let mut count = 0;
+    let mut bytes = 0;
+    while slice.rest.is_some() && count <= SLICE_RECORDS && bytes <= SLICE_BYTES {
+        let page = next_page(parts, &mut slice.rest)?;
+        count += page.len();
+        bytes += page.iter().map(|(_, record)| record.len()).sum::<usize>();
+        slice.records.extend(page);
     }
-    let end = last.main;
-    Ok(Slice { records, end })
+    Ok(slice)
+}
+
+/// Reads some records of one revision from `rest` on, and advances it. It is `None` after the last record.
+fn next_page(parts: &StoreParts, rest: &mut Option<Revision>) -> Result<Vec<(RevKey, Bytes)>> {
+    let Some(from) = *rest else {
+        return Ok(Vec::new());
+    };
+    let end = Revision::new(from.main, i64::MAX);
+    let page = parts.records.scan_page(from, end, SLICE_RECORDS)?;
+    *rest = page.last().and_then(|(key, _)| key.revision().next());
+    Ok(page)
 }
 
 /// Queues the slice's events for the watchers of `group`. Cancels the watchers whose next revision
@@ -216,10 +246,18 @@ fn finish_revision(
 fn hand_out(
     parts: &StoreParts,
     group: &mut Group,
-    slice: Slice,
+    mut slice: Slice,
     behind: &mut Vec<Arc<Watcher>>,
     state: Option<&SyncedWatchers>,
-) {
+) -> Result<()> {
+    let mut batch = match slice.rest {
+        Some(_) => Batch::within(parts.hub.room.for_revision()),
+        None => Batch::default(),
+    };
+    batch.add(group, &slice.records);
+    while slice.rest.is_some() {
+        batch.add(group, &next_page(parts, &mut slice.rest)?);
+    }
     // Records that the slice lacks because of a compaction are below this revision, because it is
     // read after them.
     let compacted = parts.index.compacted_after_install();
@@ -228,17 +266,10 @@ fn hand_out(
         group.remove(&watcher);
         cancel(parts, &watcher, compacted, behind, state);
     }
-    let mut batch = Batch::default();
-    for (record, kv) in slice.records {
-        batch.add(group, record, kv);
-    }
     let mut wakes = Heaps::default();
-    for (watcher, events, bytes) in batch.into_parts() {
-        let events = events.into();
-        if !parts
-            .hub
-            .deliver(&watcher, events, bytes, slice.end, &mut wakes)
-        {
+    for (watcher, delivery, bytes) in batch.into_deliveries(slice.end) {
+        let is_lost = watcher.next() < compacted;
+        if !is_lost && !parts.hub.deliver(&watcher, delivery, bytes, &mut wakes) {
             group.remove(&watcher);
             behind.push(watcher);
         }
@@ -249,6 +280,7 @@ fn hand_out(
             watcher.set_next(end + 1);
         }
     });
+    Ok(())
 }
 
 /// Ends a watcher whose next revision is compacted.

@@ -7,7 +7,7 @@ use kvd_api::pb::mvccpb::KeyValue;
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
-use crate::revision::RevKey;
+use crate::revision::{RevKey, Revision};
 
 /// `KeyValue.key`, length-delimited.
 const KEY_TAG: u8 = 1 << 3 | 2;
@@ -62,7 +62,7 @@ impl Event {
 
     /// The key that changed.
     pub fn key(&self) -> Bytes {
-        record_key(&self.kv)
+        self.kv.slice_ref(record_key(&self.kv))
     }
 
     /// The revision of the change.
@@ -109,6 +109,15 @@ impl Event {
         self.with_prev.get().cloned()
     }
 
+    /// Estimates the memory of the event and its record.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        2 * (size_of::<Event>() + self.encoded.len())
+    }
+
+    pub(crate) fn revision(&self) -> Revision {
+        self.record.revision()
+    }
+
     pub(crate) fn is_create(&self) -> bool {
         !self.is_delete()
             && KeyValue::decode(self.kv.clone())
@@ -118,23 +127,14 @@ impl Event {
 
 /// Returns the key in a stored record without decoding the rest. Keys are never empty and come
 /// first.
-pub(crate) fn record_key(record: &Bytes) -> Bytes {
-    let mut rest = &record[..];
-    if rest.first() != Some(&KEY_TAG) {
-        return Bytes::new();
-    }
-    rest = &rest[1..];
-    let Ok(length) = decode_varint(&mut rest) else {
-        return Bytes::new();
+pub(crate) fn record_key(record: &[u8]) -> &[u8] {
+    let Some((&KEY_TAG, mut rest)) = record.split_first() else {
+        return &[];
     };
-    let start = record.len() - rest.len();
-    match usize::try_from(length)
-        .ok()
-        .and_then(|l| start.checked_add(l))
-    {
-        Some(end) if end <= record.len() => record.slice(start..end),
-        _ => Bytes::new(),
-    }
+    let length = decode_varint(&mut rest).ok();
+    length
+        .and_then(|length| rest.get(..usize::try_from(length).ok()?))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -143,7 +143,6 @@ mod tests {
 
     use super::*;
     use crate::read::encode_tombstone;
-    use crate::revision::Revision;
 
     #[test]
     fn the_encoding_is_that_of_the_message() {
@@ -171,7 +170,7 @@ mod tests {
         let encoded = event.encoded_with_prev(|| Some(prev.encode_to_vec().into()));
         assert_eq!(encoded, message.encode_to_vec());
 
-        let (record, _) = encode_tombstone(&kv.key);
+        let record = encode_tombstone(&kv.key);
         let event = Event::new(Revision::new(300, 1).tombstone_key(), record);
         let message = mvccpb::Event {
             r#type: EventType::Delete as i32,

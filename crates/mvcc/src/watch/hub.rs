@@ -9,6 +9,7 @@ use std::task::Waker;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use super::batch::Batch;
 use super::event::{Event, record_key};
 use super::group::Group;
 use super::outbox::{Delivery, Outbox, Pushed, QueuedDelivery, Room, WhenFull};
@@ -58,6 +59,24 @@ pub(crate) struct SyncedWatchers {
     pub(crate) revision: i64,
     pub(crate) synced: Group,
     serial: u64,
+    staged: Option<Staged>,
+}
+
+/// The beginning of a large revision that is not published yet.
+#[derive(Debug)]
+struct Staged {
+    batch: Batch,
+    /// Watchers that have joined the synced group since, and may lack some of its events.
+    latecomers: Vec<Arc<Watcher>>,
+}
+
+impl SyncedWatchers {
+    fn insert(&mut self, watcher: Arc<Watcher>) {
+        if let Some(staged) = &mut self.staged {
+            staged.latecomers.push(Arc::clone(&watcher));
+        }
+        self.synced.insert(watcher);
+    }
 }
 
 /// Watchers and signals for the catch-up thread.
@@ -97,6 +116,7 @@ impl Hub {
                 revision,
                 synced: Group::default(),
                 serial: 0,
+                staged: None,
             }),
             listening: AtomicUsize::new(0),
             arrivals: Mutex::default(),
@@ -131,75 +151,100 @@ impl Hub {
         self.synced_count() > 0
     }
 
+    /// Collects the events of the first records of a large revision. [`Self::publish`] sends them.
+    pub(crate) fn stage(&self, records: &[(RevKey, Bytes)]) {
+        let state = &mut *self.state.lock();
+        let staged = state.staged.get_or_insert_with(|| Staged {
+            batch: Batch::within(self.room.for_revision()),
+            latecomers: Vec::new(),
+        });
+        if state.synced.len() > 0 {
+            staged.batch.add(&state.synced, records);
+        }
+    }
+
     /// Sends the changes of revision `main` to its watchers. Readers can already see the revision.
-    /// `records` is `None` if there was no watcher when the transaction ended. Watchers that were
-    /// created since then read the records later.
+    /// `records` are those that were not [staged](Self::stage), or `None` if there was no watcher when the
+    /// transaction ended. Watchers that were created since then read the records later.
     pub(crate) fn publish(&self, main: i64, records: Option<Vec<(RevKey, Bytes)>>) {
         // The clients are woken after the lock is released.
         let mut wakes = Heaps::default();
         let mut state = self.state.lock();
+        let staged = state.staged.take();
         if state.synced.len() > 0 {
-            match records {
-                Some(records) => self.feed(&mut state, main, records, &mut wakes),
-                None => self.unsync_all(&mut state),
+            match (records.as_deref(), staged) {
+                (Some([record]), None) => self.feed_one(&mut state, record, &mut wakes),
+                (Some(records), staged) => self.feed(&mut state, main, staged, records, &mut wakes),
+                (None, _) => self.unsync_all(&mut state),
             }
         }
         state.revision = main;
+    }
+
+    /// Sends a revision with a single change. All watchers share one list.
+    fn feed_one(
+        &self,
+        state: &mut SyncedWatchers,
+        (record, kv): &(RevKey, Bytes),
+        wakes: &mut Heaps<Waker>,
+    ) {
+        let revision = record.revision().main;
+        let mut late = Vec::new();
+        let mut shared: Option<Arc<[Arc<Event>]>> = None;
+        state.synced.each_watching(record_key(kv), |watcher| {
+            if watcher.next() <= revision && watcher.wants(*record) {
+                let events = shared
+                    .get_or_insert_with(|| Arc::new([Arc::new(Event::new(*record, kv.clone()))]));
+                let delivery = Delivery::Events {
+                    id: watcher.id,
+                    revision,
+                    events: Arc::clone(events),
+                };
+                if !self.deliver(watcher, delivery, events[0].as_bytes().len(), wakes) {
+                    late.push(Arc::clone(watcher));
+                }
+            }
+        });
+        for watcher in late {
+            self.unsync(state, watcher, revision);
+        }
     }
 
     fn feed(
         &self,
         state: &mut SyncedWatchers,
         main: i64,
-        records: Vec<(RevKey, Bytes)>,
+        staged: Option<Staged>,
+        records: &[(RevKey, Bytes)],
         wakes: &mut Heaps<Waker>,
     ) {
-        let mut late = Vec::new();
-        if let [(record, kv)] = &records[..] {
-            let event = Arc::new(Event::new(*record, kv.clone()));
-            let bytes = event.encoded().len();
-            let key = event.key();
-            let events: Arc<[Arc<Event>]> = Arc::new([Arc::clone(&event)]);
-            state.synced.each_watching(&key, |watcher| {
-                if watcher.next() <= main && watcher.wants(&event) {
-                    let events = Arc::clone(&events);
-                    if !self.deliver(watcher, events, bytes, main, wakes) {
-                        late.push(Arc::clone(watcher));
-                    }
-                }
-            });
-        } else {
-            let mut batch = Batch::default();
-            for (record, kv) in records {
-                batch.add(&state.synced, record, kv);
-            }
-            for (watcher, events, bytes) in batch.into_parts() {
-                if !self.deliver(&watcher, events.into(), bytes, main, wakes) {
-                    late.push(watcher);
+        let mut batch = Batch::default();
+        if let Some(staged) = staged {
+            batch = staged.batch;
+            for watcher in staged.latecomers {
+                if watcher.place() == SyncState::Synced && watcher.next() <= main {
+                    self.unsync(state, watcher, main);
                 }
             }
         }
-        for watcher in late {
-            self.unsync(state, watcher, main);
+        batch.add(&state.synced, records);
+        for (watcher, delivery, bytes) in batch.into_deliveries(main) {
+            let is_synced = watcher.place() == SyncState::Synced;
+            if is_synced && !self.deliver(&watcher, delivery, bytes, wakes) {
+                self.unsync(state, watcher, main);
+            }
         }
     }
 
-    /// Queues events for the watcher's client. If the client is waiting, it is added to `wakes`.
-    /// Returns false if there was no room.
+    /// Queues events that take so many `bytes` for the watcher's client. If the client is waiting, it is
+    /// added to `wakes`. Returns false if there was no room.
     pub(crate) fn deliver(
         &self,
         watcher: &Watcher,
-        events: Arc<[Arc<Event>]>,
+        delivery: Delivery,
         bytes: usize,
-        revision: i64,
         wakes: &mut Heaps<Waker>,
     ) -> bool {
-        let id = watcher.id;
-        let delivery = Delivery::Events {
-            id,
-            revision,
-            events,
-        };
         let serial = watcher.serial;
         match watcher
             .outbox
@@ -231,7 +276,7 @@ impl Hub {
         let watcher = Arc::new(build(state.serial, next));
         self.counters.watchers.fetch_add(1, Ordering::Relaxed);
         if next > state.revision {
-            state.synced.insert(Arc::clone(&watcher));
+            state.insert(Arc::clone(&watcher));
             self.listening.store(state.synced.len(), Ordering::Release);
         } else {
             self.hand_to_catch_up(Arc::clone(&watcher), next);
@@ -262,7 +307,7 @@ impl Hub {
         if watcher.place() == SyncState::Behind {
             self.leaves_behind(&watcher);
             watcher.set_place(SyncState::Synced);
-            state.synced.insert(watcher);
+            state.insert(watcher);
             self.listening.store(state.synced.len(), Ordering::Release);
         }
     }
@@ -419,40 +464,5 @@ impl Hub {
             slow: self.counters.slow.load(Ordering::Relaxed),
             pending: i64::try_from(pending).unwrap_or(i64::MAX),
         }
-    }
-}
-
-/// Events for several watchers.
-#[derive(Debug, Default)]
-pub(crate) struct Batch {
-    parts: HashMap<u64, Part>,
-}
-
-type Part = (Arc<Watcher>, Vec<Arc<Event>>, usize);
-
-impl Batch {
-    /// Adds a record for every watcher of `group` that wants it and has not received it.
-    pub(crate) fn add(&mut self, group: &Group, record: RevKey, kv: Bytes) {
-        let main = record.revision().main;
-        let key = record_key(&kv);
-        let mut event = None;
-        group.each_watching(&key, |watcher| {
-            if watcher.next() > main {
-                return;
-            }
-            let event = event.get_or_insert_with(|| Arc::new(Event::new(record, kv.clone())));
-            if watcher.wants(event) {
-                let (_, events, bytes) = self
-                    .parts
-                    .entry(watcher.serial)
-                    .or_insert_with(|| (Arc::clone(watcher), Vec::new(), 0));
-                *bytes += event.encoded().len();
-                events.push(Arc::clone(event));
-            }
-        });
-    }
-
-    pub(crate) fn into_parts(self) -> impl Iterator<Item = Part> {
-        self.parts.into_values()
     }
 }

@@ -19,22 +19,29 @@
 //! limited. If it is full, the client's watchers fall behind and read the store later, but nothing
 //! else waits for them. One task per thread wakes the clients of that thread ([`crate::lanes`]).
 //!
+//! One revision can have more events than fit into memory. Its watchers then get [`StoredEvents`], and read
+//! them from the store page by page.
+//!
 //! Source: etcd `storage/mvcc/{watchable_store,watcher,watcher_group}.go`.
 
+mod batch;
 mod catch_up;
 mod event;
 mod group;
 mod hub;
 mod intervals;
 mod outbox;
+mod stored;
 mod stream;
 mod watcher;
 
 pub(crate) use catch_up::spawn;
 pub use event::Event;
+pub(crate) use event::record_key;
 pub(crate) use hub::Hub;
 pub use hub::{WatchLag, WatchStats};
 pub use outbox::Delivery;
+pub use stored::StoredEvents;
 pub(crate) use stream::encode_with_prev;
 pub use stream::{WatchError, WatchOptions, WatchStream, Watching};
 

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, Waker};
 use parking_lot::Mutex;
 
 use super::event::Event;
+use super::stored::StoredEvents;
 use crate::lanes::{Lane, OfThread};
 
 /// Maximum number of responses that wait for one client.
@@ -27,6 +28,14 @@ pub(crate) struct Room {
 }
 
 impl Room {
+    /// Returns the memory that the events of one revision may take. Further events stay in the store.
+    pub(crate) fn for_revision(&self) -> usize {
+        match self.bytes.load(Ordering::Relaxed) {
+            0 => BYTES_MAX,
+            all => all / 4,
+        }
+    }
+
     /// Returns the number of bytes that may wait for one client.
     pub(crate) fn for_each(&self) -> usize {
         match self.bytes.load(Ordering::Relaxed) {
@@ -52,6 +61,13 @@ pub enum Delivery {
         revision: i64,
         /// The changes.
         events: Arc<[Arc<Event>]>,
+    },
+    /// The changes of one revision that are too many to keep in memory.
+    Stored {
+        /// The watcher's ID.
+        id: i64,
+        /// The changes.
+        events: Box<StoredEvents>,
     },
     /// The watcher has ended, because the next revision that it needs is compacted.
     Compacted {
@@ -111,6 +127,7 @@ impl Delivery {
     fn events(&self) -> usize {
         match self {
             Delivery::Events { events, .. } => events.len(),
+            Delivery::Stored { events, .. } => events.remaining(),
             Delivery::Compacted { .. } | Delivery::Progress { .. } => 0,
         }
     }
@@ -177,10 +194,13 @@ impl Outbox {
     /// Adds the oldest waiting revision of each watcher to `oldest`, by serial number.
     pub(crate) fn oldest(&self, oldest: &mut HashMap<u64, i64>) {
         for (item, _) in &self.queue.lock().items {
-            if let Delivery::Events { events, .. } = &item.delivery
-                && let Some(event) = events.first()
-            {
-                oldest.entry(item.serial).or_insert(event.mod_revision());
+            let revision = match &item.delivery {
+                Delivery::Events { events, .. } => events.first().map(|it| it.mod_revision()),
+                Delivery::Stored { events, .. } => Some(events.revision()),
+                Delivery::Compacted { .. } | Delivery::Progress { .. } => None,
+            };
+            if let Some(revision) = revision {
+                oldest.entry(item.serial).or_insert(revision);
             }
         }
     }

@@ -163,6 +163,7 @@ fn tell(delivery: Option<Delivery>) -> String {
             id,
             compact_revision,
         }) => format!("{id}: over, compacted at {compact_revision}"),
+        Some(Delivery::Stored { id, events }) => format!("{id}: {} stored", events.remaining()),
         Some(Delivery::Progress { id, revision }) => format!("progress of {id:?}: {revision}"),
     }
 }

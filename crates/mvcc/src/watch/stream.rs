@@ -186,6 +186,7 @@ impl WatchStream {
             let QueuedDelivery { serial, delivery } = item;
             let id = match &delivery {
                 Delivery::Events { id, .. }
+                | Delivery::Stored { id, .. }
                 | Delivery::Compacted { id, .. }
                 | Delivery::Progress { id: Some(id), .. } => *id,
                 Delivery::Progress { id: None, .. } if serial == self.newest => {

@@ -17,6 +17,7 @@ use crate::revision::Revision;
 use crate::{EngineKind, Options, Position, Store, Writer};
 
 mod histories;
+mod large;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -395,7 +396,7 @@ fn an_installed_snapshot_loses_no_event() {
                     id,
                     compact_revision,
                 } => over = Some((id, compact_revision)),
-                Delivery::Progress { .. } => unreachable!("no progress was requested"),
+                other => unreachable!("{other:?}"),
             }
         }
         assert_eq!(histories[1], [11]);

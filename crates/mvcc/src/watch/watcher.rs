@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicI64, AtomicU8, Ordering};
 
 use bytes::Bytes;
 
-use super::event::Event;
 use super::outbox::Outbox;
+use crate::revision::RevKey;
 
 /// The end of a watched range.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,6 +22,16 @@ pub(crate) enum End {
 pub(crate) enum Keys {
     One(Bytes),
     Range(Bytes, End),
+}
+
+impl Keys {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Keys::One(one) => key == one,
+            Keys::Range(start, End::Unbounded) => key >= &start[..],
+            Keys::Range(start, End::Before(end)) => (&start[..]..&end[..]).contains(&key),
+        }
+    }
 }
 
 /// The state of a watcher. It changes only under the hub's lock.
@@ -88,9 +98,9 @@ impl Watcher {
         self.place.store(place as u8, Ordering::Release);
     }
 
-    /// Returns true if the watcher's filters accept this event.
-    pub(crate) fn wants(&self, event: &Event) -> bool {
-        if event.is_delete() {
+    /// Returns true if the watcher's filters accept the event of this record.
+    pub(crate) fn wants(&self, record: RevKey) -> bool {
+        if record.is_tombstone() {
             !self.no_delete
         } else {
             !self.no_put

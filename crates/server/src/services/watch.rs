@@ -18,6 +18,7 @@
 mod events;
 mod permission;
 mod responses;
+mod stored;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -47,6 +48,7 @@ use tonic::{Code, Status};
 use self::events::{EventBatch, Obstacle};
 use self::permission::{auth_refusal, interrupt, permitted};
 use self::responses::Responses;
+use self::stored::Pages;
 use super::answers::long::Answer;
 use super::call::{Call, Requests};
 use super::leader_check::{LeaderCheck, Replies, every};
@@ -101,6 +103,8 @@ struct Session {
     ready: VecDeque<WatchResponse>,
     /// Long responses, which come after those.
     long: VecDeque<Answer<WatchResponse>>,
+    /// The rest of a revision that is being sent in fragments. Nothing else is sent before it.
+    unfinished: Option<Box<Pages>>,
     /// Lasts from a long delivery until the next one has its own, so that no compaction passes between them.
     history: Option<Arc<Loan<Vec<Hold>>>>,
     /// Size of the keys of the `watchers`.
@@ -123,6 +127,8 @@ enum Work {
     Request(WatchRequest),
     /// Events that cannot be encoded at once.
     Events(EventBatch, Obstacle),
+    /// Events that must be read from the store.
+    Stored(Box<Pages>),
 }
 
 /// The next step of a stream.
@@ -161,6 +167,7 @@ impl Session {
             watchers: HashMap::new(),
             ready: VecDeque::new(),
             long: VecDeque::new(),
+            unfinished: None,
             history: None,
             key_bytes: 0,
             call,
@@ -175,6 +182,10 @@ impl Session {
             }
             if let Some(response) = self.long.pop_front() {
                 return Poll::Ready(Ok(Step::Response(response)));
+            }
+            if let Some(pages) = self.unfinished.take() {
+                self.check_deliverable()?;
+                return Poll::Ready(Ok(Step::Work(Work::Stored(pages))));
             }
             let Poll::Ready(input) = self.poll_input(context) else {
                 self.history = None;
@@ -235,6 +246,7 @@ impl Session {
             Work::Request(request) => self.request(request).await,
             Work::Events(batch, Obstacle::Size) => self.send_long(batch).await,
             Work::Events(batch, Obstacle::Disk) => self.send_cold(batch).await,
+            Work::Stored(pages) => self.send_stored(pages).await,
         }
     }
 
@@ -421,8 +433,10 @@ impl Session {
                     id,
                     revision,
                     events,
+                    is_continued: false,
                 });
             }
+            Delivery::Stored { id, events } => return self.begin_stored(id, *events),
             Delivery::Compacted {
                 id,
                 compact_revision,

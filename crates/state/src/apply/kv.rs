@@ -121,20 +121,24 @@ pub(super) fn delete_range(
         deferred.push(Deferred::new(&txn, 0, previous)?);
     }
     request.prev_kv &= reads == Reads::Now;
-    let response = delete_range_in(&mut txn, &request)?;
-    leases.change(txn.lease_changes());
+    let response = delete_range_in(&mut txn, leases, &request)?;
     txn.end();
     Ok(lacking(Applied::DeleteRange(response), deferred))
 }
 
-/// Deletes a range of keys as a part of `txn`.
+/// Deletes a range of keys as a part of `txn`. Passes the transaction's lease changes so far to `leases`.
 pub(super) fn delete_range_in(
     txn: &mut WriteTxn<'_>,
+    leases: &Leases,
     request: &DeleteRangeRequest,
 ) -> Outcome<DeleteRangeResponse> {
     let mut range_end = request.range_end.clone();
     v2::hide(&request.key, &mut range_end);
-    let (deleted, previous) = txn.delete_range(&request.key, &range_end, request.prev_kv)?;
+    let (deleted, previous) =
+        txn.delete_range_with(&request.key, &range_end, request.prev_kv, |changes| {
+            leases.change(changes);
+            changes.clear();
+        })?;
     let prev_kvs = previous.iter().map(decode).collect::<Result<_, _>>()?;
     Ok(DeleteRangeResponse {
         header: Some(header(revision_in(txn))),

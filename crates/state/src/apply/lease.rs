@@ -68,20 +68,20 @@ pub(super) fn revoke(writer: &mut Writer, leases: &Leases, id: i64) -> Outcome<A
 ///
 /// A lease with very many keys delays later writes, but neither reads nor renewals.
 fn end(writer: &mut Writer, leases: &Leases, id: i64) -> Outcome<Applied> {
-    let Some(keys) = leases.take_keys(id) else {
+    let Some(mut keys) = leases.take_keys(id) else {
         return Err(WireError::RequestedLeaseNotFound.into());
     };
     // Keys of the v2 tree sort after all others.
-    let has_v2 = keys.last().is_some_and(|key| v2::is_reserved(key));
+    let mut v2_keys = Vec::new();
+    while keys.last().is_some_and(|key| v2::is_reserved(key)) {
+        v2_keys.extend(keys.pop_last());
+    }
     let mut txn = writer.txn();
-    txn.delete_keys(
-        keys.iter()
-            .map(AsRef::as_ref)
-            .filter(|key| !v2::is_reserved(key)),
-    );
+    // The set is freed as the deletion proceeds.
+    txn.delete_keys(keys);
     let mut gone = vec![id];
-    if has_v2 {
-        for key in keys.iter().filter(|key| v2::is_reserved(key)) {
+    if !v2_keys.is_empty() {
+        for key in v2_keys.iter().rev() {
             v2::expire(&mut txn, &Bytes::copy_from_slice(key))?;
         }
         let detached = v2::detach(&txn, leases);

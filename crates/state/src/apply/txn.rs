@@ -199,6 +199,7 @@ pub(super) fn txn(
     }
     let mut run = Run {
         txn: writer.txn(),
+        leases,
         reads,
         ops: 0,
         deferred: Vec::new(),
@@ -334,6 +335,7 @@ fn check_range(request: &RangeRequest, current: i64, compacted: i64) -> Result<(
 
 struct Run<'a> {
     txn: WriteTxn<'a>,
+    leases: &'a Leases,
     reads: Reads,
     /// Number of operations that have begun.
     ops: usize,
@@ -378,7 +380,11 @@ impl Run<'_> {
             Request::RequestDeleteRange(mut request) => {
                 request.prev_kv = request.prev_kv
                     && self.reads_now(|| previous_pairs(&request.key, &request.range_end))?;
-                Response::ResponseDeleteRange(delete_range_in(&mut self.txn, &request)?)
+                Response::ResponseDeleteRange(delete_range_in(
+                    &mut self.txn,
+                    self.leases,
+                    &request,
+                )?)
             }
             Request::RequestTxn(request) => Response::ResponseTxn(self.txn(request, choices)?),
         })

@@ -4,7 +4,10 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
+use proptest::prelude::*;
+
 use super::*;
+use crate::revision::RevKey;
 
 /// The key under test. `None` before its first change, and when it has no revisions left.
 #[derive(Default)]
@@ -14,32 +17,35 @@ struct Runner {
 
 impl Runner {
     fn dump(&self) -> String {
-        let revisions = |generation: &Generation, ended: bool| {
-            let last = generation.changes.len().wrapping_sub(1);
-            let changes = generation
-                .changes
-                .iter()
-                .enumerate()
-                .map(|(place, change)| {
-                    let mark = if ended && place == last { "(t)" } else { "" };
-                    format!("{}{mark}", change.revision())
-                });
-            format!("{{{}}}", changes.collect::<Vec<_>>().join(", "))
+        let Some(key) = &self.key else {
+            return "nothing".into();
         };
-        match &self.key {
-            None => "nothing".into(),
-            Some(KeyIndex::Head(head)) => format!("head {}", show(head.key_state())),
-            Some(KeyIndex::History(history)) => {
-                let mut changes: Vec<_> = history
-                    .ended
-                    .iter()
-                    .map(|ended| revisions(ended, true))
-                    .collect();
-                changes.push(revisions(&history.open, false));
-                changes.join(" ")
+        if let Form::One(put, Fate::Live { .. }) = &key.0 {
+            return format!("head {}", show(put.key_state()));
+        }
+        let mut generations = vec![Vec::new()];
+        for record in records(key, Revision::LAST) {
+            let open = generations.last_mut().expect("never empty");
+            if record.key().is_tombstone() {
+                open.push(format!("{}(t)", record.revision()));
+                generations.push(Vec::new());
+            } else {
+                open.push(record.revision().to_string());
             }
         }
+        let generations = generations
+            .iter()
+            .map(|it| format!("{{{}}}", it.join(", ")));
+        generations.collect::<Vec<_>>().join(" ")
     }
+}
+
+/// Returns the records of `key` below `bound`, in order.
+fn records(key: &KeyIndex, bound: Revision) -> Vec<RecordId> {
+    let mut records = Vec::new();
+    key.read(|changes| changes.list_below(bound, &mut records));
+    records.sort();
+    records
 }
 
 fn show(state: KeyState) -> String {
@@ -113,16 +119,14 @@ impl goldenscript::Runner for Runner {
                 writeln!(output, "keeps {}", show_or(kept, |kept| kept.to_string()))?;
             }
             "compact" => {
-                let mut kept = Vec::new();
-                if let Some(key) = &mut self.key {
-                    key.compact(revision.main, &mut kept);
-                }
-                let kept = kept
-                    .iter()
-                    .map(Revision::to_string)
+                let key = self.key.take();
+                self.key = key.and_then(|key| key.compact(revision.main, &mut Vec::new()));
+                let end = Revision::new(revision.main, i64::MAX);
+                let kept = (self.key.iter())
+                    .flat_map(|key| records(key, end))
+                    .map(|record| record.revision().to_string())
                     .reduce(|a, b| format!("{a}, {b}"));
                 writeln!(output, "keeps {}", show_or(kept, |kept| kept.to_string()))?;
-                self.key.take_if(|key| key.is_empty());
             }
             "dump" => writeln!(output, "{}", self.dump())?,
             name => return Err(format!("unknown command {name}").into()),
@@ -141,23 +145,104 @@ fn scripts() {
 }
 
 #[test]
-fn a_key_with_one_revision_is_a_head_of_32_bytes() {
-    assert_eq!(size_of::<KeyIndex>(), 32);
+fn two_puts_and_a_tombstone_take_32_bytes_in_the_tree_and_32_on_the_heap() {
+    assert_eq!((size_of::<KeyIndex>(), size_of::<TwoPuts>()), (32, 32));
+    let mut key = KeyIndex::new(first_put(Revision::new(2, 999), 5), -1);
+    key.put(Revision::new(1 << 30, 999), i64::MAX, 1 << 21);
+    // A forced restore skips a trillion revisions.
+    key.tombstone(Revision::new(1 << 41, 30_000_000));
+    assert!(matches!(key.0, Form::Two(..)), "{key:?}");
 }
 
-#[test]
-fn large_numbers_need_a_history() {
-    let version = i64::from(u32::MAX) + 1;
-    let key_state = KeyState {
-        modified: Revision::new(9, 0),
-        created: 3,
-        version,
-        length: 5,
-    };
-    let mut key = KeyIndex::new(key_state, 7);
-    assert_eq!(key.latest(), Some((key_state, 7)));
-    let mut kept = Vec::new();
-    key.compact(9, &mut kept);
-    assert_eq!(kept, [Revision::new(9, 0)]);
-    assert_eq!(key.get(9), Some(key_state));
+fn first_put(modified: Revision, length: u32) -> KeyState {
+    KeyState {
+        modified,
+        created: modified.main,
+        version: 1,
+        length,
+    }
+}
+
+/// Returns numbers around the limits of the packed forms.
+fn number(bits_max: u32) -> impl Strategy<Value = i64> {
+    let bits = Vec::from_iter(
+        [24, 32, 40, 48]
+            .into_iter()
+            .filter(|bits| *bits <= bits_max),
+    );
+    let large = (prop::sample::select(bits), -1..=0_i64).prop_map(|(bits, it)| (1 << bits) + it);
+    prop_oneof![12 => 0..3_i64, 1 => large]
+}
+
+/// Every change of a key that is not compacted, with the state after it.
+type Model = Vec<(Revision, Option<KeyState>)>;
+
+fn state_before(model: &Model, bound: Revision) -> Option<KeyState> {
+    model.iter().rfind(|(revision, _)| *revision < bound)?.1
+}
+
+/// Returns the number of changes that a compaction at `at` removes.
+fn garbage(model: &Model, at: i64) -> usize {
+    let is_visible = |it: &KeyState| state_before(model, Revision::new(at, i64::MAX)) == Some(*it);
+    let first_kept = model.iter().position(|(revision, state)| match state {
+        Some(state) => revision.main > at || is_visible(state),
+        None => revision.main >= at,
+    });
+    first_kept.unwrap_or(model.len())
+}
+
+proptest! {
+    #[test]
+    fn every_form_reads_and_compacts_as_a_plain_list_does(
+        version in number(32),
+        steps in prop::collection::vec((0..8_usize, number(48), number(24), number(24)), 1..12),
+    ) {
+        let mut revision = Revision::new(2, 0);
+        let first = KeyState { version: version + 1, ..first_put(revision, 1) };
+        let mut model: Model = vec![(revision, Some(first))];
+        let mut key = KeyIndex::new(first, 0);
+        let mut lease = 0;
+        for (action, mains, subs, length) in steps {
+            revision = Revision::new(revision.main + mains, revision.sub + subs + 1);
+            let latest = state_before(&model, revision);
+            match action {
+                0..4 => {
+                    let mut put = first_put(revision, length as u32);
+                    if let Some(latest) = latest {
+                        put.created = latest.created;
+                        put.version = latest.version + 1;
+                    }
+                    lease = -mains;
+                    key.put(revision, lease, put.length);
+                    model.push((revision, Some(put)));
+                }
+                4 | 5 => {
+                    prop_assert_eq!(key.tombstone(revision), latest.map(|it| (it, lease)));
+                    model.extend(latest.map(|_| (revision, None)));
+                }
+                _ => {
+                    let at = model[subs as usize % model.len()].0.main + action as i64 - 6;
+                    let mut removed = Vec::new();
+                    let rest = key.compact(at, &mut removed);
+                    prop_assert!(removed.is_empty() || key.compaction_due() <= at);
+                    removed.sort();
+                    let count = garbage(&model, at);
+                    let expected = model.drain(..count);
+                    let expected = expected.map(|(it, state)| RevKey::new(it, state.is_none()));
+                    prop_assert!(removed.iter().map(|it| it.key()).eq(expected));
+                    prop_assert_eq!(rest.is_none(), model.is_empty());
+                    let Some(rest) = rest else { break };
+                    key = rest;
+                }
+            }
+            let latest = state_before(&model, Revision::LAST);
+            prop_assert_eq!(key.latest(), latest.map(|it| (it, lease)));
+            prop_assert_eq!(key.exists(), latest.is_some());
+            for (change, _) in &model {
+                for bound in [*change, Revision::new(change.main, change.sub + 1)] {
+                    prop_assert_eq!(key.before(bound), state_before(&model, bound));
+                }
+            }
+        }
+    }
 }

@@ -31,6 +31,7 @@ impl KeyTree {
         let exact = self.root.tally();
         assert_eq!(self.tally.live, exact.live);
         assert!(self.tally.changed >= exact.changed);
+        assert!(self.tally.compaction_due <= exact.compaction_due);
         shape
     }
 }
@@ -62,6 +63,7 @@ impl Node {
                         let exact = child.node.tally();
                         assert_eq!(child.tally.live, exact.live);
                         assert!(child.tally.changed >= exact.changed);
+                        assert!(child.tally.compaction_due <= exact.compaction_due);
                         height
                     })
                     .collect();
@@ -107,12 +109,14 @@ fn nodes_are_well_filled_in_any_order_of_keys() {
 #[test]
 fn a_tree_shrinks_when_its_keys_are_removed() {
     let mut tree = KeyTree::default();
-    (0..5000).for_each(|key| put(&mut tree, key, 2));
+    for revision in [2, 3] {
+        (0..5000).for_each(|key| put(&mut tree, key, revision));
+    }
     let mut number = 0;
     let mut last = None;
     // Only every hundredth key stays.
     loop {
-        last = tree.retain(last.as_deref(), 100, |_| {
+        last = tree.compact(3, last.as_deref(), 100, |_| {
             number += 1;
             number % 100 == 0
         });
@@ -124,6 +128,24 @@ fn a_tree_shrinks_when_its_keys_are_removed() {
     let shape = tree.shape();
     assert_eq!(shape.entries, 50);
     assert!(shape.leaves <= 50, "{shape:?}");
-    assert_eq!(tree.retain(None, usize::MAX, |_| false), None);
+    assert_eq!(tree.compact(3, None, usize::MAX, |_| false), None);
     assert!(matches!(&tree.root, Node::Leaf(entries) if entries.is_empty()));
+}
+
+#[test]
+fn a_compaction_skips_the_leaves_without_garbage() {
+    let mut tree = KeyTree::default();
+    (0..5000).for_each(|key| put(&mut tree, key, 2));
+    for (key, revision) in [(10, 3), (4000, 4), (2000, 5)] {
+        put(&mut tree, key, revision);
+    }
+    for (at, expected) in [(2, 0), (4, 2), (4, 0), (9, 1)] {
+        let mut removed = Vec::new();
+        let resume = tree.compact(at, None, 2 * WIDTH, |entry| {
+            *entry = entry.compact(at, &mut removed).expect("the key exists");
+            true
+        });
+        assert_eq!((resume, removed.len()), (None, expected), "at {at}");
+        tree.check();
+    }
 }

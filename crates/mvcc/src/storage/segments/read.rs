@@ -16,6 +16,7 @@ use super::segment::{HEADER, Segment, check_record};
 use super::{Segments, find, seek};
 use crate::backend::Page;
 use crate::error::{Error, Result};
+use crate::integrity::hash_kv::Checksum;
 use crate::integrity::local_digest::Summary;
 use crate::revision::Revision;
 
@@ -27,6 +28,9 @@ const READ_BYTES: u64 = 128 << 10;
 const WINDOW_EXTENTS: usize = 32;
 /// Maximum number of bytes that one reader has in flight, unless a single record is larger.
 const WINDOW_BYTES: u64 = 512 << 10;
+
+/// Number of blocks of slots whose checksums are joined while the lock is held.
+const BLOCKS_AT_ONCE: usize = 16;
 
 /// Where a read may get its bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -254,6 +258,29 @@ impl Segments {
         let list = self.list.read();
         let records = live(&list.segments, from, to).take(limit);
         records.map(|(it, place)| it.summary(place)).collect()
+    }
+
+    /// Returns the checksum of the first live records with `from <= revision < end`, and the revision at
+    /// which to continue. Returns `None` if no slot is in that range. Reads no file.
+    pub(crate) fn checksum(&self, from: Revision, end: Revision) -> Option<(Checksum, Revision)> {
+        let list = self.list.read();
+        let number = list.segments.partition_point(|it| it.last() < from);
+        let segment = list.segments.get(number)?;
+        let mut place = segment.seek(from);
+        let end_place = segment.seek(end);
+        if place >= end_place {
+            return None;
+        }
+        let mut checksum = Checksum::default();
+        for _ in 0..BLOCKS_AT_ONCE {
+            if place < end_place {
+                let (block, next) = segment.checksum(place, end_place);
+                checksum = checksum.and(block);
+                place = next;
+            }
+        }
+        let last = segment.revision(&segment.slots[place - 1]);
+        Some((checksum, last.next()?))
     }
 
     /// Returns the sum of the crcs of the live records with `from <= revision <= to`. Reads no file.

@@ -11,7 +11,7 @@
 //!
 //! Integers are big-endian. A record's crc covers its revision, so a record in a wrong place is detected.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -20,6 +20,7 @@ use super::file::SegmentFile;
 use super::keys::KeyList;
 use crate::backend::schema;
 use crate::error::{Error, Result};
+use crate::integrity::hash_kv::Checksum;
 use crate::integrity::local_digest::{Digest, Summary};
 use crate::options::Access;
 use crate::revision::{RevKey, Revision};
@@ -31,6 +32,9 @@ const SLOT: usize = 16;
 const ENTRY: usize = 40;
 /// Number of bytes of the open segment that a start reads at once.
 const SCAN_BYTES: u64 = 1 << 20;
+
+/// Number of slots that share a cached checksum.
+const BLOCK_SLOTS: usize = if cfg!(test) { 4 } else { 256 };
 
 /// Flags in [`Slot::offset`].
 const TOMBSTONE: u32 = 1 << 31;
@@ -78,6 +82,8 @@ pub(super) struct Segment {
     pub(super) end: u64,
     /// The digest of the records that are not dead.
     pub(super) live: Digest,
+    /// The cached checksum of the live records in each full block of slots.
+    checksums: Vec<OnceLock<Checksum>>,
     dead_bytes: u64,
     /// The bytes of the live records that are tombstones.
     tombstone_bytes: u64,
@@ -170,6 +176,7 @@ impl Segment {
             slots: Vec::new(),
             end: 0,
             live: Digest::default(),
+            checksums: Vec::new(),
             dead_bytes: 0,
             tombstone_bytes: 0,
             footer: Footer::default(),
@@ -195,6 +202,7 @@ impl Segment {
             "records have no gap"
         );
         self.slots.extend(added.slots);
+        self.add_blocks();
         self.live += added.live;
         self.tombstone_bytes += added.tombstone_bytes;
         (self.end, self.is_changed) = (added.end, true);
@@ -223,9 +231,31 @@ impl Segment {
             offset: offset | if key.is_tombstone() { TOMBSTONE } else { 0 },
             crc: summary.crc,
         });
+        self.add_blocks();
         self.end += HEADER as u64 + u64::from(summary.length);
         self.count_live(summary);
         Ok(())
+    }
+
+    fn add_blocks(&mut self) {
+        (self.checksums).resize_with(self.slots.len() / BLOCK_SLOTS, OnceLock::new);
+    }
+
+    /// Returns the checksum of the live records from the slot `start` to the end of its block, or to the slot
+    /// `end` if that comes first. Also returns the number of the next slot.
+    pub(super) fn checksum(&self, start: usize, end: usize) -> (Checksum, usize) {
+        let block = start / BLOCK_SLOTS;
+        let end = end.min((block + 1) * BLOCK_SLOTS);
+        let compute = || {
+            (start..end)
+                .filter(|place| !self.slots[*place].is_dead())
+                .map(|place| self.summary(place))
+                .fold(Checksum::default(), Checksum::and_record)
+        };
+        match self.checksums.get(block) {
+            Some(cached) if end - start == BLOCK_SLOTS => (*cached.get_or_init(compute), end),
+            _ => (compute(), end),
+        }
     }
 
     fn count_live(&mut self, summary: Summary) {
@@ -238,6 +268,9 @@ impl Segment {
         debug_assert!(!self.slots[place].is_dead(), "a record dies once");
         let summary = self.summary(place);
         self.slots[place].offset |= DEAD;
+        if let Some(checksum) = self.checksums.get_mut(place / BLOCK_SLOTS) {
+            checksum.take();
+        }
         self.live -= summary.digest();
         self.tombstone_bytes -= tombstone_bytes(summary);
         self.dead_bytes += HEADER as u64 + u64::from(summary.length);
@@ -436,6 +469,7 @@ impl Segment {
                 segment.kill(place);
             }
         }
+        segment.add_blocks();
         segment.is_changed = false;
         Ok(segment)
     }

@@ -130,6 +130,7 @@ fn take(
                 });
             }
         }
+        Delivery::Stored { .. } => unreachable!("the revisions are small"),
         Delivery::Compacted {
             id,
             compact_revision,

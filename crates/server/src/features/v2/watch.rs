@@ -152,7 +152,10 @@ impl Watch {
                     }
                 }
                 Some(Delivery::Progress { .. }) => {}
-                Some(Delivery::Compacted { .. }) | None => return Ok(None),
+                // The client asks again, and then reads the history.
+                Some(Delivery::Compacted { .. } | Delivery::Stored { .. }) | None => {
+                    return Ok(None);
+                }
             }
         }
     }

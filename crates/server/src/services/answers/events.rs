@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{self, BoxStream, StreamExt};
 use kvd_api::wire::WatchResponse;
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::Use;
@@ -122,36 +122,55 @@ impl LongEvents {
         fragment_limit: usize,
     ) -> Result<Vec<Answer<WatchResponse>>> {
         let long = Arc::new(self);
-        let member = &call.member;
-        let copies = if call.peer.gateway {
-            limits::JSON_ANSWER_FACTOR
-        } else {
-            1
-        };
         let respond = |(empty, places): (WatchResponse, Range<usize>)| {
             let head = empty.encode_to_vec();
-            let lengths = &long.lengths[places.clone()];
-            let length = head.len() + lengths.iter().sum::<usize>();
-            let cuts = cuts(lengths.iter().copied(), limits::EVENTS_PIECE_BYTES);
-            let long = Arc::clone(&long);
-            let budget = Arc::clone(&member.budget);
-            let pieces = stream::iter(cuts).then(move |cut| {
-                let cut = places.start + cut.start..places.start + cut.end;
-                let long = Arc::clone(&long);
-                let budget = Arc::clone(&budget);
-                async move {
-                    let bytes = long.lengths[cut.clone()].iter().sum::<usize>();
-                    let share = budget
-                        .wait(client, Use::Events, bytes as u64 * copies)
-                        .await;
-                    Ok(share.attach(long.piece(client, cut, bytes).await?))
-                }
-            });
+            let length = head.len() + long.lengths[places.clone()].iter().sum::<usize>();
+            let pieces = Arc::clone(&long).pieces(call, client, places);
             let pieces = stream::iter([Ok(Bytes::from(head))]).chain(pieces);
             Ok(Answer::Long(Pieces::new(length as u64, pieces, None)?))
         };
         let parts = fragments(empty, long.lengths.iter().copied(), fragment_limit);
         parts.into_iter().map(respond).collect()
+    }
+
+    /// Returns all events as fields of a response.
+    pub(crate) fn into_pieces(
+        self,
+        call: &Call,
+        client: ClientId,
+    ) -> BoxStream<'static, Result<Bytes>> {
+        let places = 0..self.events.len();
+        Arc::new(self).pieces(call, client, places)
+    }
+
+    /// Returns the events at `places` as fields of a response. Each piece waits for its memory.
+    fn pieces(
+        self: Arc<Self>,
+        call: &Call,
+        client: ClientId,
+        places: Range<usize>,
+    ) -> BoxStream<'static, Result<Bytes>> {
+        let copies = if call.peer.gateway {
+            limits::JSON_ANSWER_FACTOR
+        } else {
+            1
+        };
+        let lengths = self.lengths[places.clone()].iter().copied();
+        let cuts = cuts(lengths, limits::EVENTS_PIECE_BYTES);
+        let budget = Arc::clone(&call.member.budget);
+        let pieces = stream::iter(cuts).then(move |cut| {
+            let cut = places.start + cut.start..places.start + cut.end;
+            let long = Arc::clone(&self);
+            let budget = Arc::clone(&budget);
+            async move {
+                let bytes = long.lengths[cut.clone()].iter().sum::<usize>();
+                let share = budget
+                    .wait(client, Use::Events, bytes as u64 * copies)
+                    .await;
+                Ok(share.attach(long.piece(client, cut, bytes).await?))
+            }
+        });
+        pieces.boxed()
     }
 
     /// Runs [`encode`](LongEvents::encode) on this thread if it is brief and needs no disk read.

@@ -8,7 +8,8 @@ use prost::Message;
 use super::long::cuts;
 
 /// Cuts events into parts below `limit` bytes, as far as single events allow. `lengths` are those of their
-/// fields. Returns each part's response without events, and the places of its events.
+/// fields. Returns each part's response without events, and the places of its events. The last part is marked
+/// as a fragment only if `empty` is.
 pub(crate) fn fragments(
     empty: &WatchResponse,
     lengths: impl Iterator<Item = usize>,
@@ -21,7 +22,7 @@ pub(crate) fn fragments(
     let places = cuts(lengths, limit.saturating_sub(part.encoded_len() + 1));
     let mut parts: Vec<_> = places.into_iter().map(|at| (part.clone(), at)).collect();
     if let Some((last, _)) = parts.last_mut() {
-        last.fragment = false;
+        last.fragment = empty.fragment;
     }
     parts
 }

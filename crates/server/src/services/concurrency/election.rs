@@ -158,7 +158,7 @@ impl Observation {
             };
             match next_events(&self.caller, watches).await? {
                 Some((revision, events)) => self.follow(revision, &events)?,
-                // The next events are compacted, so the current leader is read again.
+                // The next events are not available, so the current leader is read again.
                 None => self.following = None,
             }
         }
@@ -235,7 +235,7 @@ fn watch(
     Ok(watches)
 }
 
-/// Waits for the next events and their revision. Returns `None` if they are compacted.
+/// Waits for the next events and their revision. Returns `None` if they are compacted or too many.
 async fn next_events(
     caller: &OnBehalf,
     watches: &WatchStream,
@@ -249,7 +249,7 @@ async fn next_events(
             Some(Delivery::Events {
                 revision, events, ..
             }) => return Ok(Some((revision, events))),
-            Some(Delivery::Compacted { .. }) => return Ok(None),
+            Some(Delivery::Compacted { .. } | Delivery::Stored { .. }) => return Ok(None),
             Some(Delivery::Progress { .. }) => {}
             None => return Err(WireError::ServerStopped.into()),
         }

@@ -268,8 +268,8 @@ async fn one_deleted(caller: &OnBehalf, keys: [Bytes; 2], revision: i64) -> Resu
             () = member.stopped() => None,
         };
         match delivery {
-            Some(Delivery::Events { .. } | Delivery::Compacted { .. }) => return Ok(()),
             Some(Delivery::Progress { .. }) => {}
+            Some(_) => return Ok(()),
             None => return Err(WireError::ServerStopped.into()),
         }
     }

@@ -28,6 +28,8 @@ pub(super) struct EventBatch {
     pub(super) id: i64,
     pub(super) revision: i64,
     pub(super) events: Arc<[Arc<Event>]>,
+    /// True if more events of `revision` follow in further fragments.
+    pub(super) is_continued: bool,
 }
 
 /// The reason why events cannot be encoded at once.
@@ -176,6 +178,7 @@ impl Session {
         self.count(batch.id, count, || long.bytes());
         let empty = WatchResponse {
             watch_id: batch.id,
+            fragment: batch.is_continued,
             ..self.response(batch.revision)
         };
         self.long
@@ -184,7 +187,7 @@ impl Session {
     }
 
     /// Counts the events of a watcher, if someone wants to know the busiest clients.
-    fn count(&self, id: i64, events: usize, bytes: impl FnOnce() -> u64) {
+    pub(super) fn count(&self, id: i64, events: usize, bytes: impl FnOnce() -> u64) {
         let busiest = &self.call.member.busiest;
         if let Some(watcher) = self.watchers.get(&id).filter(|_| busiest.is_on()) {
             let address = self.call.peer.address;

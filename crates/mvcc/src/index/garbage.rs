@@ -1,0 +1,129 @@
+//! Compacts the index, and lists the records that this makes garbage.
+//!
+//! The [tree](super::key_tree) leads to the keys that have garbage, so the cost follows the garbage and not
+//! the number of keys. It finds the records in order of key, but they are removed in order of revision, so
+//! that segments empty one after another. They are therefore sorted in runs, and the runs are merged.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::collections::binary_heap::PeekMut;
+use std::ops::Bound;
+
+use super::key_index::{KeyIndex, RecordId};
+use super::key_tree::{CountLimits, Key};
+use super::{Index, SLICE};
+use crate::revision::RevKey;
+
+/// Number of records that are sorted at once.
+const RUN_RECORDS: usize = 8 * SLICE;
+
+/// The result of a compaction of the index.
+#[derive(Debug, Default)]
+pub(crate) struct Compacted {
+    pub(crate) garbage: Garbage,
+    /// See [`HashKv::has_keys`](crate::HashKv::has_keys).
+    pub(crate) has_keys: bool,
+    /// Number of keys that the compacted revision has deleted and put again.
+    pub(crate) replaced_keys: i64,
+    /// True if a value that a read at the compacted revision returns would be lost. That is a bug.
+    pub(crate) lacks_value: bool,
+}
+
+/// Records that no reader needs. Iterates over them in order of revision.
+#[derive(Debug, Default)]
+pub(crate) struct Garbage {
+    /// The oldest record of each run, and its other records with the newest first.
+    runs: BinaryHeap<Reverse<(RecordId, Vec<RecordId>)>>,
+}
+
+impl Garbage {
+    fn add_run(&mut self, mut records: Vec<RecordId>) {
+        records.sort_unstable_by_key(|record| Reverse(*record));
+        if let Some(oldest) = records.pop() {
+            // A copy, because allocators rarely free a part of an allocation.
+            self.runs.push(Reverse((oldest, records.to_vec())));
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+}
+
+impl Iterator for Garbage {
+    type Item = RevKey;
+
+    fn next(&mut self) -> Option<RevKey> {
+        let mut run = self.runs.peek_mut()?;
+        let Reverse((oldest, rest)) = &mut *run;
+        let key = oldest.key();
+        match rest.pop() {
+            Some(next) => *oldest = next,
+            None => drop(PeekMut::pop(run)),
+        }
+        Some(key)
+    }
+}
+
+impl Compacted {
+    /// Compacts and checks one key. Returns false if it has no revisions left.
+    fn compact_key(&mut self, entry: &mut KeyIndex, at: i64, removed: &mut Vec<RecordId>) -> bool {
+        let visible = entry.get(at);
+        self.replaced_keys += i64::from(visible.is_some() && entry.keep(at).is_none());
+        let first = removed.len();
+        let rest = entry.compact(at, removed);
+        let value = visible.map(|it| it.modified);
+        self.lacks_value |= rest.as_ref().and_then(|it| it.get(at)) != visible
+            || (removed[first..].iter()).any(|record| Some(record.revision()) == value);
+        rest.map(|rest| *entry = rest).is_some()
+    }
+}
+
+impl Index {
+    /// Removes revisions that are not visible at `at` or above. `at` must already be the compacted
+    /// revision. Returns `None` if `stop` returned true. It is called between slices, without the lock.
+    pub(crate) fn compact(&self, at: i64, mut stop: impl FnMut() -> bool) -> Option<Compacted> {
+        let mut compacted = Compacted::default();
+        let mut removed = self.state.write().take_orphans(at);
+        let mut resume: Option<Key> = None;
+        loop {
+            if stop() {
+                return None;
+            }
+            let mut state = self.state.write();
+            resume = state
+                .keys
+                .compact(at, resume.as_deref(), SLICE / 4, |entry| {
+                    compacted.compact_key(entry, at, &mut removed)
+                });
+            drop(state);
+            if removed.len() >= RUN_RECORDS || resume.is_none() {
+                compacted.garbage.add_run(std::mem::take(&mut removed));
+            }
+            if resume.is_none() {
+                break;
+            }
+        }
+        compacted.has_keys = self.has_more_keys(compacted.replaced_keys, at);
+        Some(compacted)
+    }
+
+    /// Returns true if more than `count` keys exist at revision `at`.
+    fn has_more_keys(&self, mut count: i64, at: i64) -> bool {
+        let mut resume: Option<Key> = None;
+        loop {
+            let start = resume.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+            let most = CountLimits {
+                counted: count + 1,
+                visited: SLICE,
+            };
+            let (counted, last) =
+                (self.state.read().keys).count((start, Bound::Unbounded), at, most);
+            count -= counted;
+            if count < 0 || last.is_none() {
+                return count < 0;
+            }
+            resume = last;
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! The changes of one key as two sorted lists: its puts and its tombstones.
+//!
+//! A generation is the run of puts between two tombstones, so a put's version and creation revision follow
+//! from its position. Every read is a binary search, however many revisions the key has.
+
+use super::{KeyState, allocated_bytes};
+use crate::revision::{RevKey, Revision};
+
+/// A put or a tombstone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub(super) main: i64,
+    sub: u32,
+    /// Length of the encoded pair, or 0 for a tombstone.
+    pub(super) length: u32,
+}
+
+impl Change {
+    /// Panics if a transaction has more than 4 billion changes, which no memory can hold.
+    #[inline]
+    pub(super) fn new(revision: Revision, length: u32) -> Self {
+        Change {
+            main: revision.main,
+            sub: u32::try_from(revision.sub).expect("a transaction of less than 4 billion changes"),
+            length,
+        }
+    }
+
+    #[inline]
+    pub(super) fn revision(&self) -> Revision {
+        Revision::new(self.main, i64::from(self.sub))
+    }
+
+    pub(super) fn record(&self, is_tombstone: bool) -> RecordId {
+        RecordId {
+            main: self.main,
+            sub: self.sub,
+            is_tombstone,
+        }
+    }
+}
+
+/// A [`RevKey`] that is smaller and faster to sort.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RecordId {
+    main: i64,
+    sub: u32,
+    is_tombstone: bool,
+}
+
+impl RecordId {
+    pub(crate) fn revision(self) -> Revision {
+        Revision::new(self.main, i64::from(self.sub))
+    }
+
+    pub(crate) fn key(self) -> RevKey {
+        RevKey::new(self.revision(), self.is_tombstone)
+    }
+}
+
+/// A borrowed view of a key's changes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Changes<'a> {
+    pub(super) puts: &'a [Change],
+    pub(super) tombstones: &'a [Change],
+    /// The creation revision and the version of the first put. Earlier puts may be compacted.
+    pub(super) created: i64,
+    pub(super) version: i64,
+    /// The lease of the last put, if the key exists.
+    pub(super) lease: i64,
+}
+
+/// Returns the number of `changes` below `bound`.
+fn count_below(changes: &[Change], bound: Revision) -> usize {
+    // Most reads are of the current revision.
+    match changes.last() {
+        Some(last) if last.revision() >= bound => {
+            changes.partition_point(|change| change.revision() < bound)
+        }
+        _ => changes.len(),
+    }
+}
+
+impl<'a> Changes<'a> {
+    /// Returns the position of the first put of the generation that the put at `position` belongs to.
+    fn generation_start(&self, position: usize) -> usize {
+        let earlier = count_below(self.tombstones, self.puts[position].revision());
+        let tombstone = self.tombstones[..earlier].last();
+        tombstone.map_or(0, |it| count_below(self.puts, it.revision()))
+    }
+
+    /// Returns the state after the put at `position`.
+    pub(super) fn key_state(&self, position: usize) -> KeyState {
+        let start = self.generation_start(position);
+        let (created, first_version) = match start {
+            0 => (self.created, self.version),
+            _ => (self.puts[start].main, 1),
+        };
+        let put = self.puts[position];
+        KeyState {
+            modified: put.revision(),
+            created,
+            version: first_version + (position - start) as i64,
+            length: put.length,
+        }
+    }
+
+    /// Returns the position of the put that is visible after the changes below `bound`.
+    fn visible(&self, bound: Revision) -> Option<usize> {
+        let position = count_below(self.puts, bound).checked_sub(1)?;
+        let tombstone = self.tombstones[..count_below(self.tombstones, bound)].last();
+        let is_deleted = tombstone.is_some_and(|it| it.revision() > self.puts[position].revision());
+        (!is_deleted).then_some(position)
+    }
+
+    pub(super) fn before(&self, bound: Revision) -> Option<KeyState> {
+        Some(self.key_state(self.visible(bound)?))
+    }
+
+    pub(super) fn latest(&self) -> Option<(KeyState, i64)> {
+        Some((self.before(Revision::LAST)?, self.lease))
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        self.puts.last().map(Change::revision) > self.tombstones.last().map(Change::revision)
+    }
+
+    pub(super) fn stable_since(&self) -> i64 {
+        match self.visible(Revision::LAST) {
+            Some(position) => self.puts[self.generation_start(position)].main,
+            None => self.tombstones.last().map_or(0, |it| it.main),
+        }
+    }
+
+    /// Returns the first tombstone with the main revision `main`.
+    pub(super) fn tombstone_in(&self, main: i64) -> Option<Revision> {
+        let position = count_below(self.tombstones, Revision::new(main, 0));
+        let tombstone = self.tombstones.get(position)?;
+        (tombstone.main == main).then(|| tombstone.revision())
+    }
+
+    /// Returns the revision of the second change, which makes the first one garbage. A leading tombstone is
+    /// garbage one revision after its own at the latest.
+    pub(super) fn compaction_due(&self) -> i64 {
+        let main_of = |change: Option<&Change>| change.map_or(i64::MAX, |it| it.main);
+        let put = self.puts.first();
+        match self.tombstones.first() {
+            Some(tombstone) if put.is_none_or(|put| tombstone.revision() < put.revision()) => {
+                main_of(put).min(tombstone.main.saturating_add(1))
+            }
+            tombstone => main_of(self.puts.get(1)).min(main_of(tombstone)),
+        }
+    }
+
+    /// Returns the revision below which a compaction at `at` removes the changes.
+    pub(super) fn first_kept(&self, at: i64) -> Revision {
+        let end = Revision::new(at, i64::MAX);
+        self.tombstone_in(at)
+            .or_else(|| Some(self.puts[self.visible(end)?].revision()))
+            .unwrap_or(end)
+    }
+
+    /// Adds the records of the changes below `bound` to `records`.
+    pub(super) fn list_below(&self, bound: Revision, records: &mut Vec<RecordId>) {
+        let puts = &self.puts[..count_below(self.puts, bound)];
+        records.extend(puts.iter().map(|put| put.record(false)));
+        let tombstones = &self.tombstones[..count_below(self.tombstones, bound)];
+        records.extend(tombstones.iter().map(|tombstone| tombstone.record(true)));
+    }
+
+    /// Returns the changes from `first` on, or `None` if there are none.
+    pub(super) fn since(&self, first: Revision) -> Option<Changes<'a>> {
+        let position = count_below(self.puts, first);
+        let mut rest = Changes {
+            puts: &self.puts[position..],
+            tombstones: &self.tombstones[count_below(self.tombstones, first)..],
+            ..*self
+        };
+        if rest.puts.is_empty() {
+            return (!rest.tombstones.is_empty()).then_some(rest);
+        }
+        let oldest = self.key_state(position);
+        rest.created = oldest.created;
+        rest.version = oldest.version;
+        Some(rest)
+    }
+}
+
+/// The owned form of [`Changes`].
+#[derive(Clone, Debug)]
+pub(super) struct History {
+    puts: Vec<Change>,
+    tombstones: Vec<Change>,
+    created: i64,
+    version: i64,
+    lease: i64,
+}
+
+impl History {
+    pub(super) fn new(changes: Changes<'_>) -> History {
+        History {
+            puts: changes.puts.to_vec(),
+            tombstones: changes.tombstones.to_vec(),
+            created: changes.created,
+            version: changes.version,
+            lease: changes.lease,
+        }
+    }
+
+    #[inline]
+    pub(super) fn changes(&self) -> Changes<'_> {
+        Changes {
+            puts: &self.puts,
+            tombstones: &self.tombstones,
+            created: self.created,
+            version: self.version,
+            lease: self.lease,
+        }
+    }
+
+    pub(super) fn put(&mut self, put: Change, lease: i64) {
+        self.check_is_newest(put);
+        if self.puts.is_empty() {
+            self.created = put.main;
+            self.version = 1;
+        }
+        self.puts.push(put);
+        self.lease = lease;
+    }
+
+    pub(super) fn delete(&mut self, tombstone: Change) {
+        self.check_is_newest(tombstone);
+        // One request can delete every key, so the list must not double.
+        if self.tombstones.len() == self.tombstones.capacity() {
+            self.tombstones.reserve_exact(1 + self.tombstones.len() / 4);
+        }
+        self.tombstones.push(tombstone);
+        self.lease = 0;
+    }
+
+    fn check_is_newest(&self, change: Change) {
+        let mut newest = self.puts.last().into_iter().chain(self.tombstones.last());
+        debug_assert!(
+            newest.all(|it| it.revision() < change.revision()),
+            "revisions ascend"
+        );
+    }
+
+    /// Estimates the memory on the heap.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let capacities = [self.puts.capacity(), self.tombstones.capacity()].into_iter();
+        let lists = capacities
+            .filter(|capacity| *capacity > 0)
+            .map(|capacity| allocated_bytes(capacity * size_of::<Change>()));
+        allocated_bytes(size_of::<History>()) + lists.sum::<usize>()
+    }
+}

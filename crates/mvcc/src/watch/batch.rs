@@ -1,0 +1,112 @@
+//! Sorts records into the deliveries of their watchers.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::event::{Event, record_key};
+use super::group::Group;
+use super::outbox::Delivery;
+use super::stored::StoredEvents;
+use super::watcher::Watcher;
+use crate::revision::RevKey;
+
+/// Number of events that a watcher gets in memory even above the limit. They take about as much memory as
+/// the watcher itself.
+const FEW_EVENTS: usize = 8;
+
+/// Events for several watchers.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    /// The watchers with their events, by serial number.
+    parts: HashMap<u64, (Arc<Watcher>, Part)>,
+    /// The memory that further events may take, or `None` if there is no limit.
+    bytes_left: Option<usize>,
+}
+
+#[derive(Debug)]
+enum Part {
+    InMemory(Vec<Arc<Event>>),
+    Stored(Box<StoredEvents>),
+}
+
+impl Batch {
+    /// Returns a batch for a single revision. Once its events take `bytes` of memory, watchers with more
+    /// events get them from the store.
+    pub(crate) fn within(bytes: usize) -> Batch {
+        Batch {
+            parts: HashMap::new(),
+            bytes_left: Some(bytes),
+        }
+    }
+
+    /// Adds each record for every watcher of `group` that wants it and has not received it.
+    pub(crate) fn add(&mut self, group: &Group, records: &[(RevKey, Bytes)]) {
+        for (record, kv) in records {
+            let mut event = None;
+            group.each_watching(record_key(kv), |watcher| {
+                if watcher.next() <= record.revision().main && watcher.wants(*record) {
+                    self.add_for(watcher, *record, kv, &mut event);
+                }
+            });
+        }
+    }
+
+    /// `shared` is the record's event, once a watcher has needed it.
+    fn add_for(
+        &mut self,
+        watcher: &Arc<Watcher>,
+        record: RevKey,
+        kv: &Bytes,
+        shared: &mut Option<Arc<Event>>,
+    ) {
+        let (_, part) = self
+            .parts
+            .entry(watcher.serial)
+            .or_insert_with(|| (Arc::clone(watcher), Part::InMemory(Vec::new())));
+        if let Part::InMemory(events) = part
+            && self.bytes_left == Some(0)
+            && events.len() >= FEW_EVENTS
+        {
+            let stored = StoredEvents::new(watcher, events[0].revision(), events.len());
+            *part = Part::Stored(Box::new(stored));
+        }
+        match part {
+            Part::Stored(events) => events.add(record.revision()),
+            Part::InMemory(events) => {
+                // A list that grows by doubling may have as many unused places.
+                let mut bytes = 2 * size_of::<Arc<Event>>();
+                let event = shared.get_or_insert_with(|| {
+                    let event = Event::new(record, kv.clone());
+                    bytes += event.memory_bytes();
+                    Arc::new(event)
+                });
+                events.push(Arc::clone(event));
+                self.bytes_left = self.bytes_left.map(|left| left.saturating_sub(bytes));
+            }
+        }
+    }
+
+    /// Returns each watcher with its delivery, which is complete up to `revision`, and the delivery's size.
+    pub(crate) fn into_deliveries(
+        self,
+        revision: i64,
+    ) -> impl Iterator<Item = (Arc<Watcher>, Delivery, usize)> {
+        self.parts.into_values().map(move |(watcher, part)| {
+            let id = watcher.id;
+            match part {
+                Part::Stored(events) => (watcher, Delivery::Stored { id, events }, 0),
+                Part::InMemory(events) => {
+                    let bytes = events.iter().map(|event| event.as_bytes().len()).sum();
+                    let delivery = Delivery::Events {
+                        id,
+                        revision,
+                        events: events.into(),
+                    };
+                    (watcher, delivery, bytes)
+                }
+            }
+        })
+    }
+}

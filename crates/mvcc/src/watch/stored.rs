@@ -1,0 +1,100 @@
+//! Reads a watcher's events of one large revision from the store, a page at a time.
+
+use std::sync::Arc;
+
+use super::event::{Event, record_key};
+use super::watcher::{Keys, Watcher};
+use crate::error::{Error, Result};
+use crate::pin::Hold;
+use crate::revision::Revision;
+use crate::store::Store;
+
+/// Maximum number of records that are read at once.
+const PAGE_RECORDS: usize = if cfg!(test) { 10 } else { 1024 };
+
+/// The events that a watcher has yet to read from one revision. A clone reads the same events again.
+#[derive(Clone, Debug)]
+pub struct StoredEvents {
+    keys: Keys,
+    no_put: bool,
+    no_delete: bool,
+    /// The records of all remaining events are between these two, inclusive.
+    next: Revision,
+    last: Revision,
+    remaining: usize,
+}
+
+impl StoredEvents {
+    /// Begins with `count` events from `first` on. The caller must [add](Self::add) at least one more.
+    pub(super) fn new(watcher: &Watcher, first: Revision, count: usize) -> StoredEvents {
+        StoredEvents {
+            keys: watcher.keys.clone(),
+            no_put: watcher.no_put,
+            no_delete: watcher.no_delete,
+            next: first,
+            last: first,
+            remaining: count,
+        }
+    }
+
+    pub(super) fn add(&mut self, revision: Revision) {
+        debug_assert_eq!(revision.main, self.last.main);
+        self.last = revision;
+        self.remaining += 1;
+    }
+
+    /// The revision of all these events.
+    pub fn revision(&self) -> i64 {
+        self.last.main
+    }
+
+    /// Number of events that are not read yet.
+    pub fn remaining(&self) -> usize {
+        self.remaining
+    }
+
+    /// Keeps the events in `store`, or returns `None` if they are compacted. A queued delivery holds nothing,
+    /// because a client that does not read would block compactions.
+    pub fn hold(&self, store: &Store) -> Option<Hold> {
+        self.hold_from(store, self.revision())
+    }
+
+    /// Like [`Self::hold`], but also keeps the previous pairs.
+    pub fn hold_with_previous(&self, store: &Store) -> Option<Hold> {
+        self.hold_from(store, self.revision() - 1)
+    }
+
+    fn hold_from(&self, store: &Store, revision: i64) -> Option<Hold> {
+        let index = &store.parts().index;
+        let hold = index.holds.hold(revision);
+        (index.compacted_after_install() <= self.revision()).then_some(hold)
+    }
+
+    /// Reads the next events. Returns at least one, unless none remains. Call it from a thread that may block.
+    ///
+    /// Errors: [`Error::Engine`] if a compaction has removed some, and faults of this member.
+    pub fn read(&mut self, store: &Store) -> Result<Arc<[Arc<Event>]>> {
+        let mut events = Vec::new();
+        while events.is_empty() && self.remaining > 0 {
+            let records = &store.parts().records;
+            let page = records.scan_page(self.next, self.last, PAGE_RECORDS)?;
+            let next = page.last().and_then(|(key, _)| key.revision().next());
+            self.next = next.ok_or_else(|| Error::Engine {
+                action: "read the events of a large revision",
+                message: "some of them were compacted: watch again".into(),
+            })?;
+            for (record, kv) in page {
+                let is_ignored = if record.is_tombstone() {
+                    self.no_delete
+                } else {
+                    self.no_put
+                };
+                if !is_ignored && self.keys.contains(record_key(&kv)) {
+                    events.push(Arc::new(Event::new(record, kv)));
+                }
+            }
+        }
+        self.remaining = self.remaining.saturating_sub(events.len());
+        Ok(events.into())
+    }
+}

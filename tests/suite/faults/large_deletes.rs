@@ -1,0 +1,215 @@
+//! One request deletes every key of a store: within the member's memory, for its watchers, and across a kill.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
+use kvd_api::pb::etcdserverpb::request_op::Request as Op;
+use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
+use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
+use kvd_api::pb::etcdserverpb::{
+    DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest, WatchCreateRequest, WatchRequest,
+};
+use kvd_api::pb::mvccpb::Event;
+use kvd_api::wire::WatchResponse;
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
+use kvd_tests::requests::put;
+use kvd_tests::wait::until;
+use prost::Message;
+use tonic::Streaming;
+
+const KEYS: usize = 200_000;
+const FLAGS: [&str; 2] = ["--max-txn-ops=1000", "--memory-limit=200000000"];
+const DEADLINE: Duration = Duration::from_secs(120);
+/// Memory that a deletion may add. The records of the keys, or their events, would take more than twice that.
+const GROWTH_MAX: u64 = 30 << 20;
+const LEASE: i64 = 7;
+
+fn key(number: usize) -> String {
+    format!("things/default/thing-{number:022}")
+}
+
+async fn fill(member: &Member, keys: usize) -> Result<()> {
+    let grant = LeaseGrantRequest {
+        id: LEASE,
+        ttl: 3600,
+    };
+    let mut leases = LeaseClient::new(member.channel().await?);
+    leases.lease_grant(grant).await?;
+    let mut kv = member.kv().await?;
+    for first in (0..keys).step_by(1000) {
+        let puts = (first..first + 1000).map(|number| RequestOp {
+            request: Some(Op::RequestPut(PutRequest {
+                lease: LEASE,
+                ..put(&key(number), "value")
+            })),
+        });
+        let txn = TxnRequest {
+            success: puts.collect(),
+            ..TxnRequest::default()
+        };
+        kv.txn(txn).await?;
+    }
+    Ok(())
+}
+
+fn delete_all() -> DeleteRangeRequest {
+    DeleteRangeRequest {
+        key: "things/".into(),
+        range_end: "things0".into(),
+        prev_kv: false,
+    }
+}
+
+async fn count(member: &Member) -> Result<usize> {
+    let request = RangeRequest {
+        key: "things/".into(),
+        range_end: "things0".into(),
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    let response = member.kv().await?.range(request).await?;
+    Ok(usize::try_from(response.into_inner().count)?)
+}
+
+async fn until_empty(member: &Member) -> Result<()> {
+    until("the deletion", DEADLINE, || async {
+        let count = count(member).await?;
+        ensure!(count == 0, "{count} keys are left");
+        Ok(())
+    })
+    .await
+}
+
+async fn watch(member: &Member, options: WatchCreateRequest) -> Result<Streaming<WatchResponse>> {
+    let create = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
+            key: "things/".into(),
+            range_end: "things0".into(),
+            ..options
+        })),
+    };
+    let requests = stream::iter([create]).chain(stream::pending());
+    let mut client =
+        WatchClient::new(member.channel().await?).max_decoding_message_size(usize::MAX);
+    let mut responses = client.watch(requests).await?.into_inner();
+    ensure!(responses.message().await?.context("a response")?.created);
+    Ok(responses)
+}
+
+/// Checks that the next revision deletes all keys in order. Returns the number of its responses.
+async fn expect_deletions(
+    responses: &mut Streaming<WatchResponse>,
+    previous_value: Option<&str>,
+) -> Result<usize> {
+    let mut events = 0;
+    for count in 1.. {
+        let response = tokio::time::timeout(DEADLINE, responses.message()).await??;
+        let response = response.context("the stream has ended")?;
+        for event in response.events {
+            let event = Event::decode(event)?;
+            ensure!(event.kv.context("a pair")?.key == key(events));
+            let value = event.prev_kv.map(|pair| pair.value);
+            ensure!(value.as_deref() == previous_value.map(str::as_bytes));
+            events += 1;
+        }
+        if !response.fragment {
+            ensure!(events == KEYS, "{events} events");
+            return Ok(count);
+        }
+    }
+    unreachable!("the range has no end")
+}
+
+fn check_growth(member: &Member, before: u64) -> Result<()> {
+    let growth = member.peak_memory()?.saturating_sub(before);
+    ensure!(growth < GROWTH_MAX, "the peak grew by {} MiB", growth >> 20);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_a_prefix_takes_little_memory_and_reaches_every_watcher() -> Result<()> {
+    let cluster = Cluster::start(1, &FLAGS).await?;
+    let member = &cluster.members[0];
+    fill(member, KEYS).await?;
+    let in_fragments = WatchCreateRequest {
+        fragment: true,
+        ..WatchCreateRequest::default()
+    };
+    let with_previous = WatchCreateRequest {
+        prev_kv: true,
+        ..WatchCreateRequest::default()
+    };
+    let mut fragmented = watch(member, in_fragments).await?;
+    let mut whole = watch(member, with_previous).await?;
+    let before = member.peak_memory()?;
+
+    let deletion = member
+        .kv()
+        .await?
+        .delete_range(delete_all())
+        .await?
+        .into_inner();
+    ensure!(deletion.deleted == KEYS as i64);
+    let from_the_past = WatchCreateRequest {
+        start_revision: deletion.header.context("a header")?.revision,
+        ..WatchCreateRequest::default()
+    };
+    let mut late = watch(member, from_the_past).await?;
+    let revision = member.put(&key(0), "again").await?;
+    ensure!(expect_deletions(&mut whole, Some("value")).await? == 1);
+    ensure!(expect_deletions(&mut fragmented, None).await? > 1);
+    ensure!(expect_deletions(&mut late, None).await? == 1);
+    for mut responses in [whole, fragmented, late] {
+        let response = tokio::time::timeout(DEADLINE, responses.message()).await??;
+        let event: Bytes = response.context("a response")?.events.remove(0);
+        ensure!(Event::decode(event)?.kv.context("a pair")?.mod_revision == revision);
+    }
+    check_growth(member, before)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revoking_a_large_lease_takes_little_memory() -> Result<()> {
+    let cluster = Cluster::start(1, &FLAGS).await?;
+    let member = &cluster.members[0];
+    fill(member, KEYS).await?;
+    let mut responses = watch(member, WatchCreateRequest::default()).await?;
+    let before = member.peak_memory()?;
+    let mut leases = LeaseClient::new(member.channel().await?);
+    leases
+        .lease_revoke(LeaseRevokeRequest { id: LEASE })
+        .await?;
+    ensure!(count(member).await? == 0);
+    ensure!(expect_deletions(&mut responses, None).await? == 1);
+    check_growth(member, before)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_is_killed_during_a_deletion_replays_all_of_it() -> Result<()> {
+    let mut cluster = Cluster::start(3, &FLAGS).await?;
+    let leader = cluster.leader().await?;
+    let follower = (leader + 1) % 3;
+    fill(&cluster.members[leader], KEYS / 2).await?;
+    let member = &cluster.members[follower];
+    ensure!(count(member).await? == KEYS / 2);
+    let size_before = member.status().await?.db_size;
+
+    let mut kv = cluster.members[leader].kv().await?;
+    let deletion = tokio::spawn(async move { kv.delete_range(delete_all()).await });
+    // The store grows with the first tombstones, long before the last one.
+    until("some tombstones", DEADLINE, || async {
+        ensure!(member.status().await?.db_size > size_before + (1 << 20));
+        Ok(())
+    })
+    .await?;
+    cluster.members[follower].kill()?;
+    deletion.await??;
+    cluster.restart(follower).await?;
+    until_empty(&cluster.members[follower]).await?;
+    cluster.equal_hashes(DEADLINE).await?;
+    Ok(())
+}
