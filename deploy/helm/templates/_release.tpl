@@ -58,6 +58,26 @@ Prints what an upgrade must keep from the running release, as JSON, and refuses 
   {{- dict "annotations" $choices "configMaps" $configMaps "isOffline" $isOffline | toJson }}
 {{- end }}
 
+{{/*
+Refuses to remove pods and replace the others at the same time. Without volumes, each replaced pod is a lost member, so a
+surplus member that fails to leave would cost the quorum for good. Takes (list $ VALUES ANNOTATIONS), where ANNOTATIONS
+contains the checksum of the new pod template.
+*/}}
+{{- define "kvd.checkScaleDown" }}
+  {{- $values := index . 1 }}
+  {{- with lookup "apps/v1" "StatefulSet" (first .).Release.Namespace $values.fullname }}
+    {{- /* The status includes the pods of an earlier scale-down that are stopping. */}}
+    {{- $pods := max (dig "spec" "replicas" 0 .) (dig "status" "replicas" 0 .) }}
+    {{- $checksum := dig "metadata" "annotations" "kvd/pods-checksum" "" . }}
+    {{- if and (gt $pods (int64 $values.replicaCount)) (ne $checksum (get (last $) "kvd/pods-checksum")) }}
+      {{- fail (printf (cat "without persistence, an upgrade cannot both lower replicaCount from %d to %d and change the pods:"
+        "the cluster could lose its quorum and its data. Upgrade with replicaCount=%d first, wait for the rollout,"
+        "and then lower only replicaCount. If a scale-down is in progress, wait until its pods are gone")
+        $pods (int64 $values.replicaCount) $pods) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
 {{/* Prints the quota in MiB that applies unless it is automatic. Takes the effective values. */}}
 {{- define "kvd.fixedQuota" }}
   {{- $disk := include "kvd.mebibytes" .persistence.size | int }}

@@ -1,6 +1,45 @@
 {{- $values := include "kvd.values" . | fromJson }}
 {{- $name := $values.fullname }}
 {{- if $values.enabled }}
+{{- $pods := include "kvd.pods" . }}
+{{- $annotations := dict }}
+{{- if not $values.persistence.enabled }}
+  {{- $annotations = dict "kvd/pods-checksum" (fromYaml $pods | toJson | sha256sum) }}
+  {{- include "kvd.checkScaleDown" (list . $values $annotations) }}
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ quote $name }}
+  {{- include "kvd.metadata" (dict "values" $values "labels" (dict "app" $name) "annotations" $annotations) | nindent 2 }}
+spec:
+  serviceName: {{ quote $name }}
+  replicas: {{ $values.replicaCount }}
+  # No member is ready without a quorum, so they must start together.
+  podManagementPolicy: Parallel
+  updateStrategy:
+    type: RollingUpdate
+  persistentVolumeClaimRetentionPolicy:
+    whenDeleted: Retain
+    whenScaled: Retain
+  selector:
+    matchLabels:
+      app: {{ quote $name }}
+  template:
+    {{- $pods }}
+  {{- if $values.persistence.enabled }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        {{- include "kvd.claim" (list $values $values.persistence.size) | nindent 8 }}
+  {{- end }}
+{{- end }}
+
+{{- /* Prints the pod template. Takes the root context. */}}
+{{- define "kvd.pods" }}
+{{- $values := include "kvd.values" . | fromJson }}
+{{- $name := $values.fullname }}
 {{- $release := include "kvd.release" . | fromJson }}
 {{- $follow := ternary dict $values.follow (empty $values.follow.endpoints) }}
 {{- /*
@@ -16,25 +55,6 @@ pods of the previous revision. storage-size restarts the members, which measure 
   {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "2381" }}
   {{- $annotations = merge $annotations $values.podAnnotations $scrape }}
 {{- end }}
-apiVersion: apps/v1
-kind: StatefulSet
-metadata:
-  name: {{ quote $name }}
-  {{- include "kvd.metadata" (dict "values" $values "labels" (dict "app" $name)) | nindent 2 }}
-spec:
-  serviceName: {{ quote $name }}
-  replicas: {{ $values.replicaCount }}
-  # No member is ready without a quorum, so they must start together.
-  podManagementPolicy: Parallel
-  updateStrategy:
-    type: RollingUpdate
-  persistentVolumeClaimRetentionPolicy:
-    whenDeleted: Retain
-    whenScaled: Retain
-  selector:
-    matchLabels:
-      app: {{ quote $name }}
-  template:
     metadata:
       {{- include "kvd.podMetadata" (dict "values" $values "app" $name "annotations" $annotations) | nindent 6 }}
     spec:
@@ -202,11 +222,4 @@ spec:
         {{- with $values.extraVolumes }}
         {{- tpl (toYaml .) $ | nindent 8 }}
         {{- end }}
-  {{- if $values.persistence.enabled }}
-  volumeClaimTemplates:
-    - metadata:
-        name: data
-      spec:
-        {{- include "kvd.claim" (list $values $values.persistence.size) | nindent 8 }}
-  {{- end }}
 {{- end }}
