@@ -88,6 +88,8 @@ pub enum Record {
     Addresses(Vec<Ipv4Addr>),
     /// The hosts and ports that offer a service.
     Service(Vec<(String, u16)>),
+    /// Queries for the name get no answer.
+    Silent,
 }
 
 /// A name server for A and SRV records. Names have no final dot.
@@ -122,7 +124,7 @@ impl Names {
         records.insert(name.to_owned(), record);
     }
 
-    /// Returns the answer to a query, or `None` if the query is cut.
+    /// Returns the answer to a query, or `None` if the query is cut or its name is silent.
     fn answer(&self, query: &[u8]) -> Option<Vec<u8>> {
         let (name, end) = question(query)?;
         let records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
@@ -135,6 +137,7 @@ impl Names {
             (Some(Record::Service(all)), [0, 33, 0, 1]) => {
                 all.iter().map(|(host, port)| target(host, *port)).collect()
             }
+            (Some(Record::Silent), _) => return None,
             _ => Vec::new(),
         };
         let code = if record.is_some() { 0 } else { 3 };

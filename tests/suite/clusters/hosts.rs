@@ -24,7 +24,8 @@ struct Members {
 }
 
 impl Members {
-    async fn start() -> Result<Members> {
+    /// Publishes the records of three hosts. Returns their addresses, too.
+    fn prepare() -> Result<(Members, [Ipv4Addr; 3])> {
         let mut hosts = Hosts::new()?;
         for (service, port) in [("server", 2380), ("client", 2379)] {
             let offers = NAMES.map(|name| (format!("{name}.{DOMAIN}"), port));
@@ -34,13 +35,18 @@ impl Members {
                 .publish(&service, Record::Service(offers.to_vec()));
         }
         let addresses = [hosts.add()?, hosts.add()?, hosts.add()?];
-        let mut members = Members {
+        let members = Members {
             hosts,
             running: Vec::new(),
         };
         for (place, ip) in addresses.into_iter().enumerate() {
             members.publish(place, ip);
         }
+        Ok((members, addresses))
+    }
+
+    async fn start() -> Result<Members> {
+        let (mut members, addresses) = Members::prepare()?;
         for (place, ip) in addresses.into_iter().enumerate() {
             let process = members.run(place, ip)?;
             members.running.push((ip, process));
@@ -129,6 +135,22 @@ impl Members {
         ensure!(output.status.success(), "{arguments:?}: {output:?}");
         Ok(String::from_utf8(output.stdout)?)
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs namespaces"]
+async fn no_cluster_is_founded_without_a_member_whose_name_gets_no_answer() -> Result<()> {
+    if !isolated("hosts::no_cluster_is_founded_without_a_member_whose_name_gets_no_answer")? {
+        return Ok(());
+    }
+    let (members, addresses) = Members::prepare()?;
+    let names = &members.hosts.names;
+    names.publish(&format!("b.{DOMAIN}"), Record::Silent);
+    let mut process = members.run(0, addresses[0])?;
+    ensure!(!process.wait_exit(SOON).await?.success());
+    let log = process.log();
+    ensure!(log.contains("start again when DNS answers"), "{log}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

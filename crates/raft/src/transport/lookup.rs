@@ -34,7 +34,7 @@ static ADDRESSES: LazyLock<Lookups<Vec<SocketAddr>>> = LazyLock::new(Lookups::de
 ///
 /// Takes as long as the resolver does. A caller that has less time drops the future and asks again.
 ///
-/// Errors: those of the resolver.
+/// Errors: those of the resolver. Their kind is `TimedOut` if no name server has said whether `host` exists.
 pub async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse() {
         return Ok(vec![SocketAddr::new(address, port)]);
@@ -47,8 +47,18 @@ pub async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 }
 
 async fn ask_resolver(host: String) -> io::Result<Vec<SocketAddr>> {
-    let addresses = tokio::net::lookup_host((host.as_str(), 0)).await?;
-    Ok(addresses.collect())
+    let addresses = tokio::net::lookup_host((host.as_str(), 0)).await;
+    Ok(addresses.map_err(mark_if_temporary)?.collect())
+}
+
+/// Recognises `EAI_AGAIN` by the texts of glibc and musl, because the standard library drops the code.
+fn mark_if_temporary(error: io::Error) -> io::Error {
+    let text = error.to_string();
+    if text.ends_with("Temporary failure in name resolution") || text.ends_with("Try again") {
+        io::Error::new(io::ErrorKind::TimedOut, error)
+    } else {
+        error
+    }
 }
 
 /// Look-ups of one kind that are in progress, and late answers.

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeSet;
 use std::future::Future;
+use std::io::ErrorKind;
 use std::net::IpAddr;
 
 use anyhow::{anyhow, bail};
@@ -82,7 +83,13 @@ pub async fn members(
                 info!(service, found = ?members, "got bootstrap from DNS for etcd-server");
                 entries.extend(members);
             }
-            Err(error) => {
+            Err(Failure::Unanswered(error)) => {
+                return Err(explain_failure(format!(
+                    "{error}: a cluster without this member of {name} could become a second one; start \
+                     again when DNS answers"
+                )));
+            }
+            Err(Failure::NoEntries(error)) => {
                 let error = format!("error querying DNS SRV records for _{service} {error}");
                 warn!(service, error, "found no records for the initial members");
                 failures.push(error);
@@ -148,6 +155,14 @@ async fn own_places<'a>(
     Ok(places)
 }
 
+/// The reason why a search has failed.
+enum Failure {
+    /// The service has no usable records. The other service may have some.
+    NoEntries(String),
+    /// DNS has not said whether the host of a record exists.
+    Unanswered(String),
+}
+
 /// The search for one of the two services.
 struct Search<'a> {
     scheme: &'static str,
@@ -162,14 +177,18 @@ impl Search<'_> {
         name: &str,
         records: &impl Records,
         resolver: &impl Resolve,
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<Vec<String>, Failure> {
         let mut entries = Vec::new();
         let mut others = 0;
         let mut last = format!("lookup {name}: no records");
-        for Target { host, port } in records.srv(name).await? {
+        for Target { host, port } in records.srv(name).await.map_err(Failure::NoEntries)? {
             // A record has the full name of its host, so search domains must not apply.
             let addresses = match resolver.resolve(&absolute(&host)).await {
                 Ok(addresses) => addresses,
+                // Differs from etcd: there, the record is left out.
+                Err(error) if error.kind() == ErrorKind::TimedOut => {
+                    return Err(Failure::Unanswered(format!("lookup {host}: {error}")));
+                }
                 Err(error) => {
                     last = format!("lookup {host}: {error}");
                     warn!(record = name, host, %error, "the host of a record cannot be resolved");
@@ -207,7 +226,7 @@ impl Search<'_> {
             }
         }
         if entries.is_empty() {
-            Err(last)
+            Err(Failure::NoEntries(last))
         } else {
             Ok(entries)
         }
