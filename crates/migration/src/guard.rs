@@ -154,6 +154,20 @@ async fn raise_again(migration: &Migration, client: &Client, state: &FollowState
     Ok(())
 }
 
+/// Refuses if a lease holder may be left at the source cluster. A cluster that cannot be reached was stopped.
+async fn check_no_holder(migration: &Migration, source: &SourceCluster) -> Result<()> {
+    let obstacle = match source.nearest_member().await {
+        Ok((client, _)) => held_leases::describe(migration, client).await?,
+        Err(kvd_client::Error::DeadlineExceeded) => Some(
+            "the source cluster is connected but does not answer, so it may have lease holders: stop its \
+             members, and try again"
+                .to_owned(),
+        ),
+        Err(_) => None,
+    };
+    obstacle.map_or(Ok(()), |obstacle| Err(failed(obstacle)))
+}
+
 /// Ends the migration: the cluster no longer keeps the fence up, and cannot be given back.
 ///
 /// Errors: the cluster has not taken over, a lease is renewed at the source cluster, or a member is too old.
@@ -161,11 +175,8 @@ pub fn finish(migration: &Migration) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
         if let Some(source) = &migration.source {
             migration.member.read_barrier().await?;
-            if held_leases::guarded_since(migration).is_some()
-                && let Ok((client, _)) = source.nearest_member().await
-                && let Some(held) = held_leases::describe(migration, client).await?
-            {
-                return Err(failed(held));
+            if held_leases::guarded_since(migration).is_some() {
+                check_no_holder(migration, source).await?;
             }
         }
         let amendment = AmendFollowState {

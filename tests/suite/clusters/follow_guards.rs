@@ -8,6 +8,7 @@ use kvd_client::{Client, GetOptions, PutOptions, WireError};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
 use kvd_tests::{http, printed, wait};
+use rustix::process::Signal;
 
 use super::follow::{SOON, TAKE_OVER, client, follow, kvctl, said, wait_phase};
 
@@ -151,6 +152,19 @@ async fn a_lease_that_is_renewed_at_the_source_cluster_outlives_one_that_is_not(
     }
     ensure!(new.value("renewed").await?.is_some());
     wait::until("the second expiry", SOON, || is_gone("renewed")).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_cluster_that_is_only_slow_does_not_count_as_stopped() -> Result<()> {
+    let (mut source, cluster) = pair().await?;
+    said(kvctl(&cluster, TAKE_OVER)?)?;
+    let new = client(&cluster)?.with_timeout(SOON);
+    source.members[0].signal(Signal::STOP)?;
+    let refusal = new.finish_follow().await;
+    ensure!(refusal.is_err_and(|it| it.to_string().contains("does not answer")));
+    source.members[0].kill()?;
+    wait::until("the end", SOON, || async { Ok(new.finish_follow().await?) }).await?;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
