@@ -160,7 +160,7 @@ pub enum Desired {
     /// No source is configured.
     #[default]
     Unasked,
-    /// The source has never answered.
+    /// The source has not answered the last request.
     Unknown,
     /// The number.
     Count(u32),

@@ -69,7 +69,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    async fn exchange(self, dialing: Dialing) -> io::Result<HttpResponse> {
+    /// Like [`Request::send`], for a caller that limits the time itself.
+    pub(crate) async fn exchange(self, dialing: Dialing) -> io::Result<HttpResponse> {
         let request = self.build().map_err(io::Error::other)?;
         let (head, body) = http1::send(dialing.await?, request).await?.into_parts();
         Ok(HttpResponse {

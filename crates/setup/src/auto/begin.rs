@@ -17,7 +17,6 @@ use kvd_net::tls::PeerDialer;
 use kvd_raft::Dialer;
 use kvd_server::features::autopilot::Desired;
 use kvd_state::datadir::identity::{self, Identity};
-use tokio::time::Instant;
 
 use super::board::StatusBoard;
 use super::disk::Disk;
@@ -136,12 +135,21 @@ impl<'a> Bootstrapper<'a> {
     ///
     /// Errors: the promise cannot be written to the disk, or a new cluster would ignore a setting.
     pub async fn begin(&self) -> anyhow::Result<Bootstrapped> {
-        let mut read: Option<Instant> = None;
-        loop {
-            if read.is_none_or(|at| at.elapsed() >= DESIRED_PAUSE) {
+        // Joining needs no wanted number of members, so a slow source must not delay the rounds.
+        let reading = async {
+            loop {
                 self.desired.refresh().await;
-                read = Some(Instant::now());
+                tokio::time::sleep(DESIRED_PAUSE).await;
             }
+        };
+        tokio::select! {
+            never = reading => never,
+            began = self.run_rounds() => began,
+        }
+    }
+
+    async fn run_rounds(&self) -> anyhow::Result<Bootstrapped> {
+        loop {
             let round = self.ask().await;
             self.board.note_auth(&round);
             let this_disk = self.this_member();
@@ -320,7 +328,7 @@ impl<'a> Bootstrapper<'a> {
             });
         let mut round = Round {
             silent: addresses.failures,
-            desired: match (self.auto.desired.is_some(), self.desired.last().count) {
+            desired: match (self.auto.desired.is_some(), self.desired.last().confirmed()) {
                 (false, _) => Wanted::Unasked,
                 (true, None) => Wanted::Unknown,
                 (true, Some(count)) => Wanted::Count(count),

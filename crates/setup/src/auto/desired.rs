@@ -2,22 +2,20 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use kvd_base::ids::MemberId;
 use kvd_base::secret::{Secret, hide_credentials};
 use kvd_raft::{Dialer, PlainDialer};
-use kvd_server::features::autopilot::DesiredSource;
+use kvd_server::features::autopilot::DesiredError::{Refused, Unavailable};
+use kvd_server::features::autopilot::{DesiredError, DesiredSource};
 use serde_json::Value;
 
+use super::files;
 use super::kubernetes::StatefulSet;
 use crate::request::Request;
 use crate::settings::DesiredFrom;
-
-/// Most time for an answer.
-const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Makes the source that the flags name.
 pub fn source(from: &DesiredFrom) -> Arc<dyn DesiredSource> {
@@ -44,16 +42,15 @@ impl DesiredSource for NumberFile {
         format!("file {}", self.path.display())
     }
 
-    fn read(&self) -> BoxFuture<'_, Result<u32, String>> {
+    fn read(&self) -> BoxFuture<'_, Result<u32, DesiredError>> {
         Box::pin(async {
-            let text = tokio::fs::read(&self.path)
+            let text = files::read(&self.path)
                 .await
-                .and_then(kvd_base::text_file::decode)
-                .map_err(|error| error.to_string())?;
+                .map_err(|error| Refused(error.to_string()))?;
             let number = text.trim();
             number
                 .parse()
-                .map_err(|_| format!("{number:?} is not a number of members"))
+                .map_err(|_| Refused(format!("{number:?} is not a number of members")))
         })
     }
 }
@@ -70,17 +67,34 @@ impl DesiredSource for NumberAt {
         hide_credentials(&format!("http://{}{}", self.authority, self.path.expose()))
     }
 
-    fn read(&self) -> BoxFuture<'_, Result<u32, String>> {
+    fn read(&self) -> BoxFuture<'_, Result<u32, DesiredError>> {
         Box::pin(async {
             let dialing =
                 PlainDialer.dial(MemberId::NONE, vec![format!("http://{}", self.authority)]);
             let request = Request::get(&self.authority, self.path.expose());
-            let answer = request.send(dialing, PATIENCE).await?;
+            let answer = request
+                .exchange(dialing)
+                .await
+                .map_err(|error| Unavailable(error.to_string()))?;
             match answer.status {
-                StatusCode::OK => count_in(&answer.body),
-                status => Err(format!("{} answered {status}", self.name())),
+                StatusCode::OK => count_in(&answer.body).map_err(Refused),
+                status => Err(status_error(&self.name(), status)),
             }
         })
+    }
+}
+
+/// Returns the error for an answer of `source` that is not a success.
+pub(super) fn status_error(source: &str, status: StatusCode) -> DesiredError {
+    let text = format!("{source} answered {status}");
+    let is_overloaded = matches!(
+        status,
+        StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS
+    );
+    if is_overloaded || status.is_server_error() {
+        Unavailable(text)
+    } else {
+        Refused(text)
     }
 }
 

@@ -5,13 +5,13 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use http::header::AUTHORIZATION;
 use kvd_raft::{Connection, Dialing};
-use kvd_server::features::autopilot::DesiredSource;
+use kvd_server::features::autopilot::DesiredError::{Refused, Unavailable};
+use kvd_server::features::autopilot::{DesiredError, DesiredSource};
 use kvd_tls::{Roots, ServerTrust};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -19,12 +19,12 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::desired::status_error;
+use super::files;
 use crate::request::Request;
 
 /// Directory with the pod's token, CA and namespace.
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Most time for an answer.
-const PATIENCE: Duration = Duration::from_secs(2);
 
 /// A StatefulSet of the cluster that this process runs in.
 #[derive(Debug)]
@@ -44,8 +44,8 @@ impl StatefulSet {
         }
     }
 
-    async fn ask(&self) -> Result<u32, String> {
-        let server = server()?;
+    async fn ask(&self) -> Result<u32, DesiredError> {
+        let server = server().map_err(Refused)?;
         let namespace = match &self.namespace {
             Some(namespace) => namespace.clone(),
             None => read(&self.account.join("namespace")).await?,
@@ -63,21 +63,21 @@ impl StatefulSet {
         };
         let request = Request::get(&host, &path).header(AUTHORIZATION, format!("Bearer {token}"));
         let answer = request
-            .send(dial(server.clone(), authority), PATIENCE)
+            .exchange(dial(server.clone(), authority))
             .await
-            .map_err(|why| format!("the Kubernetes API does not answer: {why}"))?;
+            .map_err(|why| Unavailable(format!("the Kubernetes API does not answer: {why}")))?;
         match answer.status {
-            StatusCode::OK => replicas(&answer.body),
-            status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Err(format!(
+            StatusCode::OK => replicas(&answer.body).map_err(Refused),
+            status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Err(Refused(format!(
                 "the Kubernetes API refuses to show the StatefulSet ({status}): the service account \
                  needs a Role with get on statefulsets, {}",
                 self.name
-            )),
-            StatusCode::NOT_FOUND => Err(format!(
+            ))),
+            StatusCode::NOT_FOUND => Err(Refused(format!(
                 "there is no StatefulSet {} in the namespace {namespace}",
                 self.name
-            )),
-            status => Err(format!("the Kubernetes API answered {status}")),
+            ))),
+            status => Err(status_error("the Kubernetes API", status)),
         }
     }
 }
@@ -90,7 +90,7 @@ impl DesiredSource for StatefulSet {
         }
     }
 
-    fn read(&self) -> BoxFuture<'_, Result<u32, String>> {
+    fn read(&self) -> BoxFuture<'_, Result<u32, DesiredError>> {
         Box::pin(self.ask())
     }
 }
@@ -106,12 +106,12 @@ fn server() -> Result<(String, u16), String> {
     Ok((host, port))
 }
 
-async fn read(path: &Path) -> Result<String, String> {
-    let text = tokio::fs::read_to_string(path).await.map_err(|error| {
-        format!(
+async fn read(path: &Path) -> Result<String, DesiredError> {
+    let text = files::read(path).await.map_err(|error| {
+        Refused(format!(
             "{}: {error}; automountServiceAccountToken must be true",
             path.display()
-        )
+        ))
     })?;
     Ok(text.trim().to_owned())
 }

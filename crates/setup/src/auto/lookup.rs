@@ -53,9 +53,8 @@ pub async fn lookup(sources: &[Source], port: u16) -> Addresses {
 }
 
 async fn read(path: &str, port: u16) -> Result<Vec<(String, u16)>, String> {
-    let text = tokio::fs::read(path)
+    let text = super::files::read(path.as_ref())
         .await
-        .and_then(kvd_base::text_file::decode)
         .map_err(|error| error.to_string())?;
     let lines = discovery::parse_lines(&text, port)
         .map_err(|line| format!("{line:?} is neither HOST nor HOST:PORT"))?;

@@ -20,6 +20,7 @@ pub mod desired;
 pub mod disk;
 pub mod early;
 pub mod exchange;
+mod files;
 pub mod find;
 pub mod kubernetes;
 pub mod lookup;

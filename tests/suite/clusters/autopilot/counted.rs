@@ -2,57 +2,13 @@
 //! tasks of a swarm service. Autopilot counts them, and finds them by asking every address for its
 //! member.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
-
 use anyhow::{Context, Result, ensure};
 use kvd_tests::ports::Port;
 use kvd_tests::wait;
 use rustix::process::Signal;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 
 use super::set::{SOON, Set, has, id_of, put};
-
-/// A server that returns the number of replicas, as the Docker API does.
-struct Wanted {
-    count: Arc<AtomicU32>,
-    url: String,
-}
-
-impl Wanted {
-    async fn serve(count: u32) -> Result<Wanted> {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let url = format!("http://{}/services/db", listener.local_addr()?);
-        let count = Arc::new(AtomicU32::new(count));
-        let shared = Arc::clone(&count);
-        tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                // An error means that the member was killed, so it is ignored.
-                drop(answer(stream, shared.load(Ordering::Relaxed)).await);
-            }
-        });
-        Ok(Wanted { count, url })
-    }
-
-    fn set(&self, count: u32) {
-        self.count.store(count, Ordering::Relaxed);
-    }
-}
-
-async fn answer(mut stream: TcpStream, count: u32) -> Result<()> {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.push(stream.read_u8().await?);
-    }
-    ensure!(head.starts_with(b"GET /services/db HTTP/1.1\r\n"));
-    let body = format!(r#"{{"Spec":{{"Mode":{{"Replicated":{{"Replicas":{count}}}}}}}}}"#);
-    let head = format!(
-        "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
-        body.len()
-    );
-    Ok(stream.write_all(format!("{head}{body}").as_bytes()).await?)
-}
+use super::wanted::Wanted;
 
 const NAMES: [&str; 5] = ["alpha", "beta", "gamma", "delta", "epsilon"];
 

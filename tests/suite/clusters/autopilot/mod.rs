@@ -10,6 +10,8 @@ mod quorum_loss;
 mod restore;
 mod secure;
 mod set;
+mod slow_source;
+mod wanted;
 
 use std::time::Duration;
 

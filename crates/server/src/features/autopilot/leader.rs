@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvd_autopilot::plan::{self, Action, Kind, Plan};
+use kvd_autopilot::plan::{self, Action, Kind, Plan, View};
 use kvd_member::cluster::members;
 use kvd_raft::{Change, Role};
 use tokio::time::Instant;
@@ -76,19 +76,32 @@ async fn plan_and_act(autopilot: &Autopilot) {
     if !leads || !autopilot.settings().enabled {
         return autopilot.set_plan(Plan::default());
     }
-    let plan = plan::plan(&view, &autopilot.settings().policy);
+    let plan = plan_for(autopilot, &view);
     autopilot.set_plan(plan.clone());
     if let Some(action) = plan.next {
         act(autopilot, &action, &called(&view, &action)).await;
     }
 }
 
+/// Plans without the wanted number of members while its source does not confirm it.
+fn plan_for(autopilot: &Autopilot, view: &View) -> Plan {
+    let view = View {
+        members: view.members.clone(),
+        desired: autopilot.desired().last().confirmed(),
+    };
+    plan::plan(&view, &autopilot.settings().policy)
+}
+
 /// Carries out an action if a fresh look at the members leads to the same plan.
 async fn act(autopilot: &Autopilot, action: &Action, who: &str) {
     let member = &autopilot.member;
+    if action.kind == Kind::Leave {
+        // The periodic reading may be waiting for a source that has fallen silent since.
+        autopilot.desired().refresh().await;
+    }
     let pick = || {
         let view = view(autopilot, &member.status()).ok()?;
-        let now = plan::plan(&view, &autopilot.settings().policy).next?;
+        let now = plan_for(autopilot, &view).next?;
         let is_same_action = now.kind == action.kind && now.id == action.id;
         is_same_action.then(|| change(action))
     };

@@ -2,21 +2,27 @@
 
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use kvd_autopilot::plan::{self, Kind};
 use kvd_member::cluster::members;
 use kvd_member::cluster::removal::note_removal;
 use kvd_raft::Change;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, interval, sleep, sleep_until};
 
 use super::Autopilot;
+use super::desired::{Desired, DesiredError};
 use super::view::view;
 
-/// Time limit for leaving. After it, the leader removes this member later.
+/// Time limit for leaving, including the wait for the wanted number of members. After it, the leader removes
+/// this member later, if it has a quorum.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// Time between two tries. The leader refuses during another change, and if it was not connected
 /// with enough voters for long enough.
 const PAUSE: Duration = Duration::from_millis(500);
+/// Time between two requests for the wanted number of members.
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Removes this member if the cluster shrinks. Returns true if it has left.
 ///
@@ -32,11 +38,22 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
     if !autopilot.settings().enabled {
         return false;
     }
-    let reading = autopilot.desired().refresh().await;
+    let deadline = Instant::now() + PATIENCE;
     let name = &member.config.name;
     let first = autopilot.settings().policy.first_ordinal;
-    let Some(desired) = reading.count else {
-        return false;
+    let desired = match ask_until(autopilot.desired(), deadline).await {
+        Ok(Some(desired)) => desired,
+        Ok(None) => return false,
+        Err(error) => {
+            tracing::warn!(
+                source = autopilot.desired().source(),
+                %error,
+                name,
+                "this member is stopping without leaving the cluster, because it cannot read the desired \
+                 number of members. If a scale-down has cost the quorum, scale up again"
+            );
+            return false;
+        }
     };
     if !goes_for_good(autopilot, name, desired, first) {
         tracing::info!(
@@ -52,7 +69,6 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
         name,
         "this member is leaving the cluster permanently"
     );
-    let deadline = Instant::now() + PATIENCE;
     loop {
         match members::change(member, Change::Remove(member.member_id)).await {
             Ok(_) => {
@@ -77,6 +93,26 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
                     return false;
                 }
             }
+        }
+    }
+}
+
+/// Asks for the wanted number until the source answers or refuses. Returns `None` without a source.
+///
+/// Earlier requests stay open while new ones begin, because the source may be slow, or may have lost them.
+async fn ask_until(desired: &Desired, deadline: Instant) -> Result<Option<u32>, DesiredError> {
+    let mut requests = FuturesUnordered::new();
+    let mut ticks = interval(ASK_INTERVAL);
+    let mut failure = DesiredError::Unavailable(format!("no answer within {PATIENCE:?}"));
+    loop {
+        tokio::select! {
+            biased;
+            Some(result) = requests.next() => match result {
+                Err(error @ DesiredError::Unavailable(_)) => failure = error,
+                answer => return answer,
+            },
+            () = sleep_until(deadline) => return Err(failure),
+            _ = ticks.tick() => requests.push(desired.read(PATIENCE)),
         }
     }
 }

@@ -20,7 +20,7 @@ mod state;
 mod view;
 
 pub use admission::{identity, join};
-pub use desired::{Desired, DesiredReading, DesiredSource};
+pub use desired::{Desired, DesiredError, DesiredReading, DesiredSource};
 pub(crate) use leader::run;
 pub use leave::leave;
 pub use report::report;
