@@ -16,6 +16,7 @@
 //!      ├ stores     a run of its own, in which all stores have the same damage
 //!      ├ once       a run of its own, in which leaders die with puts in flight
 //!      ├ failover   a run of its own, which checks the moment of an election
+//!      ├ hangs      a run of its own, in which one disk hangs for a long time
 //!      ├ logs       committed entries never change
 //!      ├ readers    no stale read from any member
 //!      ├ paused     a run of its own: no stale read from a leader that was paused
@@ -54,6 +55,7 @@ mod dialer;
 mod failover;
 mod faults;
 mod guards;
+mod hangs;
 mod leases;
 mod ledger;
 mod logs;
@@ -178,6 +180,35 @@ fn overlooked_batch() -> Result<()> {
 #[ignore = "runs under the simulated clock: see a_put_that_is_applied_twice_is_caught"]
 fn overlooked_snapshot() -> Result<()> {
     seeds::play(async |random| once::play_with(Bug::OverlookedSnapshot, random).await)
+}
+
+#[test]
+fn a_hung_disk_is_reported_and_grows_no_other_log() -> Result<()> {
+    seeds::all("hung_disks", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_hung_disk_is_reported_and_grows_no_other_log"]
+fn hung_disks() -> Result<()> {
+    seeds::play(hangs::play)
+}
+
+#[test]
+fn an_endless_log_and_an_overlooked_hang_are_caught() -> Result<()> {
+    seeds::all("endless_stream", 1)?;
+    seeds::all("overlooked_hang", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see an_endless_log_and_an_overlooked_hang_are_caught"]
+fn endless_stream() -> Result<()> {
+    seeds::play(async |random| hangs::play_with(Bug::EndlessStream, random).await)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see an_endless_log_and_an_overlooked_hang_are_caught"]
+fn overlooked_hang() -> Result<()> {
+    seeds::play(async |random| hangs::play_with(Bug::OverlookedHang, random).await)
 }
 
 #[test]

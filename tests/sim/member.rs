@@ -336,6 +336,12 @@ impl Machine {
         Some(self.process.as_ref()?.report.member.get()?.conditions())
     }
 
+    /// Returns the reason with which `/readyz` fails before it reads, if any. The member must not be paused.
+    pub fn unready_reason(&self) -> Result<Option<String>> {
+        let member = self.process.as_ref().and_then(|it| it.report.member.get());
+        Ok(member.context("it does not serve")?.unready_reason())
+    }
+
     /// Reports whether a snapshot is arriving. The member must not be paused.
     pub fn is_receiving_snapshot(&self) -> bool {
         let member = self.process.as_ref().and_then(|it| it.report.member.get());

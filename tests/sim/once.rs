@@ -65,9 +65,10 @@ pub async fn play(random: StdRng) -> Result<String> {
 /// Errors: the checks do not notice it.
 pub async fn play_with(bug: Bug, random: StdRng) -> Result<String> {
     bug.plant();
-    let recovery = match bug {
-        Bug::OverlookedBatch => Recovery::Entries,
-        Bug::OverlookedSnapshot => Recovery::Snapshot,
+    let recovery = if bug == Bug::OverlookedSnapshot {
+        Recovery::Snapshot
+    } else {
+        Recovery::Entries
     };
     let mut run = Run::start(random).await?;
     for number in 0..ROUNDS_MAX {

@@ -5,6 +5,8 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use crate::disk_calls::timed;
+
 /// The end of the name of a file that is being written.
 pub const PART: &str = ".part";
 
@@ -61,7 +63,7 @@ pub fn replace_with(
         .mode(mode)
         .open(&part)?;
     let written = fill(&mut file)
-        .and_then(|()| file.sync_all())
+        .and_then(|()| timed(path, || file.sync_all()))
         .and_then(|()| rename(&part, path, name_sync));
     if written.is_err() {
         // The first error is the one to report.
@@ -88,7 +90,8 @@ pub fn rename(part: &Path, path: &Path, name_sync: NameSync) -> io::Result<()> {
 /// Errors: that of opening it. That of the sync names the file system, because some network and shared
 /// folders cannot sync a directory.
 pub fn sync(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all().map_err(|error| {
+    let file = File::open(dir)?;
+    timed(dir, || file.sync_all()).map_err(|error| {
         let file_system = file_system_of(dir).unwrap_or_else(|| "unknown".to_owned());
         let text = format!(
             "cannot sync the directory {} (fsync, file system {file_system}): {error}; check the disk, or \

@@ -3,6 +3,7 @@
 pub mod amounts;
 pub mod clock;
 pub mod directory;
+pub mod disk_calls;
 pub mod escape;
 pub mod go;
 pub mod ids;

@@ -108,9 +108,8 @@ impl Member for ServedMember {
 
     fn linearizable_read(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
-            // A member in doubt is no full voter, so a rolling restart must wait for it.
-            if let Some(doubt) = self.member.status().doubt {
-                return Err(doubt);
+            if let Some(reason) = self.member.unready_reason() {
+                return Err(reason);
             }
             let serves = self.member.check_serves().await;
             serves.map_err(|error| error.to_string())?;

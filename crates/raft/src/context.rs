@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvd_base::disk_calls::PendingCall;
 use kvd_base::ids::MemberId;
 use kvd_base::log_limit::LogLimit;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -18,6 +19,7 @@ use crate::error::Error;
 use crate::limits::Limits;
 use crate::log_store::LogStore;
 use crate::options::{Options, ProposeFailure};
+use crate::planted::Bug;
 use crate::proposal::apply::{Applier, Progress};
 use crate::proposal::verdicts::Verdicts;
 use crate::read::rounds::Rounds;
@@ -152,11 +154,17 @@ impl NodeContext {
         REQUEST_TIMEOUT + 2 * self.options.election
     }
 
-    /// Returns true if a write to the log is taking too long at this moment. `stalled` stays true
-    /// for longer: until the disk has worked well for a while.
+    /// Returns true if a write to the log is taking too long at this moment, or any disk hangs. `stalled`
+    /// stays true for longer: until the log's disk has worked well for a while.
     pub(crate) fn is_stuck(&self) -> bool {
         let limit = self.options.stall.after;
-        !limit.is_zero() && self.log.busy_for() > limit
+        !limit.is_zero() && (self.log.busy_for() > limit || self.hung_call().is_some())
+    }
+
+    /// See [`Node::hung_call`](crate::Node::hung_call).
+    pub(crate) fn hung_call(&self) -> Option<PendingCall> {
+        let call = self.options.disk_watch.hung();
+        call.filter(|_| !Bug::OverlookedHang.is_planted())
     }
 
     pub(crate) fn proposals_failed(&self, request_ids: &[u64], failure: ProposeFailure) {

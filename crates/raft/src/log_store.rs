@@ -4,6 +4,7 @@
 //! back after the sync. Only votes are waited for. Truncations and purges are queued in the same
 //! file, so anything acknowledged after them is also behind them on disk.
 
+pub(crate) mod laggards;
 pub(crate) mod purge;
 pub(crate) mod seed;
 

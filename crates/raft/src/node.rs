@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
+use kvd_base::disk_calls::PendingCall;
 use kvd_base::ids::{LogIndex, MemberId, Term};
 use kvd_base::log_limit::LogLimit;
 use kvd_base::tasks;
@@ -323,6 +324,11 @@ impl Node {
     pub fn cancel_transfers(&self) {
         let transfers = self.parts.context.peers.transfers();
         transfers.cancelled.notify_waiters();
+    }
+
+    /// Returns the write or sync that shows that a disk of this member hangs, if there is one.
+    pub fn hung_call(&self) -> Option<PendingCall> {
+        self.parts.context.hung_call()
     }
 
     /// Returns the free bytes that this member needs, if it has just refused a snapshot for lack of room.

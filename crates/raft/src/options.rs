@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
+use kvd_base::disk_calls::DiskWatch;
 use kvd_base::ids::MemberId;
 
 use crate::disk::Disk;
@@ -69,6 +70,11 @@ pub struct Options {
     /// True while the disk is getting full. The log then keeps only entries that it needs. The
     /// application writes it.
     pub space_is_tight: Arc<AtomicBool>,
+    /// True while a longer log would soon stop writes. No entries are then kept for members that are far
+    /// behind. The application writes it.
+    pub space_is_short: Arc<AtomicBool>,
+    /// The pending writes and syncs of the log and the state machine.
+    pub disk_watch: DiskWatch,
     /// Makes a cluster of this member alone out of an old cluster's data. Its URLs are used if the
     /// data does not contain the member.
     pub force_new_cluster: Option<Member>,

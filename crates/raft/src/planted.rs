@@ -4,13 +4,18 @@
 
 use std::sync::OnceLock;
 
-/// A wrong [verdict](crate::proposal::verdicts). Each makes a member propose a committed batch again.
+/// A bug. The first two are wrong [verdicts](crate::proposal::verdicts), which make a member propose a
+/// committed batch again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
     /// A member overlooks its batch among the applied entries, so the next term calls it lost.
     OverlookedBatch,
     /// A member keeps waiting after a snapshot that contains its batch, so the next term calls it lost.
     OverlookedSnapshot,
+    /// A leader keeps the stream of a follower that holds back a purge.
+    EndlessStream,
+    /// A member does not notice that its disk hangs.
+    OverlookedHang,
 }
 
 static PLANTED: OnceLock<Bug> = OnceLock::new();

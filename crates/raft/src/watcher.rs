@@ -17,6 +17,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 
 use crate::adapter::type_config::TypeConfig;
 use crate::context::NodeContext;
+use crate::log_store::laggards::Laggards;
 use crate::log_store::purge;
 use crate::membership;
 use crate::status::{Damage, Role, Status};
@@ -31,11 +32,12 @@ pub(crate) async fn watch(context: Arc<NodeContext>) {
     let mut last_seen = changes.borrow_watched().clone();
     let mut ticks = ticks(TICK.min(context.options.heartbeat * 2));
     let mut signalled = LogIndex(0);
+    let mut laggards = Laggards::default();
     loop {
         let running = tokio::select! {
             running = next_change(&context, &mut changes, &mut last_seen) => running,
             _ = ticks.tick() => {
-                purge::check(&context).await;
+                purge::check(&context, &mut laggards).await;
                 true
             }
         };

@@ -337,6 +337,8 @@ fn raft_options(
         on_failed: Arc::new(move |ids, failure| failing.fail(ids, failure)),
         purgeable_index: store.purgeable_index(),
         space_is_tight: space.is_tight(),
+        space_is_short: space.is_short(),
+        disk_watch: space.disk_watch.clone(),
         force_new_cluster: is_forced.then(|| kvd_raft::Member {
             id: identity.member_id,
             name: config.name.clone(),

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::context::LogContext;
+use crate::disk::TimedDisk;
 use crate::error::{Error, Finding, Result};
 use crate::log::{EntryPlace, Location, Log};
 use crate::options::Options;
@@ -83,7 +84,8 @@ impl Wal {
     ///
     /// Errors: [`Error::Corrupt`] if it is the only copy and has lost entries, [`Error::Locked`], the
     /// `Wrong…` variants, and errors of the disk.
-    pub fn open(options: Options) -> Result<Wal> {
+    pub fn open(mut options: Options) -> Result<Wal> {
+        options.disk = Arc::new(TimedDisk(options.disk));
         let disk = options.disk.clone();
         let dir = options.dir.clone();
         disk.create_dir_all(&dir)

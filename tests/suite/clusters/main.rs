@@ -15,6 +15,7 @@ mod follow_faults;
 mod follow_guards;
 mod follow_last_copy;
 mod follow_users;
+mod hangs;
 mod hashes;
 mod hosts;
 mod ipv6;

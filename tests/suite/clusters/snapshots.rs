@@ -21,7 +21,8 @@ use rustix::process::Signal;
 
 const AGREE: Duration = Duration::from_secs(60);
 /// Flags for a log that is cut often, so that a member soon needs a snapshot.
-const SHORT_LOG: [&str; 4] = ["--snapshot-count", "10", "--snapshot-catchup-entries", "5"];
+pub(super) const SHORT_LOG: [&str; 4] =
+    ["--snapshot-count", "10", "--snapshot-catchup-entries", "5"];
 const VALUE_BYTES: usize = 1_000_000;
 
 /// Returns a value that no engine can compress.

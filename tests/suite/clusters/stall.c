@@ -1,5 +1,5 @@
 /* Preloaded into kvd: while the file $KVD_TEST_STALL exists, writes and syncs of the log wait.
-   The file gets a byte when one does. */
+   The file gets a byte when one does. $KVD_TEST_STALL_FILES selects other files by a part of their path. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <stdio.h>
@@ -9,13 +9,14 @@
 
 static void wait_for_disk(int fd) {
     const char *flag = getenv("KVD_TEST_STALL");
+    const char *files = getenv("KVD_TEST_STALL_FILES");
     char link[64], path[4096];
     while (flag && access(flag, F_OK) == 0) {
         snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
         ssize_t length = readlink(link, path, sizeof path - 1);
         if (length < 0) return;
         path[length] = 0;
-        if (!strstr(path, ".wal")) return;
+        if (!strstr(path, files ? files : ".wal")) return;
         if (truncate(flag, 1) != 0) return;
         usleep(5000);
     }

@@ -20,7 +20,7 @@ use crate::writers::Writers;
 const AGREE: Duration = Duration::from_secs(30);
 
 /// Makes the disk under each member's log stall while a file exists. Returns the files.
-fn stalling_disks(cluster: &mut Cluster) -> Result<Vec<PathBuf>> {
+pub(super) fn stalling_disks(cluster: &mut Cluster) -> Result<Vec<PathBuf>> {
     let library = shim::compile(cluster.folder(), "stall", include_str!("stall.c"))?;
     let mut switches = Vec::new();
     for member in &mut cluster.members {
@@ -32,7 +32,7 @@ fn stalling_disks(cluster: &mut Cluster) -> Result<Vec<PathBuf>> {
     Ok(switches)
 }
 
-async fn until_a_write_waits(switch: &Path) -> Result<()> {
+pub(super) async fn until_a_write_waits(switch: &Path) -> Result<()> {
     wait::until("a write that waits", AGREE, || async {
         ensure!(std::fs::metadata(switch)?.len() == 1);
         Ok(())

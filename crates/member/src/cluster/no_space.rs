@@ -20,7 +20,7 @@ use kvd_state::apply;
 use kvd_state::error::Result;
 use kvd_telemetry::metrics::recent_private_bytes;
 
-use crate::limits::DISARM_RESERVE_PERCENT;
+use crate::limits::{DISARM_RESERVE_PERCENT, WAL_SEGMENT_BYTES};
 use crate::replica::context::MemberContext;
 use crate::replica::full::Full;
 use crate::replica::off_thread::off_thread;
@@ -78,7 +78,7 @@ impl Monitor {
     /// Cancels the transfers that hold back an urgent compaction. Those that begin later do not hold it back.
     fn free_compaction(&mut self, member: &MemberContext) {
         let compacted = member.store.compacted_revision();
-        if self.cancelled_for != compacted && member.needs_compaction_now() {
+        if self.cancelled_for != compacted && is_compaction_urgent(member) {
             self.cancelled_for = compacted;
             member.node.cancel_transfers();
         }
@@ -224,6 +224,14 @@ impl Monitor {
             && self.disk_full_since.is_none()
             && (member.space.has_less_than(DISARM_RESERVE_PERCENT)).is_ok_and(|is_short| !is_short)
     }
+}
+
+/// Returns true if a compaction is under way, and the store or its disk will soon be full without it.
+fn is_compaction_urgent(member: &MemberContext) -> bool {
+    let store = &member.store;
+    member.needs_compaction_now()
+        || store.is_compacting()
+            && (member.space).is_near_reserve(store.waiting_bytes() + WAL_SEGMENT_BYTES)
 }
 
 fn has_margin(bytes: u64, limit: u64) -> bool {

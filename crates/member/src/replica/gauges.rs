@@ -49,6 +49,9 @@ impl MemberContext {
             metrics.log_last_index.set(gauge(index.0));
             metrics.log_last_term.set(gauge(term.0));
         }
+        let oldest_call = self.space.disk_watch.oldest();
+        let pending_seconds = oldest_call.map_or(0, |call| call.age.as_secs());
+        metrics.disk_pending_sync.set(gauge(pending_seconds));
         let clock = unix_time().as_millis();
         metrics.clock.set(i64::try_from(clock).unwrap_or(i64::MAX));
         metrics.quota_backend_bytes.set(self.config.quota());

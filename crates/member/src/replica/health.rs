@@ -81,6 +81,13 @@ impl MemberContext {
         conditions.extend([
             disk_space(name, &self.node, &self.space, self.has_raised_no_space()),
             self.memory(),
+            Condition::checked(
+                "disk_hang",
+                self.describe_hung_disk(),
+                "Check that disk or volume. If it does not recover, stop the member and move it to a \
+                 working disk. Until then the cluster tolerates one failure less, so do not restart \
+                 other members.",
+            ),
             log(name, &self.node),
             panics(name),
         ]);
@@ -149,6 +156,22 @@ impl MemberContext {
             cause,
             "Give the member more memory, raise --memory-limit if you have set it, and restart the member.",
         )
+    }
+
+    /// Returns the reason why this member is not ready although it may be able to read, if there is one.
+    pub fn unready_reason(&self) -> Option<String> {
+        // Such a member is no full voter, so a rolling restart must wait for it.
+        self.status().doubt.or_else(|| self.describe_hung_disk())
+    }
+
+    fn describe_hung_disk(&self) -> Option<String> {
+        let call = self.node.hung_call()?;
+        Some(format!(
+            "the disk of {} hangs: a write or sync of {} has not returned for {} s",
+            self.config.name,
+            call.path.display(),
+            call.age.as_secs()
+        ))
     }
 
     fn judge_figures(&self) -> Result<Vec<Condition>> {

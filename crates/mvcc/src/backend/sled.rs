@@ -25,6 +25,7 @@ use std::thread::{self, available_parallelism};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvd_base::disk_calls::timed;
 use parking_lot::{Mutex, RwLock};
 
 use super::guarded::{panic_text, panicked};
@@ -259,7 +260,7 @@ impl Backend for Sled {
     }
 
     fn flush(&self) -> Result<()> {
-        self.change("flush", |db| db.flush().map(|_| ()))
+        self.change("flush", |db| timed(&self.dir, || db.flush().map(|_| ())))
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {

@@ -270,7 +270,7 @@ impl Directory {
     pub(crate) fn mark_clean(&self) -> Result<()> {
         let marker = self.clean_marker(self.generation);
         File::create(&marker)
-            .and_then(|file| file.sync_all())
+            .and_then(|file| kvd_base::disk_calls::timed(&self.root, || file.sync_all()))
             .map_err(io_at(&marker))?;
         sync_dir(&self.path("db"))
     }

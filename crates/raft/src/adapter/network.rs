@@ -112,9 +112,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
         {
             self.peer = peer;
         }
-        if self.purpose == Purpose::Control
-            && let Err(error) = check_entries_pass(&self.peer)
-        {
+        let is_ready = match self.purpose {
+            Purpose::Control => check_entries_pass(&self.peer),
+            _ => check_backlog(&self.peer),
+        };
+        if let Err(error) = is_ready {
             return Box::pin(std::future::ready(Err(error.into())));
         }
         let link = self.link.get_mut();
@@ -153,6 +155,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        check_backlog(&self.peer)?;
         check_level(&self.peer, (self.level)()).await?;
         let started = Instant::now();
         self.peer.events().snapshot_sending(self.peer.id);
@@ -215,6 +218,16 @@ fn check_entries_pass(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
     if peer.failures.is_blocked(Purpose::Append) {
         return Err(Unreachable::from_string(
             "the connection for entries cannot be opened",
+        ));
+    }
+    Ok(())
+}
+
+/// Refuses to send data to a peer that has a [backlog](crate::transport::append::backlog).
+fn check_backlog(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
+    if peer.backlog.is_outstanding() {
+        return Err(Unreachable::from_string(
+            "the member has not answered earlier requests",
         ));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Hands over leadership while the disk under this member's log stalls.
+//! Hands over leadership while the disk under this member's log stalls, or the disk of its store hangs.
 //!
 //! Members may share a disk or its storage, and then all stall at once. So the leader hands over
 //! only while one of its writes takes too long, and only if another voter's disk works at that
@@ -15,14 +15,44 @@ use tokio::sync::watch;
 use crate::context::NodeContext;
 use crate::election::transfer;
 use crate::error::Error;
+use crate::ticks::ticks;
 use crate::transport::prober::{self, Reach};
 
 /// Delay between two tries to hand over. It is also the time, besides the round trip, that other
 /// voters have to store the latest entries.
 const PAUSE: Duration = Duration::from_millis(100);
+/// Time between two checks for a hung disk.
+const HANG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until it is cancelled.
-pub(crate) async fn run(context: Arc<NodeContext>, mut stalled: watch::Receiver<bool>) {
+pub(crate) async fn run(context: Arc<NodeContext>, stalled: watch::Receiver<bool>) {
+    tokio::join!(watch_log(&context, stalled), watch_hangs(&context));
+}
+
+/// Logs a hung disk. Hands over if the log works, because the log's watchdog does not see the store's disk.
+async fn watch_hangs(context: &NodeContext) {
+    let mut ticks = ticks(HANG_INTERVAL);
+    let mut was_hung = false;
+    loop {
+        ticks.tick().await;
+        let call = context.hung_call();
+        match &call {
+            Some(call) if !was_hung => tracing::error!(
+                path = %call.path.display(),
+                waited = ?call.age,
+                "a write or sync has not returned: this member is not ready until it does; check the disk"
+            ),
+            None if was_hung => tracing::info!("the disk responds again"),
+            _ => {}
+        }
+        was_hung = call.is_some();
+        if was_hung && !*context.stalled.borrow() {
+            hand_over(context).await;
+        }
+    }
+}
+
+async fn watch_log(context: &NodeContext, mut stalled: watch::Receiver<bool>) {
     let after = context.options.stall.after;
     while stalled.changed().await.is_ok() {
         let is_stalled = *stalled.borrow_and_update();
@@ -33,39 +63,39 @@ pub(crate) async fn run(context: Arc<NodeContext>, mut stalled: watch::Receiver<
                  member can; check the disk, or raise --storage-stall-timeout if it is always this \
                  slow"
             );
-            hand_over(&context, &stalled).await;
+            while *stalled.borrow() {
+                hand_over(context).await;
+                tokio::time::sleep(PAUSE).await;
+            }
         } else {
             tracing::info!("the write-ahead log's disk has recovered");
         }
     }
-    // The log's thread has ended, and the node with it.
-    std::future::pending().await
 }
 
-async fn hand_over(context: &NodeContext, stalled: &watch::Receiver<bool>) {
-    while *stalled.borrow() {
-        if context.is_stuck()
-            && let Some(successor) = successor(context).await
-        {
-            match transfer::transfer_leadership(context, Some(successor)).await {
-                Ok(leader) => {
-                    let new_leader = format!("{leader:x}");
-                    tracing::info!(
-                        new_leader,
-                        "leadership handed over because the disk is stalling"
-                    );
-                }
-                Err(Error::NotLeader { .. }) => {}
-                Err(Error::Stopped { .. }) => return,
-                Err(error) => {
-                    tracing::warn!(
-                        %error,
-                        "cannot hand over leadership although the disk is stalling"
-                    );
-                }
-            }
+/// Tries once to hand over, if this member leads and its disk is stuck.
+async fn hand_over(context: &NodeContext) {
+    if !context.is_stuck() {
+        return;
+    }
+    let Some(successor) = successor(context).await else {
+        return;
+    };
+    match transfer::transfer_leadership(context, Some(successor)).await {
+        Ok(leader) => {
+            let new_leader = format!("{leader:x}");
+            tracing::info!(
+                new_leader,
+                "leadership handed over because the disk is stalling"
+            );
         }
-        tokio::time::sleep(PAUSE).await;
+        Err(Error::NotLeader { .. } | Error::Stopped { .. }) => {}
+        Err(error) => {
+            tracing::warn!(
+                %error,
+                "cannot hand over leadership although the disk is stalling"
+            );
+        }
     }
 }
 

@@ -2,25 +2,35 @@
 //!
 //! | The first case that applies | The log keeps |
 //! |---|---|
+//! | a member [receives a snapshot](crate::transport::transfers), and space is not short | all |
 //! | the disk is getting full | no applied entry |
-//! | a member [receives a snapshot](crate::transport::transfers), or catches up after one | all |
 //! | it has more than `segments_max` files | the newer half of them |
 //! | otherwise | the entries after the last snapshot, and `catchup_entries` at least |
+//!
+//! A leader also keeps the entries of [followers that gain ground](super::laggards). While space is short,
+//! it does so only within the newest [`SEGMENTS_WHEN_SHORT`] files. The streams of all other followers that
+//! lack purged entries are [ended](crate::transport::append::backlog).
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftDataMetrics;
 
+use super::laggards::{Laggards, Progress};
 use crate::adapter::type_config::TypeConfig;
 use crate::context::NodeContext;
 
 /// The log is purged when more entries can go than the snapshot count divided by this. Fewer are
 /// not worth the work.
 const PURGE_FRACTION: u64 = 10;
+/// Number of files that a follower may need while space is short. With one, a healthy follower would get a
+/// snapshot whenever a new file begins.
+const SEGMENTS_WHEN_SHORT: usize = 2;
 
 /// Takes a snapshot when enough entries were applied, and purges entries that no member needs.
-pub(crate) async fn check(context: &NodeContext) {
+pub(crate) async fn check(context: &NodeContext, laggards: &mut Laggards) {
     let options = &context.options;
     let receiver = context.raft().data_metrics();
     let metrics: RaftDataMetrics<TypeConfig> = receiver.borrow_watched().clone();
@@ -28,14 +38,13 @@ pub(crate) async fn check(context: &NodeContext) {
         return;
     };
     let segments = context.log.segment_count();
-    let transfers = context.peers.transfers();
+    let is_short = options.space_is_short.load(Ordering::Relaxed);
     let caught_up = applied.saturating_sub(options.catchup_entries);
-    transfers.note_laggards(progress_below(&metrics, caught_up));
     // The entries between two snapshots, and the last entry that may go.
-    let (count, last) = if options.space_is_tight.load(Ordering::Relaxed) && segments > 1 {
-        (1, applied)
-    } else if transfers.need_log() {
+    let (count, last) = if !is_short && context.peers.transfers().need_log() {
         (options.snapshot_count, 0)
+    } else if options.space_is_tight.load(Ordering::Relaxed) && segments > 1 {
+        (1, applied)
     } else if segments > options.segments_max {
         let older = context.log.wal().last_before(options.segments_max / 2);
         (1, caught_up.max(older.unwrap_or(0)))
@@ -50,15 +59,41 @@ pub(crate) async fn check(context: &NodeContext) {
     }
     let purged = metrics.purged.map_or(0, |id| id.index);
     let durable = options.purgeable_index.load(Ordering::Acquire);
-    let up_to = snapshot.min(durable).min(last);
+    let due = snapshot.min(durable).min(last);
+    let mut oldest_kept = purged;
+    if is_short {
+        let older = context.log.wal().last_before(SEGMENTS_WHEN_SHORT);
+        oldest_kept = purged.max(older.unwrap_or(0));
+    }
+    let followers = followers_within(context, &metrics, oldest_kept..due);
+    let limit = laggards.purge_limit(&followers, Instant::now());
+    let up_to = limit.unwrap_or(due);
     if up_to.saturating_sub(purged) > count / PURGE_FRACTION {
         let _ = trigger.purge_log(up_to).await;
+        let ids = metrics.replication.iter().flat_map(|it| it.keys());
+        for peer in ids.filter_map(|id| context.peers.current(*id)) {
+            peer.backlog.release_log(up_to);
+        }
     }
 }
 
-/// Returns the sum of the last indexes of the followers that are behind `index`.
-fn progress_below(metrics: &RaftDataMetrics<TypeConfig>, index: u64) -> u64 {
-    let followers = metrics.replication.iter().flat_map(|it| it.values());
-    let matched = followers.flatten().map(|id| id.index);
-    matched.filter(|matched| *matched < index).sum()
+/// Returns the followers of this leader whose last acknowledged entry is in `range`.
+fn followers_within(
+    context: &NodeContext,
+    metrics: &RaftDataMetrics<TypeConfig>,
+    range: Range<u64>,
+) -> Vec<Progress> {
+    let last = context.log.last().map_or(0, |id| id.index);
+    let members = metrics.replication.iter().flatten();
+    members
+        .filter(|(id, _)| **id != context.options.member_id)
+        .filter_map(|(id, matched)| Some((*id, matched.as_ref()?.index)))
+        .filter(|(_, matched)| range.contains(matched))
+        .map(|(id, matched)| Progress {
+            id,
+            matched,
+            lag: last.saturating_sub(matched),
+            is_connected: context.peers.is_connected(id),
+        })
+        .collect()
 }

@@ -12,6 +12,7 @@ use tonic::Status;
 use crate::snapshot::pace::Pace;
 use crate::state_machine::{Fault, SnapshotSource};
 use crate::transport::client::Peer;
+use crate::transport::transfers::Transfers;
 
 /// Maximum number of chunks between the disk and the network.
 const CHUNKS_AHEAD: usize = 8;
@@ -26,6 +27,7 @@ pub(crate) struct Feed {
     sent_bytes: u64,
     /// Signalled for each new part.
     pub(crate) progress: Arc<Notify>,
+    transfers: Arc<Transfers>,
 }
 
 impl Feed {
@@ -40,6 +42,7 @@ impl Feed {
             sent: VecDeque::new(),
             sent_bytes: 0,
             progress: Arc::default(),
+            transfers: peer.transfers.clone(),
         };
         (
             feed,
@@ -57,6 +60,7 @@ impl Feed {
         loop {
             let part = self.unsent.recv().await?;
             self.progress.notify_one();
+            self.transfers.advanced();
             self.sent.push_back((self.sent_bytes, part.clone()));
             if let Part::Chunk(chunk) = &part {
                 self.sent_bytes += chunk.len() as u64;
@@ -87,9 +91,9 @@ pub(crate) async fn cancellation<T>(peer: &Peer, reading: &tasks::Task<T>) -> St
         if !reading.is_finished() {
             tracing::warn!(
                 peer = format!("{:x}", peer.id),
-                "cancelled a snapshot transfer, because the store is full and the transfer was \
-                 blocking a compaction. The transfer will restart. If this keeps happening, raise \
-                 --quota-backend-bytes or remove the member"
+                "cancelled a snapshot transfer, because the store or its disk is full and the \
+                 transfer was blocking a compaction. The transfer will restart. If this keeps \
+                 happening, raise --quota-backend-bytes, enlarge the disk or remove the member"
             );
             return internal("snapshot: the sender has cancelled it");
         }

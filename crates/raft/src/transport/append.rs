@@ -16,7 +16,9 @@
 //! A request that only tells the commit position gets no reply; see [`notices`](super::notices).
 //!
 //! A session asks openraft for a request before it opens a link, because openraft waits there
-//! during its back-off.
+//! during its back-off. It ends if it holds back a purge; see [`backlog`].
+
+pub(crate) mod backlog;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -24,7 +26,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
-use futures_util::Stream;
+use futures_util::stream::BoxStream;
+use futures_util::{Stream, StreamExt};
 use kvd_api::pb::kvdpeerpb as pb;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
@@ -38,6 +41,7 @@ use super::codec;
 use super::notices::Notices;
 use crate::adapter::type_config::{LogId, TypeConfig};
 use crate::limits::Purpose;
+use crate::planted::Bug;
 
 /// Maximum number of requests in flight on a link.
 const REQUESTS_MAX: usize = 128;
@@ -51,6 +55,8 @@ pub(crate) struct Link {
     requests: mpsc::UnboundedSender<pb::AppendRequest>,
     replies: Replies,
     next_sequence: u64,
+    /// The number of requests since the last reply, including those of dropped sessions.
+    unanswered: usize,
 }
 
 enum Replies {
@@ -68,15 +74,18 @@ impl Link {
             requests,
             replies: Replies::Opening(opening),
             next_sequence: 0,
+            unanswered: 0,
         }
     }
+}
 
+impl Replies {
     fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Result<pb::AppendReply, Status>> {
         loop {
-            match &mut self.replies {
+            match self {
                 Replies::Opening(opening) => {
                     let replies = ready!(opening.as_mut().poll(cx))?;
-                    self.replies = Replies::Open(Box::new(replies));
+                    *self = Replies::Open(Box::new(replies));
                 }
                 Replies::Open(replies) => {
                     let reply = ready!(Pin::new(replies.as_mut()).poll_next(cx));
@@ -112,6 +121,9 @@ pub(crate) struct Session<'s, S> {
     /// The end of the last request that wants a reply.
     last_sent: Option<LogId>,
     notices: Notices<AppendEntriesRequest<TypeConfig>>,
+    /// The last entry that the leader purges, and its later values. Heartbeats have no such stream.
+    purge_index: u64,
+    purge_indexes: Option<BoxStream<'static, u64>>,
 }
 
 type Item = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
@@ -136,6 +148,8 @@ where
             pending_bytes: 0,
             last_sent: None,
             notices: Notices::new(),
+            purge_index: 0,
+            purge_indexes: (purpose == Purpose::Append).then(|| peer.backlog.purge_indexes()),
         }
     }
 
@@ -165,14 +179,17 @@ where
     fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
         let notice = self.is_notice(&request);
         if self.pending.is_empty() {
-            // Replaces a link that broke while no session used it.
-            self.link.take_if(|link| link.requests.is_closed());
+            // Replaces a link that broke while no session used it. Also replaces one on which heartbeats
+            // pile up, as they do while the peer's disk hangs.
+            self.link
+                .take_if(|link| link.requests.is_closed() || link.unanswered >= REQUESTS_MAX);
         }
         let link = self
             .link
             .get_or_insert_with(|| Link::open(self.peer, self.purpose));
         let sequence = link.next_sequence;
         link.next_sequence += 1;
+        link.unanswered += usize::from(!notice);
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let term = request.vote.leader_id.term;
@@ -274,6 +291,31 @@ where
         })
     }
 
+    /// Returns true if the peer has not acknowledged entries that the leader purges.
+    fn holds_back_purge(&mut self, cx: &mut Context<'_>) -> bool {
+        while let Some(indexes) = &mut self.purge_indexes
+            && let Poll::Ready(Some(index)) = indexes.poll_next_unpin(cx)
+        {
+            self.purge_index = index;
+        }
+        let oldest = self.pending.iter().find(|request| request.has_entries);
+        oldest.is_some_and(|it| it.prev.map_or(0, |id| id.index) < self.purge_index)
+            && !Bug::EndlessStream.is_planted()
+    }
+
+    /// Finishes, and leaves the unanswered requests to the peer's backlog.
+    fn give_way(&mut self) -> RPCError<TypeConfig> {
+        tracing::warn!(
+            peer = format!("{:x}", self.peer.id),
+            "a member is too far behind, so the log is no longer kept for it. It will get a snapshot \
+             when it responds: check its disk and its network"
+        );
+        if let Some(link) = self.link.take() {
+            self.peer.backlog.drain(link);
+        }
+        self.end(Unreachable::from_string("the member holds back a purge").into())
+    }
+
     /// Stops taking requests and waiting for replies. The link stays.
     fn finish(&mut self) {
         self.input = None;
@@ -310,11 +352,15 @@ where
                     Poll::Pending
                 };
             }
+            if this.holds_back_purge(cx) {
+                return Poll::Ready(Some(Err(this.give_way())));
+            }
             let Some(link) = this.link.as_mut() else {
                 return Poll::Ready(None);
             };
-            match ready!(link.poll_reply(cx)) {
+            match ready!(link.replies.poll_reply(cx)) {
                 Ok(reply) => {
+                    link.unanswered = 0;
                     if let Some(item) = this.take_reply(reply) {
                         return Poll::Ready(Some(item));
                     }

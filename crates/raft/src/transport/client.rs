@@ -23,6 +23,7 @@ use tonic::{Code, Status};
 
 use self::preconnect::Failures;
 use self::processes::Processes;
+use super::append::backlog::Backlog;
 use super::channel::{Client, PeerChannel, Route, Target, innermost, with_metadata};
 use super::evidence::Evidence;
 use super::forwards::Forwards;
@@ -228,6 +229,8 @@ pub(crate) struct Peer {
     pub(crate) evidence: Arc<Evidence>,
     /// The failures to open a connection in advance.
     pub(crate) failures: Arc<Failures>,
+    /// The requests that the peer must answer before it gets more data.
+    pub(crate) backlog: Arc<Backlog>,
     /// Questions if this member leads.
     pub(crate) questions: Questions,
     /// Requests that this member forwards if the peer leads.
@@ -283,6 +286,7 @@ impl Peer {
             report: Mutex::default(),
             evidence: old.map(|old| old.evidence.clone()).unwrap_or_default(),
             failures: old.map(|old| old.failures.clone()).unwrap_or_default(),
+            backlog: old.map(|old| old.backlog.clone()).unwrap_or_default(),
             hurry: NoticeWanted::default(),
             generation,
             addresses,

@@ -218,6 +218,10 @@ impl Peer for PeerService {
     ) -> Result<Response<pb::SnapshotReply>, Status> {
         let from = sender(&request)?;
         check_vote_is_known(&self.context)?;
+        // Each attempt would leave a blocked thread here, and hold back the sender's compactions.
+        if self.context.hung_call().is_some() {
+            return Err(peer_unavailable("the disk of this member hangs"));
+        }
         let receiving = Receiving::begin(self.context.clone(), from);
         let parts = request.into_inner();
         let vote = self.snapshots.receive(parts, from, &self.context).await?;

@@ -2,7 +2,8 @@
 //! need.
 //!
 //! A member that has received a snapshot needs the entries after it. If these were purged during
-//! the transfer, it would need another snapshot, and so on as long as there are writes.
+//! the transfer, it would need another snapshot, and so on as long as there are writes. But a receiver
+//! whose disk hangs never finishes, so the log is kept only while a transfer advances.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,8 +11,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Time for which the log is kept after a transfer, and after each step of a member that catches up. Source:
-/// etcd `releaseDelayAfterSnapshot`.
+/// Time for which the log is kept after each part of a snapshot, and after its installation. Source: etcd
+/// `releaseDelayAfterSnapshot`.
 const RELEASE_DELAY: Duration = Duration::from_secs(30);
 
 /// Counts transfers.
@@ -25,10 +26,9 @@ pub(crate) struct Transfers {
 #[derive(Debug, Default)]
 struct TransferCounts {
     in_flight: usize,
-    /// The time of the last installation, or of a later step of a member that lags.
-    last_progress: Option<Instant>,
-    /// The last value that [`Transfers::note_laggards`] got.
-    laggards: u64,
+    /// The time at which a peer last took a part of a snapshot.
+    advanced_at: Option<Instant>,
+    installed_at: Option<Instant>,
 }
 
 /// A transfer in progress. Dropping this ends it.
@@ -48,20 +48,14 @@ impl Transfers {
         Transfer(self.clone())
     }
 
-    /// Notes that the peer has installed a snapshot.
-    pub(crate) fn installed(&self) {
-        self.counts.lock().last_progress = Some(Instant::now());
+    /// Notes that a peer is taking another part of its snapshot.
+    pub(crate) fn advanced(&self) {
+        self.counts.lock().advanced_at = Some(Instant::now());
     }
 
-    /// Keeps the log longer after an installation if `progress`, of the members that lag, has grown.
-    pub(crate) fn note_laggards(&self, progress: u64) {
-        let mut counts = self.counts.lock();
-        if std::mem::replace(&mut counts.laggards, progress) < progress {
-            let recent = counts
-                .last_progress
-                .filter(|at| at.elapsed() < RELEASE_DELAY);
-            counts.last_progress = recent.map(|_| Instant::now());
-        }
+    /// Notes that the peer has installed a snapshot.
+    pub(crate) fn installed(&self) {
+        self.counts.lock().installed_at = Some(Instant::now());
     }
 
     /// Returns true if the log must be kept.
@@ -71,10 +65,9 @@ impl Transfers {
 
     fn need_log_at(&self, now: Instant) -> bool {
         let counts = self.counts.lock();
-        counts.in_flight > 0
-            || counts
-                .last_progress
-                .is_some_and(|at| now.saturating_duration_since(at) < RELEASE_DELAY)
+        let is_recent = |at| now.saturating_duration_since(at) < RELEASE_DELAY;
+        counts.in_flight > 0 && counts.advanced_at.is_some_and(is_recent)
+            || counts.installed_at.is_some_and(is_recent)
     }
 }
 
@@ -88,8 +81,13 @@ mod tests {
         assert!(!transfers.need_log());
         let first = transfers.begin();
         let second = transfers.begin();
+        transfers.advanced();
         drop(first);
         assert!(transfers.need_log(), "one transfer is still in progress");
+        assert!(
+            !transfers.need_log_at(Instant::now() + RELEASE_DELAY),
+            "it has stalled"
+        );
         transfers.installed();
         drop(second);
         assert!(transfers.need_log());
@@ -100,7 +98,7 @@ mod tests {
     fn the_log_is_not_kept_for_a_transfer_that_failed() {
         let transfers = Arc::new(Transfers::default());
         drop(transfers.begin());
-        transfers.note_laggards(7);
+        transfers.advanced();
         assert!(!transfers.need_log());
     }
 }

@@ -124,6 +124,8 @@ impl TestMember {
             purgeable_index: self.state.purgeable.clone(),
             free_bytes: |_| None,
             space_is_tight: Arc::default(),
+            space_is_short: Arc::default(),
+            disk_watch: kvd_base::disk_calls::DiskWatch::new(Vec::new()),
             force_new_cluster: self
                 .setup
                 .force_new_cluster

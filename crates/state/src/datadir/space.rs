@@ -13,6 +13,9 @@
 //! full disk cannot even delete, so a part of the disk is reserved for that (see
 //! [`Disk::reserve`]).
 //!
+//! Space is *short* if the log's next file could reach the reserve, and at 1.5 reserves at the latest. The
+//! log then keeps nothing for members that are far behind.
+//!
 //! Other programs may fill the disk too. So a part of the reserve is a file, `member/reserve`. A
 //! member that starts on a full disk removes it, and has room to start and to delete.
 //!
@@ -27,9 +30,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use kvd_base::disk_calls::DiskWatch;
 use kvd_mvcc::DiskSpace;
 use kvd_raft::wal::Surplus;
 use parking_lot::Mutex;
+
+use crate::limits::WAL_SEGMENT_BYTES;
 
 /// Largest reserve on the disk of the store, and on a separate disk of the log.
 const STORE_RESERVE_MAX: u64 = 256 << 20;
@@ -42,6 +48,9 @@ const LOG_PART: u64 = 16;
 /// store had not flushed, up to [`Options::flush_bytes`](kvd_mvcc::Options::flush_bytes).
 const HELD_MAX: u64 = 64 << 20;
 const HELD_PART: u64 = 8;
+
+/// Least distance from the reserve at which space is short: a file of the log, and the writes until a purge.
+const SHORT_MARGIN_MIN: u64 = WAL_SEGMENT_BYTES + WAL_SEGMENT_BYTES / 4;
 
 /// Time that a file system may take to free the blocks of a file whose name is gone.
 const FREEING: Duration = Duration::from_millis(250);
@@ -58,6 +67,10 @@ pub struct Space {
     held: PathBuf,
     /// Set while space is tight. The log reads it.
     tight: Arc<AtomicBool>,
+    /// Set while space is short. The log reads it.
+    short: Arc<AtomicBool>,
+    /// The pending writes and syncs on the disks.
+    pub disk_watch: DiskWatch,
     /// Bytes that may be written before the next look at the disks.
     credit: AtomicU64,
     /// Bytes of temporary copies.
@@ -139,6 +152,8 @@ impl Space {
             surplus: Mutex::default(),
             held: member_dir.join("reserve"),
             tight: Arc::default(),
+            short: Arc::default(),
+            disk_watch: DiskWatch::new(vec![member_dir.to_owned(), wal_dir.to_owned()]),
             credit: AtomicU64::new(0),
             passing: Arc::default(),
         };
@@ -196,6 +211,11 @@ impl Space {
     /// Returns the flag that tells the log to keep only necessary files.
     pub fn is_tight(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.tight)
+    }
+
+    /// Returns the flag that tells the log to keep nothing for members that are far behind.
+    pub fn is_short(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.short)
     }
 
     /// Returns the disk that has no room for `cost` more bytes, if there is one. `waiting` returns
@@ -288,6 +308,7 @@ impl Space {
     fn measure_with(&self, waiting: u64, log_surplus: impl Fn() -> Surplus) -> Option<Room> {
         let mut low = None;
         let mut tight = false;
+        let mut short = false;
         let mut credit = u64::MAX;
         for (index, disk) in self.disks.iter().enumerate() {
             let room = match disk.room() {
@@ -301,6 +322,7 @@ impl Space {
             let passing = self.passing.load(Ordering::Relaxed).min(room.reserve / 2);
             let left = room.free.saturating_add(passing).saturating_sub(waiting);
             tight |= left < 2 * room.reserve;
+            short |= left < room.reserve + SHORT_MARGIN_MIN.max(room.reserve / 2);
             // A write takes room in the log, in the store and in copies of its pages.
             credit = credit.min(left.saturating_sub(room.reserve) / 8);
             let mut usable = room.free.saturating_add(passing);
@@ -314,6 +336,7 @@ impl Space {
             }
         }
         self.tight.store(tight, Ordering::Relaxed);
+        self.short.store(short, Ordering::Relaxed);
         self.credit.store(credit, Ordering::Relaxed);
         low
     }

@@ -221,6 +221,8 @@ metrics! {
     wal_in_doubt: IntGauge = "kvd_disk_wal_in_doubt";
     /// The number of torn or damaged places that the last start found in the write-ahead log and the vote.
     wal_findings: IntGauge = "kvd_disk_wal_findings";
+    /// How long the oldest pending write or sync of the log or the store has waited. The disk hangs at 20 s.
+    disk_pending_sync: IntGauge = "kvd_disk_pending_sync_seconds";
     /// Duration of making a batch durable in the storage engine.
     backend_commit: Histogram = "etcd_disk_backend_commit_duration_seconds", DISK;
     /// Duration of defragmentations.

@@ -14,6 +14,7 @@ mod real;
 mod replay;
 #[cfg(feature = "sim")]
 mod sim;
+mod timed;
 
 use std::fmt::Debug;
 use std::io;
@@ -24,6 +25,7 @@ pub use real::RealDisk;
 pub(crate) use real::read_up_to;
 #[cfg(feature = "sim")]
 pub use sim::{Fault, FaultPoint, SimDisk};
+pub(crate) use timed::TimedDisk;
 
 /// Directories and their files.
 pub trait Disk: Debug + Send + Sync + 'static {

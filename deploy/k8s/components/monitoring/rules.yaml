@@ -267,6 +267,15 @@ spec:
             runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvdfollowtrouble
             description: >-
               {{ $labels.instance }} cannot copy the cluster that it follows, or the two differ: kvctl follow status shows why.
+        - alert: kvdDiskHung
+          expr: kvd_disk_pending_sync_seconds{job=~".*etcd.*"} >= 20
+          labels:
+            severity: critical
+          annotations:
+            summary: A member's disk hangs.
+            runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvddiskhung
+            description: >-
+              A write or sync on {{ $labels.instance }} has not returned for {{ $value }} s. The member is not ready, and the cluster tolerates one failure less.
         - alert: kvdDamageFound
           expr: time() - kvd_damage_last_finding_timestamp_seconds{job=~".*etcd.*"} < 86400
           labels:

@@ -1,11 +1,13 @@
-//! Repeats a failed read of redb's file, because redb refuses all calls after one error.
+//! Repeats a failed read of redb's file, because redb refuses all calls after one error. Also times its
+//! writes and syncs.
 
 use std::fs::File;
 use std::ops::Bound;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use ::redb::backends::FileBackend;
 use ::redb::{BackendError, Database, Error, StorageBackend};
+use kvd_base::disk_calls::timed;
 
 /// Opens the database at `path`.
 pub(super) fn open(path: &Path, may_create: bool, cache_bytes: usize) -> Result<Database, Error> {
@@ -17,41 +19,47 @@ pub(super) fn open(path: &Path, may_create: bool, cache_bytes: usize) -> Result<
         .open(path)?;
     Ok(Database::builder()
         .set_cache_size(cache_bytes)
-        .create_with_backend(RereadingFile(FileBackend::new(file)))?)
+        .create_with_backend(RereadingFile {
+            file: FileBackend::new(file),
+            path: path.to_owned(),
+        })?)
 }
 
 #[derive(Debug)]
-struct RereadingFile(FileBackend);
+struct RereadingFile {
+    file: FileBackend,
+    path: PathBuf,
+}
 
 impl StorageBackend for RereadingFile {
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        self.0
+        self.file
             .read(offset, out)
-            .or_else(|_| self.0.read(offset, out))
+            .or_else(|_| self.file.read(offset, out))
     }
 
     fn len(&self) -> Result<u64, BackendError> {
-        self.0.len()
+        self.file.len()
     }
 
     fn set_len(&self, length: u64) -> Result<(), BackendError> {
-        self.0.set_len(length)
+        timed(&self.path, || self.file.set_len(length))
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
-        self.0.sync_data()
+        timed(&self.path, || self.file.sync_data())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
-        self.0.write(offset, data)
+        timed(&self.path, || self.file.write(offset, data))
     }
 
     fn close(&self) -> Result<(), BackendError> {
-        self.0.close()
+        self.file.close()
     }
 
     fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
-        self.0.try_lock_range(start, end)
+        self.file.try_lock_range(start, end)
     }
 
     fn try_lock_shared_range(
@@ -59,22 +67,22 @@ impl StorageBackend for RereadingFile {
         start: Bound<u64>,
         end: Bound<u64>,
     ) -> Result<bool, BackendError> {
-        self.0.try_lock_shared_range(start, end)
+        self.file.try_lock_shared_range(start, end)
     }
 
     fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
-        self.0.lock_range(start, end)
+        self.file.lock_range(start, end)
     }
 
     fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
-        self.0.lock_shared_range(start, end)
+        self.file.lock_shared_range(start, end)
     }
 
     fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
-        self.0.unlock_range(start, end)
+        self.file.unlock_range(start, end)
     }
 
     fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
-        self.0.query_lock_range(start, end)
+        self.file.query_lock_range(start, end)
     }
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use kvd_base::disk_calls::timed;
 use rustix::fs::{Advice, FsWord, MemfdFlags, fadvise, memfd_create, statfs};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
@@ -122,7 +123,7 @@ impl Folder {
         let mut options = File::options();
         options.read(true).write(true).create_new(true).mode(0o600);
         let created = match self.path {
-            Some(_) => options.open(&path),
+            Some(_) => timed(&path, || options.open(&path)),
             None => memfd_create(SEGMENTS, MemfdFlags::CLOEXEC)
                 .map(File::from)
                 .map_err(io::Error::from),
@@ -263,16 +264,16 @@ impl SegmentFile {
     }
 
     pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
-        let written = self.file.write_all_at(bytes, offset);
+        let written = timed(&self.path, || self.file.write_all_at(bytes, offset));
         written.map_err(io_at(&self.path))
     }
 
     pub(super) fn truncate(&self, length: u64) -> Result<()> {
-        self.file.set_len(length).map_err(io_at(&self.path))
+        timed(&self.path, || self.file.set_len(length)).map_err(io_at(&self.path))
     }
 
     pub(super) fn sync(&self) -> Result<()> {
-        self.file.sync_data().map_err(io_at(&self.path))
+        timed(&self.path, || self.file.sync_data()).map_err(io_at(&self.path))
     }
 
     /// Returns the error about damage in this file.
