@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use crate::source::{SourceCluster, header_of};
 use crate::steps::failed;
 
-/// Time before a client tries a refused password again, because each attempt costs the source a password hash.
+/// Pause before a client retries a refused password, because each attempt costs the source a password hash.
 /// A new password in the file is tried immediately.
 const REFUSED_PAUSE: Duration = Duration::from_secs(15);
 
