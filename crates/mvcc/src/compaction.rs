@@ -12,8 +12,8 @@
 //!
 //! It reads no values. A [rewrite](crate::storage::rewrite) returns the space later.
 //!
-//! A job's cost follows the changes since the previous one. All members run it at the same moment. While clients write, it therefore
-//! [rests](Pacer) after each step, which leaves the lock of the index and the CPU to them.
+//! A job's cost follows the changes since the previous one. All members run it at the same moment, so while
+//! clients write it [rests](Pacer) after each step, which leaves the lock of the index and the CPU to them.
 //!
 //! If a crash comes before `finishedCompactRev` is written, the job runs again after the restart.
 //! Removing a record twice does no harm. A job starts no batch while a snapshot or a hash is being

@@ -332,7 +332,7 @@ impl Index {
         self.state.read().keys.get(key)?.latest()
     }
 
-    /// Calls `each` with the next few keys that exist in `range` now, after the key `resume`, until it returns
+    /// Calls `each` with the next keys that exist in `range` now, after the key `resume`, until it returns
     /// false. Returns the key to resume after, or `None` at the end. Only the writer may call this.
     pub(crate) fn visit_next_keys(
         &self,

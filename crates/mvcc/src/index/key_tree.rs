@@ -209,9 +209,8 @@ impl KeyTree {
         (count.counted, count.last)
     }
 
-    /// Calls `compact` for the entries that a compaction at `at` must visit, in order, and removes those for
-    /// which it returns false. Begins after the key `after`, and stops after about `most` entries. Returns the
-    /// last visited key if there may be more.
+    /// Calls `compact` for about `most` entries after the key `after` that a compaction at `at` must visit,
+    /// and removes those for which it returns false. Returns the last visited key if there may be more.
     pub(crate) fn compact(
         &mut self,
         at: i64,

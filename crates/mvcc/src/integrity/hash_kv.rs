@@ -62,7 +62,7 @@ impl Checksum {
 
     /// Returns the checksum of these records followed by `record`.
     pub(crate) fn and_record(self, record: Summary) -> Checksum {
-        // The record's crc has begun with that of a prefix. The prefix cancels, because the operation is linear.
+        // The record's crc includes a prefix, which cancels because the operation is linear.
         let crc = self.crc ^ schema::record_prefix_crc();
         Checksum { crc, ..self }.and(Checksum {
             crc: record.crc,

@@ -70,7 +70,7 @@ impl StoredEvents {
         (index.compacted_after_install() <= self.revision()).then_some(hold)
     }
 
-    /// Reads the next events. Returns at least one, unless none remains. Call it from a thread that may block.
+    /// Reads the next events. Returns at least one, unless none remains. May wait for the disk.
     ///
     /// Errors: [`Error::Engine`] if a compaction has removed some, and faults of this member.
     pub fn read(&mut self, store: &Store) -> Result<Arc<[Arc<Event>]>> {

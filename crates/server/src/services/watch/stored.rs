@@ -1,6 +1,6 @@
 //! Sends a revision whose events are too many for memory, by reading them from the store in pages.
 //!
-//! A watcher that accepts fragments gets each page as soon as it is read. Any other watcher gets one response.
+//! A watcher that accepts fragments gets each page as it is read. Any other watcher gets one response.
 //! A message begins with its length, so the pages are then read twice: to measure them, and to send them.
 
 use std::sync::Arc;
