@@ -25,8 +25,9 @@ use tonic::Streaming;
 const KEYS: usize = 200_000;
 const FLAGS: [&str; 2] = ["--max-txn-ops=1000", "--memory-limit=200000000"];
 const DEADLINE: Duration = Duration::from_secs(120);
-/// Memory that a deletion may add. The records of the keys, or their events, would take more than twice that.
-const GROWTH_MAX: u64 = 30 << 20;
+/// Memory that a deletion may add: the buffers for records and events, which `--memory-limit` sizes. Keeping
+/// all tombstones and events in memory takes twice as much.
+const GROWTH_MAX: u64 = 80 << 20;
 const LEASE: i64 = 7;
 
 fn key(number: usize) -> String {

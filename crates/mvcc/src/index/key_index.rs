@@ -22,8 +22,6 @@
 //! Most keys have one or two puts, which are [packed]. A deleted key has no lease, so its tombstone takes
 //! the lease's place, and deleting such a key allocates nothing. All other keys have a [`History`].
 
-#[cfg(test)]
-mod former;
 mod history;
 mod packed;
 

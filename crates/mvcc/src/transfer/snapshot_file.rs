@@ -113,7 +113,11 @@ impl Frames {
         let length = frame.entries_bytes() as u32;
         let mut head = &mut frame.bytes[..HEAD_BYTES];
         head.put_u32(1 + length);
-        head.put_u32(combine(seed(self.count, kind), frame.entries_crc, length.into()));
+        head.put_u32(combine(
+            seed(self.count, kind),
+            frame.entries_crc,
+            length.into(),
+        ));
         head.put_u8(kind);
         let before = crc32c::crc32c_append(self.stream_crc, &frame.bytes[..HEAD_BYTES]);
         self.stream_crc = combine(before, frame.entries_crc, length.into());
