@@ -55,10 +55,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     other.file.retain(|file| OTHER.contains(&file.name()));
     fs::write(out.join("other_descriptor.bin"), other.encode_to_vec())?;
 
-    let all = protox::compile(
-        PUBLIC.iter().chain(&OTHER).chain(&TRACE).chain(&PRIVATE),
-        [&proto],
-    )?;
+    let all = protox::compile(PUBLIC.iter().chain(&OTHER).chain(&TRACE).chain(&PRIVATE), [&proto])?;
     fs::write(out.join("all_descriptor.bin"), all.encode_to_vec())?;
     tonic_prost_build::configure()
         .bytes(".")

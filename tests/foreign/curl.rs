@@ -7,10 +7,8 @@ use anyhow::{Context, Result, bail, ensure};
 use kvd_tests::cluster::Cluster;
 
 fn curl(arguments: &[&str]) -> Result<String> {
-    let output = Command::new("curl")
-        .args(["--silent", "--show-error"])
-        .args(arguments)
-        .output()?;
+    let output =
+        Command::new("curl").args(["--silent", "--show-error"]).args(arguments).output()?;
     ensure!(output.status.success(), "{output:?}");
     Ok(String::from_utf8(output.stdout)?)
 }
@@ -46,10 +44,7 @@ impl Stream {
             .stdout(Stdio::piped())
             .spawn()?;
         let output = child.stdout.take().context("its output")?;
-        Ok(Stream {
-            child,
-            lines: BufReader::new(output).lines(),
-        })
+        Ok(Stream { child, lines: BufReader::new(output).lines() })
     }
 
     fn next(&mut self) -> Result<serde_json::Value> {
@@ -75,38 +70,17 @@ async fn streams_are_a_line_a_message() -> Result<()> {
     let mut watch = Stream::open(&format!("{url}/v3/watch"), create)?;
     let created = watch.next()?;
     assert_eq!(created["result"]["created"], true, "{created}");
-    curl(&[
-        "-d",
-        r#"{"key":"Zm9v","value":"YmFy"}"#,
-        &format!("{other}/v3/kv/put"),
-    ])?;
+    curl(&["-d", r#"{"key":"Zm9v","value":"YmFy"}"#, &format!("{other}/v3/kv/put")])?;
     let event = watch.next()?;
-    assert_eq!(
-        event["result"]["events"][0]["kv"]["value"], "YmFy",
-        "{event}"
-    );
-    curl(&[
-        "-d",
-        r#"{"key":"Zm9v"}"#,
-        &format!("{other}/v3/kv/deleterange"),
-    ])?;
+    assert_eq!(event["result"]["events"][0]["kv"]["value"], "YmFy", "{event}");
+    curl(&["-d", r#"{"key":"Zm9v"}"#, &format!("{other}/v3/kv/deleterange")])?;
     let event = watch.next()?;
     assert_eq!(event["result"]["events"][0]["type"], "DELETE", "{event}");
-    assert_eq!(
-        event["result"]["events"][0]["prev_kv"]["value"], "YmFy",
-        "{event}"
-    );
+    assert_eq!(event["result"]["events"][0]["prev_kv"]["value"], "YmFy", "{event}");
 
-    let granted = curl(&[
-        "-d",
-        r#"{"TTL":60,"ID":77}"#,
-        &format!("{url}/v3/lease/grant"),
-    ])?;
+    let granted = curl(&["-d", r#"{"TTL":60,"ID":77}"#, &format!("{url}/v3/lease/grant")])?;
     ensure!(granted.contains(r#""ID":"77""#), "{granted}");
-    let mut kept = Stream::open(
-        &format!("{other}/v3/lease/keepalive"),
-        r#"{"ID":77}{"ID":78}"#,
-    )?;
+    let mut kept = Stream::open(&format!("{other}/v3/lease/keepalive"), r#"{"ID":77}{"ID":78}"#)?;
     // The answers come as they are ready.
     let answers = [kept.next()?, kept.next()?].map(|it| it["result"].clone());
     let of = |id| answers.iter().find(|answer| answer["ID"] == id);
@@ -116,21 +90,14 @@ async fn streams_are_a_line_a_message() -> Result<()> {
     assert_eq!(known["TTL"], "60", "{known}");
     assert!(unknown["TTL"].is_null(), "{unknown}");
     for alias in ["lease", "kv/lease"] {
-        let lease = curl(&[
-            "-d",
-            r#"{"ID":77}"#,
-            &format!("{url}/v3/{alias}/timetolive"),
-        ])?;
+        let lease = curl(&["-d", r#"{"ID":77}"#, &format!("{url}/v3/{alias}/timetolive")])?;
         ensure!(lease.contains(r#""grantedTTL":"60""#), "{lease}");
         let listed = curl(&["-d", "{}", &format!("{url}/v3/{alias}/leases")])?;
         ensure!(listed.contains(r#"{"ID":"77"}"#), "{listed}");
     }
     curl(&["-d", r#"{"ID":77}"#, &format!("{url}/v3/kv/lease/revoke")])?;
 
-    let mut observed = Stream::open(
-        &format!("{other}/v3/election/observe"),
-        r#"{"name":"ZQ=="}"#,
-    )?;
+    let mut observed = Stream::open(&format!("{other}/v3/election/observe"), r#"{"name":"ZQ=="}"#)?;
     let campaign = r#"{"name":"ZQ==","value":"bWU="}"#;
     let won = curl(&["-d", campaign, &format!("{url}/v3/election/campaign")])?;
     ensure!(won.contains(r#""leader":{"name":"ZQ==""#), "{won}");

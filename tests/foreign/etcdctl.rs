@@ -13,9 +13,7 @@ struct Etcdctl {
 impl Etcdctl {
     fn new(cluster: &Cluster) -> Etcdctl {
         let urls: Vec<String> = cluster.members.iter().map(|m| m.client_url()).collect();
-        Etcdctl {
-            endpoints: urls.join(","),
-        }
+        Etcdctl { endpoints: urls.join(",") }
     }
 
     fn start(&self, arguments: &[&str]) -> Result<Child> {
@@ -37,11 +35,7 @@ impl Etcdctl {
 
     fn output(&self, arguments: &[&str], input: &str) -> Result<Output> {
         let mut child = self.start(arguments)?;
-        child
-            .stdin
-            .take()
-            .context("its input")?
-            .write_all(input.as_bytes())?;
+        child.stdin.take().context("its input")?.write_all(input.as_bytes())?;
         Ok(child.wait_with_output()?)
     }
 
@@ -63,31 +57,19 @@ async fn keys_transactions_and_compaction() -> Result<()> {
     let etcdctl = Etcdctl::new(&cluster);
     assert_eq!(etcdctl.run(&["put", "foo", "bar"])?, "OK\n");
     assert_eq!(etcdctl.run(&["get", "foo"])?, "foo\nbar\n");
-    assert_eq!(
-        etcdctl.run(&["put", "--prev-kv", "foo", "baz"])?,
-        "OK\nfoo\nbar\n"
-    );
+    assert_eq!(etcdctl.run(&["put", "--prev-kv", "foo", "baz"])?, "OK\nfoo\nbar\n");
     assert_eq!(etcdctl.run(&["get", "--rev=2", "foo"])?, "foo\nbar\n");
     assert_eq!(etcdctl.run(&["put", "fox", "x"])?, "OK\n");
-    assert_eq!(
-        etcdctl.run(&["get", "--prefix", "fo", "--keys-only"])?,
-        "foo\n\nfox\n\n"
-    );
+    assert_eq!(etcdctl.run(&["get", "--prefix", "fo", "--keys-only"])?, "foo\n\nfox\n\n");
     let script = "value(\"foo\") = \"baz\"\n\nput foo swapped\nget foo\n\nget foo\n\n";
     let output = etcdctl.output(&["txn"], script)?;
     let text = String::from_utf8(output.stdout)?;
-    ensure!(
-        text.starts_with("SUCCESS\n") && text.contains("swapped"),
-        "{text}"
-    );
+    ensure!(text.starts_with("SUCCESS\n") && text.contains("swapped"), "{text}");
     assert_eq!(etcdctl.run(&["del", "--prefix", "fo"])?, "2\n");
     assert_eq!(etcdctl.run(&["compaction", "4"])?, "compacted revision 4\n");
     let output = etcdctl.output(&["get", "--rev=2", "foo"], "")?;
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(
-        text.contains("required revision has been compacted"),
-        "{text}"
-    );
+    ensure!(text.contains("required revision has been compacted"), "{text}");
     Ok(())
 }
 
@@ -97,24 +79,14 @@ async fn members_endpoints_and_alarms() -> Result<()> {
     let cluster = Cluster::start(3, &[]).await?;
     let etcdctl = Etcdctl::new(&cluster);
     let members = etcdctl.run(&["member", "list"])?;
-    assert_eq!(
-        members
-            .lines()
-            .filter(|line| line.contains("started, m"))
-            .count(),
-        3
-    );
+    assert_eq!(members.lines().filter(|line| line.contains("started, m")).count(), 3);
     let json = etcdctl.run(&["endpoint", "status", "-w", "json"])?;
     let status: serde_json::Value = serde_json::from_str(&json)?;
     assert_eq!(status.as_array().context("a list")?.len(), 3);
     assert_eq!(status[0]["Status"]["version"], "3.7.4");
     // etcdctl 3.4 sends each member's whole URL, including the scheme, as the authority here.
     let status = etcdctl.run(&["endpoint", "status", "--cluster"])?;
-    assert_eq!(
-        status.lines().filter(|line| line.contains("3.7.4")).count(),
-        3,
-        "{status}"
-    );
+    assert_eq!(status.lines().filter(|line| line.contains("3.7.4")).count(), 3, "{status}");
     let health = etcdctl.output(&["endpoint", "health"], "")?;
     ensure!(health.status.success(), "{health:?}");
     let json = etcdctl.run(&["endpoint", "hashkv", "-w", "json"])?;
@@ -134,10 +106,7 @@ impl Running {
     fn start(etcdctl: &Etcdctl, arguments: &[&str]) -> Result<Running> {
         let mut child = etcdctl.start(arguments)?;
         let output = child.stdout.take().context("its output")?;
-        Ok(Running {
-            child,
-            lines: BufReader::new(output).lines(),
-        })
+        Ok(Running { child, lines: BufReader::new(output).lines() })
     }
 
     fn next_lines(&mut self, count: usize) -> Result<Vec<String>> {
@@ -181,16 +150,10 @@ async fn leases_locks_and_elections() -> Result<()> {
     let once = etcdctl.run(&["lease", "keep-alive", "--once", &id])?;
     assert_eq!(once, format!("lease {id} keepalived with TTL(60)\n"));
     let lease = etcdctl.run(&["lease", "timetolive", "--keys", &id])?;
-    ensure!(
-        lease.contains("granted with TTL(60s)") && lease.contains("[leased]"),
-        "{lease}"
-    );
+    ensure!(lease.contains("granted with TTL(60s)") && lease.contains("[leased]"), "{lease}");
     let listed = etcdctl.run(&["lease", "list"])?;
     ensure!(listed.contains(&id), "{listed}");
-    assert_eq!(
-        etcdctl.run(&["lease", "revoke", &id])?,
-        format!("lease {id} revoked\n")
-    );
+    assert_eq!(etcdctl.run(&["lease", "revoke", &id])?, format!("lease {id} revoked\n"));
     assert_eq!(etcdctl.run(&["get", "leased"])?, "");
 
     // With a command, the lock is held while the command runs, and then released.
@@ -214,18 +177,12 @@ async fn the_commands_of_api_2() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     let etcdctl = Etcdctl::new(&cluster);
     let version = String::from_utf8(etcdctl.of_api("2", &["--version"])?.stdout)?;
-    ensure!(
-        version.contains("API version: 2"),
-        "this etcdctl has no API 2: {version}"
-    );
+    ensure!(version.contains("API version: 2"), "this etcdctl has no API 2: {version}");
     let run = |arguments: &[&str], code: i32, stdout: &str| -> Result<()> {
         let output = etcdctl.of_api("2", arguments)?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         ensure!(text == stdout, "{arguments:?}: {output:?}");
-        ensure!(
-            output.status.code() == Some(code),
-            "{arguments:?}: {output:?}"
-        );
+        ensure!(output.status.code() == Some(code), "{arguments:?}: {output:?}");
         Ok(())
     };
     run(&["set", "/message", "Hello world"], 0, "Hello world\n")?;
@@ -238,28 +195,14 @@ async fn the_commands_of_api_2() -> Result<()> {
     run(&["set", "--swap-with-value", "3", "dir/a", "4"], 0, "4\n")?;
     run(&["set", "--swap-with-value", "3", "dir/a", "5"], 4, "")?;
     run(&["updatedir", "dir", "--ttl", "1000"], 0, "")?;
-    run(
-        &["ls", "--quorum", "--sort", "-p"],
-        0,
-        "/dir/\n/message\n/queue/\n",
-    )?;
+    run(&["ls", "--quorum", "--sort", "-p"], 0, "/dir/\n/message\n/queue/\n")?;
     run(&["ls", "--quorum", "-r", "dir"], 0, "/dir/a\n")?;
     run(&["rmdir", "dir"], 4, "")?;
-    run(
-        &["watch", "--after-index", "1", "message"],
-        0,
-        "Hello world\n",
-    )?;
+    run(&["watch", "--after-index", "1", "message"], 0, "Hello world\n")?;
     run(&["rm", "dir/a"], 0, "PrevNode.Value: 4\n")?;
     run(&["rm", "--recursive", "dir"], 0, "")?;
     let members = String::from_utf8(etcdctl.of_api("2", &["member", "list"])?.stdout)?;
-    assert_eq!(
-        members
-            .lines()
-            .filter(|line| line.contains("name=m"))
-            .count(),
-        3
-    );
+    assert_eq!(members.lines().filter(|line| line.contains("name=m")).count(), 3);
     assert_eq!(members.matches("isLeader=true").count(), 1, "{members}");
     let health = etcdctl.of_api("2", &["cluster-health"])?;
     ensure!(health.status.code() == Some(0), "{health:?}");

@@ -21,11 +21,7 @@ async fn passes(folder: &str, program: &str, arguments: &[&str]) -> Result<()> {
     let endpoints: Vec<String> = cluster.members.iter().map(|m| m.client_address()).collect();
     let output = Command::new(program)
         .args(arguments)
-        .current_dir(
-            Path::new(env!("CARGO_MANIFEST_DIR"))
-                .join("foreign")
-                .join(folder),
-        )
+        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("foreign").join(folder))
         .env("KVD_ENDPOINTS", endpoints.join(","))
         // Has most of what the Rust package needs already.
         .env("CARGO_TARGET_DIR", TARGET)
@@ -74,13 +70,7 @@ async fn the_quick_starts_work_in_production() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs programs beside Rust: make foreign"]
 async fn jetcd_keeps_a_watch_while_it_cancels_others() -> Result<()> {
-    let run = [
-        "-q",
-        "-B",
-        "compile",
-        "exec:java",
-        "-Dexec.mainClass=Cancels",
-    ];
+    let run = ["-q", "-B", "compile", "exec:java", "-Dexec.mainClass=Cancels"];
     passes("java", "mvn", &run).await
 }
 
@@ -159,9 +149,7 @@ async fn h2spec_finds_only_what_is_forgiven() -> Result<()> {
         let text = String::from_utf8_lossy(&output.stdout);
         ensure!(text.contains("145 tests, "), "{output:?}");
         let (_, failures) = text.split_once("Failures:").context("failures")?;
-        let titles = failures
-            .lines()
-            .filter_map(|line| line.split_once("× ")?.1.split_once(": "));
+        let titles = failures.lines().filter_map(|line| line.split_once("× ")?.1.split_once(": "));
         let failed: BTreeSet<String> = titles.map(|(_, title)| title.to_owned()).collect();
         always = Some(match always {
             Some(before) => &before & &failed,

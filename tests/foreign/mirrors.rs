@@ -45,23 +45,15 @@ impl Mirrors {
         let mut programs = Vec::new();
         for kind in ["clientv3", "header"] {
             let mut command = Command::new(&program);
-            command
-                .arg(kind)
-                .env("KVD_ENDPOINTS", cluster.client_urls().join(","));
+            command.arg(kind).env("KVD_ENDPOINTS", cluster.client_urls().join(","));
             programs.push(Process::start(command, cluster.folder(), kind)?);
         }
         let browser = Browser::start(None).await?;
         let address = cluster.members[0].client_address();
         browser.open(&format!("http://app:secret@{address}/version"))?;
         browser.run(PAGE)?;
-        let root = Client::builder(cluster.client_urls())
-            .user("root", "root")
-            .build()?;
-        Ok(Mirrors {
-            programs,
-            browser,
-            root,
-        })
+        let root = Client::builder(cluster.client_urls()).user("root", "root").build()?;
+        Ok(Mirrors { programs, browser, root })
     }
 
     /// Puts four keys and deletes the first. So many other changes follow each put that a watcher which is
@@ -69,23 +61,16 @@ impl Mirrors {
     async fn write(&self, step: &str) -> Result<()> {
         for number in 0..4 {
             let key = format!("app/{step}/{number}");
-            self.commit(vec![Op::put(key, step, PutOptions::new())])
-                .await?;
+            self.commit(vec![Op::put(key, step, PutOptions::new())]).await?;
             let others = (0..600).map(|it| Op::put(format!("other/{it}"), "", PutOptions::new()));
             self.commit(others.collect()).await?;
         }
-        self.commit(vec![Op::delete(
-            format!("app/{step}/0"),
-            DeleteOptions::new(),
-        )])
-        .await
+        self.commit(vec![Op::delete(format!("app/{step}/0"), DeleteOptions::new())]).await
     }
 
     async fn commit(&self, operations: Vec<Op>) -> Result<()> {
         wait::until("a write", PATIENCE, || async {
-            self.root
-                .txn(Txn::new().and_then(operations.clone()))
-                .await?;
+            self.root.txn(Txn::new().and_then(operations.clone())).await?;
             Ok(())
         })
         .await
@@ -108,9 +93,7 @@ impl Mirrors {
                 let mirror: Value = serde_json::from_str(keys.context(log.clone())?)?;
                 ensure!(mirror == store, "{log}");
             }
-            let page = self
-                .browser
-                .eval("({ mirror, state: source.readyState })")?;
+            let page = self.browser.eval("({ mirror, state: source.readyState })")?;
             ensure!(page["mirror"] == store, "the browser has {page}");
             Ok(())
         })
@@ -162,10 +145,7 @@ async fn every_mirror_equals_the_store_or_reports_an_error() -> Result<()> {
     for log in mirrors.programs.iter().map(Process::log) {
         ensure!(!log.contains("permission denied"), "{log}");
     }
-    printed::at(
-        &cluster.members[0],
-        "kvctl --user=root:root user revoke-role app app",
-    )?;
+    printed::at(&cluster.members[0], "kvctl --user=root:root user revoke-role app app")?;
     mirrors.write("forbidden").await?;
     for program in &mirrors.programs {
         wait::until("a reported refusal", PATIENCE, || async {
@@ -177,10 +157,7 @@ async fn every_mirror_equals_the_store_or_reports_an_error() -> Result<()> {
         .await?;
         ensure!(!program.log().contains("forbidden"), "{}", program.log());
     }
-    mirrors
-        .browser
-        .until("source.readyState === EventSource.CLOSED")
-        .await?;
+    mirrors.browser.until("source.readyState === EventSource.CLOSED").await?;
     let page = mirrors.browser.eval("mirror")?.to_string();
     ensure!(!page.contains("forbidden"), "{page}");
     Ok(())

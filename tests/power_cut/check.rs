@@ -45,13 +45,7 @@ impl Cut {
             (next.unwrap_or(anywhere) + random.random_range(0..5)).saturating_sub(2)
         };
         let survives = Survives::draw(&mut random);
-        (
-            Cut {
-                events: events.clamp(1, count),
-                survives,
-            },
-            random,
-        )
+        (Cut { events: events.clamp(1, count), survives }, random)
     }
 }
 
@@ -78,19 +72,12 @@ pub async fn check(
     let process = Process::start(engine, &data_dir, ports, &log, None).await?;
     let recovered = content(&process, history, position, &mut random).await?;
     let after = go_on(&process, history, recovered.revision).await?;
-    ensure!(
-        !process.log().contains("panicked"),
-        "it panicked:\n{}",
-        process.log()
-    );
+    ensure!(!process.log().contains("panicked"), "it panicked:\n{}", process.log());
     process.kill(None)?;
     if random.random_bool(0.5) {
         let process = Process::start(engine, &data_dir, ports, &log, None).await?;
         let hash = process.hash(0).await?;
-        ensure!(
-            (hash.hash_revision, hash.hash) == after,
-            "changed by a restart: {hash:?}"
-        );
+        ensure!((hash.hash_revision, hash.hash) == after, "changed by a restart: {hash:?}");
         process.kill(None)?;
     }
     std::fs::remove_dir_all(work)?;
@@ -106,10 +93,7 @@ async fn content(
 ) -> Result<Recovered> {
     let hash = process.hash(0).await?;
     let revision = hash.hash_revision;
-    let answered = history
-        .writes
-        .iter()
-        .filter(|write| write.answered_at <= position);
+    let answered = history.writes.iter().filter(|write| write.answered_at <= position);
     let (acknowledged, term) = answered.fold((1, 0), |(revision, term), write| {
         (write.revision.max(revision), write.term.max(term))
     });
@@ -117,59 +101,32 @@ async fn content(
         revision >= acknowledged,
         "acknowledged revisions are lost: at {revision}, {acknowledged} was acknowledged"
     );
-    for write in history
-        .writes
-        .iter()
-        .filter(|write| write.revision <= revision)
-    {
-        ensure!(
-            write.sent_at <= position,
-            "revision {} was not yet asked for",
-            write.revision
-        );
+    for write in history.writes.iter().filter(|write| write.revision <= revision) {
+        ensure!(write.sent_at <= position, "revision {} was not yet asked for", write.revision);
     }
     let last = history.writes.len() as i64 + 1;
-    ensure!(
-        revision <= last,
-        "revision {revision} is of no history, which ends at {last}"
-    );
+    ensure!(revision <= last, "revision {revision} is of no history, which ends at {last}");
     compacted(history, hash.compact_revision, position)?;
 
     let model = Model::at(history, revision);
     let expected = model.hash(hash.compact_revision);
     same_pairs(process, &model, revision, term).await?;
-    ensure!(
-        hash.hash == expected,
-        "at {revision}: {hash:?}, but the history has {expected}"
-    );
+    ensure!(hash.hash == expected, "at {revision}: {hash:?}, but the history has {expected}");
     for _ in 0..2 {
         let old = random.random_range(hash.compact_revision.max(1)..=revision);
-        same_pairs(process, &model, old, term)
-            .await
-            .with_context(|| format!("at {old}"))?;
+        same_pairs(process, &model, old, term).await.with_context(|| format!("at {old}"))?;
     }
-    Ok(Recovered {
-        revision,
-        more: revision - acknowledged,
-    })
+    Ok(Recovered { revision, more: revision - acknowledged })
 }
 
 fn compacted(history: &History, revision: i64, position: u64) -> Result<()> {
-    let answered = history
-        .compactions
-        .iter()
-        .filter(|compaction| compaction.answered_at <= position);
-    let least = answered
-        .map(|compaction| compaction.revision)
-        .max()
-        .unwrap_or(0);
+    let answered =
+        history.compactions.iter().filter(|compaction| compaction.answered_at <= position);
+    let least = answered.map(|compaction| compaction.revision).max().unwrap_or(0);
     if revision <= 0 && least == 0 {
         return Ok(());
     }
-    ensure!(
-        revision >= least,
-        "compacted at {revision}, though {least} was acknowledged"
-    );
+    ensure!(revision >= least, "compacted at {revision}, though {least} was acknowledged");
     let mut all = history.compactions.iter();
     let compaction = all.find(|compaction| compaction.revision == revision);
     match compaction {
@@ -180,17 +137,10 @@ fn compacted(history: &History, revision: i64, position: u64) -> Result<()> {
 
 async fn same_pairs(process: &Process, model: &Model, revision: i64, term: u64) -> Result<()> {
     let all = Bytes::from_static(b"\0");
-    let request = RangeRequest {
-        key: all.clone(),
-        range_end: all,
-        revision,
-        ..RangeRequest::default()
-    };
+    let request =
+        RangeRequest { key: all.clone(), range_end: all, revision, ..RangeRequest::default() };
     let response = process.kv().await?.range(request).await?.into_inner();
-    let now = response
-        .header
-        .as_ref()
-        .map_or(0, |header| header.raft_term);
+    let now = response.header.as_ref().map_or(0, |header| header.raft_term);
     ensure!(now >= term, "term {now}, though {term} was told");
     let pairs = response.decode_kvs()?;
     let expected: Vec<_> = model.pairs(revision).into_values().cloned().collect();
@@ -200,12 +150,7 @@ async fn same_pairs(process: &Process, model: &Model, revision: i64, term: u64) 
     let describe = |pairs: &[kvd_api::pb::mvccpb::KeyValue]| {
         let each = pairs.iter().map(|pair| {
             let key = String::from_utf8_lossy(&pair.key);
-            format!(
-                "{key}@{}/{}({} B)",
-                pair.mod_revision,
-                pair.version,
-                pair.value.len()
-            )
+            format!("{key}@{}/{}({} B)", pair.mod_revision, pair.version, pair.value.len())
         });
         each.collect::<Vec<_>>().join(" ")
     };
@@ -218,18 +163,10 @@ async fn same_pairs(process: &Process, model: &Model, revision: i64, term: u64) 
 
 /// Writes after the power cut. Returns the new revision and hash.
 async fn go_on(process: &Process, history: &History, revision: i64) -> Result<(i64, u32)> {
-    let change = Change::Put {
-        key: 0,
-        id: u64::MAX,
-        length: 100,
-    };
+    let change = Change::Put { key: 0, id: u64::MAX, length: 100 };
     let key = key_name(0);
     let value = value_of(u64::MAX, 100);
-    let request = PutRequest {
-        key,
-        value,
-        ..PutRequest::default()
-    };
+    let request = PutRequest { key, value, ..PutRequest::default() };
     let response = process.kv().await?.put(request).await?.into_inner();
     let next_revision = response.header.context("a header")?.revision;
     ensure!(
@@ -240,9 +177,6 @@ async fn go_on(process: &Process, history: &History, revision: i64) -> Result<(i
     let mut model = Model::at(history, revision);
     model.apply(&[change]);
     let expected = model.hash(hash.compact_revision);
-    ensure!(
-        hash.hash == expected,
-        "after a write: {hash:?}, but the history has {expected}"
-    );
+    ensure!(hash.hash == expected, "after a write: {hash:?}, but the history has {expected}");
     Ok((hash.hash_revision, hash.hash))
 }

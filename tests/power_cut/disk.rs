@@ -27,11 +27,7 @@ pub struct Content {
 
 #[derive(Clone, Debug)]
 pub enum FileChange {
-    Write {
-        offset: u64,
-        data: Option<Range<usize>>,
-        length: u64,
-    },
+    Write { offset: u64, data: Option<Range<usize>>, length: u64 },
     Truncate(u64),
     Extend(u64),
 }
@@ -78,11 +74,7 @@ pub struct Disk<'a> {
 impl Content {
     pub fn apply(&mut self, change: &FileChange, bytes: &[u8]) {
         match change {
-            FileChange::Write {
-                offset,
-                data,
-                length,
-            } => {
+            FileChange::Write { offset, data, length } => {
                 for (block, start, end) in blocks(*offset, *length) {
                     self.write_block(block, start, end, *offset, data.as_ref(), bytes);
                 }
@@ -107,10 +99,7 @@ impl Content {
             self.blocks.remove(&block);
             return;
         }
-        let target = self
-            .blocks
-            .entry(block)
-            .or_insert_with(|| vec![0; 4096].into());
+        let target = self.blocks.entry(block).or_insert_with(|| vec![0; 4096].into());
         let within = (start - block * BLOCK) as usize..(end - block * BLOCK) as usize;
         match data {
             None => target[within].fill(0),
@@ -136,13 +125,8 @@ impl Content {
 /// file.
 pub fn blocks(offset: u64, length: u64) -> impl Iterator<Item = (u64, u64, u64)> {
     let end = offset + length;
-    (offset / BLOCK..end.div_ceil(BLOCK)).map(move |block| {
-        (
-            block,
-            offset.max(block * BLOCK),
-            end.min((block + 1) * BLOCK),
-        )
-    })
+    (offset / BLOCK..end.div_ceil(BLOCK))
+        .map(move |block| (block, offset.max(block * BLOCK), end.min((block + 1) * BLOCK)))
 }
 
 pub fn apply_name(names: &mut Names, change: &NameChange) {
@@ -166,10 +150,7 @@ impl<'a> Disk<'a> {
     ///
     /// Errors: when the trace contains something that the model does not support.
     pub fn after(trace: &'a Trace, count: usize, lies: Lies) -> Result<Disk<'a>> {
-        let root = Node::Dir(Versions {
-            durable: Names::new(),
-            pending: Vec::new(),
-        });
+        let root = Node::Dir(Versions { durable: Names::new(), pending: Vec::new() });
         let mut disk = Disk {
             trace,
             lies,
@@ -181,8 +162,7 @@ impl<'a> Disk<'a> {
             syncs: HashMap::new(),
         };
         for (number, event) in trace.events[..count].iter().enumerate() {
-            disk.follow(number, event)
-                .with_context(|| format!("event {number}: {event:?}"))?;
+            disk.follow(number, event).with_context(|| format!("event {number}: {event:?}"))?;
         }
         Ok(disk)
     }
@@ -196,44 +176,22 @@ impl<'a> Disk<'a> {
         match &event.change {
             Change::Start => self.syncs.clear(),
             Change::Create(path) => {
-                let content = Versions {
-                    durable: Content::default(),
-                    pending: Vec::new(),
-                };
+                let content = Versions { durable: Content::default(), pending: Vec::new() };
                 self.add(number, path, event.inode, Node::File(content))?;
             }
             Change::MakeDir(path) => {
-                let names = Versions {
-                    durable: Names::new(),
-                    pending: Vec::new(),
-                };
+                let names = Versions { durable: Names::new(), pending: Vec::new() };
                 self.add(number, path, event.inode, Node::Dir(names))?;
             }
-            Change::Write {
-                offset,
-                data,
-                length,
-            } => {
+            Change::Write { offset, data, length } => {
                 let offset = *offset;
                 let length = *length;
                 let data = data.clone();
-                self.change(
-                    number,
-                    event,
-                    FileChange::Write {
-                        offset,
-                        data,
-                        length,
-                    },
-                )?;
+                self.change(number, event, FileChange::Write { offset, data, length })?;
             }
             Change::Truncate(size) => {
                 let grows = *size > event.size;
-                let kind = if grows {
-                    FileChange::Extend
-                } else {
-                    FileChange::Truncate
-                };
+                let kind = if grows { FileChange::Extend } else { FileChange::Truncate };
                 self.change(number, event, kind(*size))?;
             }
             Change::Rename(from, to) => {
@@ -277,9 +235,7 @@ impl<'a> Disk<'a> {
         let last = names.pop().context("no name")?;
         let mut dir = 0;
         for name in names {
-            dir = *self.names[dir]
-                .get(name)
-                .with_context(|| format!("no folder {name}"))?;
+            dir = *self.names[dir].get(name).with_context(|| format!("no folder {name}"))?;
         }
         Ok((dir, last.to_owned()))
     }
@@ -340,9 +296,7 @@ impl<'a> Disk<'a> {
                 }
             }
             Node::Dir(names) => {
-                let split = names
-                    .pending
-                    .partition_point(|(number, _)| *number <= begun);
+                let split = names.pending.partition_point(|(number, _)| *number <= begun);
                 for (_, change) in names.pending.drain(..split) {
                     apply_name(&mut names.durable, &change);
                 }

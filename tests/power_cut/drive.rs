@@ -92,10 +92,7 @@ pub async fn run(engine: &str, seed: u64, volume: Volume, folder: &Path) -> Resu
     run.history.finish()?;
     for hash in &run.history.hashes {
         let model = Model::at(&run.history, hash.revision).hash(hash.compacted);
-        ensure!(
-            model == hash.hash,
-            "the model has hash {model}, the member gave {hash:?}"
-        );
+        ensure!(model == hash.hash, "the model has hash {model}, the member gave {hash:?}");
     }
     std::fs::remove_dir_all(&run.tracing.root)?;
     run.history.save(&folder.join("history.json"))
@@ -138,25 +135,14 @@ impl Run {
         });
         let choice = self.random.random_range(0..4);
         if choice > 0 {
-            let last = self
-                .history
-                .compactions
-                .last()
-                .map_or(1, |last| last.revision);
+            let last = self.history.compactions.last().map_or(1, |last| last.revision);
             let revision = self.random.random_range(last + 1..=hash.hash_revision);
             let sent_at = self.position()?;
             // A physical compaction also flushes the engine.
-            let request = CompactionRequest {
-                revision,
-                physical: choice > 1,
-            };
+            let request = CompactionRequest { revision, physical: choice > 1 };
             process.kv().await?.compact(request).await?;
             let answered_at = self.position()?;
-            self.history.compactions.push(Compaction {
-                revision,
-                sent_at,
-                answered_at,
-            });
+            self.history.compactions.push(Compaction { revision, sent_at, answered_at });
         }
         // This seals and rewrites segments, which a small store seldom does by itself.
         if choice % 2 == 1 {
@@ -183,13 +169,7 @@ impl Client {
             let sent_at = std::fs::metadata(&self.trace)?.len();
             if let Some((revision, term)) = self.write(&changes).await? {
                 let answered_at = std::fs::metadata(&self.trace)?.len();
-                writes.push(Write {
-                    revision,
-                    changes,
-                    sent_at,
-                    answered_at,
-                    term,
-                });
+                writes.push(Write { revision, changes, sent_at, answered_at, term });
             }
         }
         Ok(writes)
@@ -200,18 +180,13 @@ impl Client {
     fn choose(&mut self) -> Vec<Change> {
         if self.volume == Volume::Many {
             let from = self.random.random_range(0..MANY_KEYS - MANY_PUTS);
-            return (from..from + MANY_PUTS)
-                .map(|key| self.put(key..key + 1))
-                .collect();
+            return (from..from + MANY_PUTS).map(|key| self.put(key..key + 1)).collect();
         }
         match self.random.random_range(0..10) {
             0..6 => vec![self.put(0..KEYS)],
             6 => {
                 let from = self.random.random_range(1..KEYS);
-                vec![Change::Delete {
-                    from,
-                    to: from + self.random.random_range(1..4),
-                }]
+                vec![Change::Delete { from, to: from + self.random.random_range(1..4) }]
             }
             _ => {
                 let third = KEYS / 3;
@@ -234,11 +209,7 @@ impl Client {
             (Volume::Small, _) => self.random.random_range(6000..80_000),
             (Volume::Large, _) => self.random.random_range(50_000..250_000),
         };
-        Change::Put {
-            key: self.random.random_range(keys),
-            id,
-            length,
-        }
+        Change::Put { key: self.random.random_range(keys), id, length }
     }
 
     /// Returns the revision and the term of the write, or `None` if it changed nothing.
@@ -257,29 +228,16 @@ impl Client {
             Change::Put { key, id, length } => Request::RequestPut(put(*key, *id, *length)),
             Change::Delete { from, to } => Request::RequestDeleteRange(delete(*from, *to)),
         });
-        let success = requests
-            .map(|request| RequestOp {
-                request: Some(request),
-            })
-            .collect();
-        let response = self
-            .kv
-            .txn(TxnRequest {
-                success,
-                ..TxnRequest::default()
-            })
-            .await?
-            .into_inner();
+        let success = requests.map(|request| RequestOp { request: Some(request) }).collect();
+        let response =
+            self.kv.txn(TxnRequest { success, ..TxnRequest::default() }).await?.into_inner();
         let is_put = |change: &&Change| matches!(change, Change::Put { .. });
         let expected = changes.iter().filter(is_put).count();
         let puts = response
             .responses
             .iter()
             .filter(|answer| matches!(answer.response, Some(Response::ResponsePut(_))));
-        ensure!(
-            puts.count() == expected,
-            "a txn was not done as a whole: {response:?}"
-        );
+        ensure!(puts.count() == expected, "a txn was not done as a whole: {response:?}");
         let header = response.header.context("a header")?;
         Ok(Some((header.revision, header.raft_term)))
     }
@@ -288,20 +246,12 @@ impl Client {
 fn put(key: u32, id: u64, length: usize) -> PutRequest {
     let key = key_name(key);
     let value = value_of(id, length);
-    PutRequest {
-        key,
-        value,
-        ..PutRequest::default()
-    }
+    PutRequest { key, value, ..PutRequest::default() }
 }
 
 fn delete(from: u32, to: u32) -> DeleteRangeRequest {
     let (key, range_end): (Bytes, Bytes) = (key_name(from), key_name(to));
-    DeleteRangeRequest {
-        key,
-        range_end,
-        ..DeleteRangeRequest::default()
-    }
+    DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() }
 }
 
 /// Loads the trace and the history that [`run`] left in `folder`.
@@ -309,8 +259,5 @@ fn delete(from: u32, to: u32) -> DeleteRangeRequest {
 /// Errors: when it cannot be read.
 pub fn load(folder: &Path) -> Result<(Trace, History)> {
     let root = folder.join("disk");
-    Ok((
-        Trace::read(&folder.join("trace"), &root)?,
-        History::load(&folder.join("history.json"))?,
-    ))
+    Ok((Trace::read(&folder.join("trace"), &root)?, History::load(&folder.join("history.json"))?))
 }

@@ -82,10 +82,7 @@ impl History {
         self.writes.sort_by_key(|write| write.revision);
         for (index, write) in self.writes.iter().enumerate() {
             let expected = index as i64 + 2;
-            ensure!(
-                write.revision == expected,
-                "revision {expected} was given to nobody"
-            );
+            ensure!(write.revision == expected, "revision {expected} was given to nobody");
         }
         Ok(())
     }
@@ -120,15 +117,8 @@ pub struct Model {
 impl Model {
     /// Returns the model after a replay of the history up to `revision`.
     pub fn at(history: &History, revision: i64) -> Model {
-        let mut model = Model {
-            revision: 1,
-            ..Model::default()
-        };
-        for write in history
-            .writes
-            .iter()
-            .filter(|write| write.revision <= revision)
-        {
+        let mut model = Model { revision: 1, ..Model::default() };
+        for write in history.writes.iter().filter(|write| write.revision <= revision) {
             model.apply(&write.changes);
         }
         model
@@ -162,10 +152,7 @@ impl Model {
                         .collect();
                     for key in gone {
                         self.live.remove(&key);
-                        let pair = KeyValue {
-                            key,
-                            ..KeyValue::default()
-                        };
+                        let pair = KeyValue { key, ..KeyValue::default() };
                         self.record(&mut sub, true, pair);
                     }
                 }
@@ -174,23 +161,14 @@ impl Model {
     }
 
     fn record(&mut self, sub: &mut i64, tombstone: bool, pair: KeyValue) {
-        self.records.push(Record {
-            main: self.revision,
-            sub: *sub,
-            tombstone,
-            pair,
-        });
+        self.records.push(Record { main: self.revision, sub: *sub, tombstone, pair });
         *sub += 1;
     }
 
     /// Returns the pairs that are live at `revision`.
     pub fn pairs(&self, revision: i64) -> BTreeMap<Bytes, &KeyValue> {
         let mut pairs = BTreeMap::new();
-        for record in self
-            .records
-            .iter()
-            .take_while(|record| record.main <= revision)
-        {
+        for record in self.records.iter().take_while(|record| record.main <= revision) {
             if record.tombstone {
                 pairs.remove(&record.pair.key);
             } else {
@@ -206,10 +184,8 @@ impl Model {
     /// Source: etcd `server/storage/mvcc/hash.go`.
     pub fn hash(&self, compacted: i64) -> u32 {
         let live = self.pairs(self.revision);
-        let kept: BTreeSet<(i64, &Bytes)> = live
-            .values()
-            .map(|pair| (pair.mod_revision, &pair.key))
-            .collect();
+        let kept: BTreeSet<(i64, &Bytes)> =
+            live.values().map(|pair| (pair.mod_revision, &pair.key)).collect();
         let mut hash = crc32c::crc32c(b"key");
         for record in &self.records {
             let old = record.main <= compacted && !kept.is_empty();

@@ -41,11 +41,7 @@ impl Survives {
             Survives::Half | Survives::Torn => 0.5,
             Survives::Most => 0.95,
         };
-        if random.random_bool(keep) {
-            count
-        } else {
-            random.random_range(0..=count)
-        }
+        if random.random_bool(keep) { count } else { random.random_range(0..=count) }
     }
 }
 
@@ -87,9 +83,7 @@ fn write_dir(
 fn names(versions: &Versions<Names, NameChange>, survives: Survives, random: &mut StdRng) -> Names {
     let mut names = versions.durable.clone();
     let kept = survives.prefix(random, versions.pending.len());
-    versions.pending[..kept]
-        .iter()
-        .for_each(|(_, change)| apply_name(&mut names, change));
+    versions.pending[..kept].iter().for_each(|(_, change)| apply_name(&mut names, change));
     names
 }
 
@@ -103,9 +97,7 @@ pub fn content(
     let pending = &versions.pending;
     let mut content = versions.durable.clone();
     if survives == Survives::Everything {
-        pending
-            .iter()
-            .for_each(|(_, change)| content.apply(change, bytes));
+        pending.iter().for_each(|(_, change)| content.apply(change, bytes));
         return content;
     }
     let is_cut = |change: &FileChange| matches!(change, FileChange::Truncate(_));
@@ -126,11 +118,7 @@ pub fn content(
                     content.size = content.size.max(*size);
                 }
             }
-            FileChange::Write {
-                offset,
-                data,
-                length,
-            } => {
+            FileChange::Write { offset, data, length } => {
                 for (block, start, end) in blocks(*offset, *length) {
                     let (start, end) = choice.part(index, block, start, end);
                     if start < end {
@@ -181,10 +169,7 @@ impl Choice {
                 }
             }
         }
-        let mut choice = Choice {
-            reached: BTreeMap::new(),
-            torn: BTreeMap::new(),
-        };
+        let mut choice = Choice { reached: BTreeMap::new(), torn: BTreeMap::new() };
         for (block, writes) in writes {
             let kept = survives.prefix(random, writes.len());
             if kept > 0 {
@@ -192,9 +177,7 @@ impl Choice {
             }
             if survives == Survives::Torn && kept < writes.len() && random.random_bool(0.5) {
                 let sectors = random.random_range(1..8);
-                choice
-                    .torn
-                    .insert(block, (writes[kept], block * BLOCK + sectors * 512));
+                choice.torn.insert(block, (writes[kept], block * BLOCK + sectors * 512));
             }
         }
         choice
@@ -202,11 +185,7 @@ impl Choice {
 
     /// Returns the part of a change's write to a block that is on the disk.
     fn part(&self, index: usize, block: u64, start: u64, end: u64) -> (u64, u64) {
-        if self
-            .reached
-            .get(&block)
-            .is_some_and(|reached| index < *reached)
-        {
+        if self.reached.get(&block).is_some_and(|reached| index < *reached) {
             return (start, end);
         }
         match self.torn.get(&block) {
@@ -260,10 +239,7 @@ fn compare_dir(disk: &Disk<'_>, node: usize, folder: &Path) -> Result<()> {
             Node::Dir(_) => compare_dir(disk, *node, &path)?,
             Node::File(versions) => {
                 let bytes = disk.bytes();
-                compare_file(
-                    &content(versions, Survives::Everything, &mut random, bytes),
-                    &path,
-                )?;
+                compare_file(&content(versions, Survives::Everything, &mut random, bytes), &path)?;
             }
         }
     }
@@ -273,18 +249,10 @@ fn compare_dir(disk: &Disk<'_>, node: usize, folder: &Path) -> Result<()> {
 fn compare_file(expected: &Content, path: &Path) -> Result<()> {
     let bytes = fs::read(path)?;
     let size = bytes.len() as u64;
-    ensure!(
-        size >= expected.size,
-        "{}: {size} bytes, not {}",
-        path.display(),
-        expected.size
-    );
+    ensure!(size >= expected.size, "{}: {size} bytes, not {}", path.display(), expected.size);
     let zeros = [0; BLOCK as usize];
     for (number, block) in bytes.chunks(BLOCK as usize).enumerate() {
-        let expected = expected
-            .blocks
-            .get(&(number as u64))
-            .map_or(&zeros[..], |block| block);
+        let expected = expected.blocks.get(&(number as u64)).map_or(&zeros[..], |block| block);
         ensure!(
             block == &expected[..block.len()],
             "{}: block {number} is not what was traced",

@@ -61,9 +61,7 @@ struct Recorded {
 impl Recorded {
     async fn make(engine: &str, volume: Volume, seed: u64) -> Result<Recorded> {
         println!("{engine}: KVD_SEED={seed}");
-        let folder = tempfile::Builder::new()
-            .prefix("kvd-power-cut-")
-            .tempdir()?;
+        let folder = tempfile::Builder::new().prefix("kvd-power-cut-").tempdir()?;
         let folder_path = folder.path().canonicalize()?;
         if let Err(error) = drive::run(engine, seed, volume, &folder_path).await {
             return Err(error.context(format!(
@@ -79,13 +77,7 @@ impl Recorded {
             history.writes.len(),
             history.compactions.len()
         );
-        Ok(Recorded {
-            engine: engine.to_owned(),
-            seed,
-            trace,
-            history,
-            folder,
-        })
+        Ok(Recorded { engine: engine.to_owned(), seed, trace, history, folder })
     }
 
     /// Cuts the power again and again until `enough` returns true.
@@ -98,15 +90,8 @@ impl Recorded {
             let (cut, random) = Cut::draw(seed, &self.trace);
             let work = self.folder.path().join(format!("cut-{seed}"));
             let recorded = (&self.trace, &self.history);
-            let recovered = check(
-                &self.engine,
-                recorded,
-                (&cut, random),
-                HONEST,
-                &ports,
-                &work,
-            )
-            .await;
+            let recovered =
+                check(&self.engine, recorded, (&cut, random), HONEST, &ports, &work).await;
             match recovered {
                 Ok(recovered) => more += u64::from(recovered.more > 0),
                 Err(error) => {
@@ -122,10 +107,7 @@ impl Recorded {
             }
             cuts += 1;
         }
-        println!(
-            "{}: {cuts} cuts, {more} with more than was acknowledged",
-            self.engine
-        );
+        println!("{}: {cuts} cuts, {more} with more than was acknowledged", self.engine);
         Ok(())
     }
 }
@@ -141,15 +123,7 @@ async fn replay(engine: &str, folder: &Path) -> Result<()> {
         std::fs::remove_dir_all(&work)?;
     }
     let recorded = (&trace, &history);
-    check(
-        engine,
-        recorded,
-        (&cut, random),
-        HONEST,
-        &Ports::reserve()?,
-        &work,
-    )
-    .await?;
+    check(engine, recorded, (&cut, random), HONEST, &Ports::reserve()?, &work).await?;
     Ok(())
 }
 
@@ -161,9 +135,7 @@ async fn cut_the_power(engine: &str) -> Result<()> {
     let seed = kvd_base::seed::seed();
     let Some(seeds) = env_number("KVD_POWER_CUT_SEEDS") else {
         let recorded = Recorded::make(engine, Volume::Small, seed).await?;
-        return recorded
-            .cut(|cuts| cuts >= LEAST_CUTS && begin.elapsed() >= TIME)
-            .await;
+        return recorded.cut(|cuts| cuts >= LEAST_CUTS && begin.elapsed() >= TIME).await;
     };
     for first in (0..seeds).step_by(CUTS_OF_A_RUN as usize) {
         let count = CUTS_OF_A_RUN.min(seeds - first);
@@ -211,21 +183,12 @@ async fn a_disk_that_lies_is_caught() -> Result<()> {
     ];
     // This is early enough that the store has not been flushed since, either.
     let answered_at = recorded.history.writes[8].answered_at;
-    let before = recorded
-        .trace
-        .events
-        .iter()
-        .take_while(|event| event.end <= answered_at);
-    let cut = Cut {
-        events: before.count(),
-        survives: Survives::Nothing,
-    };
+    let before = recorded.trace.events.iter().take_while(|event| event.end <= answered_at);
+    let cut = Cut { events: before.count(), survives: Survives::Nothing };
     let (_, random) = Cut::draw(recorded.seed, &recorded.trace);
     for (what, lies, expected) in lies {
         let result = check("redb", trace, (&cut, random.clone()), lies, &ports, &work).await;
-        let Err(error) = result else {
-            bail!("a disk that lies about {what} was not caught")
-        };
+        let Err(error) = result else { bail!("a disk that lies about {what} was not caught") };
         let reason = error.to_string();
         println!("a disk that lies about {what}: {reason}");
         ensure!(reason.contains(expected), "for another reason: {reason}");

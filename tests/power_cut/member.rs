@@ -46,10 +46,7 @@ pub struct Ports {
 
 impl Ports {
     pub fn reserve() -> Result<Ports> {
-        Ok(Ports {
-            client: Port::reserve()?,
-            peer: Port::reserve()?,
-        })
+        Ok(Ports { client: Port::reserve()?, peer: Port::reserve()? })
     }
 }
 
@@ -71,25 +68,10 @@ impl Process {
         command
             .args(["--name", "m0", "--data-dir"])
             .arg(data_dir)
-            .args([
-                "--listen-client-urls",
-                &client_url,
-                "--advertise-client-urls",
-                &client_url,
-            ])
-            .args([
-                "--listen-peer-urls",
-                &peer_url,
-                "--initial-advertise-peer-urls",
-                PEER_URL,
-            ])
+            .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
+            .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", PEER_URL])
             .args(["--initial-cluster", &format!("m0={PEER_URL}")])
-            .args([
-                "--initial-cluster-token",
-                "power-cut",
-                "--storage-engine",
-                engine,
-            ])
+            .args(["--initial-cluster-token", "power-cut", "--storage-engine", engine])
             .args(["--snapshot-count", "50", "--snapshot-catchup-entries", "5"])
             .stdin(Stdio::null())
             .stdout(output.try_clone()?)
@@ -103,11 +85,7 @@ impl Process {
                 .env("KVD_TRACE_SYNC_MICROS", SYNC_MICROS);
         }
         let child = command.spawn().context("starting kvd")?;
-        let mut process = Process {
-            child,
-            client: ports.client.number(),
-            log: log.to_owned(),
-        };
+        let mut process = Process { child, client: ports.client.number(), log: log.to_owned() };
         process.wait_ready().await?;
         Ok(process)
     }
@@ -124,25 +102,16 @@ impl Process {
                 return Ok(());
             }
             if let Some(status) = self.child.try_wait()? {
-                bail!(
-                    "kvd ended with {status} before it was ready:\n{}",
-                    self.log()
-                );
+                bail!("kvd ended with {status} before it was ready:\n{}", self.log());
             }
-            ensure!(
-                Instant::now() < end,
-                "kvd is not ready after {READY_DEADLINE:?}:\n{log}"
-            );
+            ensure!(Instant::now() < end, "kvd is not ready after {READY_DEADLINE:?}:\n{log}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
     pub async fn channel(&self) -> Result<Channel> {
         let url = format!("http://127.0.0.1:{}", self.client);
-        Ok(Endpoint::from_shared(url)?
-            .tcp_nodelay(true)
-            .connect()
-            .await?)
+        Ok(Endpoint::from_shared(url)?.tcp_nodelay(true).connect().await?)
     }
 
     pub async fn kv(&self) -> Result<KvClient<Channel>> {
@@ -152,17 +121,12 @@ impl Process {
     /// Returns the hash at `revision`; 0 means the current one.
     pub async fn hash(&self, revision: i64) -> Result<HashKvResponse> {
         let mut maintenance = MaintenanceClient::new(self.channel().await?);
-        Ok(maintenance
-            .hash_kv(HashKvRequest { revision })
-            .await?
-            .into_inner())
+        Ok(maintenance.hash_kv(HashKvRequest { revision }).await?.into_inner())
     }
 
     /// Ends the process with SIGKILL. If it is traced, this happens between two records.
     pub fn kill(mut self, tracing: Option<&Tracing>) -> Result<()> {
-        let lock = tracing
-            .map(|tracing| File::open(&tracing.lock))
-            .transpose()?;
+        let lock = tracing.map(|tracing| File::open(&tracing.lock)).transpose()?;
         if let Some(lock) = &lock {
             lock.lock()?;
         }

@@ -66,10 +66,7 @@ impl Trace {
         let mut at = 0;
         while at < bytes.len() {
             let length = number(&bytes, at, 4)? as usize;
-            ensure!(
-                length >= HEADER && at + length <= bytes.len(),
-                "a torn record at {at}"
-            );
+            ensure!(length >= HEADER && at + length <= bytes.len(), "a torn record at {at}");
             events.push(event(&bytes, at, length, root)?);
             at += length;
         }
@@ -78,13 +75,8 @@ impl Trace {
 }
 
 fn number(bytes: &[u8], at: usize, length: usize) -> Result<u64> {
-    let bytes = bytes
-        .get(at..at + length)
-        .context("the trace ends in a number")?;
-    Ok(bytes
-        .iter()
-        .rev()
-        .fold(0, |value, byte| value << 8 | u64::from(*byte)))
+    let bytes = bytes.get(at..at + length).context("the trace ends in a number")?;
+    Ok(bytes.iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte)))
 }
 
 fn event(bytes: &[u8], at: usize, length: usize, root: &Path) -> Result<Event> {
@@ -100,16 +92,8 @@ fn event(bytes: &[u8], at: usize, length: usize, root: &Path) -> Result<Event> {
         1 => Change::Start,
         2 => Change::Create(path()?),
         3 => Change::Truncate(a),
-        4 => Change::Write {
-            offset: a,
-            data: Some(data_at..at + length),
-            length: b,
-        },
-        5 => Change::Write {
-            offset: a,
-            data: None,
-            length: b,
-        },
+        4 => Change::Write { offset: a, data: Some(data_at..at + length), length: b },
+        5 => Change::Write { offset: a, data: None, length: b },
         6 => Change::Rename(path()?, to()?),
         7 => Change::Unlink(path()?),
         8 => Change::MakeDir(path()?),
@@ -117,10 +101,7 @@ fn event(bytes: &[u8], at: usize, length: usize, root: &Path) -> Result<Event> {
         10 => Change::Link(path()?, to()?),
         11 => Change::SyncBegin(a),
         12 => Change::SyncEnd(a),
-        13 => bail!(
-            "the process did what the model does not know: {}",
-            text(at + 48..path_end)?
-        ),
+        13 => bail!("the process did what the model does not know: {}", text(at + 48..path_end)?),
         kind => bail!("a record of kind {kind} at {at}"),
     };
     Ok(Event {

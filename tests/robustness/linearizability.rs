@@ -20,11 +20,7 @@ async fn run(size: usize, length: Duration, arguments: &[&str]) -> Result<Histor
     let seed = seed();
     let mut random = StdRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(size, arguments).await?;
-    let urls: Vec<String> = cluster
-        .members
-        .iter()
-        .map(|member| member.client_url())
-        .collect();
+    let urls: Vec<String> = cluster.members.iter().map(|member| member.client_url()).collect();
     let options = Options {
         clients: 8,
         keys: 6,
@@ -56,13 +52,7 @@ async fn run(size: usize, length: Duration, arguments: &[&str]) -> Result<Histor
             workload::read_back(&mut piece, &urls[0]).await?;
             workload::verify(&workload::continued(&piece, &all))?;
             all = piece;
-            running = Workload::start(
-                &urls,
-                &Options {
-                    seed: seed + rounds,
-                    ..options.clone()
-                },
-            )?;
+            running = Workload::start(&urls, &Options { seed: seed + rounds, ..options.clone() })?;
         }
     }
     acknowledged += running.acknowledged();
@@ -72,10 +62,7 @@ async fn run(size: usize, length: Duration, arguments: &[&str]) -> Result<Histor
     let last = workload::continued(&last, &all);
     workload::verify(&last)?;
     let hash = cluster.equal_hashes(Duration::from_secs(20)).await?;
-    println!(
-        "{rounds} faults, {acknowledged} acknowledged operations, hash {}",
-        hash.hash
-    );
+    println!("{rounds} faults, {acknowledged} acknowledged operations, hash {}", hash.hash);
     Ok(last)
 }
 
@@ -132,11 +119,7 @@ fn planted_violations_are_found(histories: &mut Histories) {
     let mut stale = histories.clone();
     let mut lost = histories.clone();
     for (key, history) in histories.iter() {
-        let last = history
-            .iter()
-            .map(|operation| operation.call)
-            .max()
-            .unwrap_or(0);
+        let last = history.iter().map(|operation| operation.call).max().unwrap_or(0);
         let at = |call, input, output| Operation {
             client: usize::MAX,
             input,

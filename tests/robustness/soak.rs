@@ -87,18 +87,11 @@ impl Load {
                     _ => break,
                 }
             }
-            ensure!(
-                !self.runs() || listed == self.keys,
-                "{listed} keys are listed"
-            );
+            ensure!(!self.runs() || listed == self.keys, "{listed} keys are listed");
             // The client is not optimised, and needs long for a million pairs.
             let patient = self.client.with_timeout(Duration::from_secs(120));
             let whole = patient.get("soak/", GetOptions::new().prefix()).await?;
-            ensure!(
-                whole.kvs.len() as u64 == self.keys,
-                "{} keys",
-                whole.kvs.len()
-            );
+            ensure!(whole.kvs.len() as u64 == self.keys, "{} keys", whole.kvs.len());
             tokio::time::sleep(pause).await;
         }
         Ok(())
@@ -107,10 +100,7 @@ impl Load {
     /// Watches a sixteenth of the keys. Returns the number of events.
     async fn watch(self: Arc<Self>, part: usize) -> Result<u64> {
         let prefix = format!("soak/{part:02}/");
-        let mut watch = self
-            .client
-            .watch(prefix, WatchOptions::new().prefix())
-            .await?;
+        let mut watch = self.client.watch(prefix, WatchOptions::new().prefix()).await?;
         let mut events = 0;
         let mut last = 0;
         loop {
@@ -166,12 +156,8 @@ async fn everything_at_once_stays_flat() -> Result<()> {
         }
     });
     futures_util::future::try_join_all(fillers).await?;
-    let watchers: Vec<_> = (0..16)
-        .map(|part| tokio::spawn(load.clone().watch(part)))
-        .collect();
-    let mut others: Vec<_> = (0..WRITERS)
-        .map(|w| tokio::spawn(load.clone().write(w)))
-        .collect();
+    let watchers: Vec<_> = (0..16).map(|part| tokio::spawn(load.clone().watch(part))).collect();
+    let mut others: Vec<_> = (0..WRITERS).map(|w| tokio::spawn(load.clone().write(w))).collect();
     others.push(tokio::spawn(load.clone().list(time / 60)));
 
     let mut parts = Vec::new();
@@ -213,10 +199,7 @@ async fn everything_at_once_stays_flat() -> Result<()> {
     println!("{events} events, {unknown} puts without an answer");
     let written = parts.iter().map(|part| part.puts as u64).sum::<u64>();
     ensure!(events >= written, "{events} events of {written} puts");
-    ensure!(
-        unknown <= (WRITERS * PARTS) as u64,
-        "{unknown} puts had no answer"
-    );
+    ensure!(unknown <= (WRITERS * PARTS) as u64, "{unknown} puts had no answer");
     cluster.equal_hashes(Duration::from_secs(60)).await?;
     if time >= LONG {
         let mean = |parts: &[Part], figure: fn(&Part) -> f64| {
@@ -230,10 +213,7 @@ async fn everything_at_once_stays_flat() -> Result<()> {
         ] {
             let middle = mean(middle, figure);
             let end = mean(end, figure);
-            ensure!(
-                end <= middle * most,
-                "the {name} grew from {middle} to {end}"
-            );
+            ensure!(end <= middle * most, "the {name} grew from {middle} to {end}");
         }
     }
     Ok(())

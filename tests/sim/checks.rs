@@ -39,10 +39,8 @@ pub async fn writes_succeed(ways: &[Way], when: &str) -> Result<Duration> {
         let way = Arc::clone(way);
         Box::pin(async move {
             loop {
-                let put = PutRequest {
-                    key: Bytes::from_static(b"progress"),
-                    ..PutRequest::default()
-                };
+                let put =
+                    PutRequest { key: Bytes::from_static(b"progress"), ..PutRequest::default() };
                 let write = async { anyhow::Ok(KvClient::new(way().await?).put(put).await?) };
                 let written = tokio::time::timeout(PROGRESS / 3, write).await;
                 if let Ok(Ok(_)) = written {
@@ -54,10 +52,7 @@ pub async fn writes_succeed(ways: &[Way], when: &str) -> Result<Duration> {
     });
     let first = futures_util::future::select_all(writes);
     let written = tokio::time::timeout(PROGRESS, first).await;
-    ensure!(
-        written.is_ok(),
-        "no write succeeds within {PROGRESS:?} {when}"
-    );
+    ensure!(written.is_ok(), "no write succeeds within {PROGRESS:?} {when}");
     Ok(begun.elapsed())
 }
 
@@ -81,10 +76,7 @@ pub async fn same_hashes(ways: &[Way]) -> Result<i64> {
         if hashes.iter().all(is_equal) {
             return Ok(first.hash_revision);
         }
-        ensure!(
-            Instant::now() < end,
-            "the members' hashes differ: {hashes:#?}"
-        );
+        ensure!(Instant::now() < end, "the members' hashes differ: {hashes:#?}");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
@@ -93,14 +85,8 @@ pub async fn same_hashes(ways: &[Way]) -> Result<i64> {
 ///
 /// Errors: it fails or takes too long.
 pub async fn serves(way: &Way) -> Result<()> {
-    let put = PutRequest {
-        key: Bytes::from_static(b"progress"),
-        ..PutRequest::default()
-    };
-    let get = RangeRequest {
-        key: put.key.clone(),
-        ..RangeRequest::default()
-    };
+    let put = PutRequest { key: Bytes::from_static(b"progress"), ..PutRequest::default() };
+    let get = RangeRequest { key: put.key.clone(), ..RangeRequest::default() };
     let served = tokio::time::timeout(SERVICE, async {
         let mut kv = KvClient::new(way().await?);
         kv.put(put).await?;

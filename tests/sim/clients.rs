@@ -44,10 +44,7 @@ pub fn way(
 
 /// Returns the ways to the members at `places`.
 pub fn ways(net: &Arc<Net>, card: &Arc<Card>, places: &[Place]) -> Vec<Way> {
-    places
-        .iter()
-        .map(|&place| way(net, card, move || place))
-        .collect()
+    places.iter().map(|&place| way(net, card, move || place)).collect()
 }
 
 /// All concurrent clients.

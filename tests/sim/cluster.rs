@@ -30,9 +30,7 @@ pub struct Cluster {
 ///
 /// Errors: there is none.
 pub fn folder() -> Result<PathBuf> {
-    std::env::var_os("KVD_SIM_FOLDER")
-        .map(PathBuf::from)
-        .context("KVD_SIM_FOLDER is empty")
+    std::env::var_os("KVD_SIM_FOLDER").map(PathBuf::from).context("KVD_SIM_FOLDER is empty")
 }
 
 impl Cluster {
@@ -44,10 +42,7 @@ impl Cluster {
         places: RangeInclusive<Place>,
         followed: Vec<Place>,
     ) -> Result<Cluster> {
-        let settings = Settings {
-            followed,
-            ..Settings::default()
-        };
+        let settings = Settings { followed, ..Settings::default() };
         let mut cluster = Cluster::new(net, places, settings)?;
         let founders = cluster.places();
         for machine in &mut cluster.machines {
@@ -67,11 +62,7 @@ impl Cluster {
         let folder = folder()?;
         Ok(Cluster {
             effects: Vec::new(),
-            world: World {
-                net: Arc::clone(net),
-                ledger: Arc::default(),
-                settings,
-            },
+            world: World { net: Arc::clone(net), ledger: Arc::default(), settings },
             machines: places.map(|place| Machine::new(place, &folder)).collect(),
         })
     }
@@ -83,9 +74,7 @@ impl Cluster {
     /// Returns the index of the leader, if there is one.
     pub fn leader(&self) -> Option<usize> {
         let leader = self.world.ledger.leader()?;
-        self.machines
-            .iter()
-            .position(|it| it.id() == Some(leader.0))
+        self.machines.iter().position(|it| it.id() == Some(leader.0))
     }
 
     /// Ends the effects that `is_over` selects. Starts no member.
@@ -93,9 +82,7 @@ impl Cluster {
     /// Errors: the simulated clock is not loaded. The same holds for the next two functions.
     pub fn end_effects(&mut self, is_over: impl Fn(&Lasting) -> bool) -> Result<()> {
         let ended = Vec::from_iter(self.effects.extract_if(.., |it| is_over(it)));
-        ended
-            .iter()
-            .try_for_each(|it| self.refresh(it.machine, it.effect))
+        ended.iter().try_for_each(|it| self.refresh(it.machine, it.effect))
     }
 
     /// Makes the part of a machine that `effect` concerns match the effects that last.

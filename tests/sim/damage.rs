@@ -60,11 +60,7 @@ impl Damage {
         }));
         let aimed = files.iter().rev().find_map(|(path, bytes)| {
             let target = target?;
-            Some((
-                path,
-                bytes,
-                bytes.windows(target.len()).rposition(|it| it == target)?,
-            ))
+            Some((path, bytes, bytes.windows(target.len()).rposition(|it| it == target)?))
         });
         let (path, bytes) = files.choose(random).context("the log has files")?;
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
@@ -129,12 +125,7 @@ impl Run {
         let members = if random.random_ratio(1, 3) { 5 } else { 3 };
         let cluster = Cluster::start(&net, 1..=members, Vec::new())?;
         let ways = clients::ways(&net, &card, &cluster.places());
-        let run = Run {
-            random,
-            cluster,
-            ways,
-            keys: Vec::new(),
-        };
+        let run = Run { random, cluster, ways, keys: Vec::new() };
         run.all_agree().await?;
         Ok(run)
     }
@@ -149,19 +140,14 @@ impl Run {
         }
         let way = &self.ways[majority[0]];
         let key = Bytes::from(format!("damage/{}", self.keys.len()));
-        let put = PutRequest {
-            key: key.clone(),
-            ..PutRequest::default()
-        };
+        let put = PutRequest { key: key.clone(), ..PutRequest::default() };
         let write = async || anyhow::Ok(KvClient::new(way().await?).put(put.clone()).await?);
         let writes = async {
             while !matches!(timeout(PROGRESS / 3, write()).await, Ok(Ok(_))) {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(AGREEMENT, writes)
-            .await
-            .context("a bare majority takes no write")?;
+        timeout(AGREEMENT, writes).await.context("a bare majority takes no write")?;
         self.keys.push(key);
         Ok((majority, minority))
     }
@@ -197,9 +183,7 @@ impl Run {
             }
             anyhow::Ok(())
         };
-        timeout(AGREEMENT, all_read)
-            .await
-            .context("a member does not come back")?
+        timeout(AGREEMENT, all_read).await.context("a member does not come back")?
     }
 
     /// Returns the number of members that answer a linearizable read.

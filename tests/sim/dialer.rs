@@ -27,11 +27,7 @@ pub struct SimDialer {
 
 impl SimDialer {
     pub fn start(from: Place, net: &Arc<Net>) -> Result<SimDialer> {
-        Ok(SimDialer {
-            from,
-            net: Arc::clone(net),
-            card: Card::start()?,
-        })
+        Ok(SimDialer { from, net: Arc::clone(net), card: Card::start()? })
     }
 
     /// Connects to one of the `ports` of the member that `url` names.

@@ -31,10 +31,7 @@ pub async fn play(random: StdRng) -> Result<String> {
         run.cluster.machines[leader].pause(SHORT_PAUSE)?;
         sleep(SHORT_PAUSE + Duration::from_millis(run.random.random_range(900..1_000))).await;
     }
-    ensure!(
-        run.cluster.world.ledger.terms() == terms,
-        "a short pause has deposed the leader"
-    );
+    ensure!(run.cluster.world.ledger.terms() == terms, "a short pause has deposed the leader");
 
     run.cluster.machines[leader].pause(2 * AFTER_SILENCE)?;
     let silence = write_beside(&run, leader, AFTER_SILENCE).await?;
@@ -44,10 +41,7 @@ pub async fn play(random: StdRng) -> Result<String> {
     // One voter has long stopped following. Of three, the election needs its vote.
     let leader = leader_of(&run)?;
     let places = run.cluster.places();
-    let cut = Link {
-        cut: Some(Instant::now().into_std()),
-        ..Link::default()
-    };
+    let cut = Link { cut: Some(Instant::now().into_std()), ..Link::default() };
     let pair = (places[leader], places[(leader + 2) % places.len()]);
     run.cluster.world.net.set(pair, cut);
     sleep(2 * AFTER_SILENCE).await;

@@ -80,10 +80,7 @@ impl Kind {
     ];
 
     pub fn hits_all(self) -> bool {
-        matches!(
-            self,
-            Kind::Blackout | Kind::SlowNetwork | Kind::SlowLogs | Kind::AllReadsFail
-        )
+        matches!(self, Kind::Blackout | Kind::SlowNetwork | Kind::SlowLogs | Kind::AllReadsFail)
     }
 }
 
@@ -138,11 +135,7 @@ impl Lasting {
         time: Duration,
     ) -> Result<()> {
         let end = Instant::now() + time;
-        cluster.effects.push(Lasting {
-            machine,
-            effect,
-            end,
-        });
+        cluster.effects.push(Lasting { machine, effect, end });
         cluster.refresh(machine, effect)
     }
 }
@@ -163,10 +156,7 @@ impl Fault {
     pub fn draw(random: &mut StdRng, count: usize, leader: Option<usize>) -> Fault {
         let any = random.random_range(0..count);
         let victim = leader.filter(|_| random.random()).unwrap_or(any);
-        Fault::of(
-            Kind::PLAIN[random.random_range(0..Kind::PLAIN.len())],
-            victim,
-        )
+        Fault::of(Kind::PLAIN[random.random_range(0..Kind::PLAIN.len())], victim)
     }
 
     /// Begins the fault. The caller ends its effects after `time`.
@@ -245,10 +235,7 @@ impl Fault {
         }
         if kind == Kind::Resets || kind == Kind::NoDials && random.random_ratio(2, 3) {
             let place = cluster.machines[victim].number;
-            cluster
-                .world
-                .net
-                .reset_where(|(from, to)| [from, to].contains(&place));
+            cluster.world.net.reset_where(|(from, to)| [from, to].contains(&place));
         }
         Ok(())
     }
@@ -256,9 +243,6 @@ impl Fault {
 
 /// Returns both directions of each link between `count` machines.
 pub fn pairs(count: usize) -> impl Iterator<Item = (usize, usize)> {
-    (0..count).flat_map(move |from| {
-        (0..count)
-            .filter(move |to| *to != from)
-            .map(move |to| (from, to))
-    })
+    (0..count)
+        .flat_map(move |from| (0..count).filter(move |to| *to != from).map(move |to| (from, to)))
 }

@@ -74,13 +74,7 @@ pub async fn play(mut random: StdRng) -> Result<String> {
         pause: Duration::from_millis(400),
         patience: workload::SHORT_PATIENCE,
     };
-    let mut run = Run {
-        random,
-        net,
-        card,
-        old,
-        new,
-    };
+    let mut run = Run { random, net, card, old, new };
     let backup = run.old.machines[0].back_up(&run.old.world)?;
     run.old.heal(&mut run.random)?;
     let running = Workload::over(&ways, &options);
@@ -100,41 +94,26 @@ pub async fn play(mut random: StdRng) -> Result<String> {
     let mut seen = 1;
     while let Ok(response) = timeout(TTL, watch.next()).await {
         for pair in response?.events.into_iter().filter_map(|event| event.kv) {
-            ensure!(
-                (seen..=seen + 1).contains(&pair.mod_revision),
-                "{pair:?} after {seen}"
-            );
+            ensure!((seen..=seen + 1).contains(&pair.mod_revision), "{pair:?} after {seen}");
             seen = pair.mod_revision;
         }
     }
-    ensure!(
-        seen == revision,
-        "the watcher has seen {seen}, and the cutover was at {revision}"
-    );
+    ensure!(seen == revision, "the watcher has seen {seen}, and the cutover was at {revision}");
 
     run.refuses_reads(SECOND, "is fenced").await?;
     run.old.machines[0].restore(&run.old.world, backup)?;
     run.old.heal(&mut run.random)?;
     run.refuses_reads(SECOND, "it was restored").await?;
-    run.refuses(SECOND, Command::Force, "it was restored")
-        .await?;
+    run.refuses(SECOND, Command::Force, "it was restored").await?;
     let of_logs = run.new.check_logs()?;
-    Ok(format!(
-        "taken over at {revision}, {of_logs}, {operations} operations"
-    ))
+    Ok(format!("taken over at {revision}, {of_logs}, {operations} operations"))
 }
 
 impl Run {
     async fn leave_clients_behind(&mut self) -> Result<()> {
         let mut stragglers = [
-            (
-                Straggler::Writer(Duration::from_millis(200)),
-                "a write to behind/",
-            ),
-            (
-                Straggler::Writer(QUIET_FOR.mul_f64(0.7)),
-                "a write to behind/",
-            ),
+            (Straggler::Writer(Duration::from_millis(200)), "a write to behind/"),
+            (Straggler::Writer(QUIET_FOR.mul_f64(0.7)), "a write to behind/"),
             (Straggler::Holder, "of lock/ is renewed"),
         ];
         stragglers.shuffle(&mut self.random);
@@ -159,23 +138,14 @@ impl Run {
 
     async fn replace_old_cluster(&mut self) -> Result<()> {
         self.old.machines[0].kill(&self.old.world)?;
-        self.refuses(NEW, Command::Force, "make it reachable")
-            .await?;
+        self.refuses(NEW, Command::Force, "make it reachable").await?;
         let foreign = Cluster::start(&self.net, FOREIGN..=FOREIGN, Vec::new())?;
         self.refuses(NEW, Command::Force, "another cluster").await?;
         self.old.heal(&mut self.random)?;
-        writes_succeed(
-            &clients::ways(&self.net, &self.card, &[NEW]),
-            "beside a foreign cluster",
-        )
-        .await?;
-        self.refuses(NEW, Command::TakeOver, "another cluster")
+        writes_succeed(&clients::ways(&self.net, &self.card, &[NEW]), "beside a foreign cluster")
             .await?;
-        let header = self
-            .client(FOREIGN)?
-            .get("any", GetOptions::new())
-            .await?
-            .header;
+        self.refuses(NEW, Command::TakeOver, "another cluster").await?;
+        let header = self.client(FOREIGN)?.get("any", GetOptions::new()).await?.header;
         ensure!(
             header.context("a header")?.revision == 1,
             "a write has reached the foreign cluster"
@@ -194,11 +164,7 @@ impl Run {
         }
         wait::until("the fence", TTL, || async {
             // A lease without keys makes no revision.
-            let refusal = old
-                .lease_grant(3600, 0)
-                .await
-                .err()
-                .and_then(|error| error.wire());
+            let refusal = old.lease_grant(3600, 0).await.err().and_then(|error| error.wire());
             ensure!(refusal == Some(WireError::CorruptCluster), "{refusal:?}");
             Ok(())
         })
@@ -221,10 +187,8 @@ impl Run {
     async fn stay(&self, straggler: Straggler) -> Result<JoinHandle<()>> {
         let old = self.client(OLD)?.with_timeout(AGREEMENT);
         if matches!(straggler, Straggler::Holder) {
-            old.lease_grant(i64::try_from(TTL.as_secs())?, LEASE)
-                .await?;
-            old.put("lock/holder", "", PutOptions::new().lease(LEASE))
-                .await?;
+            old.lease_grant(i64::try_from(TTL.as_secs())?, LEASE).await?;
+            old.put("lock/holder", "", PutOptions::new().lease(LEASE)).await?;
         }
         Ok(tokio::spawn(async move {
             loop {
@@ -249,9 +213,7 @@ impl Run {
             }
         })
         .await?
-        .map_or(Ok(()), |_| {
-            bail!("{command:?} has succeeded in spite of {cause:?}")
-        })
+        .map_or(Ok(()), |_| bail!("{command:?} has succeeded in spite of {cause:?}"))
     }
 
     async fn refuses_reads(&self, member: Place, cause: &str) -> Result<()> {
@@ -259,9 +221,7 @@ impl Run {
         wait::until(cause, AGREEMENT, || async {
             let answer = client.value("progress").await;
             ensure!(
-                answer
-                    .as_ref()
-                    .is_err_and(|error| error.to_string().contains(cause)),
+                answer.as_ref().is_err_and(|error| error.to_string().contains(cause)),
                 "{answer:?}"
             );
             Ok(())

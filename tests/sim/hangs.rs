@@ -51,10 +51,7 @@ pub async fn play(random: StdRng) -> Result<String> {
     let hung_store = Effect::Store(StoreFault::Hung, 0);
     Lasting::begin(&mut run.cluster, leader, hung_store, UNTIL_WOKEN)?;
     write_for(&run, (leader + 1) % count, HUNG_AFTER * 3 / 2).await?;
-    ensure!(
-        run.cluster.leader() != Some(leader),
-        "a member leads although its store hangs"
-    );
+    ensure!(run.cluster.leader() != Some(leader), "a member leads although its store hangs");
     check_unready_and_heal(&mut run, leader).await?;
     let summary = run.cluster.check_logs()?;
     Ok(format!("a log of {log_bytes} bytes, {summary}"))
@@ -65,11 +62,7 @@ pub async fn play(random: StdRng) -> Result<String> {
 /// Errors: the checks do not notice it.
 pub async fn play_with(bug: Bug, random: StdRng) -> Result<String> {
     bug.plant();
-    let expected = if bug == Bug::EndlessStream {
-        UNBOUNDED
-    } else {
-        READY
-    };
+    let expected = if bug == Bug::EndlessStream { UNBOUNDED } else { READY };
     match play(random).await {
         Err(error) if error.to_string().contains(expected) => Ok(error.to_string()),
         Err(error) => Err(error),

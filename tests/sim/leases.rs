@@ -150,21 +150,10 @@ impl Holder {
         let sent_at = Instant::now();
         let request = LeaseGrantRequest { ttl, id: 0 };
         let mut client = LeaseClient::new(channel.clone());
-        let granted = timeout(ANSWER, client.lease_grant(request))
-            .await
-            .ok()?
-            .ok()?
-            .into_inner();
+        let granted = timeout(ANSWER, client.lease_grant(request)).await.ok()?.ok()?.into_inner();
         let answered_at = Instant::now();
-        let put = PutRequest {
-            key: key.clone(),
-            lease: granted.id,
-            ..PutRequest::default()
-        };
-        timeout(ANSWER, KvClient::new(channel).put(put))
-            .await
-            .ok()?
-            .ok()?;
+        let put = PutRequest { key: key.clone(), lease: granted.id, ..PutRequest::default() };
+        timeout(ANSWER, KvClient::new(channel).put(put)).await.ok()?.ok()?;
         Some(Held {
             id: granted.id,
             key: key.clone(),
@@ -236,10 +225,7 @@ impl Holder {
 }
 
 async fn is_there(channel: Channel, key: Bytes) -> Option<bool> {
-    let request = RangeRequest {
-        key,
-        ..RangeRequest::default()
-    };
+    let request = RangeRequest { key, ..RangeRequest::default() };
     let answer = timeout(ANSWER, KvClient::new(channel).range(request)).await;
     Some(answer.ok()?.ok()?.into_inner().count > 0)
 }

@@ -55,11 +55,7 @@ impl Ledger {
     /// Returns the member at `place`, if the newest list of members has one.
     pub fn listed(&self, place: Place) -> Option<Member> {
         let urls = [peer_url(place)];
-        lock(&self.members)
-            .1
-            .iter()
-            .find(|it| it.peer_ur_ls == urls)
-            .cloned()
+        lock(&self.members).1.iter().find(|it| it.peer_ur_ls == urls).cloned()
     }
 
     /// Returns the ID of the newest leader.

@@ -39,11 +39,7 @@ impl Tear {
         let tears = segments.map(|(path, written)| match left.get(&path) {
             Some(kept) if *kept == written => Tear::None,
             Some(kept) if kept.len() == written.len() => {
-                let intact = kept
-                    .iter()
-                    .zip(&written)
-                    .take_while(|(a, b)| a == b)
-                    .count();
+                let intact = kept.iter().zip(&written).take_while(|(a, b)| a == b).count();
                 if written[..=intact].ends_with(&[TORN_BYTE; 16]) {
                     last().map_or(Tear::Unknown, Tear::UpTo)
                 } else {

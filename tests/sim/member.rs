@@ -189,10 +189,7 @@ impl Machine {
         control::enter(member, self.number)?;
         let started = self.spawn(world, first, member);
         control::enter(0, 0)?;
-        self.process = Some(Process {
-            member,
-            report: started?,
-        });
+        self.process = Some(Process { member, report: started? });
         Ok(())
     }
 
@@ -220,9 +217,8 @@ impl Machine {
             ledger: Arc::clone(&world.ledger),
             report: Arc::clone(&report),
         };
-        std::thread::Builder::new()
-            .name(format!("m{}.{}", self.number, self.lives))
-            .spawn(move || {
+        std::thread::Builder::new().name(format!("m{}.{}", self.number, self.lives)).spawn(
+            move || {
                 let report = Arc::clone(&start.report);
                 let net = Arc::clone(&start.net);
                 let number = start.number;
@@ -230,7 +226,8 @@ impl Machine {
                 close_ports(&net, number, false);
                 *lock(&report.ended) = Some(reason);
                 control::kill(member)
-            })?;
+            },
+        )?;
         Ok(report)
     }
 
@@ -266,10 +263,7 @@ impl Machine {
             memory_available: u64::MAX,
             auto_finalize_after: None,
             auto_compaction: AutoCompaction::Off,
-            auth: kvd_state::auth::Settings {
-                by_certificate: true,
-                ..Default::default()
-            },
+            auth: kvd_state::auth::Settings { by_certificate: true, ..Default::default() },
             audit: Default::default(),
             v2_keys_visible: false,
             watch_progress_interval: Duration::from_secs(2),
@@ -295,10 +289,7 @@ impl Machine {
     }
 
     fn ids(&self) -> Option<Ids> {
-        self.process
-            .as_ref()
-            .and_then(|it| *lock(&it.report.ids))
-            .or(self.ids)
+        self.process.as_ref().and_then(|it| *lock(&it.report.ids)).or(self.ids)
     }
 
     /// Returns the last entry that was written to the log.
@@ -357,27 +348,21 @@ impl Machine {
     ///
     /// Errors: it has no such file.
     pub fn forget_failed_repairs(&self) -> Result<()> {
-        Ok(std::fs::remove_file(
-            self.data_dir().join("member/damaged"),
-        )?)
+        Ok(std::fs::remove_file(self.data_dir().join("member/damaged"))?)
     }
 
     /// Sets the fault of the real files for this process.
     ///
     /// Errors: the simulated clock is not loaded.
     pub fn set_store_fault(&self, fault: Option<(StoreFault, u32)>) -> Result<()> {
-        self.process
-            .as_ref()
-            .map_or(Ok(()), |process| control::set_disk(process.member, fault))
+        self.process.as_ref().map_or(Ok(()), |process| control::set_disk(process.member, fault))
     }
 
     /// Ends the syncs of the log that hang.
     ///
     /// Errors: the simulated clock is not loaded.
     pub fn end_hang(&self) -> Result<()> {
-        self.process
-            .as_ref()
-            .map_or(Ok(()), |process| control::wake(process.member))
+        self.process.as_ref().map_or(Ok(()), |process| control::wake(process.member))
     }
 
     /// Stops all threads of the process for a while.
@@ -405,9 +390,7 @@ impl Machine {
     pub fn cut_power(&mut self, world: &World, seed: u64) -> Result<()> {
         self.end(&world.net, true)?;
         let image = self.disk.crash_image(self.disk.event_count(), seed);
-        self.tear = self
-            .tear
-            .max(Tear::between(&self.disk, &image, || self.last_entry()));
+        self.tear = self.tear.max(Tear::between(&self.disk, &image, || self.last_entry()));
         self.disk = image;
         self.read_log(world)
     }
@@ -438,11 +421,7 @@ impl Machine {
     ///
     /// Errors: the restore fails.
     pub async fn recover(&mut self, world: &World, recovery: Recovery) -> Result<()> {
-        let config = self.config(
-            world,
-            &[self.number],
-            SimDialer::start(self.number, &world.net)?,
-        );
+        let config = self.config(world, &[self.number], SimDialer::start(self.number, &world.net)?);
         tokio::task::spawn_blocking(move || recovery.run(&config)).await??;
         let mut log = BTreeMap::new();
         for path in kvd_tests::damage::files(&self.wal_dir())? {
@@ -520,13 +499,9 @@ fn run(mut start: Start) -> Result<String> {
         let peers = peer_routes(member);
         let peer_port = start.net.listen(start.number, Arc::clone(&start.card));
         tokio::spawn(serve(peer_port, peers, Some(PEER_KEEPALIVE)));
-        let operator_port = start
-            .net
-            .listen(OPERATOR_PORTS + start.number, Arc::clone(&start.card));
-        tokio::spawn(operator::serve(
-            operator_port,
-            Arc::clone(server.features()),
-        ));
+        let operator_port =
+            start.net.listen(OPERATOR_PORTS + start.number, Arc::clone(&start.card));
+        tokio::spawn(operator::serve(operator_port, Arc::clone(server.features())));
         let mut status = server.node().status();
         let ledger = start.ledger;
         let observed = Arc::clone(member);
@@ -542,10 +517,8 @@ fn run(mut start: Start) -> Result<String> {
         let net = start.net;
         let card = start.card;
         let place = CLIENT_PORTS + start.number;
-        let clients = MapRequest::new(
-            ClientPort::new(server.features(), None)?,
-            users::add_certificate,
-        );
+        let clients =
+            MapRequest::new(ClientPort::new(server.features(), None)?, users::add_certificate);
         tokio::select! {
             () = async {
                 server.ready().await;
@@ -576,17 +549,11 @@ where
         let mut http2 = builder.http2();
         http2.timer(TokioTimer::new());
         if let Some((interval, timeout)) = keepalive {
-            http2
-                .keep_alive_interval(interval)
-                .keep_alive_timeout(timeout);
+            http2.keep_alive_interval(interval).keep_alive_timeout(timeout);
         }
         tokio::spawn(async move {
             // Only the client needs to know how a connection ends.
-            drop(
-                builder
-                    .serve_connection(TokioIo::new(socket), service)
-                    .await,
-            );
+            drop(builder.serve_connection(TokioIo::new(socket), service).await);
         });
     }
 }

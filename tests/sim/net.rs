@@ -78,9 +78,7 @@ impl Card {
     pub fn start() -> io::Result<Arc<Card>> {
         let card = Arc::new(Card::default());
         let running = Arc::clone(&card);
-        std::thread::Builder::new()
-            .name("card".into())
-            .spawn(move || running.run())?;
+        std::thread::Builder::new().name("card".into()).spawn(move || running.run())?;
         Ok(card)
     }
 
@@ -112,12 +110,7 @@ impl Card {
                     let waited = self.changed.wait_timeout(due, at - now);
                     due = waited.unwrap_or_else(PoisonError::into_inner).0;
                 }
-                None => {
-                    due = self
-                        .changed
-                        .wait(due)
-                        .unwrap_or_else(PoisonError::into_inner)
-                }
+                None => due = self.changed.wait(due).unwrap_or_else(PoisonError::into_inner),
             }
         }
     }
@@ -214,9 +207,7 @@ impl Stream {
         if took {
             let writing = flow.writing.take();
             drop(flow);
-            writing
-                .into_iter()
-                .for_each(|waker| self.writer.wake_at(now, waker));
+            writing.into_iter().for_each(|waker| self.writer.wake_at(now, waker));
             return Poll::Ready(Ok(()));
         }
         if flow.broken {
@@ -328,9 +319,7 @@ impl Listener {
         let waker = waiting.1.take();
         drop(waiting);
         let now = Instant::now();
-        waker
-            .into_iter()
-            .for_each(|waker| self.card.wake_at(now, waker));
+        waker.into_iter().for_each(|waker| self.card.wake_at(now, waker));
     }
 }
 
@@ -365,10 +354,7 @@ impl Net {
     /// Accepts connections to `place` until [`Net::gone`] is called. Resets older connections.
     pub fn listen(&self, place: Place, card: Arc<Card>) -> Arc<Listener> {
         self.reset(place);
-        let listener = Arc::new(Listener {
-            card,
-            waiting: Mutex::default(),
-        });
+        let listener = Arc::new(Listener { card, waiting: Mutex::default() });
         let mut state = lock(&self.state);
         let old = state.listeners.insert(place, Arc::clone(&listener));
         drop(state);
@@ -496,9 +482,7 @@ impl Net {
         let back = stream((to, from), &card, &listener.card);
         let listener = Arc::clone(listener);
         state.streams.retain(|stream| stream.strong_count() > 0);
-        state
-            .streams
-            .extend([Arc::downgrade(&forth), Arc::downgrade(&back)]);
+        state.streams.extend([Arc::downgrade(&forth), Arc::downgrade(&back)]);
         drop(state);
         let end = |incoming: &Arc<Stream>, outgoing: &Arc<Stream>| Socket {
             net: Arc::clone(self),

@@ -50,9 +50,8 @@ enum Recovery {
 pub async fn play(random: StdRng) -> Result<String> {
     let mut run = Run::start(random).await?;
     let mut summary = String::new();
-    for (number, recovery) in [Recovery::Entries, Recovery::Snapshot, Recovery::Restart]
-        .into_iter()
-        .enumerate()
+    for (number, recovery) in
+        [Recovery::Entries, Recovery::Snapshot, Recovery::Restart].into_iter().enumerate()
     {
         let acknowledged = round(&mut run, number, recovery).await?;
         summary += &format!("{recovery:?}: {acknowledged} puts acknowledged, ");
@@ -65,11 +64,8 @@ pub async fn play(random: StdRng) -> Result<String> {
 /// Errors: the checks do not notice it.
 pub async fn play_with(bug: Bug, random: StdRng) -> Result<String> {
     bug.plant();
-    let recovery = if bug == Bug::OverlookedSnapshot {
-        Recovery::Snapshot
-    } else {
-        Recovery::Entries
-    };
+    let recovery =
+        if bug == Bug::OverlookedSnapshot { Recovery::Snapshot } else { Recovery::Entries };
     let mut run = Run::start(random).await?;
     for number in 0..ROUNDS_MAX {
         match round(&mut run, number, recovery).await {
@@ -89,10 +85,7 @@ async fn round(run: &mut Run, number: usize, recovery: Recovery) -> Result<usize
     let channel = checks::connect(&run.ways[follower]).await?;
     // Opens the follower's connection for proposals.
     checks::serves(&run.ways[follower]).await?;
-    let cut = Link {
-        cut: Some(Instant::now().into_std()),
-        ..Link::default()
-    };
+    let cut = Link { cut: Some(Instant::now().into_std()), ..Link::default() };
     let mut puts = Vec::new();
     for (from, to) in [(leader, follower), (follower, leader)] {
         net.set((places[from], places[to]), cut);
@@ -155,11 +148,7 @@ async fn purge_logs(channel: Channel, entries: u64) -> Result<()> {
 }
 
 fn put(channel: Channel, key: Bytes, value_bytes: usize) -> JoinHandle<Result<()>> {
-    let request = PutRequest {
-        key,
-        value: vec![0; value_bytes].into(),
-        ..PutRequest::default()
-    };
+    let request = PutRequest { key, value: vec![0; value_bytes].into(), ..PutRequest::default() };
     tokio::spawn(async move {
         timeout(PROGRESS, KvClient::new(channel).put(request)).await??;
         Ok(())
@@ -170,17 +159,11 @@ fn put(channel: Channel, key: Bytes, value_bytes: usize) -> JoinHandle<Result<()
 async fn check_versions(channel: Channel, outcomes: &BTreeMap<Bytes, Result<()>>) -> Result<()> {
     let mut kv = KvClient::new(channel);
     for (key, outcome) in outcomes {
-        let request = RangeRequest {
-            key: key.clone(),
-            ..RangeRequest::default()
-        };
+        let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         let pairs = kv.range(request).await?.into_inner().decode_kvs()?;
         let version = pairs.first().map_or(0, |pair| pair.version);
         ensure!(version <= 1, "the put of {key:?} {TWICE}");
-        ensure!(
-            version == 1 || outcome.is_err(),
-            "the put of {key:?} is lost"
-        );
+        ensure!(version == 1 || outcome.is_err(), "the put of {key:?} is lost");
     }
     Ok(())
 }

@@ -25,12 +25,8 @@ pub enum Command {
     GiveBack,
 }
 
-const COMMANDS: [Command; 4] = [
-    Command::Look,
-    Command::TakeOver,
-    Command::Force,
-    Command::GiveBack,
-];
+const COMMANDS: [Command; 4] =
+    [Command::Look, Command::TakeOver, Command::Force, Command::GiveBack];
 
 /// The phase after a command, and the revision of the last take-over.
 pub type Standing = (i32, i64);
@@ -52,9 +48,7 @@ pub async fn serve(listener: Arc<Listener>, features: Arc<Features>) {
         let features = Arc::clone(&features);
         tokio::spawn(async move {
             let command = COMMANDS[usize::from(socket.read_u8().await?)];
-            let outcome = carry_out(&features, command)
-                .await
-                .map_err(|error| error.to_string());
+            let outcome = carry_out(&features, command).await.map_err(|error| error.to_string());
             socket.write_all(&serde_json::to_vec(&outcome)?).await
         });
     }

@@ -25,10 +25,7 @@ const LOGGED: [(&str, &str); 21] = [
     ("ended doubt", "this member votes again"),
     ("late vote", "a new member got its vote"),
     ("leader without quorum", "has lost contact with a quorum"),
-    (
-        "handover for disk",
-        "handed over because the disk is stalling",
-    ),
+    ("handover for disk", "handed over because the disk is stalling"),
     ("handover for record", "an entry waits for a damaged record"),
     ("handover for removal", "this member is being removed"),
     ("damaged segment", "keeps serving and rewrites the segment"),
@@ -65,10 +62,7 @@ pub fn reached() -> String {
 /// Prints the number of `summaries` that have each of the `events` and each path.
 pub fn report(events: &[String], summaries: &[String]) {
     println!("of {} seeds, so many have reached:", summaries.len());
-    let names = events
-        .iter()
-        .map(String::as_str)
-        .chain(LOGGED.map(|(name, _)| name));
+    let names = events.iter().map(String::as_str).chain(LOGGED.map(|(name, _)| name));
     for name in names.chain([
         DOUBT_IN_CHANGE,
         LIVE_MAJORITY,
@@ -95,9 +89,7 @@ pub fn listen() {
         .without_time()
         .with_ansi(false)
         .with_writer(std::io::stderr)
-        .with_filter(EnvFilter::new(
-            std::env::var("KVD_SIM_LOG").unwrap_or_else(|_| "off".into()),
-        ));
+        .with_filter(EnvFilter::new(std::env::var("KVD_SIM_LOG").unwrap_or_else(|_| "off".into())));
     let of_members = filter_fn(|it| {
         it.target().starts_with("kvd")
             && (*it.level() <= Level::INFO || it.target().ends_with("rewrite"))

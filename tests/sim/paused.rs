@@ -56,10 +56,7 @@ async fn pause_busy_leader(run: &mut Run) -> Result<()> {
     let leader = run.cluster.leader().context("a write has succeeded")?;
     let places = run.cluster.places();
     let net = &run.cluster.world.net;
-    let link = |latency| Link {
-        latency,
-        ..Link::default()
-    };
+    let link = |latency| Link { latency, ..Link::default() };
     let others = places.iter().filter(|place| **place != places[leader]);
     for other in others.clone() {
         net.set((places[leader], *other), link(NEAR));
@@ -82,10 +79,7 @@ async fn pause_busy_leader(run: &mut Run) -> Result<()> {
 }
 
 fn put(key: &'static [u8]) -> PutRequest {
-    PutRequest {
-        key: Bytes::from_static(key),
-        ..PutRequest::default()
-    }
+    PutRequest { key: Bytes::from_static(key), ..PutRequest::default() }
 }
 
 /// Starts clients that write through `way` until the set is dropped.
@@ -126,20 +120,14 @@ async fn write_elsewhere(others: &[Way]) -> Result<i64> {
 async fn read_at_once(way: &Way, revision: i64) -> Result<()> {
     let reads = (0..READS).map(|_| async {
         let read = async {
-            let request = RangeRequest {
-                key: Bytes::from_static(b"new"),
-                ..RangeRequest::default()
-            };
+            let request =
+                RangeRequest { key: Bytes::from_static(b"new"), ..RangeRequest::default() };
             anyhow::Ok(KvClient::new(way().await?).range(request).await?)
         };
         let answer = timeout(ANSWER, read).await.ok()?.ok()?;
         answer.into_inner().header.map(|header| header.revision)
     });
-    let stale = join_all(reads)
-        .await
-        .into_iter()
-        .flatten()
-        .find(|read| *read < revision);
+    let stale = join_all(reads).await.into_iter().flatten().find(|read| *read < revision);
     ensure!(
         stale.is_none(),
         "a leader that was paused answered at revision {stale:?}, although {revision} was known"

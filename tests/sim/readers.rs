@@ -53,10 +53,8 @@ pub async fn read(
         };
         let mut kv = KvClient::new(channel);
         while !goal.is_over() {
-            let request = RangeRequest {
-                key: Bytes::from_static(b"progress"),
-                ..RangeRequest::default()
-            };
+            let request =
+                RangeRequest { key: Bytes::from_static(b"progress"), ..RangeRequest::default() };
             let before = highest.get();
             let Ok(Ok(answer)) = timeout(ANSWER, kv.range(request)).await else {
                 break;

@@ -24,9 +24,7 @@ const DEADLINE: Duration = Duration::from_secs(600);
 pub fn play(run: impl AsyncFnOnce(StdRng) -> Result<String>) -> Result<()> {
     let seed = env_number("KVD_SEED").context("KVD_SEED names the run")?;
     paths::listen();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let result = runtime.block_on(run(StdRng::seed_from_u64(seed)));
     match &result {
         Ok(summary) => println!("summary: {summary}"),
@@ -65,10 +63,7 @@ pub fn fixed_or_fresh(test: &str, fixed: &[u64]) -> Result<()> {
         let mut events = swarm::event_names();
         paths::report(&events, summaries);
         events.retain(|name| paths::count(name, summaries) == 0);
-        ensure!(
-            seeds != fixed || events.is_empty(),
-            "no seed has {events:?}"
-        );
+        ensure!(seeds != fixed || events.is_empty(), "no seed has {events:?}");
         Ok(())
     })
 }
@@ -126,13 +121,7 @@ fn run_seeds(
 fn one(test: &str, clock: &Path, seed: u64, folder: &Path) -> Result<String> {
     std::fs::create_dir(folder)?;
     let mut child = Command::new(std::env::current_exe()?)
-        .args([
-            test,
-            "--exact",
-            "--ignored",
-            "--nocapture",
-            "--test-threads=1",
-        ])
+        .args([test, "--exact", "--ignored", "--nocapture", "--test-threads=1"])
         // Without a path, sled cannot run the system's `sync`.
         .env("PATH", folder)
         .env("RUST_LIB_BACKTRACE", "0")
@@ -167,9 +156,7 @@ fn one(test: &str, clock: &Path, seed: u64, folder: &Path) -> Result<String> {
             std::thread::sleep(Duration::from_millis(20));
         };
         let output_of = |thread: std::thread::ScopedJoinHandle<'_, String>| {
-            thread
-                .join()
-                .unwrap_or_else(|_| "its output is lost".to_owned())
+            thread.join().unwrap_or_else(|_| "its output is lost".to_owned())
         };
         anyhow::Ok((output_of(output), output_of(errors), status))
     })?;
@@ -177,9 +164,7 @@ fn one(test: &str, clock: &Path, seed: u64, folder: &Path) -> Result<String> {
     let status = status.with_context(|| format!("it hangs\n{errors}"))?;
     ensure!(status.success(), "{status}\n{output}{errors}");
     // The name of the test may stand before the summary.
-    let summary = output
-        .lines()
-        .find_map(|line| Some(line.split_once("summary: ")?.1));
+    let summary = output.lines().find_map(|line| Some(line.split_once("summary: ")?.1));
     Ok(summary.context("it ended without a summary")?.to_owned())
 }
 

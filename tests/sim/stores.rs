@@ -30,10 +30,7 @@ pub async fn play(random: StdRng) -> Result<String> {
     }
     run.cluster.heal(&mut run.random)?;
     let refusals = supervise(&mut run, 3 * SCRUB_INTERVAL).await?;
-    ensure!(
-        refusals == run.ways.len(),
-        "{refusals} members have noticed"
-    );
+    ensure!(refusals == run.ways.len(), "{refusals} members have noticed");
     ensure!(run.count_readers().await? == 0, "a damaged store is served");
     let mut flipped = STORED_KEY.to_vec();
     flipped[0] ^= 0x10;

@@ -66,17 +66,8 @@ pub async fn play(mut random: StdRng) -> Result<String> {
     let new = Cluster::start(&net, 1..=3, old.places())?;
     let new_ways = clients::ways(&net, &card, &new.places());
     let calm = Arc::default();
-    let mut run = Run {
-        random,
-        net,
-        card,
-        old,
-        new,
-        old_ways,
-        new_ways,
-        calm,
-        usual_time: Duration::ZERO,
-    };
+    let mut run =
+        Run { random, net, card, old, new, old_ways, new_ways, calm, usual_time: Duration::ZERO };
     run.heal()?;
     run.outcome().await?;
     let given_back = run.interrupt_take_overs().await?;
@@ -85,9 +76,7 @@ pub async fn play(mut random: StdRng) -> Result<String> {
     let of_clients = clients.check(&run.new_ways).await?;
     run.old.check_logs()?;
     let of_logs = run.new.check_logs()?;
-    Ok(format!(
-        "{given_back} times given back, taken over at {revision}, {of_logs}, {of_clients}"
-    ))
+    Ok(format!("{given_back} times given back, taken over at {revision}, {of_logs}, {of_clients}"))
 }
 
 impl Run {
@@ -109,10 +98,7 @@ impl Run {
                 );
                 // Without an answer in time, the old cluster continues a little later.
                 let answer = self.give_back().await?;
-                ensure!(
-                    self.outcome().await?.is_none(),
-                    "not given back: {answer:?}"
-                );
+                ensure!(self.outcome().await?.is_none(), "not given back: {answer:?}");
                 given_back += 1;
             }
         }
@@ -140,11 +126,7 @@ impl Run {
         let ways = pairs.enumerate().map(|(index, (old, new))| {
             let moved = Arc::clone(&moved);
             clients::way(&self.net, &self.card, move || {
-                if index < moved.load(Ordering::Acquire) {
-                    new
-                } else {
-                    old
-                }
+                if index < moved.load(Ordering::Acquire) { new } else { old }
             })
         });
         let clients = Clients::start(&ways.collect::<Vec<_>>(), &mut self.random, &self.calm);
@@ -152,8 +134,7 @@ impl Run {
             moved.fetch_add(1, Ordering::AcqRel);
             // A connection may be on its way.
             sleep(DISTANCE).await;
-            self.net
-                .reset_where(|pair| pair == (CLIENT_PORTS + place, CLIENTS));
+            self.net.reset_where(|pair| pair == (CLIENT_PORTS + place, CLIENTS));
             let leader = self.new.leader().context("the new cluster had a leader")?;
             self.disturb(leader).await?;
             self.outcome().await?;
@@ -226,10 +207,7 @@ impl Run {
                 (&mut self.old, fault)
             }
             2 | 3 => (&mut self.new, Fault::of(Kind::Isolated, member)),
-            _ => (
-                &mut self.new,
-                Fault::draw(&mut self.random, MEMBERS, Some(member)),
-            ),
+            _ => (&mut self.new, Fault::draw(&mut self.random, MEMBERS, Some(member))),
         };
         eprintln!("{fault:?} of {:?} for {time:?}", cluster.places());
         fault.begin(cluster, &mut self.random, time)?;
@@ -246,11 +224,7 @@ impl Run {
 
     /// Sets the links of the new members. A `cut` is between the two clusters.
     fn set_links(&self, cut: Option<Instant>) {
-        let link = Link {
-            latency: DISTANCE,
-            cut,
-            ..Link::default()
-        };
+        let link = Link { latency: DISTANCE, cut, ..Link::default() };
         for new in self.new.places() {
             for peer in self.new.places() {
                 self.net.set((new, peer), Link { cut: None, ..link });
@@ -279,21 +253,12 @@ impl Run {
             let (phase, revision) = self.command(0, Command::Look).await??;
             if phase == Phase::Open as i32 {
                 let written = write(&self.old_ways[0]).await;
-                let refusal = written
-                    .as_ref()
-                    .err()
-                    .and_then(|error| WireError::of(error.downcast_ref()?));
-                ensure!(
-                    refusal == Some(WireError::CorruptCluster),
-                    "no fence: {written:?}"
-                );
+                let refusal =
+                    written.as_ref().err().and_then(|error| WireError::of(error.downcast_ref()?));
+                ensure!(refusal == Some(WireError::CorruptCluster), "no fence: {written:?}");
                 return Ok(Some(revision));
             }
-            ensure!(
-                phase == Phase::Following as i32,
-                "{:?}",
-                Phase::try_from(phase)
-            );
+            ensure!(phase == Phase::Following as i32, "{:?}", Phase::try_from(phase));
             for way in self.old_ways.iter().chain(&self.new_ways) {
                 serves(way).await?;
             }
@@ -307,10 +272,7 @@ impl Run {
 
 /// Puts a key, and returns the revision.
 async fn write(way: &Way) -> Result<i64> {
-    let put = PutRequest {
-        key: "forgotten".into(),
-        ..PutRequest::default()
-    };
+    let put = PutRequest { key: "forgotten".into(), ..PutRequest::default() };
     let written = timeout(Duration::from_secs(1), KvClient::new(way().await?).put(put)).await??;
     Ok(written.into_inner().header.context("a header")?.revision)
 }

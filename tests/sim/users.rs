@@ -31,18 +31,14 @@ const APP_PATHS: [&str; 6] = [
 pub fn add_certificate<B>(mut request: http::Request<B>) -> http::Request<B> {
     let name = if request.headers().contains_key(GUEST) {
         GUEST
-    } else if APP_PATHS
-        .iter()
-        .any(|it| request.uri().path().starts_with(it))
-    {
+    } else if APP_PATHS.iter().any(|it| request.uri().path().starts_with(it)) {
         APP
     } else {
         "root"
     };
-    request.extensions_mut().insert(PeerInfo {
-        common_name: Some(name.into()),
-        ..PeerInfo::default()
-    });
+    request
+        .extensions_mut()
+        .insert(PeerInfo { common_name: Some(name.into()), ..PeerInfo::default() });
     request
 }
 
@@ -56,12 +52,8 @@ pub async fn enable(channel: Channel) -> Result<()> {
             ..Default::default()
         };
         auth.user_add(user).await?;
-        auth.role_add(AuthRoleAddRequest { name: name.into() })
-            .await?;
-        let role = AuthUserGrantRoleRequest {
-            user: name.into(),
-            role: name.into(),
-        };
+        auth.role_add(AuthRoleAddRequest { name: name.into() }).await?;
+        let role = AuthUserGrantRoleRequest { user: name.into(), role: name.into() };
         auth.user_grant_role(role).await?;
     }
     auth.role_grant_permission(grant(APP, "\0", "\0")).await?;
@@ -95,10 +87,7 @@ pub async fn grant_and_revoke(channel: Channel, key: &str) -> Result<()> {
 
 /// Puts `key` as the guest. Returns false if the permission is denied.
 pub async fn put_as_guest(channel: Channel, key: &str) -> Result<bool> {
-    let mut request = Request::new(PutRequest {
-        key: key.to_owned().into(),
-        ..Default::default()
-    });
+    let mut request = Request::new(PutRequest { key: key.to_owned().into(), ..Default::default() });
     request.metadata_mut().insert(GUEST, 1.into());
     match KvClient::new(channel).put(request).await {
         Err(status) if status.code() == Code::PermissionDenied => Ok(false),

@@ -125,9 +125,7 @@ impl Watcher {
             progress_notify: true,
             ..WatchCreateRequest::default()
         };
-        let request = |union| WatchRequest {
-            request_union: Some(union),
-        };
+        let request = |union| WatchRequest { request_union: Some(union) };
         // The first request for progress is sent at once, while the watcher still reads old events.
         let progress = move |pause| async move {
             tokio::time::sleep(pause).await;
@@ -270,35 +268,21 @@ impl Scribe {
         let header = if choice == 1 {
             return self.compact_to_a_delete(kv).await;
         } else if choice == 0 {
-            let last_revision = self
-                .written
-                .last_key_value()
-                .map_or(0, |((last, _), _)| *last);
+            let last_revision = self.written.last_key_value().map_or(0, |((last, _), _)| *last);
             let revision = last_revision - self.random.random_range(0..KEPT);
-            let request = CompactionRequest {
-                revision: revision.max(1),
-                physical: self.random.random(),
-            };
+            let request =
+                CompactionRequest { revision: revision.max(1), physical: self.random.random() };
             // The compaction may fail, because the revision may be compacted already.
             return Ok(timeout(ANSWER, kv.compact(request)).await.is_ok());
         } else if choice < 12 {
-            let request = PutRequest {
-                key: key.clone(),
-                value: value.clone(),
-                ..PutRequest::default()
-            };
+            let request =
+                PutRequest { key: key.clone(), value: value.clone(), ..PutRequest::default() };
             let Ok(Ok(answer)) = timeout(ANSWER, kv.put(request)).await else {
                 return Ok(false);
             };
-            answer
-                .into_inner()
-                .header
-                .map(|header| (header, Some(value)))
+            answer.into_inner().header.map(|header| (header, Some(value)))
         } else {
-            let request = DeleteRangeRequest {
-                key: key.clone(),
-                ..DeleteRangeRequest::default()
-            };
+            let request = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
             let Ok(Ok(answer)) = timeout(ANSWER, kv.delete_range(request)).await else {
                 return Ok(false);
             };
@@ -323,18 +307,12 @@ impl Scribe {
         };
         let revision = *revision;
         let key = key.clone();
-        let request = CompactionRequest {
-            revision,
-            physical: true,
-        };
+        let request = CompactionRequest { revision, physical: true };
         let Ok(Ok(_)) = timeout(ANSWER, kv.compact(request)).await else {
             return Ok(false);
         };
         // If the event of the delete is lost, the event of this put comes first.
-        let again = PutRequest {
-            key: key.clone(),
-            ..PutRequest::default()
-        };
+        let again = PutRequest { key: key.clone(), ..PutRequest::default() };
         let Ok(Ok(answer)) = timeout(ANSWER, kv.put(again)).await else {
             return Ok(false);
         };
@@ -342,14 +320,9 @@ impl Scribe {
         self.highest.raise(written);
         let change = (written, key.clone());
         self.written.insert(change, Some(Bytes::new()));
-        let create = WatchCreateRequest {
-            key,
-            start_revision: revision,
-            ..WatchCreateRequest::default()
-        };
-        let request = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
+        let create =
+            WatchCreateRequest { key, start_revision: revision, ..WatchCreateRequest::default() };
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = tokio_stream::once(request).chain(tokio_stream::pending());
         let events = async {
             let mut client = WatchClient::new(self.ways[self.member]().await?);

@@ -77,12 +77,7 @@ impl Browser {
             .context("chromedriver names its port")?;
         let address = format!("127.0.0.1:{port}");
         let session = open_session(&address, &browser, folder.path(), home.is_none())?;
-        Ok(Browser {
-            address,
-            session,
-            _driver: driver,
-            _folder: folder,
-        })
+        Ok(Browser { address, session, _driver: driver, _folder: folder })
     }
 
     fn post(&self, command: &str, body: &Value) -> Result<Value> {
@@ -142,10 +137,7 @@ impl Browser {
         let result = wait::until(expression, PATIENCE, || async {
             let value = self.eval(expression)?;
             let is_true = !matches!(value, Value::Null | Value::Bool(false));
-            ensure!(
-                is_true && value != json!("") && value != json!(0),
-                "{value}"
-            );
+            ensure!(is_true && value != json!("") && value != json!(0), "{value}");
             Ok(value)
         })
         .await;
@@ -154,10 +146,7 @@ impl Browser {
             Err(error) => {
                 let text = self.eval("document.body.innerText").unwrap_or_default();
                 let log = self.log().unwrap_or_default();
-                bail!(
-                    "{error:#}\nthe page:\n{}\nits log: {log:?}",
-                    text.as_str().unwrap_or("")
-                )
+                bail!("{error:#}\nthe page:\n{}\nits log: {log:?}", text.as_str().unwrap_or(""))
             }
         }
     }
@@ -300,14 +289,7 @@ impl Drop for Browser {
         // The driver is killed in any case. This lets the browser exit cleanly before.
         let path = format!("/session/{}", self.session);
         let patience = Duration::from_secs(5);
-        drop(http::request_within(
-            patience,
-            &self.address,
-            "DELETE",
-            &path,
-            "",
-            "",
-        ));
+        drop(http::request_within(patience, &self.address, "DELETE", &path, "", ""));
     }
 }
 

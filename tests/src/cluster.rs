@@ -44,15 +44,9 @@ impl Cluster {
             member.add_arguments(arguments);
             members.push(member);
         }
-        let entries: Vec<String> = members
-            .iter()
-            .map(|m| format!("{}={}", m.name(), m.peer_url()))
-            .collect();
-        Ok(Cluster {
-            members,
-            initial_cluster: entries.join(","),
-            folder,
-        })
+        let entries: Vec<String> =
+            members.iter().map(|m| format!("{}={}", m.name(), m.peer_url())).collect();
+        Ok(Cluster { members, initial_cluster: entries.join(","), folder })
     }
 
     /// Prepares and starts the members, and waits until every one serves.

@@ -113,10 +113,7 @@ fn overwrite(dir: &Path, needle: &[u8], change: impl Fn(usize) -> (usize, Vec<u8
     for path in files(dir)? {
         let bytes = fs::read(&path)?;
         let file = File::options().write(true).open(&path)?;
-        let firsts = bytes
-            .iter()
-            .enumerate()
-            .filter(|(_, byte)| **byte == needle[0]);
+        let firsts = bytes.iter().enumerate().filter(|(_, byte)| **byte == needle[0]);
         for (at, _) in firsts.filter(|(at, _)| bytes[*at..].starts_with(needle)) {
             let (start, content) = change(at);
             file.write_all_at(&content, start as u64)?;

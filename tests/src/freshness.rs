@@ -85,10 +85,7 @@ fn read_dep_infos(workspace: &Path, deps: &Path) -> io::Result<Vec<DepInfo>> {
             .filter_map(|line| line.strip_suffix(':'))
             .map(|source| workspace.join(source.replace("\\ ", " ")))
             .collect();
-        dep_infos.push(DepInfo {
-            compiled_at: modified_at(&path)?,
-            sources,
-        });
+        dep_infos.push(DepInfo { compiled_at: modified_at(&path)?, sources });
     }
     Ok(dep_infos)
 }
@@ -154,9 +151,7 @@ mod tests {
             let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
             fs::File::open(path).unwrap().set_modified(time).unwrap();
         }
-        changed_crate(workspace, &workspace.join("debug"), "kvd")
-            .unwrap()
-            .is_some()
+        changed_crate(workspace, &workspace.join("debug"), "kvd").unwrap().is_some()
     }
 
     #[test]

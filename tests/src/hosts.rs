@@ -74,10 +74,7 @@ pub fn replace(folder: &Path, file: &str, text: &str) -> Result<()> {
 fn run(script: &str, arguments: &[&Path]) -> Result<()> {
     let mut command = Command::new("sh");
     let output = command.args(["-ec", script]).args(arguments).output()?;
-    ensure!(
-        output.status.success(),
-        "{script}: {arguments:?}: {output:?}"
-    );
+    ensure!(output.status.success(), "{script}: {arguments:?}: {output:?}");
     Ok(())
 }
 
@@ -211,11 +208,7 @@ impl Hosts {
         let resolver = format!("nameserver {BRIDGE}\noptions timeout:1 attempts:2\n");
         replace(folder.path(), "/etc/resolv.conf", &resolver)?;
         replace(folder.path(), "/etc/nsswitch.conf", "hosts: files dns\n")?;
-        Ok(Hosts {
-            names: Names::serve(BRIDGE)?,
-            folder,
-            last: 1,
-        })
+        Ok(Hosts { names: Names::serve(BRIDGE)?, folder, last: 1 })
     }
 
     /// Makes a host with an address that none had before, and returns the address.
@@ -232,10 +225,7 @@ impl Hosts {
                         ip link set eth0 up' \"$1\" \"$2\"
                       ip link set \"$2\" master hosts up";
         let words = [ip.to_string(), port(ip)];
-        run(
-            script,
-            &[&self.netns(ip), Path::new(&words[0]), Path::new(&words[1])],
-        )?;
+        run(script, &[&self.netns(ip), Path::new(&words[0]), Path::new(&words[1])])?;
         Ok(ip)
     }
 

@@ -51,14 +51,7 @@ pub fn request_with(
     headers: &str,
     body: &str,
 ) -> Result<Reply> {
-    request_within(
-        Duration::from_secs(10),
-        address,
-        method,
-        path,
-        headers,
-        body,
-    )
+    request_within(Duration::from_secs(10), address, method, path, headers, body)
 }
 
 /// As [`request_with`], but no part of the answer may take longer than `patience`.
@@ -121,23 +114,11 @@ fn is_whole(bytes: &[u8]) -> bool {
 }
 
 fn parse(text: &str) -> Result<Reply> {
-    let (headers, body) = text
-        .split_once("\r\n\r\n")
-        .context("no end of the headers")?;
+    let (headers, body) = text.split_once("\r\n\r\n").context("no end of the headers")?;
     let status = headers.split(' ').nth(1).context("no status")?.parse()?;
-    let chunked = headers
-        .to_ascii_lowercase()
-        .contains("transfer-encoding: chunked");
-    let body = if chunked {
-        unchunk(body)?
-    } else {
-        body.to_owned()
-    };
-    Ok(Reply {
-        status,
-        headers: headers.to_owned(),
-        body,
-    })
+    let chunked = headers.to_ascii_lowercase().contains("transfer-encoding: chunked");
+    let body = if chunked { unchunk(body)? } else { body.to_owned() };
+    Ok(Reply { status, headers: headers.to_owned(), body })
 }
 
 fn unchunk(mut rest: &str) -> Result<String> {

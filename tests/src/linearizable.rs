@@ -98,11 +98,7 @@ fn search(history: &[(Operation, Alike)]) -> Result<(), String> {
         let operation = events.operation[event];
         if events.is_call[event] {
             let (what, alike) = &history[operation];
-            let next = if queues.is_next(*alike, operation) {
-                step(state, what)
-            } else {
-                None
-            };
+            let next = if queues.is_next(*alike, operation) { step(state, what) } else { None };
             let fresh = next.is_some_and(|next| {
                 explained[operation / 64] |= 1 << (operation % 64);
                 let fresh = failed.insert((explained.clone(), next));
@@ -145,16 +141,12 @@ struct Queues {
 impl Queues {
     fn new(history: &[(Operation, Alike)]) -> Queues {
         let queue = |alike: Alike| {
-            let mut indices: Vec<usize> = (0..history.len())
-                .filter(|index| history[*index].1 == alike)
-                .collect();
+            let mut indices: Vec<usize> =
+                (0..history.len()).filter(|index| history[*index].1 == alike).collect();
             indices.sort_by_key(|index| (history[*index].0.call, *index));
             (indices, 0)
         };
-        Queues {
-            unseen: queue(Alike::Unseen),
-            deletions: queue(Alike::Deletion),
-        }
+        Queues { unseen: queue(Alike::Unseen), deletions: queue(Alike::Deletion) }
     }
 
     fn queue(&mut self, alike: Alike) -> Option<&mut (Vec<usize>, usize)> {
@@ -166,8 +158,7 @@ impl Queues {
     }
 
     fn is_next(&mut self, alike: Alike, operation: usize) -> bool {
-        self.queue(alike)
-            .is_none_or(|(order, taken)| order.get(*taken) == Some(&operation))
+        self.queue(alike).is_none_or(|(order, taken)| order.get(*taken) == Some(&operation))
     }
 
     fn take(&mut self, alike: Alike) {
@@ -281,13 +272,7 @@ mod tests {
     use crate::history::{Input, Output};
 
     fn operation(input: Input, output: Output, call: u64, answer: u64) -> Operation {
-        Operation {
-            client: 0,
-            input,
-            output,
-            call,
-            answer,
-        }
+        Operation { client: 0, input, output, call, answer }
     }
 
     #[test]
@@ -349,12 +334,7 @@ mod tests {
     #[test]
     fn swaps_are_checked_against_the_state() {
         let swap = |expected, value, done, call, answer| {
-            operation(
-                Input::Swap { expected, value },
-                Output::Swapped(done),
-                call,
-                answer,
-            )
+            operation(Input::Swap { expected, value }, Output::Swapped(done), call, answer)
         };
         check(&[swap(None, 1, true, 0, 10), swap(Some(1), 2, true, 20, 30)]).expect("in order");
         check(&[swap(None, 1, true, 0, 10), swap(None, 2, true, 20, 30)])
@@ -422,13 +402,7 @@ mod tests {
                         _ => {
                             let expected = current;
                             let output = Output::Swapped(random.random_bool(0.5));
-                            (
-                                Input::Swap {
-                                    expected,
-                                    value: value % 4,
-                                },
-                                output,
-                            )
+                            (Input::Swap { expected, value: value % 4 }, output)
                         }
                     };
                     if random.random_bool(0.4) {
@@ -442,9 +416,6 @@ mod tests {
             linearizable += usize::from(expected);
             assert_eq!(check(&history).is_ok(), expected, "{history:#?}");
         }
-        assert!(
-            (rounds / 20..rounds).contains(&linearizable),
-            "{linearizable}"
-        );
+        assert!((rounds / 20..rounds).contains(&linearizable), "{linearizable}");
     }
 }

@@ -43,10 +43,7 @@ pub fn binary(name: &str) -> Result<PathBuf> {
         return Ok(path.into());
     }
     let test = std::env::current_exe()?;
-    let folder = test
-        .ancestors()
-        .nth(2)
-        .context("a test lies in target/PROFILE/deps")?;
+    let folder = test.ancestors().nth(2).context("a test lies in target/PROFILE/deps")?;
     let mut up_to_date = UP_TO_DATE.lock().unwrap_or_else(PoisonError::into_inner);
     if !up_to_date.contains(name) {
         check_built(folder, name)?;
@@ -68,11 +65,7 @@ fn check_built(folder: &Path, name: &str) -> Result<()> {
     if let Some(sources) = freshness::changed_crate(&workspace, folder, name)
         .with_context(|| format!("comparing {} with its sources", path.display()))?
     {
-        bail!(
-            "{} is older than the sources of {}: {advice}",
-            path.display(),
-            sources.display()
-        );
+        bail!("{} is older than the sources of {}: {advice}", path.display(), sources.display());
     }
     Ok(())
 }
@@ -149,11 +142,7 @@ impl Member {
 
     /// Returns the URL for clients.
     pub fn client_url(&self) -> String {
-        format!(
-            "{}://127.0.0.1:{}",
-            self.client_scheme,
-            self.client.number()
-        )
+        format!("{}://127.0.0.1:{}", self.client_scheme, self.client.number())
     }
 
     /// Returns `HOST:PORT` of the client port.
@@ -216,8 +205,7 @@ impl Member {
 
     /// Adds arguments for later starts.
     pub fn add_arguments(&mut self, arguments: &[&str]) {
-        self.arguments
-            .extend(arguments.iter().map(|argument| (*argument).to_owned()));
+        self.arguments.extend(arguments.iter().map(|argument| (*argument).to_owned()));
     }
 
     /// Sets an environment variable for later starts.
@@ -305,18 +293,10 @@ impl Member {
                 None => bail!("{} was not started", self.name),
             };
             if let Some(status) = ended {
-                bail!(
-                    "{} ended with {status} before it was ready:\n{}",
-                    self.name,
-                    tail(&log)
-                );
+                bail!("{} ended with {status} before it was ready:\n{}", self.name, tail(&log));
             }
             if Instant::now() >= end {
-                bail!(
-                    "{} was not ready within {deadline:?}:\n{}",
-                    self.name,
-                    tail(&log)
-                );
+                bail!("{} was not ready within {deadline:?}:\n{}", self.name, tail(&log));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -326,9 +306,7 @@ impl Member {
     ///
     /// Errors: when the process does not run.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        let number = self
-            .pid()
-            .with_context(|| format!("{} does not run", self.name))?;
+        let number = self.pid().with_context(|| format!("{} does not run", self.name))?;
         let pid = Pid::from_raw(i32::try_from(number)?).context("a process ID is not zero")?;
         kill_process(pid, signal)?;
         Ok(())
@@ -338,10 +316,7 @@ impl Member {
     ///
     /// Errors: when the process does not run.
     pub fn kill(&mut self) -> Result<()> {
-        let mut child = self
-            .child
-            .take()
-            .with_context(|| format!("{} does not run", self.name))?;
+        let mut child = self.child.take().with_context(|| format!("{} does not run", self.name))?;
         child.kill()?;
         child.wait()?;
         Ok(())
@@ -353,19 +328,13 @@ impl Member {
     pub async fn wait_exit(&mut self, deadline: Duration) -> Result<ExitStatus> {
         let end = Instant::now() + deadline;
         loop {
-            let Some(child) = &mut self.child else {
-                bail!("{} does not run", self.name)
-            };
+            let Some(child) = &mut self.child else { bail!("{} does not run", self.name) };
             if let Some(status) = child.try_wait()? {
                 self.child = None;
                 return Ok(status);
             }
             if Instant::now() >= end {
-                bail!(
-                    "{} did not end within {deadline:?}:\n{}",
-                    self.name,
-                    tail(&self.log())
-                );
+                bail!("{} did not end within {deadline:?}:\n{}", self.name, tail(&self.log()));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -415,10 +384,7 @@ impl Member {
         value: impl AsRef<[u8]>,
         lease: i64,
     ) -> Result<i64> {
-        let request = PutRequest {
-            lease,
-            ..requests::put(key, value)
-        };
+        let request = PutRequest { lease, ..requests::put(key, value) };
         let response = self.kv().await?.put(request).await?.into_inner();
         Ok(response.header.context("a header")?.revision)
     }
@@ -441,17 +407,9 @@ impl Member {
     ///
     /// Errors: when the member does not answer within two seconds.
     pub async fn status(&self) -> Result<StatusResponse> {
-        let ask = async {
-            Ok(self
-                .maintenance()
-                .await?
-                .status(StatusRequest {})
-                .await?
-                .into_inner())
-        };
-        tokio::time::timeout(Duration::from_secs(2), ask)
-            .await
-            .context("no status in 2 s")?
+        let ask =
+            async { Ok(self.maintenance().await?.status(StatusRequest {}).await?.into_inner()) };
+        tokio::time::timeout(Duration::from_secs(2), ask).await.context("no status in 2 s")?
     }
 
     /// Returns the hash of the member's data at `revision`; 0 means the current one.
@@ -459,12 +417,7 @@ impl Member {
     /// Errors: when the member does not answer.
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKvResponse> {
         let request = HashKvRequest { revision };
-        Ok(self
-            .maintenance()
-            .await?
-            .hash_kv(request)
-            .await?
-            .into_inner())
+        Ok(self.maintenance().await?.hash_kv(request).await?.into_inner())
     }
 
     /// Returns the value of a metric. Ignores its labels and returns the largest value if there are
@@ -475,9 +428,7 @@ impl Member {
         let text = http::get(&self.client_address(), "/metrics")?.body;
         let lines = text.lines().filter(|line| line.starts_with(name));
         let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
-        values
-            .reduce(f64::max)
-            .with_context(|| format!("no {name}"))
+        values.reduce(f64::max).with_context(|| format!("no {name}"))
     }
 
     /// Returns the most resident memory that the process has had, in bytes.
@@ -498,11 +449,7 @@ impl Member {
     pub fn check_longest_turn(&self) -> Result<()> {
         const MICROSECONDS_MAX: f64 = 100_000.0;
         let longest = self.metric("kvd_consensus_longest_turn_microseconds")?;
-        ensure!(
-            longest < MICROSECONDS_MAX,
-            "{} had a turn of {longest} µs",
-            self.name
-        );
+        ensure!(longest < MICROSECONDS_MAX, "{} had a turn of {longest} µs", self.name);
         Ok(())
     }
 
@@ -581,10 +528,7 @@ impl Drop for Member {
 fn longest_turn_ms(log: &str) -> u64 {
     let turns = log.lines().filter(|line| line.contains(LONG_TURN));
     let times = turns.filter_map(|line| {
-        let mut numbers = line
-            .split_once("cpu")?
-            .1
-            .split(|it: char| !it.is_ascii_digit());
+        let mut numbers = line.split_once("cpu")?.1.split(|it: char| !it.is_ascii_digit());
         numbers.find_map(|number| number.parse().ok())
     });
     times.max().unwrap_or(0)

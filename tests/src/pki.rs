@@ -63,10 +63,7 @@ impl Leaf {
             names: vec!["localhost".to_owned(), "127.0.0.1".to_owned()],
             serial,
             valid: (Shift::Ago(DAY), Shift::In(DAY)),
-            uses: vec![
-                ExtendedKeyUsagePurpose::ServerAuth,
-                ExtendedKeyUsagePurpose::ClientAuth,
-            ],
+            uses: vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
         }
     }
 }
@@ -149,10 +146,7 @@ impl Authority {
         }
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = params.signed_by(&key, &self.issuer)?;
-        Ok(Issued {
-            cert: certificate.pem(),
-            key: key.serialize_pem(),
-        })
+        Ok(Issued { cert: certificate.pem(), key: key.serialize_pem() })
     }
 
     /// Returns a signed revocation list in DER.
@@ -190,10 +184,7 @@ impl Secret {
     /// Errors: when a file cannot be written.
     pub fn new(folder: &Path, files: &[(&str, &[u8])]) -> Result<Secret> {
         fs::create_dir_all(folder)?;
-        let mut secret = Secret {
-            folder: folder.to_owned(),
-            version: 0,
-        };
+        let mut secret = Secret { folder: folder.to_owned(), version: 0 };
         secret.swap(files)?;
         for (name, _) in files {
             symlink(Path::new("..data").join(name), folder.join(name))?;

@@ -30,19 +30,13 @@ impl Port {
         let folder = std::env::temp_dir().join("kvd-test-ports");
         fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;
         // Tests of other users may share the folder. A failure here matters only to them.
-        drop(fs::set_permissions(
-            &folder,
-            fs::Permissions::from_mode(0o777),
-        ));
+        drop(fs::set_permissions(&folder, fs::Permissions::from_mode(0o777)));
         let mut random = rand::rng();
         for _ in 0..10_000 {
             let number = random.random_range(FIRST..LAST);
             let reservation = File::create(folder.join(number.to_string()))?;
             if reservation.try_lock().is_ok() && is_free(number)? {
-                return Ok(Port {
-                    number,
-                    _reservation: reservation,
-                });
+                return Ok(Port { number, _reservation: reservation });
             }
         }
         bail!("no free port between {FIRST} and {LAST}")

@@ -52,10 +52,7 @@ pub fn at(member: &Member, line: &str) -> Result<String> {
 /// Adds the flags or variables that `member replace` or `member add` has printed to a member's flags.
 pub fn add_settings(member: &mut Member, printed: &str) {
     let flag = |word: &str| match word.strip_prefix("ETCD_").and_then(|it| it.split_once('=')) {
-        Some((name, value)) => Some(format!(
-            "--{}={value}",
-            name.to_lowercase().replace('_', "-")
-        )),
+        Some((name, value)) => Some(format!("--{}={value}", name.to_lowercase().replace('_', "-"))),
         None => (word.starts_with("--") && word.contains('=')).then(|| word.to_owned()),
     };
     let printed = printed.replace(['\'', '"'], "");

@@ -57,10 +57,7 @@ impl Process {
             if let Some(status) = ended {
                 bail!("ended with {status} before it said {text:?}:\n{log}");
             }
-            ensure!(
-                Instant::now() < end,
-                "did not say {text:?} in {deadline:?}:\n{log}"
-            );
+            ensure!(Instant::now() < end, "did not say {text:?} in {deadline:?}:\n{log}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -130,12 +127,6 @@ pub fn run_with(command: &mut Command, input: &str) -> Result<Output> {
         .spawn()
         .with_context(|| format!("starting {command:?}"))?;
     // This fails if a command that reads no input has ended already.
-    drop(
-        child
-            .stdin
-            .take()
-            .context("its standard input")?
-            .write_all(input.as_bytes()),
-    );
+    drop(child.stdin.take().context("its standard input")?.write_all(input.as_bytes()));
     Ok(child.wait_with_output()?)
 }

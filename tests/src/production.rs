@@ -57,10 +57,7 @@ impl Production {
             configure(member, &folder)?;
             member.add_arguments(arguments);
         }
-        Ok(Production {
-            traffic: None,
-            cluster,
-        })
+        Ok(Production { traffic: None, cluster })
     }
 
     /// Starts the members, turns authentication on, and starts the traffic.
@@ -131,10 +128,7 @@ fn identity(folder: &Path, user: &str) -> Result<Identity> {
         cert: fs::read_to_string(folder.join(format!("certs/{user}.crt")))?,
         key: fs::read_to_string(folder.join(format!("certs/{user}.key")))?,
     };
-    Identity::new(
-        &fs::read_to_string(folder.join("certs/ca.crt"))?,
-        Some(&issued),
-    )
+    Identity::new(&fs::read_to_string(folder.join("certs/ca.crt"))?, Some(&issued))
 }
 
 /// Gives a member its certificate and the backup.
@@ -165,9 +159,7 @@ fn configure(member: &mut Member, folder: &Path) -> Result<()> {
 /// Writes through every member until the result is dropped. It has a thread of its own, because tests block
 /// theirs while they run a command.
 fn start_traffic(cluster: &Cluster) -> Result<oneshot::Sender<()>> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     for member in &cluster.members {
         let identity = identity(cluster.folder(), "root")?;
         let address = member.client_address();

@@ -83,15 +83,7 @@ impl Network {
             relays.spawn(relay.run(listener));
             ports.push(port);
         }
-        Ok(Network {
-            cut,
-            reset,
-            stopped,
-            processes,
-            bytes_max,
-            _ports: ports,
-            _relays: relays,
-        })
+        Ok(Network { cut, reset, stopped, processes, bytes_max, _ports: ports, _relays: relays })
     }
 
     /// Starts the processes of all members behind the relays. Does not wait until they serve.

@@ -61,9 +61,7 @@ impl Identity {
             }
         };
         config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-        Ok(Identity {
-            config: Arc::new(config),
-        })
+        Ok(Identity { config: Arc::new(config) })
     }
 
     /// Connects to `address` (`HOST:PORT`) and does the TLS handshake. Expects a certificate for
@@ -74,9 +72,7 @@ impl Identity {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let name = ServerName::try_from("127.0.0.1").map_err(io::Error::other)?;
-        TlsConnector::from(Arc::clone(&self.config))
-            .connect(name, stream)
-            .await
+        TlsConnector::from(Arc::clone(&self.config)).connect(name, stream).await
     }
 
     /// Returns a connected gRPC channel to `address`.
@@ -130,10 +126,7 @@ impl Identity {
         );
         stream.write_all(request.as_bytes()).await?;
         let mut answer = Vec::new();
-        stream
-            .read_to_end(&mut answer)
-            .await
-            .context("the answer")?;
+        stream.read_to_end(&mut answer).await.context("the answer")?;
         Ok(String::from_utf8_lossy(&answer).into_owned())
     }
 }

@@ -19,11 +19,7 @@ pub fn compile(folder: &Path, name: &str, source: &str) -> Result<PathBuf> {
         .args(["-ldl", "-lpthread"])
         .output()
         .with_context(|| format!("running {compiler}; the test needs a C compiler"))?;
-    ensure!(
-        output.status.success(),
-        "{compiler}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    ensure!(output.status.success(), "{compiler}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(library)
 }
 
@@ -31,9 +27,5 @@ pub fn compile(folder: &Path, name: &str, source: &str) -> Result<PathBuf> {
 ///
 /// Errors: those of [`compile`].
 pub fn compile_for_reads(folder: &Path, name: &str, source: &str) -> Result<PathBuf> {
-    compile(
-        folder,
-        name,
-        &[source, include_str!("no_page_cache.c")].concat(),
-    )
+    compile(folder, name, &[source, include_str!("no_page_cache.c")].concat())
 }

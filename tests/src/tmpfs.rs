@@ -23,10 +23,7 @@ impl Tmpfs {
             .args(["-t", "tmpfs", "-o", &size, "kvd-test"])
             .arg(path)
             .output()?;
-        ensure!(
-            mount.status.success(),
-            "no small disk can be mounted: {mount:?}"
-        );
+        ensure!(mount.status.success(), "no small disk can be mounted: {mount:?}");
         let path = path.to_owned();
         Ok(Tmpfs { path })
     }
@@ -40,12 +37,7 @@ impl Tmpfs {
         let free = file_system.f_bavail * file_system.f_frsize;
         ensure!(free > mebibytes << 20, "only {free} bytes are free");
         let flags = rustix::fs::FallocateFlags::empty();
-        Ok(rustix::fs::fallocate(
-            &file,
-            flags,
-            0,
-            free - (mebibytes << 20),
-        )?)
+        Ok(rustix::fs::fallocate(&file, flags, 0, free - (mebibytes << 20))?)
     }
 
     /// Changes the size to `mebibytes`.

@@ -148,13 +148,7 @@ impl Workload {
                 tokio::spawn(client.run(Arc::clone(&stop)))
             })
             .collect();
-        Workload {
-            stop,
-            acknowledged,
-            failures,
-            keys: options.keys,
-            clients,
-        }
+        Workload { stop, acknowledged, failures, keys: options.keys, clients }
     }
 
     /// Returns the number of acknowledged operations so far.
@@ -216,11 +210,7 @@ pub fn verify(histories: &Histories) -> Result<()> {
 ///
 /// Errors: when a key cannot be read.
 pub async fn read_back(histories: &mut Histories, url: &str) -> Result<()> {
-    read_back_over(
-        histories,
-        Endpoint::from_shared(url.to_owned())?.connect().await?,
-    )
-    .await
+    read_back_over(histories, Endpoint::from_shared(url.to_owned())?.connect().await?).await
 }
 
 /// As [`read_back`], on an existing connection.
@@ -229,25 +219,12 @@ pub async fn read_back(histories: &mut Histories, url: &str) -> Result<()> {
 pub async fn read_back_over(histories: &mut Histories, channel: Channel) -> Result<()> {
     let mut kv = KvClient::with_interceptor(channel, Login(None));
     for (key, history) in histories.iter_mut() {
-        let request = RangeRequest {
-            key: key_name(*key),
-            ..RangeRequest::default()
-        };
+        let request = RangeRequest { key: key_name(*key), ..RangeRequest::default() };
         let response = kv.range(request).await?.into_inner();
-        let value = response
-            .decode_kvs()?
-            .first()
-            .map(|kv| decode(&kv.value))
-            .transpose()?;
+        let value = response.decode_kvs()?.first().map(|kv| decode(&kv.value)).transpose()?;
         let last = history
             .iter()
-            .map(|operation| {
-                if operation.answer == u64::MAX {
-                    0
-                } else {
-                    operation.answer
-                }
-            })
+            .map(|operation| if operation.answer == u64::MAX { 0 } else { operation.answer })
             .chain(history.iter().map(|operation| operation.call))
             .max()
             .unwrap_or(0);
@@ -274,35 +251,16 @@ pub fn continued(piece: &Histories, earlier: &Histories) -> Histories {
         let Some(earlier) = earlier.get(key) else {
             continue;
         };
-        if let Some(Operation {
-            output: Output::Value(value),
-            ..
-        }) = earlier.last()
-        {
+        if let Some(Operation { output: Output::Value(value), .. }) = earlier.last() {
             let (input, output) = match value {
                 Some(value) => (Input::Put(*value), Output::Done),
                 None => (Input::Delete, Output::Done),
             };
-            history.insert(
-                0,
-                Operation {
-                    client: usize::MAX,
-                    input,
-                    output,
-                    call: 0,
-                    answer: 1,
-                },
-            );
+            history.insert(0, Operation { client: usize::MAX, input, output, call: 0, answer: 1 });
         }
-        let late = earlier
-            .iter()
-            .filter(|operation| operation.output == Output::Unknown);
+        let late = earlier.iter().filter(|operation| operation.output == Output::Unknown);
         for operation in late {
-            history.push(Operation {
-                call: 2,
-                answer: u64::MAX,
-                ..operation.clone()
-            });
+            history.push(Operation { call: 2, answer: u64::MAX, ..operation.clone() });
         }
     }
     histories
@@ -370,16 +328,7 @@ impl Client {
             }
             let answer = if is_known { now } else { u64::MAX };
             let client = self.number;
-            recorded.push((
-                key,
-                Operation {
-                    client,
-                    input,
-                    output,
-                    call,
-                    answer,
-                },
-            ));
+            recorded.push((key, Operation { client, input, output, call, answer }));
         }
         recorded
     }
@@ -395,10 +344,7 @@ impl Client {
         match self.random.random_range(0..100) {
             0..50 => Input::Get,
             50..75 => Input::Put(value),
-            75..95 => Input::Swap {
-                expected: current,
-                value,
-            },
+            75..95 => Input::Swap { expected: current, value },
             _ => Input::Delete,
         }
     }
@@ -444,39 +390,27 @@ async fn ask(kv: &mut Kv, key: usize, input: &Input) -> std::result::Result<Outp
     let key = key_name(key);
     match input {
         Input::Get => {
-            let response = kv
-                .range(RangeRequest {
-                    key,
-                    ..RangeRequest::default()
-                })
-                .await?;
+            let response = kv.range(RangeRequest { key, ..RangeRequest::default() }).await?;
             let kvs = response
                 .into_inner()
                 .decode_kvs()
                 .map_err(|error| Status::internal(error.to_string()))?;
             let value = kvs.first().map(|kv| decode(&kv.value)).transpose();
-            Ok(Output::Value(
-                value.map_err(|error| Status::internal(error.to_string()))?,
-            ))
+            Ok(Output::Value(value.map_err(|error| Status::internal(error.to_string()))?))
         }
         Input::Put(value) => {
             kv.put(put(key, *value)).await?;
             Ok(Output::Done)
         }
         Input::Delete => {
-            kv.delete_range(DeleteRangeRequest {
-                key,
-                ..DeleteRangeRequest::default()
-            })
-            .await?;
+            kv.delete_range(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }).await?;
             Ok(Output::Done)
         }
         Input::Swap { expected, value } => {
             let (target, target_union) = match expected {
-                Some(expected) => (
-                    CompareTarget::Value,
-                    TargetUnion::Value(Bytes::from(expected.to_string())),
-                ),
+                Some(expected) => {
+                    (CompareTarget::Value, TargetUnion::Value(Bytes::from(expected.to_string())))
+                }
                 None => (CompareTarget::Version, TargetUnion::Version(0)),
             };
             let compare = Compare {
@@ -486,25 +420,15 @@ async fn ask(kv: &mut Kv, key: usize, input: &Input) -> std::result::Result<Outp
                 target_union: Some(target_union),
                 ..Compare::default()
             };
-            let put = RequestOp {
-                request: Some(Op::RequestPut(put(key, *value))),
-            };
-            let txn = TxnRequest {
-                compare: vec![compare],
-                success: vec![put],
-                failure: vec![],
-            };
+            let put = RequestOp { request: Some(Op::RequestPut(put(key, *value))) };
+            let txn = TxnRequest { compare: vec![compare], success: vec![put], failure: vec![] };
             Ok(Output::Swapped(kv.txn(txn).await?.into_inner().succeeded))
         }
     }
 }
 
 fn put(key: Bytes, value: u64) -> PutRequest {
-    PutRequest {
-        key,
-        value: Bytes::from(value.to_string()),
-        ..PutRequest::default()
-    }
+    PutRequest { key, value: Bytes::from(value.to_string()), ..PutRequest::default() }
 }
 
 fn decode(value: &[u8]) -> Result<u64> {

@@ -54,20 +54,13 @@ fn record() -> Result<(Vec<&'static str>, Vec<Call>)> {
         let (resource, object) = target.split_once('/').unwrap_or((target, "0"));
         let object = object.parse()?;
         let action = match action {
-            "put" => Action::Put {
-                object,
-                size: words.get(3).context("a size")?.parse()?,
-            },
+            "put" => Action::Put { object, size: words.get(3).context("a size")?.parse()? },
             "get" => Action::Get { object },
             "delete" => Action::Delete { object },
             "list" => Action::List,
             _ => bail!("`{line}` is no call"),
         };
-        calls.push(Call {
-            time: Duration::from_millis(time.parse()?),
-            resource,
-            action,
-        });
+        calls.push(Call { time: Duration::from_millis(time.parse()?), resource, action });
     }
     Ok((watched, calls))
 }
@@ -105,11 +98,7 @@ impl Resource {
             }
             Action::Get { object } => {
                 let key = self.key(object);
-                kv.range(RangeRequest {
-                    key,
-                    ..RangeRequest::default()
-                })
-                .await?;
+                kv.range(RangeRequest { key, ..RangeRequest::default() }).await?;
                 return Ok(());
             }
             Action::Put { object, size } => (
@@ -152,29 +141,15 @@ type Resources = BTreeMap<&'static str, Arc<Resource>>;
 pub async fn run(cluster: &Cluster) -> Result<Measured> {
     let (watched, calls) = record()?;
     let mut resources = Resources::new();
-    for name in watched
-        .iter()
-        .copied()
-        .chain(calls.iter().map(|call| call.resource))
-    {
+    for name in watched.iter().copied().chain(calls.iter().map(|call| call.resource)) {
         if !resources.contains_key(name) {
             let kv = KvClient::new(cluster.connect(resources.len()).await?);
             let revisions = Mutex::default();
-            resources.insert(
-                name,
-                Arc::new(Resource {
-                    name,
-                    kv,
-                    revisions,
-                }),
-            );
+            resources.insert(name, Arc::new(Resource { name, kv, revisions }));
         }
     }
     // Most objects are older than the record.
-    for call in calls
-        .iter()
-        .filter(|call| matches!(call.action, Action::Put { .. }))
-    {
+    for call in calls.iter().filter(|call| matches!(call.action, Action::Put { .. })) {
         resources[call.resource].call(call.action).await?;
     }
     let mut watchers = JoinSet::new();
@@ -185,12 +160,7 @@ pub async fn run(cluster: &Cluster) -> Result<Measured> {
     let length = calls.last().context("the record is empty")?.time;
     let tally = Arc::new(Tally::default());
     let stop = Arc::new(AtomicBool::new(false));
-    let player = tokio::spawn(play(
-        resources,
-        calls,
-        Arc::clone(&tally),
-        Arc::clone(&stop),
-    ));
+    let player = tokio::spawn(play(resources, calls, Arc::clone(&tally), Arc::clone(&stop)));
     let usage = Usage::measure(cluster, &tally, length).await?;
     stop.store(true, Ordering::Relaxed);
     Ok(usage.by_operation(&player.await??))

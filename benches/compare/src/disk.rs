@@ -59,11 +59,7 @@ pub async fn measure(kind: &Kind, start: Start<'_>) -> Result<Disk> {
     let compacted = client.status(url).await?.db_size;
     client.defragment(url).await?;
     let defragmented = client.status(url).await?.db_size;
-    Ok(Disk {
-        server: kind.name(),
-        compacted,
-        defragmented,
-    })
+    Ok(Disk { server: kind.name(), compacted, defragmented })
 }
 
 /// Makes one writer's share of the changes between two compactions.
@@ -72,10 +68,7 @@ async fn change(client: &Client, random: &mut SmallRng) -> Result<()> {
     for _ in 0..changes / WRITERS as usize {
         let (name, objects, size, _) =
             *RESOURCES.choose_weighted(random, |(.., changes)| *changes)?;
-        let key = format!(
-            "/registry/{name}/default/{:032}",
-            random.random_range(0..objects)
-        );
+        let key = format!("/registry/{name}/default/{:032}", random.random_range(0..objects));
         let mut value = vec![0; random.random_range(size / 2..size * 3 / 2)];
         random.fill_bytes(&mut value);
         client.set(key, value).await?;

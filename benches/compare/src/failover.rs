@@ -80,13 +80,7 @@ pub async fn measure(
         failed += results.iter().map(|(_, failed)| failed).sum::<usize>();
     }
     pauses.sort();
-    Ok(Failover {
-        server: kind.name(),
-        members: start.members,
-        fault,
-        pauses,
-        failed,
-    })
+    Ok(Failover { server: kind.name(), members: start.members, fault, pauses, failed })
 }
 
 /// Returns the leader's process, and a client of each follower.

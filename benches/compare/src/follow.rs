@@ -35,15 +35,7 @@ pub struct TakeOver {
 
 impl fmt::Display for TakeOver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let TakeOver {
-            members,
-            keys,
-            copy,
-            behind,
-            rate,
-            command,
-            longest_put,
-        } = self;
+        let TakeOver { members, keys, copy, behind, rate, command, longest_put } = self;
         write!(
             f,
             "take-over, {members} members, {keys} keys, {rate:.0} puts a second: copied in {copy:.1?}, then at \
@@ -86,29 +78,17 @@ pub async fn measure(
     let rate = direct_puts.len() as f64 / started.elapsed().as_secs_f64();
     let (command, passed_puts) = while_writing(&new, async {
         let asked_at = Instant::now();
-        let (status, answer) = client(&new)?
-            .user_post("/v1/follow/take-over?quiet-for=0s")
-            .await?;
+        let (status, answer) = client(&new)?.user_post("/v1/follow/take-over?quiet-for=0s").await?;
         ensure!(status.is_success(), "{}", String::from_utf8_lossy(&answer));
         Ok(asked_at.elapsed())
     })
     .await?;
     let longest_put = passed_puts.into_iter().max().unwrap_or_default();
-    Ok(TakeOver {
-        members: start.members,
-        keys,
-        copy,
-        behind,
-        rate,
-        command,
-        longest_put,
-    })
+    Ok(TakeOver { members: start.members, keys, copy, behind, rate, command, longest_put })
 }
 
 fn client(cluster: &Cluster) -> Result<Client> {
-    Ok(Client::builder(cluster.urls())
-        .request_timeout(PATIENCE)
-        .build()?)
+    Ok(Client::builder(cluster.urls()).request_timeout(PATIENCE).build()?)
 }
 
 /// Puts at the [`RATE`] until `work` is done. Returns its result, and the time of each put.
@@ -126,9 +106,7 @@ async fn while_writing<T>(
         while !is_done.get() {
             turns.tick().await;
             let sent_at = Instant::now();
-            client
-                .set(format!("writer/{writer}"), [0; load::VALUE])
-                .await?;
+            client.set(format!("writer/{writer}"), [0; load::VALUE]).await?;
             latencies.push(sent_at.elapsed());
         }
         anyhow::Ok(latencies)

@@ -113,14 +113,8 @@ async fn list(cluster: &Cluster, count: usize) -> Result<()> {
         range_end: b"key0".as_slice().into(),
         ..RangeRequest::default()
     };
-    let reply = kv
-        .max_decoding_message_size(usize::MAX)
-        .range(request)
-        .await?;
-    ensure!(
-        reply.get_ref().kvs.len() == count,
-        "the list is not complete"
-    );
+    let reply = kv.max_decoding_message_size(usize::MAX).range(request).await?;
+    ensure!(reply.get_ref().kvs.len() == count, "the list is not complete");
     Ok(())
 }
 
@@ -129,11 +123,7 @@ async fn connections(cluster: &Cluster, count: usize) -> Result<Vec<Connection>>
     for number in 0..count {
         let connection = cluster.connect(number).await?;
         let mut kv = KvClient::new(connection.clone());
-        kv.range(RangeRequest {
-            key: b"key".as_slice().into(),
-            ..RangeRequest::default()
-        })
-        .await?;
+        kv.range(RangeRequest { key: b"key".as_slice().into(), ..RangeRequest::default() }).await?;
         open.push(connection);
     }
     Ok(open)

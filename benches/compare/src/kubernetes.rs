@@ -96,10 +96,7 @@ pub struct Objects {
 impl Objects {
     /// Names the objects of a client.
     pub fn new(client: u64) -> Objects {
-        Objects {
-            client,
-            revisions: [0; OBJECTS],
-        }
+        Objects { client, revisions: [0; OBJECTS] }
     }
 
     /// Creates or updates an object, if nobody else has.
@@ -108,10 +105,7 @@ impl Objects {
     /// When the request fails, or somebody else has changed the object.
     pub async fn update(&mut self, kv: &mut KvClient<Connection>, number: usize) -> Result<()> {
         let object = number % OBJECTS;
-        let key = Bytes::from(format!(
-            "key/registry/pods/default/pod-{}-{object:04}",
-            self.client
-        ));
+        let key = Bytes::from(format!("key/registry/pods/default/pod-{}-{object:04}", self.client));
         let put = PutRequest {
             key: key.clone(),
             value: Bytes::from(vec![b'v'; OBJECT]),
@@ -134,18 +128,7 @@ pub fn replace(key: &Bytes, revision: i64, change: Op) -> TxnRequest {
         target_union: Some(TargetUnion::ModRevision(revision)),
         ..Compare::default()
     };
-    let read = RangeRequest {
-        key: key.clone(),
-        ..RangeRequest::default()
-    };
-    let op = |request| {
-        vec![RequestOp {
-            request: Some(request),
-        }]
-    };
-    TxnRequest {
-        compare: vec![compare],
-        success: op(change),
-        failure: op(Op::RequestRange(read)),
-    }
+    let read = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+    let op = |request| vec![RequestOp { request: Some(request) }];
+    TxnRequest { compare: vec![compare], success: op(change), failure: op(Op::RequestRange(read)) }
 }

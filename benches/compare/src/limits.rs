@@ -99,10 +99,7 @@ impl Drop for Cgroup {
 /// Returns the nearest cgroup above this process whose children can have a memory limit, if there is one.
 /// `memberships` is the text of `/proc/self/cgroup`.
 fn find_parent(memberships: &str, root: &Path) -> Option<PathBuf> {
-    if let Some((_, group)) = memberships
-        .lines()
-        .find_map(|it| it.split_once(":memory:/"))
-    {
+    if let Some((_, group)) = memberships.lines().find_map(|it| it.split_once(":memory:/")) {
         // A container may see the host's path, of which only the top is mounted.
         return Path::new(group)
             .ancestors()
@@ -111,11 +108,7 @@ fn find_parent(memberships: &str, root: &Path) -> Option<PathBuf> {
     }
     // In version 2, a cgroup that contains processes cannot pass the controller on.
     let group = memberships.lines().find_map(|it| it.strip_prefix("0::/"))?;
-    Path::new(group)
-        .ancestors()
-        .map(|it| root.join(it))
-        .find(|it| {
-            fs::read_to_string(it.join("cgroup.subtree_control"))
-                .is_ok_and(|it| it.contains("memory"))
-        })
+    Path::new(group).ancestors().map(|it| root.join(it)).find(|it| {
+        fs::read_to_string(it.join("cgroup.subtree_control")).is_ok_and(|it| it.contains("memory"))
+    })
 }

@@ -96,9 +96,7 @@ pub async fn fill(cluster: &Cluster, keys: usize, size: usize) -> Result<()> {
                 }
                 let mut value = vec![0; size];
                 random.fill_bytes(&mut value);
-                kv.put(put(number, value.into()))
-                    .await
-                    .context("filling the store")?;
+                kv.put(put(number, value.into())).await.context("filling the store")?;
             }
         }));
     }
@@ -114,21 +112,13 @@ pub async fn fill(cluster: &Cluster, keys: usize, size: usize) -> Result<()> {
 pub async fn touch(cluster: &Cluster, reads: usize) -> Result<()> {
     let mut kv = connect(cluster).await?.remove(0);
     for number in 0..reads {
-        kv.range(RangeRequest {
-            key: key(number),
-            ..RangeRequest::default()
-        })
-        .await?;
+        kv.range(RangeRequest { key: key(number), ..RangeRequest::default() }).await?;
     }
     Ok(())
 }
 
 fn put(number: usize, value: Bytes) -> PutRequest {
-    PutRequest {
-        key: key(number),
-        value,
-        ..PutRequest::default()
-    }
+    PutRequest { key: key(number), value, ..PutRequest::default() }
 }
 
 /// Runs `clients` clients for `length` and measures.
@@ -155,13 +145,7 @@ pub async fn run(
         let kv = connections[client % CONNECTIONS].clone();
         let tally = Arc::clone(&tally);
         let stop = Arc::clone(&stop);
-        tasks.push(tokio::spawn(one_client(
-            kv,
-            workload,
-            client as u64,
-            tally,
-            stop,
-        )));
+        tasks.push(tokio::spawn(one_client(kv, workload, client as u64, tally, stop)));
     }
     tokio::time::sleep(WARM_UP).await;
     let usage = Usage::measure(cluster, &tally, length).await?;
@@ -203,10 +187,7 @@ async fn one_client(
                 kv.put(put(number, value.clone())).await?;
             }
             Workload::Range => {
-                let request = RangeRequest {
-                    key: key(number),
-                    ..RangeRequest::default()
-                };
+                let request = RangeRequest { key: key(number), ..RangeRequest::default() };
                 kv.range(request).await?;
             }
             Workload::Range1000 => {
@@ -239,32 +220,19 @@ fn txn(number: usize, value: Bytes) -> TxnRequest {
         target_union: Some(TargetUnion::ModRevision(0)),
         ..Compare::default()
     };
-    let read = RangeRequest {
-        key: key(number),
-        ..RangeRequest::default()
-    };
+    let read = RangeRequest { key: key(number), ..RangeRequest::default() };
     TxnRequest {
         compare: vec![compare],
-        success: vec![RequestOp {
-            request: Some(Op::RequestPut(put(number, value))),
-        }],
-        failure: vec![RequestOp {
-            request: Some(Op::RequestRange(read)),
-        }],
+        success: vec![RequestOp { request: Some(Op::RequestPut(put(number, value))) }],
+        failure: vec![RequestOp { request: Some(Op::RequestRange(read)) }],
     }
 }
 
 fn first_page() -> TxnRequest {
-    let page = RangeRequest {
-        key: key(0),
-        range_end: key(KEYS),
-        limit: 10,
-        ..RangeRequest::default()
-    };
+    let page =
+        RangeRequest { key: key(0), range_end: key(KEYS), limit: 10, ..RangeRequest::default() };
     TxnRequest {
-        success: vec![RequestOp {
-            request: Some(Op::RequestRange(page)),
-        }],
+        success: vec![RequestOp { request: Some(Op::RequestRange(page)) }],
         ..TxnRequest::default()
     }
 }

@@ -158,9 +158,7 @@ fn main() -> Result<()> {
     if arguments.pin {
         servers::pin_this_process(1)?;
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let json = arguments.json.as_ref().map(|path| {
         std::fs::File::create(path)
             .with_context(|| format!("--json: cannot write {}", path.display()))
@@ -260,9 +258,7 @@ async fn one_workload(
             let limits = arguments.scenario.limits;
             let start = Start { limits, ..start };
             for kind in kinds(arguments, false) {
-                report
-                    .scale
-                    .extend(scale::measure(&kind, start, arguments.size).await?);
+                report.scale.extend(scale::measure(&kind, start, arguments.size).await?);
             }
         }
         "passed-on" => passed_on(arguments, start, report).await?,
@@ -316,26 +312,17 @@ async fn node_loads(arguments: &Arguments, start: Start<'_>, report: &mut Report
 }
 
 fn kinds(arguments: &Arguments, with_noop: bool) -> Vec<Kind> {
-    let mut kinds = vec![Kind::Kvd(
-        arguments.kvd.clone(),
-        arguments.kvd_arguments.clone(),
-    )];
+    let mut kinds = vec![Kind::Kvd(arguments.kvd.clone(), arguments.kvd_arguments.clone())];
     if arguments.audit {
         let kvd = arguments.kvd.clone();
         let extra = arguments.kvd_arguments.clone();
         kinds.push(Kind::Audited(kvd, extra));
     }
     if arguments.backup {
-        kinds.push(Kind::BackedUp(
-            arguments.kvd.clone(),
-            arguments.kvd_arguments.clone(),
-        ));
+        kinds.push(Kind::BackedUp(arguments.kvd.clone(), arguments.kvd_arguments.clone()));
     }
     kinds.extend(
-        arguments
-            .before
-            .clone()
-            .map(|path| Kind::Before(path, arguments.kvd_arguments.clone())),
+        arguments.before.clone().map(|path| Kind::Before(path, arguments.kvd_arguments.clone())),
     );
     kinds.extend(arguments.etcd.clone().map(Kind::Etcd));
     if with_noop {
@@ -352,10 +339,7 @@ async fn loads(
 ) -> Result<()> {
     let workload = Workload::named(name)?;
     let suffix = start.security.suffix();
-    let is_simple = !matches!(
-        workload,
-        Workload::Txn | Workload::Mixed | Workload::Kubernetes
-    );
+    let is_simple = !matches!(workload, Workload::Txn | Workload::Mixed | Workload::Kubernetes);
     let with_noop = start.members == 1 && is_simple && suffix.is_empty();
     let kinds = kinds(arguments, with_noop);
     let name = format!("{name}{suffix}");
@@ -365,12 +349,7 @@ async fn loads(
                 let cluster = Cluster::start(kind, start).await?;
                 let length = Duration::from_secs(arguments.seconds);
                 let measured = load::run(&cluster, workload, clients, length).await?;
-                add(
-                    report,
-                    (&name, start.members, clients, round),
-                    kind,
-                    measured,
-                );
+                add(report, (&name, start.members, clients, round), kind, measured);
             }
         }
     }
@@ -393,21 +372,11 @@ async fn passed_on(arguments: &Arguments, start: Start<'_>, report: &mut Report)
         for round in 0..arguments.rounds {
             let old = Cluster::start(&kind, start).await?;
             let direct = load::run(&old, Workload::Put, clients, length).await?;
-            add(
-                report,
-                ("put, direct", start.members, clients, round),
-                &kind,
-                direct,
-            );
+            add(report, ("put, direct", start.members, clients, round), &kind, direct);
             let kvd = follow::following(&arguments.kvd, &old);
             let new = Cluster::start(&kvd, start).await?;
             let passed = load::run(&new, Workload::Put, clients, length).await?;
-            add(
-                report,
-                ("put, passed on", start.members, clients, round),
-                &kvd,
-                passed,
-            );
+            add(report, ("put, passed on", start.members, clients, round), &kvd, passed);
         }
     }
     Ok(())
@@ -440,12 +409,7 @@ async fn fan_outs(
                 let length = Duration::from_secs(arguments.seconds);
                 let measured = watch::fan_out(&cluster, audience, rate, length).await?;
                 let clients = audience.streams * audience.watchers;
-                add(
-                    report,
-                    (&name, start.members, clients, round),
-                    &kind,
-                    measured,
-                );
+                add(report, (&name, start.members, clients, round), &kind, measured);
             }
         }
     }
@@ -461,12 +425,7 @@ async fn keep_alives(arguments: &Arguments, start: Start<'_>, report: &mut Repor
                 let cluster = Cluster::start(&kind, start).await?;
                 let length = Duration::from_secs(arguments.seconds);
                 let measured = watch::keep_alive(&cluster, clients, length).await?;
-                add(
-                    report,
-                    (&name, start.members, clients, round),
-                    &kind,
-                    measured,
-                );
+                add(report, (&name, start.members, clients, round), &kind, measured);
             }
         }
     }

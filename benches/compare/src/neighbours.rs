@@ -143,10 +143,7 @@ impl Phase {
 
     /// Returns the cells for p99, throughput and errors.
     fn cells(&self) -> String {
-        let errors = self
-            .errors
-            .iter()
-            .map(|(text, count)| format!("{count} × {text}"));
+        let errors = self.errors.iter().map(|(text, count)| format!("{count} × {text}"));
         let errors = errors.collect::<Vec<_>>().join("; ");
         format!("{} | {:.1} | {errors}", self.p99_us, self.per_second)
     }
@@ -189,11 +186,7 @@ async fn measure_one(
     noise: Noise,
     threads: &Handle,
 ) -> Result<Vec<Neighbour>> {
-    let auth = if noise == Noise::Logins {
-        Auth::Simple
-    } else {
-        Auth::None
-    };
+    let auth = if noise == Noise::Logins { Auth::Simple } else { Auth::None };
     let security = Security { auth, tls: false };
     let cluster = Cluster::start(kind, Start { security, ..start }).await?;
     let connection = cluster.connect(0).await?;
@@ -201,11 +194,8 @@ async fn measure_one(
         load::fill(&cluster, LISTED.0, LISTED.1).await?;
     }
     if noise == Noise::Quota && !matches!(kind, Kind::Etcd(_)) {
-        let quota = Quota {
-            prefix: "noisy".into(),
-            history_bytes: Some(20_000_000),
-            ..Quota::default()
-        };
+        let quota =
+            Quota { prefix: "noisy".into(), history_bytes: Some(20_000_000), ..Quota::default() };
         let mut operations = OperationsClient::new(connection.clone());
         operations.set_quota(quota).await?;
     }
@@ -254,35 +244,22 @@ async fn measure_one(
 }
 
 fn put(key: &'static str, value: Bytes) -> PutRequest {
-    PutRequest {
-        key: key.into(),
-        value,
-        ..PutRequest::default()
-    }
+    PutRequest { key: key.into(), value, ..PutRequest::default() }
 }
 
 fn range(key: &'static str, range_end: &'static str) -> RangeRequest {
-    RangeRequest {
-        key: key.into(),
-        range_end: range_end.into(),
-        ..RangeRequest::default()
-    }
+    RangeRequest { key: key.into(), range_end: range_end.into(), ..RangeRequest::default() }
 }
 
 fn page() -> RangeRequest {
-    RangeRequest {
-        limit: PAGE,
-        ..range("key/", "key0")
-    }
+    RangeRequest { limit: PAGE, ..range("key/", "key0") }
 }
 
 async fn log_in(connection: &Connection) -> Result<(), tonic::Status> {
     let name = USER.to_owned();
     let password = PASSWORD.to_owned();
     let mut auth = AuthClient::new(connection.clone());
-    auth.authenticate(AuthenticateRequest { name, password })
-        .await
-        .map(drop)
+    auth.authenticate(AuthenticateRequest { name, password }).await.map(drop)
 }
 
 /// Returns the times of each of the [probes](Noise::probes).
@@ -303,10 +280,7 @@ async fn quiet(connection: &Connection, noise: Noise, length: Duration) -> Resul
             tokio::time::sleep(PAUSE).await;
         }
     }
-    tallies
-        .into_iter()
-        .map(|outcomes| Phase::of(outcomes, start.elapsed()))
-        .collect()
+    tallies.into_iter().map(|outcomes| Phase::of(outcomes, start.elapsed())).collect()
 }
 
 /// Makes noise until it is aborted. It repeats requests that the server refuses.
@@ -317,10 +291,7 @@ async fn noisy(
 ) -> Result<()> {
     let mut kv = KvClient::new(connection.clone()).max_decoding_message_size(usize::MAX);
     let value = Bytes::from(vec![7; 100_000]);
-    let ops = [
-        Op::RequestPut(put("noisy", Bytes::new())),
-        Op::RequestRange(range("key/", "key0")),
-    ];
+    let ops = [Op::RequestPut(put("noisy", Bytes::new())), Op::RequestRange(range("key/", "key0"))];
     let txn = TxnRequest {
         success: ops.map(|op| RequestOp { request: Some(op) }).into(),
         ..TxnRequest::default()
@@ -351,10 +322,7 @@ async fn noisy(
 }
 
 async fn watch_without_reading(connection: Connection) -> Result<()> {
-    let create = WatchCreateRequest {
-        key: QUIET_KEY.into(),
-        ..WatchCreateRequest::default()
-    };
+    let create = WatchCreateRequest { key: QUIET_KEY.into(), ..WatchCreateRequest::default() };
     let request_union = Some(RequestUnion::CreateRequest(create));
     let requests = stream::repeat(WatchRequest { request_union }).take(100);
     let mut watches = WatchClient::new(connection);
@@ -375,9 +343,7 @@ pub fn markdown(results: &[Neighbour]) -> String {
     let mut rows: Vec<_> = results.iter().collect();
     rows.sort_by_key(|one| (one.members, &one.noise, &one.request));
     for row in rows {
-        let phases = [&row.alone, &row.beside, &row.noisy]
-            .map(Phase::cells)
-            .join(" | ");
+        let phases = [&row.alone, &row.beside, &row.noisy].map(Phase::cells).join(" | ");
         text.push_str(&format!(
             "| {} | {} | {} | {} | {phases} | {} |\n",
             row.noise,

@@ -147,25 +147,15 @@ impl NodeLoad {
 /// Returns the name of a server with the settings of its runs.
 pub fn label(kind: &Kind, start: Start<'_>) -> String {
     let cloud = if start.cloud { " +cloud" } else { "" };
-    let memory = start
-        .limits
-        .memory_mib
-        .map_or(String::new(), |mib| format!(" {mib} MiB"));
+    let memory = start.limits.memory_mib.map_or(String::new(), |mib| format!(" {mib} MiB"));
     let is_cold = start.limits.cold_reads && !matches!(kind, Kind::Etcd(_));
     let cold = if is_cold { " +cold" } else { "" };
-    format!(
-        "{} x{}{}{cloud}{memory}{cold}",
-        kind.name(),
-        start.members,
-        start.security.suffix()
-    )
+    format!("{} x{}{}{cloud}{memory}{cold}", kind.name(), start.members, start.security.suffix())
 }
 
 /// Returns true if `server` has carried so many `nodes` in most of its runs.
 pub fn carries(loads: &[NodeLoad], server: &str, nodes: usize) -> bool {
-    let runs = loads
-        .iter()
-        .filter(|it| it.server == server && it.nodes == nodes);
+    let runs = loads.iter().filter(|it| it.server == server && it.nodes == nodes);
     2 * runs.clone().filter(|it| it.is_carried()).count() > runs.count()
 }
 
@@ -203,11 +193,7 @@ impl Resource {
         let mut value = vec![0; bytes];
         SmallRng::seed_from_u64(1).fill_bytes(&mut value);
         let connections = try_join_all(members.map(|it| cluster.connect(it))).await?;
-        let objects = if existing == 0 || writes == 0 {
-            writes
-        } else {
-            existing
-        };
+        let objects = if existing == 0 || writes == 0 { writes } else { existing };
         let resource = Resource {
             prefix: prefix(name),
             value,
@@ -218,9 +204,7 @@ impl Resource {
         let batch = BATCH_PUTS.min(BATCH_BYTES / bytes);
         stream::iter((0..existing).step_by(batch))
             .map(Ok)
-            .try_for_each_concurrent(4, |first| {
-                resource.insert(first..existing.min(first + batch))
-            })
+            .try_for_each_concurrent(4, |first| resource.insert(first..existing.min(first + batch)))
             .await?;
         Ok(Arc::new(resource))
     }
@@ -230,17 +214,9 @@ impl Resource {
         let puts = objects.clone().map(|object| RequestOp {
             request: Some(Op::RequestPut(self.put(object, Duration::ZERO))),
         });
-        let request = TxnRequest {
-            success: puts.collect(),
-            ..TxnRequest::default()
-        };
+        let request = TxnRequest { success: puts.collect(), ..TxnRequest::default() };
         let mut kv = self.clients[objects.start % API_SERVERS].clone();
-        let header = kv
-            .txn(request)
-            .await?
-            .into_inner()
-            .header
-            .context("a header")?;
+        let header = kv.txn(request).await?.into_inner().header.context("a header")?;
         for revision in self.revisions.get(objects).unwrap_or_default() {
             *revision.lock().await = header.revision;
         }
@@ -283,9 +259,8 @@ impl Resource {
     /// Makes all writes.
     async fn play(self: Arc<Self>, begin: Instant, length: Duration) -> Vec<WriteTiming> {
         let mut random = SmallRng::seed_from_u64(self.value.len() as u64);
-        let mut times: Vec<Duration> = (0..self.writes)
-            .map(|_| length.mul_f64(random.random()))
-            .collect();
+        let mut times: Vec<Duration> =
+            (0..self.writes).map(|_| length.mul_f64(random.random())).collect();
         times.sort();
         let mut writes = JoinSet::new();
         for due in times {
@@ -315,10 +290,8 @@ async fn receive(
         && let Ok(Ok(Some(response))) =
             timeout_at(begin + length + GRACE, responses.message()).await
     {
-        for mut pair in response
-            .events
-            .into_iter()
-            .filter_map(|event| Event::decode(event).ok()?.kv)
+        for mut pair in
+            response.events.into_iter().filter_map(|event| Event::decode(event).ok()?.kv)
         {
             let due = Duration::from_secs_f64(pair.value.get_f64());
             // A follower may deliver the creation of an object after the watch has begun.
@@ -337,19 +310,12 @@ async fn compact(
 ) -> Result<std::convert::Infallible> {
     let mut compacted = 0;
     loop {
-        let read = RangeRequest {
-            key: Bytes::from_static(b"key/"),
-            ..RangeRequest::default()
-        };
+        let read = RangeRequest { key: Bytes::from_static(b"key/"), ..RangeRequest::default() };
         let header = kv.range(read).await?.into_inner().header;
         let revision = header.context("a header")?.revision;
         sleep(interval).await;
         if revision > compacted {
-            kv.compact(CompactionRequest {
-                revision,
-                physical: false,
-            })
-            .await?;
+            kv.compact(CompactionRequest { revision, physical: false }).await?;
             compacted = revision;
         }
     }
@@ -566,13 +532,9 @@ fn summary(loads: &[NodeLoad], server: &str) -> String {
         return format!("\n{server} carries none of these loads.\n");
     };
     let mut text = format!("\n{server} carries {most} nodes.\n");
-    let runs = loads
-        .iter()
-        .filter(|it| it.server == server && it.nodes == most);
+    let runs = loads.iter().filter(|it| it.server == server && it.nodes == most);
     for micros in runs.filter_map(|it| it.consensus_us) {
-        text.push_str(&format!(
-            "Its leader's consensus takes {micros:.0} us per write.\n"
-        ));
+        text.push_str(&format!("Its leader's consensus takes {micros:.0} us per write.\n"));
     }
     text
 }

@@ -144,12 +144,8 @@ impl Report {
 
     /// Returns the tables, with medians over the rounds.
     pub fn markdown(&self) -> String {
-        let mut text = format!(
-            "{}\n{}\n{}\n\n",
-            self.machine,
-            self.disk_speed,
-            self.versions.join("\n")
-        );
+        let mut text =
+            format!("{}\n{}\n{}\n\n", self.machine, self.disk_speed, self.versions.join("\n"));
         if !self.measurements.is_empty() {
             text.push_str(
             "| workload | members | clients | server | CPU us/op | switches/op | system calls/op | op/s | \
@@ -203,11 +199,7 @@ impl Report {
         text.push_str(&neighbours::markdown(&self.neighbours));
         text.push_str(&nodes::markdown(&self.nodes));
         text.extend(self.disks.iter().map(|disk| format!("\n{disk}\n")));
-        text.extend(
-            self.take_overs
-                .iter()
-                .map(|take_over| format!("\n{take_over}\n")),
-        );
+        text.extend(self.take_overs.iter().map(|take_over| format!("\n{take_over}\n")));
         text.extend(self.scale.iter().map(|step| format!("\n{step}\n")));
         text.extend(self.failovers.iter().map(|it| format!("\n{it}\n")));
         text

@@ -65,16 +65,8 @@ impl fmt::Display for Step {
         let memory = self.memory_bytes >> 20;
         let peak = self.peak_bytes >> 20;
         let disk = self.disk_bytes >> 20;
-        write!(
-            f,
-            "scale, {}, {}: {:.2} s, ",
-            self.server, self.name, self.seconds
-        )?;
-        write!(
-            f,
-            "{:.2} s CPU, {memory} MiB of memory (peak {peak}), ",
-            self.cpu_seconds
-        )?;
+        write!(f, "scale, {}, {}: {:.2} s, ", self.server, self.name, self.seconds)?;
+        write!(f, "{:.2} s CPU, {memory} MiB of memory (peak {peak}), ", self.cpu_seconds)?;
         write!(f, "{disk} MiB on disk{}", self.remark)
     }
 }
@@ -105,47 +97,32 @@ pub async fn measure(kind: &Kind, start: Start<'_>, size: Size) -> Result<Vec<St
     SmallRng::seed_from_u64(1).fill_bytes(&mut noise);
     let mut run = Run {
         server: kind.name(),
-        client: Client::builder(cluster.urls())
-            .request_timeout(PATIENCE)
-            .build()?,
+        client: Client::builder(cluster.urls()).request_timeout(PATIENCE).build()?,
         cluster,
         size,
         noise,
         steps: Vec::new(),
     };
-    run.step("fill", async |run| run.put_all(0..size.keys).await)
-        .await?;
-    for (name, signal) in [
-        ("start", Signal::TERM),
-        ("start after a kill", Signal::KILL),
-    ] {
+    run.step("fill", async |run| run.put_all(0..size.keys).await).await?;
+    for (name, signal) in [("start", Signal::TERM), ("start after a kill", Signal::KILL)] {
         run.client.set("small", "1").await?;
         let took = run.cluster.restart(signal).await?;
         run.note(name, took, 0.0, String::new())?;
     }
-    run.step("first compaction", async |run| run.compact().await)
-        .await?;
-    run.put_all((0..size.keys).step_by(size.keys.div_ceil(FEW_RECORDS).max(1)))
-        .await?;
-    run.step("compaction of a few records", async |run| {
-        run.compact().await
-    })
-    .await?;
-    run.step("snapshot", async |run| run.snapshot().await)
-        .await?;
+    run.step("first compaction", async |run| run.compact().await).await?;
+    run.put_all((0..size.keys).step_by(size.keys.div_ceil(FEW_RECORDS).max(1))).await?;
+    run.step("compaction of a few records", async |run| run.compact().await).await?;
+    run.step("snapshot", async |run| run.snapshot().await).await?;
     if !size.no_join {
         run.step("join", async |run| run.join(kind).await).await?;
     }
     if size.overwrite_minutes > 0 {
-        run.step("overwrites", async |run| run.overwrite().await)
-            .await?;
+        run.step("overwrites", async |run| run.overwrite().await).await?;
     }
-    run.step("all deleted", async |run| run.delete_all().await)
-        .await?;
+    run.step("all deleted", async |run| run.delete_all().await).await?;
     let took = run.cluster.restart(Signal::KILL).await?;
     run.note("start after the deletion", took, 0.0, String::new())?;
-    run.step("all compacted", async |run| run.reclaim().await)
-        .await?;
+    run.step("all compacted", async |run| run.reclaim().await).await?;
     Ok(run.steps)
 }
 
@@ -192,9 +169,8 @@ impl Run {
     async fn put_all(&self, numbers: impl Iterator<Item = usize>) -> Result<String> {
         let each = (1_000_000 / (self.size.value_bytes + 60)).clamp(1, 128);
         let txns = stream::iter(numbers).chunks(each).map(|numbers| {
-            let puts = numbers
-                .into_iter()
-                .map(|it| Op::put(key(it), self.value(it), PutOptions::new()));
+            let puts =
+                numbers.into_iter().map(|it| Op::put(key(it), self.value(it), PutOptions::new()));
             self.client.txn(Txn::new().and_then(puts))
         });
         let answers = txns.buffer_unordered(4);
@@ -203,13 +179,7 @@ impl Run {
     }
 
     async fn revision(&self) -> Result<i64> {
-        Ok(self
-            .client
-            .any_status()
-            .await?
-            .header
-            .unwrap_or_default()
-            .revision)
+        Ok(self.client.any_status().await?.header.unwrap_or_default().revision)
     }
 
     async fn compact(&self) -> Result<String> {
@@ -250,12 +220,8 @@ impl Run {
             tokio::time::timeout(PATIENCE, puts).await??
         };
         let cpu_seconds = learner.cpu_seconds()?;
-        self.client
-            .member_remove(added.member.context("the learner")?.id)
-            .await?;
-        Ok(format!(
-            "{remark}; the new member took {cpu_seconds:.2} s CPU"
-        ))
+        self.client.member_remove(added.member.context("the learner")?.id).await?;
+        Ok(format!("{remark}; the new member took {cpu_seconds:.2} s CPU"))
     }
 
     /// Overwrites random keys. Like an API server, it compacts to the revision that it saw the time before.
@@ -271,23 +237,14 @@ impl Run {
                 }
                 let compacted = std::mem::replace(&mut previous, self.revision().await?);
                 self.client.compact(compacted, true).await?;
-                left = left.min(
-                    self.client
-                        .any_status()
-                        .await?
-                        .db_size_in_use
-                        .unsigned_abs(),
-                );
+                left = left.min(self.client.any_status().await?.db_size_in_use.unsigned_abs());
             }
             Ok(())
         };
         self.client.set("small", "1").await?;
         let any = |random: &mut SmallRng| {
             let number = random.random_range(0..self.size.keys);
-            (
-                key(number),
-                self.value(random.random_range(0..self.size.keys)),
-            )
+            (key(number), self.value(random.random_range(0..self.size.keys)))
         };
         let remark = self.beside_puts(any, compactions).await?;
         let ratio = peak as f64 / left as f64;
@@ -325,23 +282,16 @@ impl Run {
         let mut times = times.into_inner();
         times.sort_unstable();
         let rate = times.len() as f64 / started.elapsed().as_secs_f64();
-        let p99 = times
-            .get(times.len() * 99 / 100)
-            .context("no put has ended")?;
+        let p99 = times.get(times.len() * 99 / 100).context("no put has ended")?;
         let p99 = p99.as_millis();
         let longest = times[times.len() - 1].as_millis();
-        Ok(format!(
-            "; {rate:.0} puts a second, p99 {p99} ms, longest {longest} ms"
-        ))
+        Ok(format!("; {rate:.0} puts a second, p99 {p99} ms, longest {longest} ms"))
     }
 
     /// Deletes all keys with one request. The member may need longer than its own request timeout.
     async fn delete_all(&self) -> Result<String> {
         let before = self.revision().await?;
-        let deletion = self
-            .client
-            .delete("/registry/", DeleteOptions::new().prefix())
-            .await;
+        let deletion = self.client.delete("/registry/", DeleteOptions::new().prefix()).await;
         let applied = async {
             while self.revision().await? == before {
                 sleep(Duration::from_millis(100)).await;
@@ -349,10 +299,8 @@ impl Run {
             anyhow::Ok(())
         };
         tokio::time::timeout(PATIENCE, applied).await??;
-        Ok(deletion.map_or_else(
-            |error| format!("; the request failed: {error}"),
-            |_| String::new(),
-        ))
+        Ok(deletion
+            .map_or_else(|error| format!("; the request failed: {error}"), |_| String::new()))
     }
 
     /// Compacts the deleted keys, and waits until the disk has not shrunk for 10 s.

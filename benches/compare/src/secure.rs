@@ -116,21 +116,11 @@ impl Setup {
             let private = private.display();
             let public = public.display();
             flags.push("--auth-token".to_owned());
-            flags.push(format!(
-                "jwt,sign-method=ES256,priv-key={private},pub-key={public},ttl=1h"
-            ));
+            flags.push(format!("jwt,sign-method=ES256,priv-key={private},pub-key={public},ttl=1h"));
         }
-        let identities = if security.tls() {
-            Some(certificates(folder, &mut flags)?)
-        } else {
-            None
-        };
-        Ok(Setup {
-            security,
-            flags,
-            identities,
-            token: Token::default(),
-        })
+        let identities =
+            if security.tls() { Some(certificates(folder, &mut flags)?) } else { None };
+        Ok(Setup { security, flags, identities, token: Token::default() })
     }
 
     /// The flags of the servers.
@@ -162,11 +152,7 @@ impl Setup {
         let identity = self.identities.as_ref().map(|(_, root)| root);
         let mut auth = AuthClient::new(channel(identity, address).await?);
         for name in ["root", USER] {
-            let password = if self.security.has_passwords() {
-                PASSWORD
-            } else {
-                ""
-            };
+            let password = if self.security.has_passwords() { PASSWORD } else { "" };
             let user = AuthUserAddRequest {
                 name: name.to_owned(),
                 password: password.to_owned(),
@@ -176,11 +162,9 @@ impl Setup {
                 ..AuthUserAddRequest::default()
             };
             auth.user_add(user).await.context("adding a user")?;
-            auth.role_add(AuthRoleAddRequest {
-                name: name.to_owned(),
-            })
-            .await
-            .context("adding a role")?;
+            auth.role_add(AuthRoleAddRequest { name: name.to_owned() })
+                .await
+                .context("adding a role")?;
             auth.user_grant_role(AuthUserGrantRoleRequest {
                 user: name.to_owned(),
                 role: name.to_owned(),
@@ -214,10 +198,7 @@ impl Setup {
         }
         let identity = self.identities.as_ref().map(|(load, _)| load);
         let mut auth = AuthClient::new(channel(identity, address).await?);
-        let request = AuthenticateRequest {
-            name: USER.to_owned(),
-            password: PASSWORD.to_owned(),
-        };
+        let request = AuthenticateRequest { name: USER.to_owned(), password: PASSWORD.to_owned() };
         let answer = tokio::time::timeout(Duration::from_secs(60), auth.authenticate(request));
         let token = answer.await?.context("logging in")?.into_inner().token;
         self.token = Token(Some(token.parse()?));
@@ -250,10 +231,7 @@ fn certificates(folder: &Path, flags: &mut Vec<String>) -> Result<(Identity, Ide
     }
     flags.extend(["--peer-client-cert-auth", "--client-cert-auth"].map(String::from));
     let identity = |name: &str, serial: u64| -> Result<Identity> {
-        Identity::new(
-            &authority.pem(),
-            Some(&authority.issue(&Leaf::new(name, serial))?),
-        )
+        Identity::new(&authority.pem(), Some(&authority.issue(&Leaf::new(name, serial))?))
     };
     Ok((identity(USER, 2)?, identity("root", 3)?))
 }

@@ -101,9 +101,7 @@ pub struct Cluster {
 fn free_port() -> Result<u16> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let mut ports = (0..10_000).map(|_| 20_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 10_000);
-    ports
-        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
-        .context("no port is free")
+    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).context("no port is free")
 }
 
 /// Restricts this process, and all that it starts later, to one core.
@@ -126,11 +124,7 @@ impl Cluster {
             Some(dir) => builder.tempdir_in(dir)?,
             None => builder.tempdir()?,
         };
-        let members = if matches!(kind, Kind::Noop) {
-            1
-        } else {
-            start.members
-        };
+        let members = if matches!(kind, Kind::Noop) { 1 } else { start.members };
         let setup = Setup::new(start.security, folder.path())?;
         std::fs::create_dir(folder.path().join(BACKUP))?;
         let mut ports = Vec::new();
@@ -241,10 +235,8 @@ impl Cluster {
                 self.check_running()?;
                 let ask = async {
                     let mut kv = KvClient::new(self.connect(number).await?);
-                    let request = RangeRequest {
-                        key: Bytes::from_static(b"key/"),
-                        ..Default::default()
-                    };
+                    let request =
+                        RangeRequest { key: Bytes::from_static(b"key/"), ..Default::default() };
                     kv.range(request).await?;
                     anyhow::Ok(())
                 };
@@ -302,9 +294,7 @@ impl Cluster {
     /// Returns the members' URLs for clients.
     pub fn urls(&self) -> Vec<String> {
         let scheme = self.setup.scheme();
-        (0..self.ports.len())
-            .map(|number| format!("{scheme}://{}", self.address(number)))
-            .collect()
+        (0..self.ports.len()).map(|number| format!("{scheme}://{}", self.address(number))).collect()
     }
 
     /// Connects to a member. Numbers beyond the last member start again with the first.
@@ -335,9 +325,7 @@ impl Cluster {
         for id in self.process_ids() {
             for thread in std::fs::read_dir(format!("/proc/{id}/task"))? {
                 let status = std::fs::read_to_string(thread?.path().join("status"))?;
-                let counts = status
-                    .lines()
-                    .filter(|line| line.contains("ctxt_switches:"));
+                let counts = status.lines().filter(|line| line.contains("ctxt_switches:"));
                 for count in counts.filter_map(|line| line.split_whitespace().nth(1)) {
                     switches += count.parse::<u64>()?;
                 }
@@ -365,10 +353,7 @@ impl Cluster {
         let mut sizes = Vec::new();
         for process in &self.processes {
             let status = std::fs::read_to_string(format!("/proc/{}/status", process.id()))?;
-            let line = status
-                .lines()
-                .find_map(|line| line.strip_prefix(field))
-                .context(field)?;
+            let line = status.lines().find_map(|line| line.strip_prefix(field)).context(field)?;
             sizes.push(line.trim_end_matches(" kB").trim().parse::<u64>()? * 1024);
         }
         Ok(sizes)
@@ -531,21 +516,14 @@ fn command(
         .enumerate()
         .map(|(index, (_, peer))| format!("m{index}={}", url(*peer)))
         .collect();
-    let peer_host = if has_relay {
-        cloud::MEMBER_HOST
-    } else {
-        "127.0.0.1"
-    };
+    let peer_host = if has_relay { cloud::MEMBER_HOST } else { "127.0.0.1" };
     let data = folder.join(format!("m{index}"));
     let mut arguments: Vec<String> = [
         ("--name", format!("m{index}")),
         ("--data-dir", data.display().to_string()),
         ("--listen-client-urls", url(client)),
         ("--advertise-client-urls", url(client)),
-        (
-            "--listen-peer-urls",
-            format!("{}://{peer_host}:{peer}", setup.scheme()),
-        ),
+        ("--listen-peer-urls", format!("{}://{peer_host}:{peer}", setup.scheme())),
         ("--initial-advertise-peer-urls", url(peer)),
         ("--initial-cluster", initial.join(",")),
         ("--log-level", "error".to_owned()),
@@ -566,10 +544,7 @@ fn command(
         arguments.push("--audit-log-level=metadata".to_owned());
     }
     if matches!(kind, Kind::BackedUp(..)) {
-        arguments.push(format!(
-            "--backup-to=file://{}",
-            folder.join(BACKUP).display()
-        ));
+        arguments.push(format!("--backup-to=file://{}", folder.join(BACKUP).display()));
     }
     arguments
 }

@@ -183,11 +183,7 @@ async fn trace(processes: &[u32], tally: &Tally) -> Result<Traced> {
     let id = Pid::from_raw(i32::try_from(strace.id())?).context("a process ID")?;
     kill_process(id, Signal::INT)?;
     strace.wait()?;
-    Ok(Traced {
-        elapsed,
-        operations,
-        system_calls: total_calls(summary.path())?,
-    })
+    Ok(Traced { elapsed, operations, system_calls: total_calls(summary.path())? })
 }
 
 /// Returns true if another process traces each of `processes`.

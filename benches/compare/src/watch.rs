@@ -50,30 +50,14 @@ pub struct Audience {
 
 impl Audience {
     /// 1,000 clients that watch one key.
-    pub const ONE_KEY: Audience = Audience {
-        streams: 1_000,
-        watchers: 1,
-        distinct: false,
-    };
+    pub const ONE_KEY: Audience = Audience { streams: 1_000, watchers: 1, distinct: false };
     /// One client that watches one key.
-    pub const ONE_CLIENT: Audience = Audience {
-        streams: 1,
-        watchers: 1,
-        distinct: false,
-    };
+    pub const ONE_CLIENT: Audience = Audience { streams: 1, watchers: 1, distinct: false };
     /// 10,000 watchers on 100 clients, each with its own key.
-    pub const OWN_KEYS: Audience = Audience {
-        streams: 100,
-        watchers: 100,
-        distinct: true,
-    };
+    pub const OWN_KEYS: Audience = Audience { streams: 100, watchers: 100, distinct: true };
 
     fn keys(self) -> usize {
-        if self.distinct {
-            self.streams * self.watchers
-        } else {
-            1
-        }
+        if self.distinct { self.streams * self.watchers } else { 1 }
     }
 }
 
@@ -85,10 +69,7 @@ struct Course {
 
 impl Course {
     fn new() -> Arc<Course> {
-        Arc::new(Course {
-            start: Instant::now(),
-            tally: Tally::default(),
-        })
+        Arc::new(Course { start: Instant::now(), tally: Tally::default() })
     }
 
     fn now(&self) -> u64 {
@@ -216,10 +197,8 @@ pub async fn fan_out(
     let (stop_puts, puts_stopped) = watch::channel(false);
     let (stop, stopped) = watch::channel(false);
     let listen = |responses| listen(responses, Arc::clone(&course), stopped.clone());
-    let listeners: Vec<JoinHandle<_>> = streams
-        .into_iter()
-        .map(|responses| tokio::spawn(listen(responses)))
-        .collect();
+    let listeners: Vec<JoinHandle<_>> =
+        streams.into_iter().map(|responses| tokio::spawn(listen(responses))).collect();
     let putting = channels(cluster).await?;
     let interval = rate.map(|rate| Duration::from_secs(1) / rate);
     let count = if rate.is_some() { 1 } else { PUTTERS };
@@ -302,11 +281,7 @@ async fn keep(
 ///
 /// Errors: when a watcher is not made.
 pub async fn watcher_bytes(cluster: &Cluster, count: usize) -> Result<u64> {
-    let audience = Audience {
-        streams: 100,
-        watchers: count / 100,
-        distinct: true,
-    };
+    let audience = Audience { streams: 100, watchers: count / 100, distinct: true };
     let before = cluster.memory()?;
     let channels = channels(cluster).await?;
     let streams = open_all(&channels, audience).await?;

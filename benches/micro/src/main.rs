@@ -51,17 +51,9 @@ struct Filled {
 impl Filled {
     fn new() -> Filled {
         let dir = tempfile::tempdir().expect("a directory");
-        let options = Options {
-            engine: EngineKind::Memory,
-            ..Options::default()
-        };
+        let options = Options { engine: EngineKind::Memory, ..Options::default() };
         let (store, writer) = kvd_mvcc::open(dir.path(), options).expect("opens");
-        let mut filled = Filled {
-            _dir: dir,
-            store,
-            writer,
-            index: 0,
-        };
+        let mut filled = Filled { _dir: dir, store, writer, index: 0 };
         for number in 0..KEYS {
             filled.put(number);
         }
@@ -76,10 +68,7 @@ impl Filled {
         txn.put(key(number), value, 0).expect("puts");
         txn.end();
         self.index += 1;
-        self.writer.commit(Position {
-            index: self.index,
-            bytes: Bytes::new(),
-        });
+        self.writer.commit(Position { index: self.index, bytes: Bytes::new() });
     }
 }
 
@@ -95,9 +84,7 @@ fn puts(count: u64) {
 fn ranges(count: u64) {
     let filled = Filled::new();
     for number in 0..count {
-        let pairs = filled
-            .store
-            .range(&key(number * 7), b"", &RangeOptions::default());
+        let pairs = filled.store.range(&key(number * 7), b"", &RangeOptions::default());
         black_box(pairs.expect("reads"));
     }
 }
@@ -105,10 +92,7 @@ fn ranges(count: u64) {
 /// Reads 10 keys of a long list, with the number of all keys behind them.
 fn pages(count: u64) {
     let filled = Filled::new();
-    let options = RangeOptions {
-        limit: 10,
-        ..RangeOptions::default()
-    };
+    let options = RangeOptions { limit: 10, ..RangeOptions::default() };
     for number in 0..count {
         let pairs = filled.store.range(&key(number * 7), b"\0", &options);
         black_box(pairs.expect("reads"));
@@ -120,15 +104,10 @@ fn events(count: u64) {
     let mut filled = Filled::new();
     let mut stream = filled.store.watch_stream();
     for _ in 0..WATCHERS {
-        let options = WatchOptions {
-            key: key(0),
-            ..WatchOptions::default()
-        };
+        let options = WatchOptions { key: key(0), ..WatchOptions::default() };
         stream.watch(options).expect("a watcher");
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .build()
-        .expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     for _ in 0..count {
         filled.put(0);
         for _ in 0..WATCHERS {
@@ -172,9 +151,7 @@ impl AsyncRead for Client {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         // As much as clients send at once.
-        let count = (self.sent.len() - self.read)
-            .min(buffer.remaining())
-            .min(4096);
+        let count = (self.sent.len() - self.read).min(buffer.remaining()).min(4096);
         buffer.put_slice(&self.sent[self.read..self.read + count]);
         self.read += count;
         Poll::Ready(Ok(()))
@@ -217,10 +194,8 @@ fn calls(count: u64) {
         sent.extend(frame(1, 0x4, stream, head));
         sent.extend(frame(0, 0x1, stream, &[b'm'; 300]));
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .build()
-        .expect("a runtime");
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
     let _entered = runtime.enter();
     let client = Client { sent, read: 0 };
     let mut connection = pin!(Connection::new(client, Answers, Http2::default()));

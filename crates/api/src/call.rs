@@ -28,11 +28,7 @@ impl PeerInfo {
     /// Describes a new connection from `address`.
     pub fn accepted(address: Option<SocketAddr>) -> PeerInfo {
         static SERIAL: AtomicU32 = AtomicU32::new(1);
-        PeerInfo {
-            address,
-            serial: SERIAL.fetch_add(1, Ordering::Relaxed),
-            ..PeerInfo::default()
-        }
+        PeerInfo { address, serial: SERIAL.fetch_add(1, Ordering::Relaxed), ..PeerInfo::default() }
     }
 }
 
@@ -97,10 +93,7 @@ mod tests {
     #[test]
     fn timeouts_are_up_to_eight_digits_and_a_unit() {
         assert_eq!(parse_timeout(b"5S"), Some(Duration::from_secs(5)));
-        assert_eq!(
-            parse_timeout(b"99999999H"),
-            Some(Duration::from_secs(99_999_999 * 3600))
-        );
+        assert_eq!(parse_timeout(b"99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
         assert_eq!(parse_timeout(b"20m"), Some(Duration::from_millis(20)));
         for bad in ["", "S", "5", "5x", "123456789S", "-1S", "1.5S", "5\u{e9}"] {
             assert_eq!(parse_timeout(bad.as_bytes()), None, "{bad:?}");

@@ -61,9 +61,7 @@ hide! {
 impl fmt::Debug for kvdpeerpb::FetchRecordsReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bytes = self.pairs.values().map(|pair| pair.len()).sum();
-        f.debug_struct("FetchRecordsReply")
-            .field("pairs", &Hidden(bytes))
-            .finish()
+        f.debug_struct("FetchRecordsReply").field("pairs", &Hidden(bytes)).finish()
     }
 }
 
@@ -104,10 +102,9 @@ impl fmt::Debug for kvdpeerpb::Entry {
 impl fmt::Debug for kvdpeerpb::entry::Payload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Commands(commands) => f
-                .debug_tuple("Commands")
-                .field(&Hidden(commands.len()))
-                .finish(),
+            Self::Commands(commands) => {
+                f.debug_tuple("Commands").field(&Hidden(commands.len())).finish()
+            }
             Self::Membership(members) => f.debug_tuple("Membership").field(members).finish(),
         }
     }
@@ -115,9 +112,7 @@ impl fmt::Debug for kvdpeerpb::entry::Payload {
 
 impl fmt::Debug for kvdpeerpb::SnapshotPart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SnapshotPart")
-            .field("part", &self.part)
-            .finish()
+        f.debug_struct("SnapshotPart").field("part", &self.part).finish()
     }
 }
 
@@ -255,10 +250,7 @@ mod tests {
             }
         }
         let hidden: BTreeSet<String> = HIDDEN.iter().map(ToString::to_string).collect();
-        assert_eq!(
-            secret_fields, hidden,
-            "a new field of bytes is either shown or hidden"
-        );
+        assert_eq!(secret_fields, hidden, "a new field of bytes is either shown or hidden");
     }
 
     #[test]
@@ -266,11 +258,8 @@ mod tests {
         const SECRET: &str = "Zs3cretZ";
         let bytes = || bytes::Bytes::from_static(SECRET.as_bytes());
         let text = || SECRET.to_owned();
-        let pair = || mvccpb::KeyValue {
-            value: bytes(),
-            key: "the key".into(),
-            ..Default::default()
-        };
+        let pair =
+            || mvccpb::KeyValue { value: bytes(), key: "the key".into(), ..Default::default() };
         let put = etcdserverpb::PutRequest {
             value: bytes(),
             key: "the key".into(),
@@ -288,50 +277,22 @@ mod tests {
             success: vec![op],
             failure: Vec::new(),
         };
-        let node = kvdcommandpb::V2Node {
-            value: bytes(),
-            ..Default::default()
-        };
-        let parent = kvdcommandpb::V2Node {
-            nodes: vec![node],
-            ..Default::default()
-        };
+        let node = kvdcommandpb::V2Node { value: bytes(), ..Default::default() };
+        let parent = kvdcommandpb::V2Node { nodes: vec![node], ..Default::default() };
         let entry = kvdpeerpb::Entry {
             payload: Some(kvdpeerpb::entry::Payload::Commands(bytes())),
             ..Default::default()
         };
         let chunk = kvdpeerpb::snapshot_part::Part::Chunk(bytes());
         let texts = [
-            format!(
-                "{:?}",
-                mvccpb::Event {
-                    kv: Some(pair()),
-                    prev_kv: Some(pair()),
-                    r#type: 0
-                }
-            ),
+            format!("{:?}", mvccpb::Event { kv: Some(pair()), prev_kv: Some(pair()), r#type: 0 }),
             format!("{txn:?}"),
+            format!("{:?}", authpb::User { password: bytes(), ..Default::default() }),
             format!(
                 "{:?}",
-                authpb::User {
-                    password: bytes(),
-                    ..Default::default()
-                }
+                etcdserverpb::AuthenticateRequest { password: text(), name: "alice".into() }
             ),
-            format!(
-                "{:?}",
-                etcdserverpb::AuthenticateRequest {
-                    password: text(),
-                    name: "alice".into()
-                }
-            ),
-            format!(
-                "{:?}",
-                etcdserverpb::AuthenticateResponse {
-                    token: text(),
-                    header: None
-                }
-            ),
+            format!("{:?}", etcdserverpb::AuthenticateResponse { token: text(), header: None }),
             format!(
                 "{:?}",
                 etcdserverpb::AuthUserAddRequest {
@@ -348,67 +309,26 @@ mod tests {
                     ..Default::default()
                 }
             ),
-            format!(
-                "{:?}",
-                etcdserverpb::SnapshotResponse {
-                    blob: bytes(),
-                    ..Default::default()
-                }
-            ),
-            format!(
-                "{:?}",
-                v3electionpb::CampaignRequest {
-                    value: bytes(),
-                    ..Default::default()
-                }
-            ),
-            format!(
-                "{:?}",
-                v3electionpb::ProclaimRequest {
-                    value: bytes(),
-                    ..Default::default()
-                }
-            ),
+            format!("{:?}", etcdserverpb::SnapshotResponse { blob: bytes(), ..Default::default() }),
+            format!("{:?}", v3electionpb::CampaignRequest { value: bytes(), ..Default::default() }),
+            format!("{:?}", v3electionpb::ProclaimRequest { value: bytes(), ..Default::default() }),
             format!("{parent:?}"),
             format!(
                 "{:?}",
-                kvdpeerpb::AppendRequest {
-                    entries: vec![entry],
-                    ..Default::default()
-                }
+                kvdpeerpb::AppendRequest { entries: vec![entry], ..Default::default() }
             ),
             format!("{:?}", kvdpeerpb::SnapshotPart { part: Some(chunk) }),
             format!(
                 "{:?}",
-                kvdpeerpb::ProposeRequest {
-                    commands: bytes(),
-                    term: 1,
-                    commands_in_term: bytes()
-                }
+                kvdpeerpb::ProposeRequest { commands: bytes(), term: 1, commands_in_term: bytes() }
             ),
-            format!(
-                "{:?}",
-                wire::RangeResponse {
-                    kvs: vec![bytes()],
-                    ..Default::default()
-                }
-            ),
-            format!(
-                "{:?}",
-                wire::WatchResponse {
-                    events: vec![bytes()],
-                    ..Default::default()
-                }
-            ),
+            format!("{:?}", wire::RangeResponse { kvs: vec![bytes()], ..Default::default() }),
+            format!("{:?}", wire::WatchResponse { events: vec![bytes()], ..Default::default() }),
         ];
         for text in &texts {
             assert!(!text.contains(SECRET), "{text}");
             assert!(text.contains("<8 bytes>"), "{text}");
         }
-        assert!(
-            texts[1].contains("PutRequest { key: b\"the key\""),
-            "{}",
-            texts[1]
-        );
+        assert!(texts[1].contains("PutRequest { key: b\"the key\""), "{}", texts[1]);
     }
 }

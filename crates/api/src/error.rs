@@ -344,9 +344,7 @@ pub fn unsupported_encoding(encoding: &[u8]) -> Status {
         "Content is compressed with `{encoding}` which isn't supported"
     ));
     let supported = MetadataValue::from_static("gzip,identity");
-    status
-        .metadata_mut()
-        .insert("grpc-accept-encoding", supported);
+    status.metadata_mut().insert("grpc-accept-encoding", supported);
     status
 }
 
@@ -368,9 +366,8 @@ mod tests {
     #[test]
     fn every_error_of_the_table_can_be_told_from_the_others() {
         let errors = WireError::ALL.iter();
-        let distinct: HashSet<(i32, &str)> = errors
-            .map(|error| (error.code() as i32, error.message()))
-            .collect();
+        let distinct: HashSet<(i32, &str)> =
+            errors.map(|error| (error.code() as i32, error.message())).collect();
         assert_eq!(distinct.len(), WireError::ALL.len());
     }
 

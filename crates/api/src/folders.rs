@@ -52,11 +52,7 @@ pub fn folder(key: &[u8], skip: usize, depth: usize) -> &[u8] {
     let Some(further) = depth.checked_sub(1) else {
         return key;
     };
-    let mut slashes = key
-        .iter()
-        .enumerate()
-        .skip(skip + 1)
-        .filter(|(_, byte)| **byte == b'/');
+    let mut slashes = key.iter().enumerate().skip(skip + 1).filter(|(_, byte)| **byte == b'/');
     match slashes.nth(further) {
         Some((end, _)) => &key[..=end],
         None => key,

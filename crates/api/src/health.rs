@@ -78,12 +78,7 @@ impl Condition {
     }
 
     fn new(name: &str, state: State, cause: String, remedy: String) -> Condition {
-        Condition {
-            name: name.to_owned(),
-            state: state.into(),
-            cause,
-            remedy,
-        }
+        Condition { name: name.to_owned(), state: state.into(), cause, remedy }
     }
 }
 

@@ -66,14 +66,8 @@ impl QuotaUsage {
                 (Resource::History, self.history_bytes, quota.history_bytes),
             ]
         });
-        all.filter_map(|(resource, used, limit)| {
-            limit.map(|limit| Level {
-                resource,
-                used,
-                limit,
-            })
-        })
-        .collect()
+        all.filter_map(|(resource, used, limit)| limit.map(|limit| Level { resource, used, limit }))
+            .collect()
     }
 }
 

@@ -21,8 +21,5 @@ pub fn keeping(bytes: impl Into<Bytes>, kept: impl Send + 'static) -> Bytes {
             &self.bytes
         }
     }
-    Bytes::from_owner(Keeping {
-        bytes: bytes.into(),
-        _kept: kept,
-    })
+    Bytes::from_owner(Keeping { bytes: bytes.into(), _kept: kept })
 }

@@ -32,10 +32,7 @@ impl RangeResponse {
     ///
     /// Errors: a [`prost::DecodeError`] if a pair is not a valid `KeyValue`.
     pub fn decode_kvs(&self) -> Result<Vec<KeyValue>, prost::DecodeError> {
-        self.kvs
-            .iter()
-            .map(|kv| KeyValue::decode(kv.clone()))
-            .collect()
+        self.kvs.iter().map(|kv| KeyValue::decode(kv.clone())).collect()
     }
 }
 
@@ -80,10 +77,7 @@ impl WatchResponse {
     ///
     /// Errors: a [`prost::DecodeError`] if one is not a valid `Event`.
     pub fn decode_events(&self) -> Result<Vec<Event>, prost::DecodeError> {
-        self.events
-            .iter()
-            .map(|event| Event::decode(event.clone()))
-            .collect()
+        self.events.iter().map(|event| Event::decode(event.clone())).collect()
     }
 }
 

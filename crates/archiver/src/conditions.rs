@@ -75,12 +75,8 @@ impl Backup {
         let lag = self.lag(&state).unsigned_abs();
         let is_behind = lag > AGE_MAX.max(settings.interval.as_secs().saturating_mul(2));
         // In whole minutes, so that all members report the same cause.
-        let behind = is_behind.then(|| {
-            format!(
-                "the backup lacks the changes of the last {} s",
-                lag - lag % 60
-            )
-        });
+        let behind = is_behind
+            .then(|| format!("the backup lacks the changes of the last {} s", lag - lag % 60));
         let failure = (self.status.failure()).filter(|_| self.status.is_stuck(&state));
         let behind =
             behind.or(failure.map(|it| format!("the backup lacks the last changes: {it}")));
@@ -89,15 +85,9 @@ impl Backup {
         let is_overdue =
             state.full_uploaded > 0 && age(state.full_uploaded) > 2 * FULL_AGE + OVERDUE;
         let overdue = is_overdue.then(|| {
-            format!(
-                "the last full backup dates from {}",
-                kvd_backup::time(state.full_uploaded)
-            )
+            format!("the last full backup dates from {}", kvd_backup::time(state.full_uploaded))
         });
-        let branches = self
-            .status
-            .current_audit(&state)
-            .map_or(0, |audit| audit.branches);
+        let branches = self.status.current_audit(&state).map_or(0, |audit| audit.branches);
         let mut conditions = vec![
             self.restorable(&state),
             self.predecessor(settings),
@@ -112,11 +102,7 @@ impl Backup {
                  backup status` shows this cluster's branch.",
             ),
         ];
-        conditions.extend(
-            settings
-                .verify_interval
-                .map(|interval| self.verified(&state, interval)),
-        );
+        conditions.extend(settings.verify_interval.map(|interval| self.verified(&state, interval)));
         conditions
     }
 }

@@ -66,10 +66,7 @@ impl Uploader {
         let Some(newest) = planner.newest().map(|stored| stored.segment) else {
             return Ok(End::new(&state.history, 0, EndState::Unreadable));
         };
-        let head = Head {
-            id: newest.id,
-            index: newest.index,
-        };
+        let head = Head { id: newest.id, index: newest.index };
         let mut auditor = Auditor::new(&self.repository, &state.history);
         // A forced cluster has left its history before it begins the next one.
         let end_state = if !planner.branches().is_empty() || !self.has_begun(state) {
@@ -77,9 +74,7 @@ impl Uploader {
         } else if auditor.audit(&catalog, head).await?.problem.is_some() {
             EndState::Unreadable
         } else {
-            EndState::Restorable {
-                index: newest.index,
-            }
+            EndState::Restorable { index: newest.index }
         };
         Ok(End::new(&state.history, newest.revision, end_state))
     }

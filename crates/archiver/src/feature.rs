@@ -60,10 +60,7 @@ impl Backup {
 
     /// Returns the uploader, or `None` if the task does not run.
     pub(crate) fn uploader(&self) -> Option<Arc<Uploader>> {
-        self.uploader
-            .lock()
-            .upgrade()
-            .filter(|uploader| !uploader.stop.is_cancelled())
+        self.uploader.lock().upgrade().filter(|uploader| !uploader.stop.is_cancelled())
     }
 
     /// Uploads until the task is aborted. Waits for ever without settings, and returns only if no thread can

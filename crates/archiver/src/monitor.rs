@@ -111,9 +111,7 @@ impl<'a> Monitor<'a> {
             return;
         }
         // A newer head could be listed late each time.
-        let head = self
-            .suspicion
-            .map_or(head(state), |suspicion| suspicion.head);
+        let head = self.suspicion.map_or(head(state), |suspicion| suspicion.head);
         let catalog = Catalog::read(&self.uploader.repository, &state.history).await;
         let mut audit = match &catalog {
             Ok(catalog) => self.auditor.audit(catalog, head).await,
@@ -128,16 +126,11 @@ impl<'a> Monitor<'a> {
         }
         let is_sound = audit.as_ref().is_ok_and(|audit| audit.problem.is_none());
         let needs_delta = audit.as_ref().is_ok_and(|audit| audit.needs_delta);
-        let segments = catalog
-            .as_ref()
-            .map_or(0, |catalog| catalog.segments().len());
+        let segments = catalog.as_ref().map_or(0, |catalog| catalog.segments().len());
         self.publish(epoch, head, audit, segments);
         self.set_owner().await;
         if let Ok(catalog) = &catalog
-            && let Err(error) = self
-                .uploader
-                .find_predecessor(&state.history, catalog)
-                .await
+            && let Err(error) = self.uploader.find_predecessor(&state.history, catalog).await
         {
             tracing::debug!(%error, "the other histories cannot be listed");
         }
@@ -157,9 +150,7 @@ impl<'a> Monitor<'a> {
             status.note(&self.uploader.member.metrics, UPLOAD_CHANGES, &uploaded);
         }
         if let Err(error) = self.clean_up(&catalog, head, retention, is_sound).await
-            && self
-                .warned
-                .is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL)
+            && self.warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL)
         {
             // This is no failure of the backup: a bucket may keep objects for a time.
             tracing::warn!(%error, "expired backup objects cannot be removed; trying again");
@@ -225,11 +216,7 @@ impl<'a> Monitor<'a> {
             (self.suspicion, self.failed_repairs) = (None, 0);
         } else {
             let since = Instant::now();
-            let elapsed = self
-                .suspicion
-                .get_or_insert(Suspicion { head, since })
-                .since
-                .elapsed();
+            let elapsed = self.suspicion.get_or_insert(Suspicion { head, since }).since.elapsed();
             let delay = LISTING_DELAY * (1 << self.failed_repairs.min(DOUBLINGS_MAX));
             needs_full = audit.is_ok() && elapsed >= delay;
             period = period.min((elapsed / 4).max(Duration::from_secs(1)));
@@ -247,9 +234,7 @@ impl<'a> Monitor<'a> {
     fn retention(&mut self, catalog: &Catalog) -> Retention {
         let written = catalog.last_written().unwrap_or(0);
         let same = self.newest.filter(|(newest, _)| *newest == written);
-        let (_, since) = *self
-            .newest
-            .insert(same.unwrap_or((written, Instant::now())));
+        let (_, since) = *self.newest.insert(same.unwrap_or((written, Instant::now())));
         Retention {
             keep: self.uploader.keep(),
             clock: unix_seconds(),
@@ -269,11 +254,7 @@ impl<'a> Monitor<'a> {
             tracing::info!(objects, "removed expired objects from the backup");
             self.next = Instant::now();
         }
-        if is_sound {
-            self.expire_ancestors(catalog, retention).await
-        } else {
-            Ok(())
-        }
+        if is_sound { self.expire_ancestors(catalog, retention).await } else { Ok(()) }
     }
 
     /// Removes the histories that this cluster was restored from, when they are old and have no cluster.
@@ -282,9 +263,7 @@ impl<'a> Monitor<'a> {
         ancestors.retain(|(name, _)| name != self.auditor.history());
         for (at, (history, fork)) in ancestors.iter().enumerate() {
             let successor = ancestors.get(at + 1).map(|(name, _)| name.as_str());
-            let expiry = self
-                .ancestors
-                .expire(history, successor, *fork, catalog, retention);
+            let expiry = self.ancestors.expire(history, successor, *fork, catalog, retention);
             let objects = expiry.await?;
             if objects > 0 {
                 tracing::info!(

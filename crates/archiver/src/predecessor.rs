@@ -76,9 +76,7 @@ impl Uploader {
         let mut lost_writes = Vec::new();
         for (name, fork) in apply::ancestors(&self.member.store) {
             let Some(fork) = fork else { continue };
-            let last = Catalog::read(&self.repository, &name)
-                .await?
-                .last_revision();
+            let last = Catalog::read(&self.repository, &name).await?.last_revision();
             if last > fork.revision {
                 lost_writes.push((name, fork.revision + 1, last));
             }

@@ -193,9 +193,8 @@ impl Recovery {
         let opened = History::open(&repository, choice).await;
         let history = opened.map_err(|error| with_unreadable(error, &histories))?;
         if self.history.is_none() {
-            for older in histories
-                .iter()
-                .filter(|other| other.name != history.name && other.revision > 1)
+            for older in
+                histories.iter().filter(|other| other.name != history.name && other.revision > 1)
             {
                 tracing::warn!(
                     chosen = history.name,
@@ -277,15 +276,11 @@ fn refuse_without_root(tables: &Tables) -> Result<()> {
 /// Refuses a member that has grown into a cluster since its restore. The others may only be stopped or cut
 /// off.
 fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Result<()> {
-    let records = tables
-        .iter()
-        .filter(|((table, _), _)| *table == Table::Members as u8);
-    let members: Vec<Member> = records
-        .filter_map(|(_, record)| Member::decode(record.clone()).ok())
-        .collect();
-    let was_restored = succession::ancestors(tables)
-        .values()
-        .any(|flags| Fork::parse(flags).is_none());
+    let records = tables.iter().filter(|((table, _), _)| *table == Table::Members as u8);
+    let members: Vec<Member> =
+        records.filter_map(|(_, record)| Member::decode(record.clone()).ok()).collect();
+    let was_restored =
+        succession::ancestors(tables).values().any(|flags| Fork::parse(flags).is_none());
     if members.len() < 2 || !members.iter().any(|member| is_local(member, config)) || !was_restored
     {
         return Ok(());
@@ -300,10 +295,7 @@ fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Res
 }
 
 fn is_local(member: &Member, config: &Config) -> bool {
-    member
-        .peer_ur_ls
-        .iter()
-        .any(|url| config.peer_urls.contains(url))
+    member.peer_ur_ls.iter().any(|url| config.peer_urls.contains(url))
 }
 
 /// Checks that the member has no data, and removes what an interrupted restore has left.
@@ -340,9 +332,7 @@ fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
 /// Lists a directory. A missing one is empty.
 fn entries(dir: &Path) -> Result<Vec<fs::DirEntry>> {
     if dir.exists() {
-        fs::read_dir(dir)
-            .and_then(Iterator::collect)
-            .map_err(io_at(dir))
+        fs::read_dir(dir).and_then(Iterator::collect).map_err(io_at(dir))
     } else {
         Ok(Vec::new())
     }

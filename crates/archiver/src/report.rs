@@ -63,11 +63,7 @@ impl Backup {
         // A change of leases or users has no revision, and so no time. Other times are wrong if a clock was.
         let lacking = self.status.lacking_since().map_or(0, seconds_since);
         let times = store.times_after(state.revision);
-        lacking.max(
-            times
-                .first()
-                .map_or(0, |(_, written)| unix_seconds().saturating_sub(*written)),
-        )
+        lacking.max(times.first().map_or(0, |(_, written)| unix_seconds().saturating_sub(*written)))
     }
 
     /// Returns the age in seconds of the oldest change that may be missing in a restore.
@@ -172,10 +168,7 @@ impl Backup {
                 EndState::Diverged => "diverged",
             };
             let labels = [end.history.as_str(), state];
-            metrics
-                .backup_end_revision
-                .with_label_values(&labels)
-                .set(end.revision);
+            metrics.backup_end_revision.with_label_values(&labels).set(end.revision);
         }
         metrics.backup_end_index.set(own_index);
     }
@@ -193,20 +186,12 @@ impl Backup {
         metrics
             .backup_restorable
             .set((self.status.verdict(&state) == Restorability::Restorable).into());
-        metrics
-            .backup_gaps
-            .set(self.status.ranges(&state).windows(2).len() as i64);
+        metrics.backup_gaps.set(self.status.ranges(&state).windows(2).len() as i64);
         metrics.backup_full.set(state.full_uploaded);
-        let interval = settings
-            .verify_interval
-            .map_or(0, |interval| interval.as_secs());
-        metrics
-            .backup_verify_interval
-            .set(i64::try_from(interval).unwrap_or(i64::MAX));
+        let interval = settings.verify_interval.map_or(0, |interval| interval.as_secs());
+        metrics.backup_verify_interval.set(i64::try_from(interval).unwrap_or(i64::MAX));
         metrics.backup_proved.set(state.proved);
-        metrics
-            .backup_proof_ok
-            .set((state.proved > 0 && state.proof_failure.is_empty()).into());
+        metrics.backup_proof_ok.set((state.proved > 0 && state.proof_failure.is_empty()).into());
     }
 }
 

@@ -27,10 +27,7 @@ impl Backup {
             self.on_threads(|uploader| async move {
                 uploader.catch_up().await?;
                 let done = uploader.upload_full(None).await;
-                uploader
-                    .backup
-                    .status
-                    .note(&uploader.member.metrics, Work::Full.name(), &done);
+                uploader.backup.status.note(&uploader.member.metrics, Work::Full.name(), &done);
                 done?;
                 uploader.wait_for_audit().await
             })
@@ -48,10 +45,7 @@ impl Backup {
                 // The first full backup may be on its way.
                 drop(uploader.full_upload.lock().await);
                 let done = verification::verify(&uploader, Scope::Window).await;
-                uploader
-                    .backup
-                    .status
-                    .note(&uploader.member.metrics, Work::Verify.name(), &done);
+                uploader.backup.status.note(&uploader.member.metrics, Work::Verify.name(), &done);
                 done
             })
             .await
@@ -71,10 +65,7 @@ impl Backup {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => format!("the upload did not end within {LAST_DELTA:?}"),
             };
-            tracing::warn!(
-                error,
-                "the member is stopping before its last changes were backed up"
-            );
+            tracing::warn!(error, "the member is stopping before its last changes were backed up");
         })
     }
 
@@ -86,9 +77,7 @@ impl Backup {
         let uploader = self.uploader().ok_or_else(|| self.explain_stop())?;
         let runtime = uploader.runtime.clone();
         let stop = uploader.stop.clone();
-        let done = runtime
-            .spawn(stop.run_until_cancelled_owned(work(uploader)))
-            .await;
+        let done = runtime.spawn(stop.run_until_cancelled_owned(work(uploader))).await;
         let done = done.ok().flatten().ok_or_else(|| self.explain_stop())?;
         done.inspect_err(|_| self.status.request_audit())
     }
@@ -109,11 +98,7 @@ impl Uploader {
     async fn catch_up(&self) -> Result<()> {
         self.member.read_barrier().await?;
         let state = self.state()?;
-        if self.has_begun(&state) {
-            Ok(())
-        } else {
-            self.begin(&state).await
-        }
+        if self.has_begun(&state) { Ok(()) } else { self.begin(&state).await }
     }
 
     async fn wait_for_audit(&self) -> Result<()> {
@@ -121,10 +106,7 @@ impl Uploader {
         let deadline = tokio::time::Instant::now() + AUDIT_WAIT;
         loop {
             let state = self.state()?;
-            if status
-                .current_audit(&state)
-                .is_some_and(|audit| audit.problem.is_none())
-            {
+            if status.current_audit(&state).is_some_and(|audit| audit.problem.is_none()) {
                 return Ok(());
             }
             if tokio::time::Instant::now() > deadline {

@@ -107,9 +107,7 @@ impl Uploader {
             if uploaded.is_err() {
                 self.backup.status.note_stuck(&state);
             }
-            self.backup
-                .status
-                .note(&self.member.metrics, UPLOAD_CHANGES, &uploaded);
+            self.backup.status.note(&self.member.metrics, UPLOAD_CHANGES, &uploaded);
         }
     }
 
@@ -144,9 +142,7 @@ impl Uploader {
                 Work::Verify => verification::verify(self, Scope::Share).await,
             };
             let failed = done.is_err();
-            self.backup
-                .status
-                .note(&self.member.metrics, work.name(), &done);
+            self.backup.status.note(&self.member.metrics, work.name(), &done);
             if failed {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(PAUSE_MAX);
@@ -161,10 +157,7 @@ impl Uploader {
         let has_changed = state.revision > state.full_revision || state.part_bytes > 0;
         let is_worth_it = state.part_bytes > state.full_bytes.max(FULL_BYTES_MIN);
         // Nothing can be removed before a later full backup is old enough.
-        let age_max = self
-            .settings
-            .keep
-            .map_or(FULL_AGE, |keep| keep.as_secs().min(FULL_AGE));
+        let age_max = self.settings.keep.map_or(FULL_AGE, |keep| keep.as_secs().min(FULL_AGE));
         state.full_uploaded == 0
             || age >= FULL_AGE
             || self.backup.status.needs_full(state)

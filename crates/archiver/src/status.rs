@@ -76,11 +76,7 @@ pub(crate) enum EndState {
 
 impl End {
     pub(crate) fn new(history: &str, revision: i64, state: EndState) -> End {
-        End {
-            history: history.to_owned(),
-            revision,
-            state,
-        }
+        End { history: history.to_owned(), revision, state }
     }
 }
 
@@ -200,9 +196,7 @@ impl Status {
         };
         metrics.backup_failures.inc();
         let text = error.to_string();
-        let logged_at = same
-            .map(|same| same.logged_at)
-            .filter(|at| at.elapsed() < LOG_INTERVAL);
+        let logged_at = same.map(|same| same.logged_at).filter(|at| at.elapsed() < LOG_INTERVAL);
         if logged_at.is_none() {
             tracing::warn!(action, error = text, "the backup failed; trying again");
         }
@@ -238,14 +232,11 @@ impl Status {
     pub(crate) fn note_audit(&self, finding: Finding) {
         let mut last = self.finding.lock();
         if finding.needs_full && !last.as_ref().is_some_and(|(last, _)| last.needs_full) {
-            let cause = finding
-                .problem()
-                .unwrap_or_else(|| "the key has changed".to_owned());
+            let cause = finding.problem().unwrap_or_else(|| "the key has changed".to_owned());
             tracing::warn!(cause, "a new full backup is needed");
         }
-        let same = last
-            .take()
-            .filter(|(last, _)| last.problem().is_some() == finding.problem().is_some());
+        let same =
+            last.take().filter(|(last, _)| last.problem().is_some() == finding.problem().is_some());
         *last = Some((finding, same.map_or_else(Instant::now, |(_, since)| since)));
         self.is_audit_due.store(false, Ordering::Relaxed);
     }
@@ -253,15 +244,9 @@ impl Status {
     /// Tells if the backup that `state` describes can be restored.
     pub(crate) fn verdict(&self, state: &BackupState) -> Restorability {
         let finding = self.finding.lock();
-        match finding
-            .as_ref()
-            .filter(|(finding, _)| finding.epoch.history == state.history)
-        {
+        match finding.as_ref().filter(|(finding, _)| finding.epoch.history == state.history) {
             Some((finding, since)) => match finding.problem() {
-                Some(cause) => Restorability::Broken {
-                    cause,
-                    since: *since,
-                },
+                Some(cause) => Restorability::Broken { cause, since: *since },
                 None if self.is_audit_due() => Restorability::Unknown,
                 None => Restorability::Restorable,
             },
@@ -276,9 +261,8 @@ impl Status {
     /// Returns the last audit if it is of the epoch of `state`.
     pub(crate) fn current_audit(&self, state: &BackupState) -> Option<Audit> {
         let finding = self.finding.lock();
-        let (finding, _) = finding
-            .as_ref()
-            .filter(|(finding, _)| finding.epoch == Epoch::of(state))?;
+        let (finding, _) =
+            finding.as_ref().filter(|(finding, _)| finding.epoch == Epoch::of(state))?;
         finding.audit.clone().ok()
     }
 
@@ -302,24 +286,15 @@ impl Status {
     /// since.
     pub(crate) fn ranges(&self, state: &BackupState) -> Vec<RestorableRange> {
         let finding = self.finding.lock();
-        let Some((
-            Finding {
-                epoch,
-                audit: Ok(audit),
-                ..
-            },
-            _,
-        )) = finding
-            .as_ref()
-            .filter(|(finding, _)| finding.epoch.history == state.history)
+        let Some((Finding { epoch, audit: Ok(audit), .. }, _)) =
+            finding.as_ref().filter(|(finding, _)| finding.epoch.history == state.history)
         else {
             return Vec::new();
         };
         let mut ranges = audit.ranges.clone();
         let is_continued = audit.problem.is_none() && *epoch == Epoch::of(state);
-        if let Some(last) = ranges
-            .last_mut()
-            .filter(|last| is_continued && last.last < state.revision)
+        if let Some(last) =
+            ranges.last_mut().filter(|last| is_continued && last.last < state.revision)
         {
             (last.last, last.until) = (state.revision, state.seconds);
         }

@@ -34,28 +34,18 @@ impl Threads {
             })
             .enable_all()
             .build()?;
-        Ok(Threads {
-            runtime: Some(runtime),
-            stop: CancellationToken::new(),
-        })
+        Ok(Threads { runtime: Some(runtime), stop: CancellationToken::new() })
     }
 
     pub(crate) fn handle(&self) -> &Handle {
-        self.runtime
-            .as_ref()
-            .expect("it is there until the drop")
-            .handle()
+        self.runtime.as_ref().expect("it is there until the drop").handle()
     }
 
     /// Runs `work` on the threads. Its panic continues in the caller.
     pub(crate) async fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
         let runtime = self.handle();
         let work = self.stop.clone().run_until_cancelled_owned(work);
-        if let Err(Ok(panic)) = runtime
-            .spawn(work)
-            .await
-            .map_err(|error| error.try_into_panic())
-        {
+        if let Err(Ok(panic)) = runtime.spawn(work).await.map_err(|error| error.try_into_panic()) {
             std::panic::resume_unwind(panic);
         }
     }

@@ -39,13 +39,7 @@ impl Uploader {
     pub(crate) fn before(&self, state: &BackupState) -> Option<Vec<MemberId>> {
         let status = self.member.status();
         let mut order = status.voters.clone();
-        order.sort_by_key(|id| {
-            (
-                status.leader == Some(*id),
-                *id != MemberId(state.member),
-                *id,
-            )
-        });
+        order.sort_by_key(|id| (status.leader == Some(*id), *id != MemberId(state.member), *id));
         let place = order.iter().position(|id| *id == self.member.member_id)?;
         order.truncate(place);
         Some(order)
@@ -60,16 +54,12 @@ impl Uploader {
 
     /// Returns true if none of these members answers and takes part in the backup.
     pub(crate) async fn are_away(&self, members: &[MemberId]) -> bool {
-        self.is_none(members, |answer| answer.backup.is_some())
-            .await
+        self.is_none(members, |answer| answer.backup.is_some()).await
     }
 
     /// Returns true if none of these members can upload the next changes.
     pub(crate) async fn cannot_upload(&self, members: &[MemberId]) -> bool {
-        self.is_none(members, |answer| {
-            answer.backup.is_some() && !answer.backup_is_stuck
-        })
-        .await
+        self.is_none(members, |answer| answer.backup.is_some() && !answer.backup_is_stuck).await
     }
 
     async fn is_none(&self, members: &[MemberId], wanted: impl Fn(&MemberStatus) -> bool) -> bool {

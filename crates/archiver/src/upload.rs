@@ -86,9 +86,7 @@ impl Sink {
     }
 
     fn is_disk_short(&self) -> bool {
-        self.member
-            .space
-            .is_near_reserve(self.member.store.waiting_bytes())
+        self.member.space.is_near_reserve(self.member.store.waiting_bytes())
     }
 }
 
@@ -113,9 +111,7 @@ pub(crate) fn hashed_content(store: &Store) -> Result<(Content, HashKv)> {
             Err(error) => return Err(error.into()),
         }
     }
-    Err(Error::Unknown(
-        "compactions follow each other too fast to read the whole store".to_owned(),
-    ))
+    Err(Error::Unknown("compactions follow each other too fast to read the whole store".to_owned()))
 }
 
 impl FullBackup {
@@ -142,12 +138,7 @@ impl FullBackup {
             parent,
             id: 0,
         };
-        Ok(FullBackup {
-            content,
-            hash,
-            times,
-            segment: segment.with_new_id(key),
-        })
+        Ok(FullBackup { content, hash, times, segment: segment.with_new_id(key) })
     }
 
     /// Writes it. Returns its size in the destination. It waits in `file` for the upload, so that compactions

@@ -63,10 +63,7 @@ pub(crate) struct Uploader {
 
 /// Returns the last segment of `state`.
 pub(crate) fn head(state: &BackupState) -> Head {
-    Head {
-        id: state.link,
-        index: state.index,
-    }
+    Head { id: state.link, index: state.index }
 }
 
 /// Returns the state after `member` has added `segment`.
@@ -114,9 +111,7 @@ impl Uploader {
 
     /// The length of the window in seconds. `None` keeps everything.
     pub(crate) fn keep(&self) -> Option<i64> {
-        self.settings
-            .keep
-            .map(|keep| i64::try_from(keep.as_secs()).unwrap_or(i64::MAX))
+        self.settings.keep.map(|keep| i64::try_from(keep.as_secs()).unwrap_or(i64::MAX))
     }
 
     /// Marks a history with the name of the installation, if it has one.
@@ -190,9 +185,7 @@ impl Uploader {
             }
             self.upload_delta(&state, false).await?;
         }
-        Err(Error::Internal(
-            "this member cannot upload its last changes".to_owned(),
-        ))
+        Err(Error::Internal("this member cannot upload its last changes".to_owned()))
     }
 
     /// Uploads the changes that the backup lacks. A restore finds them even if the log does not note them.
@@ -200,9 +193,7 @@ impl Uploader {
         let _only = self.delta_upload.lock().await;
         let state = self.state()?;
         if !self.has_begun(&state) {
-            return Err(Error::Backup(
-                "the first full backup has not begun".to_owned(),
-            ));
+            return Err(Error::Backup("the first full backup has not begun".to_owned()));
         }
         if !self.member.store.has_changed(state.revision, state.index) {
             return Ok(());
@@ -246,9 +237,8 @@ impl Uploader {
         let store = self.member.store.clone();
         let before = state.clone();
         let sink = self.sink(&state.history);
-        let (segment, bytes) = self
-            .run_upload(move || upload::delta(&store, &before, &sink))
-            .await?;
+        let (segment, bytes) =
+            self.run_upload(move || upload::delta(&store, &before, &sink)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
         Ok((segment, bytes))
     }
@@ -283,9 +273,7 @@ impl Uploader {
             return self.begin_chain(state, true).await;
         }
         let standings = members::standings(&self.member).await?;
-        let answers = standings
-            .iter()
-            .filter_map(|other| other.answer.as_ref().ok());
+        let answers = standings.iter().filter_map(|other| other.answer.as_ref().ok());
         let states = answers.filter_map(|answer| answer.backup.as_ref());
         match states.max_by_key(|state| state.number) {
             Some(newest) if newest.number > 0 => {
@@ -377,9 +365,7 @@ impl Uploader {
         let has_file = (size <= SPOOL_BYTES_MAX || !is_roomy)
             && space.lacks_for_copy(size).is_none()
             && !space.is_near_reserve(size + self.member.store.waiting_bytes());
-        let file = has_file
-            .then(|| tempfile::tempfile_in(folder).ok())
-            .flatten();
+        let file = has_file.then(|| tempfile::tempfile_in(folder).ok()).flatten();
         let _room = file.as_ref().map(|_| space.copying(size));
         let bytes = self.run_upload(move || full.upload(&sink, file)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
@@ -413,18 +399,13 @@ impl Uploader {
             let Some(wanted) = next(&current) else {
                 return Ok(false);
             };
-            let wanted = BackupState {
-                number: current.number.max(wanted.number) + 1,
-                ..wanted
-            };
+            let wanted = BackupState { number: current.number.max(wanted.number) + 1, ..wanted };
             let reply = self.member.propose(self.command(wanted)).await?;
             if matches!(reply.applied, Applied::BackupNoted { is_next: true }) {
                 return Ok(true);
             }
         }
-        Err(Error::Unknown(
-            "other members keep changing the state of the backup".to_owned(),
-        ))
+        Err(Error::Unknown("other members keep changing the state of the backup".to_owned()))
     }
 
     /// Returns the command that sets `state`. Members below its protocol level get the state inside another

@@ -70,9 +70,7 @@ impl Checkpoint {
             index: content.position().index,
             revision: content.revision(),
             hash,
-            tables: entries
-                .map(|(table, key, value)| ((table as u8, key), value))
-                .collect(),
+            tables: entries.map(|(table, key, value)| ((table as u8, key), value)).collect(),
         })
     }
 }
@@ -107,20 +105,12 @@ pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
             proved_revision: revision,
             proof_failure: failure.clone(),
             // After a failure a new full backup follows at once.
-            full_uploaded: if failure.is_empty() {
-                current.full_uploaded
-            } else {
-                0
-            },
+            full_uploaded: if failure.is_empty() { current.full_uploaded } else { 0 },
             ..current.clone()
         })
     });
     verified.await?;
-    if failure.is_empty() {
-        Ok(())
-    } else {
-        Err(Error::Backup(failure))
-    }
+    if failure.is_empty() { Ok(()) } else { Err(Error::Backup(failure)) }
 }
 
 /// Tells all members that this one's disk or memory has stopped a verification. A full backup would not help.
@@ -159,10 +149,9 @@ fn check_memory(member: &MemberContext) -> Result<()> {
 /// Returns true for an error that says nothing about the backup, such as an outage.
 fn is_inconclusive(error: &Error) -> bool {
     match error {
-        Error::Repository(error) => matches!(
-            error,
-            kvd_backup::Error::Store { .. } | kvd_backup::Error::Timeout { .. }
-        ),
+        Error::Repository(error) => {
+            matches!(error, kvd_backup::Error::Store { .. } | kvd_backup::Error::Timeout { .. })
+        }
         Error::Backup(_) => false,
         _ => true,
     }
@@ -179,16 +168,13 @@ async fn scrub(
     let bytes: u64 = catalog.segments().iter().map(|stored| stored.bytes).sum();
     let count = catalog.segments().len() as u64;
     let shares = match (scope, compared) {
-        (Scope::Share, Some(_)) => bytes
-            .div_ceil(SHARE.0)
-            .max(count.div_ceil(SHARE.1))
-            .clamp(1, SHARES_MAX),
+        (Scope::Share, Some(_)) => {
+            bytes.div_ceil(SHARE.0).max(count.div_ceil(SHARE.1)).clamp(1, SHARES_MAX)
+        }
         _ => 1,
     };
-    let interval = uploader
-        .settings
-        .verify_interval
-        .map_or(1, |interval| interval.as_secs().max(1));
+    let interval =
+        uploader.settings.verify_interval.map_or(1, |interval| interval.as_secs().max(1));
     let share = unix_seconds().unsigned_abs() / interval % shares;
     let compared = compared.iter().flat_map(|plan| &plan.segments);
     let compared: HashSet<u64> = compared.map(|stored| stored.segment.id).collect();
@@ -197,9 +183,8 @@ async fn scrub(
         !compared.contains(&segment.id)
             && (segment.revision > state.proved_revision || segment.id % shares == share)
     };
-    let start = uploader.keep().map_or(0, |keep| {
-        catalog.last_written().unwrap_or(0).saturating_sub(keep)
-    });
+    let start =
+        uploader.keep().map_or(0, |keep| catalog.last_written().unwrap_or(0).saturating_sub(keep));
     let auditor = Auditor::new(&uploader.repository, &state.history);
     Ok(auditor.scrub(&catalog, head(state), start, is_due).await?)
 }
@@ -217,10 +202,7 @@ async fn compare_current(uploader: &Uploader) -> Result<Plan> {
         let state = uploader.upload_through(checkpoint.index).await?;
         let mut compared = rebuild(uploader, &state, &checkpoint).await;
         for pause in LISTED_LATE {
-            if !matches!(
-                compared,
-                Err(Error::Repository(Missing(_) | Unreachable(_)))
-            ) {
+            if !matches!(compared, Err(Error::Repository(Missing(_) | Unreachable(_)))) {
                 break;
             }
             tokio::time::sleep(pause).await;
@@ -257,10 +239,7 @@ async fn rebuild(
     let segments = catalog.segments().iter().map(|stored| stored.segment);
     let later =
         segments.filter(|segment| segment.kind == Kind::Full && segment.index > checkpoint.index);
-    let Some(mut plan) = planner
-        .without(later.map(|full| full.id))
-        .plan_through(index)
-    else {
+    let Some(mut plan) = planner.without(later.map(|full| full.id)).plan_through(index) else {
         return Ok(None);
     };
     plan.revision = checkpoint.revision;
@@ -300,11 +279,8 @@ fn compare(mut point: Point, checkpoint: &Checkpoint) -> Result<bool> {
         )));
     }
     for table in TABLES {
-        let [restored, own] = [&point.replay.tables, &checkpoint.tables].map(|tables| {
-            tables
-                .iter()
-                .filter(move |((number, _), _)| *number == table as u8)
-        });
+        let [restored, own] = [&point.replay.tables, &checkpoint.tables]
+            .map(|tables| tables.iter().filter(move |((number, _), _)| *number == table as u8));
         if !restored.eq(own) {
             return Err(differs(format!("the table {table:?} has other entries")));
         }

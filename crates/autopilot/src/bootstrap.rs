@@ -209,18 +209,14 @@ pub fn decide(this: &ThisMember, round: &Round) -> Step {
             twin.peer_urls.join(", ")
         ));
     }
-    let started: Vec<&PeerIdentity> = others
-        .iter()
-        .filter(|other| other.started.is_some())
-        .copied()
-        .collect();
+    let started: Vec<&PeerIdentity> =
+        others.iter().filter(|other| other.started.is_some()).copied().collect();
     if started.is_empty() {
         return begin(this, round, &others);
     }
     let begun = started.iter().filter_map(|other| other.promise.as_ref());
-    if let Some(promise) = begun
-        .into_iter()
-        .find(|promise| promise.founders.contains(&this.founder))
+    if let Some(promise) =
+        begun.into_iter().find(|promise| promise.founders.contains(&this.founder))
     {
         return Step::Start(promise.clone());
     }
@@ -282,24 +278,18 @@ fn join(started: &[&PeerIdentity]) -> Step {
         if let Some(leader) = leader {
             *entry = Some(leader.peer_urls.clone());
         }
-        names
-            .entry(&cluster.cluster_id)
-            .or_default()
-            .push(&answer.name);
+        names.entry(&cluster.cluster_id).or_default().push(&answer.name);
     }
     let listed = names
         .iter()
         .map(|(id, names)| format!("{id} ({})", names.join(", ")))
         .collect::<Vec<_>>()
         .join(" and ");
-    let mut led = clusters
-        .iter()
-        .filter_map(|(id, leader)| Some((id, leader.as_ref()?)));
+    let mut led = clusters.iter().filter_map(|(id, leader)| Some((id, leader.as_ref()?)));
     match (led.next(), led.next()) {
-        (Some((id, leader)), None) => Step::Join {
-            cluster_id: (*id).to_owned(),
-            leader: leader.clone(),
-        },
+        (Some((id, leader)), None) => {
+            Step::Join { cluster_id: (*id).to_owned(), leader: leader.clone() }
+        }
         (None, _) => Step::Wait(format!(
             "the cluster {listed} has no leader: no member can be added while a majority \
              of its members is missing"
@@ -352,10 +342,7 @@ fn universe(this: &ThisMember, expect: u32, others: &[&PeerIdentity]) -> Result<
     let has_answered =
         |name: &str| name == this.founder.name || others.iter().any(|other| other.name == name);
     let missing = |names: Vec<String>| {
-        Step::Wait(format!(
-            "waiting for {} of {expect} members to answer",
-            names.join(", ")
-        ))
+        Step::Wait(format!("waiting for {} of {expect} members to answer", names.join(", ")))
     };
     let Some((set, number)) = name::ordinal(&this.founder.name) else {
         let mut names: Vec<String> = others.iter().map(|other| other.name.clone()).collect();
@@ -378,11 +365,7 @@ fn universe(this: &ThisMember, expect: u32, others: &[&PeerIdentity]) -> Result<
         if let Some(promise) = promised.filter(|promise| promise.has(&this.founder.name)) {
             let names = promise.founders.iter().map(|f| f.name.clone());
             let (there, gone): (Vec<_>, Vec<_>) = names.partition(|name| has_answered(name));
-            return if gone.is_empty() {
-                Ok(there)
-            } else {
-                Err(missing(gone))
-            };
+            return if gone.is_empty() { Ok(there) } else { Err(missing(gone)) };
         }
         names.truncate(expect);
         if !names.contains(&this.founder.name) {
@@ -394,9 +377,7 @@ fn universe(this: &ThisMember, expect: u32, others: &[&PeerIdentity]) -> Result<
         return Ok(names);
     };
     let last = this.first_ordinal.saturating_add(expect.saturating_sub(1));
-    let names: Vec<String> = (this.first_ordinal..=last)
-        .map(|n| format!("{set}-{n}"))
-        .collect();
+    let names: Vec<String> = (this.first_ordinal..=last).map(|n| format!("{set}-{n}")).collect();
     if !(this.first_ordinal..=last).contains(&number) {
         return Err(Step::Wait(format!(
             "{} is not one of the first {expect} members: waiting for {set}-{} to {set}-{last} to \
@@ -404,11 +385,7 @@ fn universe(this: &ThisMember, expect: u32, others: &[&PeerIdentity]) -> Result<
             this.founder.name, this.first_ordinal
         )));
     }
-    let gone: Vec<String> = names
-        .iter()
-        .filter(|name| !has_answered(name))
-        .cloned()
-        .collect();
+    let gone: Vec<String> = names.iter().filter(|name| !has_answered(name)).cloned().collect();
     if gone.is_empty() {
         // Ascending as texts, in the order of the founders.
         let mut names = names;
@@ -499,11 +476,7 @@ fn propose(
     if let Err(why) = kept(this, &founders) {
         return Step::Refuse(why);
     }
-    let highest = others
-        .iter()
-        .map(|other| epoch(&other.promise))
-        .max()
-        .unwrap_or(0);
+    let highest = others.iter().map(|other| epoch(&other.promise)).max().unwrap_or(0);
     match &this.promise {
         Some(promise) if promise.founders == founders && promise.epoch >= highest => {
             let agrees = |other: &&&PeerIdentity| other.promise.as_ref() == Some(promise);
@@ -516,18 +489,12 @@ fn propose(
                     .filter(|other| universe.contains(&other.name) && !agrees(other))
                     .map(|other| other.name.as_str())
                     .collect();
-                return Step::Wait(format!(
-                    "waiting for {} to promise the same",
-                    names.join(", ")
-                ));
+                return Step::Wait(format!("waiting for {} to promise the same", names.join(", ")));
             }
         }
         _ => {}
     }
-    Step::Promise(Promise {
-        epoch: epoch(&this.promise).max(highest).saturating_add(1),
-        founders,
-    })
+    Step::Promise(Promise { epoch: epoch(&this.promise).max(highest).saturating_add(1), founders })
 }
 
 fn epoch(promise: &Option<Promise>) -> u64 {

@@ -36,10 +36,7 @@ impl fmt::Display for Source {
 ///
 /// Errors: the invalid entry.
 pub fn parse(text: &str, port: u16) -> Result<Vec<Source>, String> {
-    let entries = text
-        .split(',')
-        .map(str::trim)
-        .filter(|entry| !entry.is_empty());
+    let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
     entries
         .map(|entry| match entry.strip_prefix("file:") {
             Some(path) if !path.is_empty() => Ok(Source::File(path.to_owned())),
@@ -53,13 +50,9 @@ pub fn parse(text: &str, port: u16) -> Result<Vec<Source>, String> {
 ///
 /// Errors: the invalid line.
 pub fn parse_lines(text: &str, port: u16) -> Result<Vec<Source>, String> {
-    let lines = text
-        .lines()
-        .map(str::trim)
-        .filter(|line| !line.is_empty() && !line.starts_with('#'));
-    lines
-        .map(|line| host(line, port).ok_or_else(|| line.to_owned()))
-        .collect()
+    let lines =
+        text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    lines.map(|line| host(line, port).ok_or_else(|| line.to_owned())).collect()
 }
 
 fn host(entry: &str, port: u16) -> Option<Source> {
@@ -79,10 +72,7 @@ fn host(entry: &str, port: u16) -> Option<Source> {
         }
     };
     let fits = !host.is_empty() && port != 0 && host.chars().all(is_host_character);
-    fits.then(|| Source::Host {
-        host: host.to_owned(),
-        port,
-    })
+    fits.then(|| Source::Host { host: host.to_owned(), port })
 }
 
 fn is_host_character(c: char) -> bool {
@@ -102,10 +92,7 @@ mod tests {
     fn names_addresses_and_files_are_distinguished() {
         assert_eq!(texts("etcd.kvd.svc."), ["etcd.kvd.svc.:2380"], "absolute");
         assert_eq!(texts("a:1, 10.0.0.7 ,"), ["a:1", "10.0.0.7:2380"]);
-        assert_eq!(
-            texts("[fd00::1]:7,fd00::2"),
-            ["[fd00::1]:7", "[fd00::2]:2380"]
-        );
+        assert_eq!(texts("[fd00::1]:7,fd00::2"), ["[fd00::1]:7", "[fd00::2]:2380"]);
         assert_eq!(texts("file:/etc/peers"), ["file:/etc/peers"]);
         for wrong in ["a:b", "a:0", "file:", "http://a:1", "[::1", "a b", "[::1]x"] {
             assert!(parse(wrong, 2380).is_err(), "{wrong}");

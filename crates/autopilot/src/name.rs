@@ -34,15 +34,7 @@ mod tests {
     fn a_number_ends_the_name() {
         assert_eq!(ordinal("etcd-0"), Some(("etcd", 0)));
         assert_eq!(ordinal("my-db-12"), Some(("my-db", 12)));
-        for other in [
-            "etcd",
-            "etcd-",
-            "-1",
-            "etcd-01",
-            "etcd-x",
-            "etcd-4294967296",
-            "",
-        ] {
+        for other in ["etcd", "etcd-", "-1", "etcd-01", "etcd-x", "etcd-4294967296", ""] {
             assert_eq!(ordinal(other), None, "{other}");
         }
     }

@@ -86,10 +86,7 @@ fn is_counted(view: &View) -> bool {
 }
 
 fn answering(view: &View) -> usize {
-    view.members
-        .iter()
-        .filter(|member| member.answers())
-        .count()
+    view.members.iter().filter(|member| member.answers()).count()
 }
 
 /// Returns true if the member `name`, which was told to stop, leaves for good. Its number decides.
@@ -153,14 +150,8 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds.
-    pub const ALL: [Kind; 6] = [
-        Kind::Promote,
-        Kind::Leave,
-        Kind::Cleanup,
-        Kind::Abandoned,
-        Kind::Replace,
-        Kind::Join,
-    ];
+    pub const ALL: [Kind; 6] =
+        [Kind::Promote, Kind::Leave, Kind::Cleanup, Kind::Abandoned, Kind::Replace, Kind::Join];
 
     /// The name in JSON, logs and metrics.
     pub fn name(self) -> &'static str {
@@ -272,11 +263,7 @@ fn wish(view: &View, policy: &Policy, member: &Member) -> Option<Result<Action, 
 }
 
 fn act_on(member: &Member, kind: Kind, why: String) -> Action {
-    Action {
-        kind,
-        id: member.id,
-        why,
-    }
+    Action { kind, id: member.id, why }
 }
 
 /// Handles members without numbers, if there are more than wanted. The member that has been silent
@@ -340,10 +327,7 @@ fn learner(policy: &Policy, member: &Member) -> Option<Result<Action, String>> {
         );
         return Some(Err(why));
     }
-    let why = format!(
-        "it has caught up and been healthy for {} s",
-        stable.as_secs()
-    );
+    let why = format!("it has caught up and been healthy for {} s", stable.as_secs());
     Some(Ok(act_on(member, Kind::Promote, why)))
 }
 
@@ -379,10 +363,7 @@ fn check_removal(view: &View, member: &Member, least: usize) -> Result<(), Strin
     if member.learner {
         return Ok(());
     }
-    let stay = view
-        .members
-        .iter()
-        .filter(|other| other.id != member.id && other.votes);
+    let stay = view.members.iter().filter(|other| other.id != member.id && other.votes);
     let mut voters = 0;
     let mut healthy = 0;
     for other in stay {
@@ -390,10 +371,7 @@ fn check_removal(view: &View, member: &Member, least: usize) -> Result<(), Strin
         healthy += usize::from(other.answers());
     }
     if voters < least.max(1) {
-        return Err(format!(
-            "{voters} voters would remain, but at least {} must",
-            least.max(1)
-        ));
+        return Err(format!("{voters} voters would remain, but at least {} must", least.max(1)));
     }
     if healthy < quorum(voters) {
         return Err(format!(
@@ -435,9 +413,7 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
     if view.members.iter().any(|member| member.id == who.id) {
         return Admission::Known;
     }
-    if view
-        .desired
-        .and_then(|desired| is_surplus(&who.name, desired, policy.first_ordinal))
+    if view.desired.and_then(|desired| is_surplus(&who.name, desired, policy.first_ordinal))
         == Some(true)
     {
         return Admission::Wait(format!(
@@ -446,10 +422,7 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
             who.name
         ));
     }
-    let old = view
-        .members
-        .iter()
-        .find(|member| shares_url_or_name(member, who));
+    let old = view.members.iter().find(|member| shares_url_or_name(member, who));
     if let Some(old) = old {
         return replace(view, policy, who, old);
     }
@@ -463,12 +436,8 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
     if let Some(why) = change_under_way(view, who.id) {
         return Admission::Wait(why);
     }
-    let learners: Vec<&str> = view
-        .members
-        .iter()
-        .filter(|member| member.learner)
-        .map(Member::called)
-        .collect();
+    let learners: Vec<&str> =
+        view.members.iter().filter(|member| member.learner).map(Member::called).collect();
     if learners.len() >= learners_max {
         return Admission::Wait(format!(
             "{} must be promoted first: at most {learners_max} learners at a time",
@@ -485,10 +454,7 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
 }
 
 fn shares_url_or_name(member: &Member, who: &Applicant) -> bool {
-    member
-        .peer_urls
-        .iter()
-        .any(|url| who.peer_urls.contains(url))
+    member.peer_urls.iter().any(|url| who.peer_urls.contains(url))
         || (!member.name.is_empty() && member.name == who.name)
 }
 
@@ -513,10 +479,7 @@ fn replace(view: &View, policy: &Policy, who: &Applicant, old: &Member) -> Admis
         Ok(()) => Admission::Replace(Action {
             kind: Kind::Replace,
             id: old.id,
-            why: format!(
-                "{} came back without the disk of {called} ({:x})",
-                who.name, old.id
-            ),
+            why: format!("{} came back without the disk of {called} ({:x})", who.name, old.id),
         }),
         Err(why) => Admission::Wait(format!("the old {called} cannot be removed: {why}")),
     }

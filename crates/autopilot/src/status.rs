@@ -163,10 +163,7 @@ mod tests {
         };
         let text = serde_json::to_string(&status).expect("JSON");
         assert!(text.contains(r#""phase":"joining""#), "{text}");
-        assert_eq!(
-            serde_json::from_str::<Status>(&text).expect("a status"),
-            status
-        );
+        assert_eq!(serde_json::from_str::<Status>(&text).expect("a status"), status);
         let least: Status = serde_json::from_str(r#"{"later":1}"#).expect("a status");
         assert_eq!(least, Status::default());
     }

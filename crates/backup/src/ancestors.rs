@@ -80,19 +80,10 @@ impl Ancestors {
         let answer_time = self.answer_time;
         let step = |written: Option<i64>| {
             written.map_or(Step::Wait, |written| {
-                next_step(
-                    now - written,
-                    notice.map(|notice| now - notice),
-                    keep,
-                    answer_time,
-                )
+                next_step(now - written, notice.map(|notice| now - notice), keep, answer_time)
             })
         };
-        if self
-            .last_written
-            .get(ancestor)
-            .is_some_and(|written| step(*written) == Step::Wait)
-        {
+        if self.last_written.get(ancestor).is_some_and(|written| step(*written) == Step::Wait) {
             return Ok(0);
         }
         let catalog = Catalog::read(&self.repository, ancestor).await?;
@@ -140,10 +131,7 @@ pub async fn last_notice(repository: &Repository, history: &str) -> Result<Optio
     let mut newest = None;
     for other in repository.histories().await? {
         if other != history {
-            let listing = repository
-                .objects
-                .list(&format!("{other}/{NOTICES}"))
-                .await?;
+            let listing = repository.objects.list(&format!("{other}/{NOTICES}")).await?;
             newest = newest.max(Catalog::of(&other, listing).notices.get(history).copied());
         }
     }
@@ -169,10 +157,7 @@ mod tests {
             parent: 1,
             id: 2,
         };
-        SegmentWriter::new(&repository, "parent", delta, None)
-            .finish()
-            .await
-            .unwrap();
+        SegmentWriter::new(&repository, "parent", delta, None).finish().await.unwrap();
         let catalog = Catalog::read(&repository, "parent").await.unwrap();
         let retention = Retention {
             keep: Some(1),
@@ -180,10 +165,7 @@ mod tests {
             quiet: 2 * IN_USE,
         };
         for (revision, noted_index, removed) in [(8, 20, 0), (9, 19, 0), (9, 20, 1)] {
-            let fork = Some(Fork {
-                revision,
-                noted_index,
-            });
+            let fork = Some(Fork { revision, noted_index });
             let mut ancestors = Ancestors::new(&repository, "forced", 1);
             let expiry = ancestors.expire("parent", None, fork, &catalog, retention);
             assert_eq!(expiry.await.unwrap(), removed, "{fork:?}");
@@ -203,11 +185,7 @@ mod tests {
             (110, Some(60), Step::Remove),
             (IN_USE + 1, None, Step::Remove),
         ] {
-            assert_eq!(
-                next_step(age, notice_age, 100, 6),
-                step,
-                "{age}, {notice_age:?}"
-            );
+            assert_eq!(next_step(age, notice_age, 100, 6), step, "{age}, {notice_age:?}");
         }
         assert_eq!(next_step(9 * IN_USE, Some(IN_USE), i64::MAX, 6), Step::Wait);
     }

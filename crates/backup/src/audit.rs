@@ -83,9 +83,7 @@ impl Auditor {
     /// Returns the planner of a restore with this member's keys.
     pub fn planner(&self, catalog: &Catalog, head: Head) -> Planner {
         let planner = Planner::new(catalog, Some(head.id)).without_marked(catalog);
-        planner
-            .with_keys(self.repository.keys())
-            .without(self.unreadable.iter().copied())
+        planner.with_keys(self.repository.keys()).without(self.unreadable.iter().copied())
     }
 
     /// Finds out what `catalog` restores. Reads the ends of the head's plan, which tries the permission to
@@ -93,15 +91,11 @@ impl Auditor {
     ///
     /// Errors: [`Error::Store`].
     pub async fn audit(&mut self, catalog: &Catalog, head: Head) -> Result<Audit> {
-        let listed: HashSet<u64> = catalog
-            .segments
-            .iter()
-            .map(|stored| stored.segment.id)
-            .collect();
+        let listed: HashSet<u64> =
+            catalog.segments.iter().map(|stored| stored.segment.id).collect();
         self.opened.retain(|id| listed.contains(id));
         self.unreadable.retain(|id| listed.contains(id));
-        self.unreadable
-            .extend(self.legacy_keys.locked(catalog).await?);
+        self.unreadable.extend(self.legacy_keys.locked(catalog).await?);
         let needs_delta = needs_delta(catalog, head);
         let mut cause = None;
         let recent = catalog.last_written().unwrap_or(0) - ACTIVE;
@@ -138,8 +132,7 @@ impl Auditor {
                 // A cleanup may have removed it since the listing. The next listing tells.
                 Err(error @ Error::Missing(_)) => return Err(error),
                 Err(error) => {
-                    self.unreadable
-                        .insert(error.segment().ok_or_else(|| error.clone())?.id);
+                    self.unreadable.insert(error.segment().ok_or_else(|| error.clone())?.id);
                     cause = Some(error.to_string());
                 }
             }
@@ -153,12 +146,7 @@ impl Auditor {
             return Ok(true);
         };
         let read = |repository: &Repository, stored: &StoredSegment| {
-            Pages::new(
-                repository,
-                &self.history,
-                vec![Arc::new(stored.last_chunk())],
-            )
-            .check()
+            Pages::new(repository, &self.history, vec![Arc::new(stored.last_chunk())]).check()
         };
         let is_opened = self.opened.contains(&full.segment.id);
         if let Some(last) = deltas.last().or(is_opened.then_some(full)) {
@@ -167,9 +155,7 @@ impl Auditor {
         if is_opened {
             return Ok(true);
         }
-        let current = self
-            .repository
-            .with_keys(self.repository.keys().first_only());
+        let current = self.repository.with_keys(self.repository.keys().first_only());
         if read(&current, full).await.is_err() {
             return read(&self.repository, full).await.map(|()| false);
         }
@@ -207,18 +193,12 @@ impl Auditor {
         for (mark, written) in planner.lost() {
             if written >= start && !is_marked(catalog, mark.id) {
                 self.repository.mark(&self.history, mark).await?;
-                findings.push(format!(
-                    "objects of the segment {:016x} are missing",
-                    mark.id
-                ));
+                findings.push(format!("objects of the segment {:016x} are missing", mark.id));
             }
         }
         let locked: HashSet<u64> = self.locked_for_checks(catalog).await?;
         let mut due: Vec<Arc<StoredSegment>> = Vec::new();
-        for stored in planner
-            .segments()
-            .filter(|stored| !locked.contains(&stored.segment.id))
-        {
+        for stored in planner.segments().filter(|stored| !locked.contains(&stored.segment.id)) {
             if stored.is_whole() && (is_due(stored) || is_marked(catalog, stored.segment.id)) {
                 due.push(Arc::clone(stored));
             }
@@ -227,9 +207,7 @@ impl Auditor {
         for (mark, error) in &damaged {
             // A cleanup may have removed it since the listing.
             let has_expired = matches!(error, Error::Missing(_))
-                && due
-                    .iter()
-                    .any(|stored| stored.segment.id == mark.id && stored.written < start);
+                && due.iter().any(|stored| stored.segment.id == mark.id && stored.written < start);
             if !is_marked(catalog, mark.id) && !has_expired {
                 self.repository.mark(&self.history, *mark).await?;
                 findings.push(error.to_string());
@@ -239,12 +217,8 @@ impl Auditor {
             due.iter().any(|stored| stored.segment.id == mark.id)
                 && !damaged.iter().any(|(other, _)| other.id == mark.id)
         };
-        let stale: Vec<String> = catalog
-            .marks
-            .iter()
-            .filter(is_sound)
-            .map(DamageMark::name)
-            .collect();
+        let stale: Vec<String> =
+            catalog.marks.iter().filter(is_sound).map(DamageMark::name).collect();
         self.repository.delete(&self.history, &stale).await?;
         Ok(findings)
     }
@@ -258,15 +232,10 @@ impl Auditor {
     /// Returns the IDs of the segments that cannot be checked, because this member lacks their key.
     async fn locked_for_checks(&self, catalog: &Catalog) -> Result<HashSet<u64>> {
         let repository = self.for_checks();
-        let legacy = LegacyKeys::new(&repository, &self.history)
-            .locked(catalog)
-            .await?;
+        let legacy = LegacyKeys::new(&repository, &self.history).locked(catalog).await?;
         let segments = catalog.segments.iter().map(|stored| stored.segment);
-        let named = segments.filter(|segment| {
-            segment
-                .key()
-                .is_some_and(|key| !repository.keys().accepts(key))
-        });
+        let named = segments
+            .filter(|segment| segment.key().is_some_and(|key| !repository.keys().accepts(key)));
         Ok(named.map(|segment| segment.id).chain(legacy).collect())
     }
 
@@ -277,9 +246,7 @@ impl Auditor {
     ) -> Result<Vec<(DamageMark, Error)>> {
         let repository = self.for_checks();
         let mut damaged = Vec::new();
-        while let Err(error) = Pages::in_member(&repository, &self.history, &segments)
-            .check()
-            .await
+        while let Err(error) = Pages::in_member(&repository, &self.history, &segments).check().await
         {
             let at = error
                 .segment()
@@ -303,9 +270,8 @@ impl Auditor {
     ) -> Result<usize> {
         let locked = self.legacy_keys.locked(catalog).await?;
         let expired = retention.expired(catalog, head.id, self.repository.keys(), &locked);
-        if let Some(base) = expired
-            .new_base
-            .filter(|base| self.checked_base != Some(base.segment.id))
+        if let Some(base) =
+            expired.new_base.filter(|base| self.checked_base != Some(base.segment.id))
         {
             let id = base.segment.id;
             if !self.locked_for_checks(catalog).await?.contains(&id)
@@ -316,9 +282,7 @@ impl Auditor {
             }
             self.checked_base = Some(id);
         }
-        self.repository
-            .delete(&self.history, &expired.names)
-            .await?;
+        self.repository.delete(&self.history, &expired.names).await?;
         Ok(expired.names.len())
     }
 }
@@ -355,7 +319,5 @@ fn needs_delta(catalog: &Catalog, head: Head) -> bool {
     let branches = lineage.branches.iter().map(|branch| &branch.end);
     let ends: Vec<_> = lineage.head.iter().chain(branches).collect();
     !ends.is_empty() && !ends.iter().any(is_head)
-        || ends
-            .iter()
-            .any(|end| end.written > own.written + ACTIVE / 2)
+        || ends.iter().any(|end| end.written > own.written + ACTIVE / 2)
 }

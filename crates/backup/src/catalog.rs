@@ -24,10 +24,7 @@ pub struct DamageMark {
 impl DamageMark {
     /// Returns the mark of a segment.
     pub fn of(segment: &Segment) -> DamageMark {
-        DamageMark {
-            index: segment.index,
-            id: segment.id,
-        }
+        DamageMark { index: segment.index, id: segment.id }
     }
 
     /// The name of its object.
@@ -37,10 +34,7 @@ impl DamageMark {
 
     fn parse(name: &str) -> Option<DamageMark> {
         let (index, id) = name.strip_prefix("damaged/")?.split_once('-')?;
-        Some(DamageMark {
-            index: index.parse().ok()?,
-            id: u64::from_str_radix(id, 16).ok()?,
-        })
+        Some(DamageMark { index: index.parse().ok()?, id: u64::from_str_radix(id, 16).ok()? })
     }
 }
 
@@ -61,10 +55,7 @@ impl Catalog {
     ///
     /// Errors: [`Error::Store`](crate::Error::Store).
     pub async fn read(repository: &Repository, history: &str) -> Result<Catalog> {
-        Ok(Catalog::of(
-            history,
-            repository.objects.list(history).await?,
-        ))
+        Ok(Catalog::of(history, repository.objects.list(history).await?))
     }
 
     /// Sorts the objects of a listing. Ignores those that kvd has not written.

@@ -106,13 +106,7 @@ pub(crate) fn encode(entry: &Entry, out: &mut BytesMut) {
             out.put_u64(*index);
             out.put_i64(*revision);
         }
-        Entry::Edit {
-            index,
-            revision,
-            table,
-            key,
-            value,
-        } => {
+        Entry::Edit { index, revision, table, key, value } => {
             out.put_u8(b't');
             out.put_u64(*index);
             out.put_i64(*revision);
@@ -128,11 +122,7 @@ pub(crate) fn encode(entry: &Entry, out: &mut BytesMut) {
             out.put_i64(*revision);
             out.put_i64(*seconds);
         }
-        Entry::Hash(Hash {
-            revision,
-            compacted,
-            hash,
-        }) => {
+        Entry::Hash(Hash { revision, compacted, hash }) => {
             out.put_u8(b'h');
             out.put_i64(*revision);
             out.put_i64(*compacted);
@@ -157,10 +147,9 @@ fn decode(from: &mut Bytes) -> Option<Entry> {
             let value = long(from)?;
             Entry::Record { key, value }
         }
-        b'a' => Entry::AllTables {
-            index: from.try_get_u64().ok()?,
-            revision: from.try_get_i64().ok()?,
-        },
+        b'a' => {
+            Entry::AllTables { index: from.try_get_u64().ok()?, revision: from.try_get_i64().ok()? }
+        }
         b't' => Entry::Edit {
             index: from.try_get_u64().ok()?,
             revision: from.try_get_i64().ok()?,
@@ -172,10 +161,9 @@ fn decode(from: &mut Bytes) -> Option<Entry> {
                 _ => Some(Bytes::copy_from_slice(&long(from)?)),
             },
         },
-        b's' => Entry::Time {
-            revision: from.try_get_i64().ok()?,
-            seconds: from.try_get_i64().ok()?,
-        },
+        b's' => {
+            Entry::Time { revision: from.try_get_i64().ok()?, seconds: from.try_get_i64().ok()? }
+        }
         b'h' => Entry::Hash(Hash {
             revision: from.try_get_i64().ok()?,
             compacted: from.try_get_i64().ok()?,
@@ -240,10 +228,7 @@ pub(crate) fn open(
         _ if !is_encrypted => return Err(Error::Unencrypted(name.to_owned())),
         _ => keys.open(name, &object).ok_or_else(|| match named {
             Some(key) if keys.accepts(key) => damaged(name, "it is cut short or changed"),
-            Some(key) => Error::WrongKey {
-                name: name.to_owned(),
-                key,
-            },
+            Some(key) => Error::WrongKey { name: name.to_owned(), key },
             None => Error::Undecryptable(name.to_owned()),
         })?,
     };
@@ -252,11 +237,8 @@ pub(crate) fn open(
     };
     drop(object);
     // A vector that grew would need twice the memory.
-    let mut entries = Vec::with_capacity(if packed.len() > SMALL_BYTES {
-        CHUNK_BYTES * 5 / 4
-    } else {
-        0
-    });
+    let mut entries =
+        Vec::with_capacity(if packed.len() > SMALL_BYTES { CHUNK_BYTES * 5 / 4 } else { 0 });
     let unpacked = zstd::Decoder::new(packed).and_then(|decoder| {
         let mut bounded = std::io::Read::take(decoder, BYTES_MAX as u64);
         std::io::Read::read_to_end(&mut bounded, &mut entries)
@@ -265,17 +247,11 @@ pub(crate) fn open(
     if checksum(name, &entries) != u32::from_be_bytes(*crc) {
         return Err(damaged(name, "its checksum does not match"));
     }
-    Ok(Chunk {
-        name: name.to_owned(),
-        entries: entries.into(),
-    })
+    Ok(Chunk { name: name.to_owned(), entries: entries.into() })
 }
 
 fn damaged(name: &str, problem: &str) -> Error {
-    Error::Damaged {
-        name: name.to_owned(),
-        problem: problem.to_owned(),
-    }
+    Error::Damaged { name: name.to_owned(), problem: problem.to_owned() }
 }
 
 /// The entries of an object that have not been read.
@@ -315,10 +291,7 @@ mod tests {
         for _ in 0..=PAGE_ENTRIES {
             encode(&entries()[4], &mut encoded);
         }
-        let mut chunk = Chunk {
-            name: String::new(),
-            entries: encoded.freeze(),
-        };
+        let mut chunk = Chunk { name: String::new(), entries: encoded.freeze() };
         let page = chunk.next_page().unwrap();
         assert!(chunk.entries.is_unique());
         assert_eq!(page.len(), PAGE_ENTRIES);
@@ -327,34 +300,16 @@ mod tests {
     }
 
     fn entries() -> Vec<Entry> {
-        let edit = |value| Entry::Edit {
-            index: 9,
-            revision: 8,
-            table: 6,
-            key: "lease".into(),
-            value,
-        };
+        let edit =
+            |value| Entry::Edit { index: 9, revision: 8, table: 6, key: "lease".into(), value };
         vec![
-            Entry::Record {
-                key: Bytes::from_static(&[7; 17]),
-                value: Bytes::from(vec![1; 5000]),
-            },
-            Entry::AllTables {
-                index: 9,
-                revision: 8,
-            },
+            Entry::Record { key: Bytes::from_static(&[7; 17]), value: Bytes::from(vec![1; 5000]) },
+            Entry::AllTables { index: 9, revision: 8 },
             edit(None),
             edit(Some(Bytes::new())),
             edit(Some("x".into())),
-            Entry::Time {
-                revision: 8,
-                seconds: 100,
-            },
-            Entry::Hash(Hash {
-                revision: 8,
-                compacted: -1,
-                hash: 5,
-            }),
+            Entry::Time { revision: 8, seconds: 100 },
+            Entry::Hash(Hash { revision: 8, compacted: -1, hash: 5 }),
         ]
     }
 
@@ -368,9 +323,7 @@ mod tests {
 
     /// Returns a key for each digit.
     fn keys(digits: &str) -> Keyring {
-        let lines = digits
-            .chars()
-            .map(|digit| digit.to_string().repeat(64) + "\n");
+        let lines = digits.chars().map(|digit| digit.to_string().repeat(64) + "\n");
         Keyring::parse(&lines.collect::<String>()).unwrap_or_default()
     }
 
@@ -389,10 +342,7 @@ mod tests {
                     assert_eq!(read, entries(), "byte {at}");
                 }
                 let cut = read("part/1", object.slice(..at));
-                assert!(
-                    matches!(cut, Err(Error::Damaged { .. })),
-                    "cut at {at}: {cut:?}"
-                );
+                assert!(matches!(cut, Err(Error::Damaged { .. })), "cut at {at}: {cut:?}");
             }
         }
     }
@@ -414,23 +364,14 @@ mod tests {
     #[test]
     fn an_unencrypted_chunk_is_refused_with_a_key_unless_it_is_allowed() {
         let read = |keys| open("part/1", sealed(&Keyring::default()), &keys, None);
-        assert_eq!(
-            read(keys("a")),
-            Err(Error::Unencrypted("part/1".to_owned()))
-        );
+        assert_eq!(read(keys("a")), Err(Error::Unencrypted("part/1".to_owned())));
         assert_eq!(read(keys("a").allow_unencrypted(true)), Ok(entries()));
     }
 
     #[test]
     fn a_malformed_key_file_is_refused_without_its_content() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        for text in [
-            "",
-            "secret",
-            &"a".repeat(62),
-            &"g".repeat(64),
-            &("a".repeat(64) + "\nb"),
-        ] {
+        for text in ["", "secret", &"a".repeat(62), &"g".repeat(64), &("a".repeat(64) + "\nb")] {
             std::fs::write(file.path(), text).unwrap();
             let error = Keyring::read([file.path()]).unwrap_err().to_string();
             assert!(error.contains("openssl rand -hex 32"), "{error}");

@@ -13,17 +13,12 @@ pub fn time(seconds: i64) -> String {
 
 /// Reads a date, with or without a time of day and seconds. It is in UTC unless it names another offset.
 fn read_date(text: &str) -> Option<i64> {
-    let text = text
-        .trim()
-        .to_uppercase()
-        .replace("UTC", "Z")
-        .replace('T', " ");
+    let text = text.trim().to_uppercase().replace("UTC", "Z").replace('T', " ");
     let in_utc = text.trim_end_matches(['Z', ' ']);
     let with_time = ["%F %T%.f", "%F %R"].into_iter().find_map(|form| {
         let with_offset = DateTime::parse_from_str(&text, &format!("{form} %#z"));
         let utc = with_offset.map(|time| time.naive_utc());
-        utc.or_else(|_| NaiveDateTime::parse_from_str(in_utc, form))
-            .ok()
+        utc.or_else(|_| NaiveDateTime::parse_from_str(in_utc, form)).ok()
     });
     let seconds = with_time
         .or_else(|| NaiveDate::parse_from_str(in_utc, "%F").ok().map(Into::into))?
@@ -41,10 +36,7 @@ pub const TIME_FORMS: &str =
 pub fn read_time(text: &str, now: SystemTime) -> Option<i64> {
     let text = text.trim();
     if let Some(seconds) = text.strip_prefix('@') {
-        return seconds
-            .parse()
-            .ok()
-            .filter(|seconds| (0..1 << 40).contains(seconds));
+        return seconds.parse().ok().filter(|seconds| (0..1 << 40).contains(seconds));
     }
     read_date(text)
         .or_else(|| read_time_of_day(text, now.into()))
@@ -98,13 +90,7 @@ mod tests {
         ] {
             assert_eq!(read_date(text), Some(86_400), "{text}");
         }
-        for text in [
-            "",
-            "11:59",
-            "1969-01-01",
-            "1970-02-30",
-            "1970-01-02 00:00 CET",
-        ] {
+        for text in ["", "11:59", "1969-01-01", "1970-02-30", "1970-01-02 00:00 CET"] {
             assert_eq!(read_date(text), None, "{text}");
         }
     }

@@ -101,9 +101,8 @@ impl Error {
             return None;
         };
         let (folder, name) = name.rsplit_once('/')?;
-        let kind = [Kind::Full, Kind::Delta]
-            .into_iter()
-            .find(|kind| folder.ends_with(kind.folder()))?;
+        let kind =
+            [Kind::Full, Kind::Delta].into_iter().find(|kind| folder.ends_with(kind.folder()))?;
         Segment::parse(kind, name).map(|(segment, ..)| segment)
     }
 }

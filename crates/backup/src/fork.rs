@@ -23,10 +23,7 @@ impl Fork {
     pub fn parse(text: &[u8]) -> Option<Fork> {
         let numbers = str::from_utf8(text).ok()?.strip_prefix(PREFIX)?;
         let (revision, index) = numbers.split_once(',')?;
-        Some(Fork {
-            revision: revision.parse().ok()?,
-            noted_index: index.parse().ok()?,
-        })
+        Some(Fork { revision: revision.parse().ok()?, noted_index: index.parse().ok()? })
     }
 
     /// Returns true if the forced cluster is known to have all changes in `parent`. Revisions alone do not

@@ -42,9 +42,7 @@ impl fmt::Debug for Key {
 
 impl Key {
     fn parse(digits: &str) -> Option<Key> {
-        let bytes = hex::decode(digits)
-            .ok()
-            .filter(|bytes| bytes.len() == KEY_LEN)?;
+        let bytes = hex::decode(digits).ok().filter(|bytes| bytes.len() == KEY_LEN)?;
         let id = u16::from_be_bytes(*digest(&SHA256, &bytes).as_ref().first_chunk()?);
         Some(Key {
             id: KeyId(id.max(1)),
@@ -54,12 +52,12 @@ impl Key {
 
     /// Appends the nonce and the encrypted `body` to `out`. `name` must be the same for [`open`](Key::open).
     pub(crate) fn seal(&self, name: &str, mut body: Vec<u8>, out: &mut BytesMut) -> Result<()> {
-        let sealed = self
-            .cipher
-            .seal_in_place_append_tag(Aad::from(name), &mut body)
-            .map_err(|_| Error::Damaged {
-                name: name.to_owned(),
-                problem: "it cannot be encrypted".to_owned(),
+        let sealed =
+            self.cipher.seal_in_place_append_tag(Aad::from(name), &mut body).map_err(|_| {
+                Error::Damaged {
+                    name: name.to_owned(),
+                    problem: "it cannot be encrypted".to_owned(),
+                }
             })?;
         out.put_slice(sealed.as_ref());
         out.put_slice(&body);
@@ -109,31 +107,20 @@ impl Keyring {
 
     /// Reads the text of a key file. Returns `None` if it has no key, or something else.
     pub fn parse(text: &str) -> Option<Keyring> {
-        let keys = text
-            .split_whitespace()
-            .map(|digits| Key::parse(digits).map(Arc::new));
+        let keys = text.split_whitespace().map(|digits| Key::parse(digits).map(Arc::new));
         let keys: Vec<_> = keys.collect::<Option<_>>()?;
-        (!keys.is_empty()).then_some(Keyring {
-            keys,
-            allows_unencrypted: false,
-        })
+        (!keys.is_empty()).then_some(Keyring { keys, allows_unencrypted: false })
     }
 
     /// Accepts or refuses unencrypted chunks beside encrypted ones. They are refused by default, because
     /// everybody who can write to the destination can forge them.
     pub fn allow_unencrypted(self, allows_unencrypted: bool) -> Keyring {
-        Keyring {
-            allows_unencrypted,
-            ..self
-        }
+        Keyring { allows_unencrypted, ..self }
     }
 
     /// Returns a keyring that reads only what this one writes.
     pub fn first_only(&self) -> Keyring {
-        Keyring {
-            keys: self.keys.iter().take(1).cloned().collect(),
-            allows_unencrypted: false,
-        }
+        Keyring { keys: self.keys.iter().take(1).cloned().collect(), allows_unencrypted: false }
     }
 
     /// The ID of the key that encrypts.

@@ -59,10 +59,7 @@ impl LegacyKeys {
             return Ok(*is_locked);
         }
         let chunk = vec![Arc::new(stored.last_chunk())];
-        let is_locked = match Pages::new(&self.repository, &self.history, chunk)
-            .check()
-            .await
-        {
+        let is_locked = match Pages::new(&self.repository, &self.history, chunk).check().await {
             Err(Error::Undecryptable(_) | Error::Unencrypted(_)) => true,
             Err(error) if error.segment().is_none() => return Err(error),
             // A verification reports damage and losses.

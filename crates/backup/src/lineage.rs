@@ -67,12 +67,7 @@ impl<'a> Forest<'a> {
             positions.insert(id, at);
             *parents.entry(parent).or_insert(false) |= committed.contains(&id);
         }
-        Forest {
-            nodes,
-            positions,
-            committed,
-            parents,
-        }
+        Forest { nodes, positions, committed, parents }
     }
 
     fn segment(&self, at: usize) -> &Segment {
@@ -117,8 +112,7 @@ impl<'a> Forest<'a> {
                 && !self.has_committed_child(end.id)
                 && !self.is_dead_end(*earlier)
         };
-        self.parent(at)
-            .or_else(|| (0..at).rev().find(fits).filter(|_| segment.parent != 0))
+        self.parent(at).or_else(|| (0..at).rev().find(fits).filter(|_| segment.parent != 0))
     }
 }
 
@@ -126,12 +120,8 @@ impl<'a> Forest<'a> {
 fn is_consistent(trunk: &[Segment], segment: &Segment) -> bool {
     let before = trunk.partition_point(|other| other.index <= segment.index);
     let after = trunk.partition_point(|other| other.index < segment.index);
-    trunk[..before]
-        .last()
-        .is_none_or(|other| other.revision <= segment.revision)
-        && trunk
-            .get(after)
-            .is_none_or(|other| other.revision >= segment.revision)
+    trunk[..before].last().is_none_or(|other| other.revision <= segment.revision)
+        && trunk.get(after).is_none_or(|other| other.revision >= segment.revision)
 }
 
 impl Lineage {
@@ -157,9 +147,7 @@ impl Lineage {
             let is_branch = forest.committed.contains(&end.id)
                 || forest.parent(at).filter(is_outside).is_some()
                 || !is_consistent(&trunk, end)
-                || trunk
-                    .last()
-                    .is_some_and(|head| end.revision > head.revision);
+                || trunk.last().is_some_and(|head| end.revision > head.revision);
             if is_branch && !forest.parents.contains_key(&end.id) {
                 let outside =
                     std::iter::successors(Some(at), |at| forest.parent(*at).filter(is_outside));
@@ -172,9 +160,7 @@ impl Lineage {
         }
         let on_way = way.iter().map(|at| Arc::clone(forest.nodes[*at]));
         Lineage {
-            deltas: on_way
-                .filter(|stored| stored.segment.kind == Kind::Delta)
-                .collect(),
+            deltas: on_way.filter(|stored| stored.segment.kind == Kind::Delta).collect(),
             fulls: fulls(catalog, &forest, &trunk, &forks),
             head: head.map(|at| Arc::clone(forest.nodes[at])),
             branches,
@@ -190,10 +176,7 @@ fn fulls(
     trunk: &[Segment],
     forks: &HashSet<u64>,
 ) -> Vec<Arc<StoredSegment>> {
-    let own: HashSet<u64> = trunk
-        .iter()
-        .flat_map(|segment| [segment.id, segment.parent])
-        .collect();
+    let own: HashSet<u64> = trunk.iter().flat_map(|segment| [segment.id, segment.parent]).collect();
     let belongs = |stored: &&Arc<StoredSegment>| {
         let full = &stored.segment;
         if forest.positions.contains_key(&full.id) {
@@ -202,9 +185,6 @@ fn fulls(
         let is_beside = own.contains(&full.parent) && !forks.contains(&full.parent);
         stored.is_finished() && (is_beside || forks.is_empty()) && is_consistent(trunk, full)
     };
-    let all = catalog
-        .segments
-        .iter()
-        .filter(|stored| stored.segment.kind == Kind::Full);
+    let all = catalog.segments.iter().filter(|stored| stored.segment.kind == Kind::Full);
     all.filter(belongs).cloned().collect()
 }

@@ -22,10 +22,7 @@ pub struct Pages {
 impl Pages {
     /// Reads `segments` of a history in this order.
     pub fn new(repository: &Repository, history: &str, segments: Vec<Arc<StoredSegment>>) -> Pages {
-        Pages {
-            chunks: fetch(repository, history, &segments, AHEAD),
-            current: Chunk::default(),
-        }
+        Pages { chunks: fetch(repository, history, &segments, AHEAD), current: Chunk::default() }
     }
 
     /// As [`Pages::new`], but fetches only small segments ahead, because a serving member has little memory.
@@ -34,12 +31,10 @@ impl Pages {
         history: &str,
         segments: &[Arc<StoredSegment>],
     ) -> Pages {
-        let runs = segments
-            .chunk_by(|a, b| is_small(a) == is_small(b))
-            .map(|run| {
-                let ahead = if is_small(&run[0]) { AHEAD } else { 1 };
-                fetch(repository, history, run, ahead)
-            });
+        let runs = segments.chunk_by(|a, b| is_small(a) == is_small(b)).map(|run| {
+            let ahead = if is_small(&run[0]) { AHEAD } else { 1 };
+            fetch(repository, history, run, ahead)
+        });
         Pages {
             chunks: stream::iter(Vec::from_iter(runs)).flatten().boxed(),
             current: Chunk::default(),

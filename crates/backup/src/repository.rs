@@ -49,11 +49,7 @@ impl Location {
             let problem = "credentials and options come from the environment, not from the URL";
             return Err(refuse_url(&format!("{scheme}://…"), problem));
         }
-        if host.is_empty() {
-            Err(refuse_url(url, "it names no bucket"))
-        } else {
-            Ok(location)
-        }
+        if host.is_empty() { Err(refuse_url(url, "it names no bucket")) } else { Ok(location) }
     }
 
     /// Returns the objects. Does not access the destination, which may hang.
@@ -70,10 +66,7 @@ impl Location {
 }
 
 fn refuse_url(safe_url: &str, problem: &str) -> Error {
-    Error::Url {
-        url: safe_url.to_owned(),
-        problem: problem.to_owned(),
-    }
+    Error::Url { url: safe_url.to_owned(), problem: problem.to_owned() }
 }
 
 impl fmt::Display for Location {
@@ -97,10 +90,7 @@ impl Repository {
 
     /// Returns the same destination, with `wrap` around its objects.
     pub fn through(&self, wrap: impl FnOnce(Arc<dyn Objects>) -> Arc<dyn Objects>) -> Repository {
-        Repository {
-            objects: wrap(Arc::clone(&self.objects)),
-            keys: self.keys.clone(),
-        }
+        Repository { objects: wrap(Arc::clone(&self.objects)), keys: self.keys.clone() }
     }
 
     /// The keys.
@@ -165,10 +155,7 @@ impl Repository {
     /// left alone.
     pub async fn delete(&self, history: &str, names: &[String]) -> Result<()> {
         for batch in names.chunks(DELETE_BATCH) {
-            let paths: Vec<String> = batch
-                .iter()
-                .map(|name| format!("{history}/{name}"))
-                .collect();
+            let paths: Vec<String> = batch.iter().map(|name| format!("{history}/{name}")).collect();
             self.objects.delete(&paths).await?;
         }
         Ok(())
@@ -188,17 +175,11 @@ impl Repository {
 pub fn is_history(name: &str) -> bool {
     let pattern = "0000-00-00T00-00-00Z-";
     name.len() == pattern.len() + 8
-        && name
-            .bytes()
-            .zip(pattern.bytes())
-            .all(|(byte, wanted)| match wanted {
-                b'0' => byte.is_ascii_digit(),
-                other => byte == other,
-            })
-        && name
-            .bytes()
-            .skip(pattern.len())
-            .all(|byte| byte.is_ascii_hexdigit())
+        && name.bytes().zip(pattern.bytes()).all(|(byte, wanted)| match wanted {
+            b'0' => byte.is_ascii_digit(),
+            other => byte == other,
+        })
+        && name.bytes().skip(pattern.len()).all(|byte| byte.is_ascii_hexdigit())
 }
 
 #[cfg(test)]
@@ -207,50 +188,24 @@ mod tests {
 
     #[test]
     fn urls_are_checked_and_their_secrets_are_not_repeated() {
-        for url in [
-            "s3://bucket/prod",
-            "gs://b",
-            "az://c/d/",
-            "file:///mnt/backup",
-        ] {
-            assert_eq!(
-                Location::parse(url).unwrap().to_string(),
-                url.trim_end_matches('/')
-            );
+        for url in ["s3://bucket/prod", "gs://b", "az://c/d/", "file:///mnt/backup"] {
+            assert_eq!(Location::parse(url).unwrap().to_string(), url.trim_end_matches('/'));
         }
         assert_eq!(Location::parse("S3://b/P").unwrap().to_string(), "s3://b/P");
-        for url in [
-            "/mnt",
-            "ftp://a/b",
-            "s3://",
-            "s3:///a",
-            "file://mnt",
-            "https://u:pw@h/b",
-        ] {
+        for url in ["/mnt", "ftp://a/b", "s3://", "s3:///a", "file://mnt", "https://u:pw@h/b"] {
             let error = Location::parse(url).unwrap_err().to_string();
-            assert!(
-                error.contains("s3://BUCKET/PATH") && !error.contains("pw"),
-                "{error}"
-            );
+            assert!(error.contains("s3://BUCKET/PATH") && !error.contains("pw"), "{error}");
         }
         for url in ["s3://key:hunter2@bucket/a", "az://c/a?sig=hunter2"] {
             let error = Location::parse(url).unwrap_err().to_string();
-            assert!(
-                error.contains("environment") && !error.contains("hunter2"),
-                "{error}"
-            );
+            assert!(error.contains("environment") && !error.contains("hunter2"), "{error}");
         }
     }
 
     #[test]
     fn names_of_histories_are_recognised() {
         assert!(is_history(&Repository::new_history()));
-        for other in [
-            "",
-            "lost+found",
-            "2026-12-24T11-59-00Z",
-            "2026-12-24T11-59-00Z-1234567x",
-        ] {
+        for other in ["", "lost+found", "2026-12-24T11-59-00Z", "2026-12-24T11-59-00Z-1234567x"] {
             assert!(!is_history(other), "{other}");
         }
     }

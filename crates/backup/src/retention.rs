@@ -50,10 +50,7 @@ impl Retention {
     pub fn expired(&self, catalog: &Catalog, head: u64, keys: &Keyring, locked: &[u64]) -> Expired {
         let now = self.now(catalog);
         let planner = Planner::new(catalog, Some(head)).without_marked(catalog);
-        let readable = planner
-            .clone()
-            .with_keys(keys)
-            .without(locked.iter().copied());
+        let readable = planner.clone().with_keys(keys).without(locked.iter().copied());
         let start = self.keep.map(|keep| now.saturating_sub(keep));
         let mut expired = start
             .map(|start| before_window(catalog, &planner, &readable, start, now))
@@ -73,10 +70,7 @@ fn is_old(stored: &StoredSegment, start: i64) -> bool {
 fn base(planner: &Planner, start: i64) -> Option<&Arc<StoredSegment>> {
     let mut base = None;
     let mut furthest = (0, 0);
-    for (exact, records) in planner
-        .chains(Link::Exact)
-        .zip(planner.chains(Link::Records))
-    {
+    for (exact, records) in planner.chains(Link::Exact).zip(planner.chains(Link::Records)) {
         let reach = (exact.end().segment.index, records.end().segment.index);
         furthest = (furthest.0.max(reach.0), furthest.1.max(reach.1));
         if reach == furthest && is_old(exact.full, start) {
@@ -97,9 +91,7 @@ fn needed(planner: &Planner, start: i64) -> Vec<u64> {
     let deltas = &planner.lineage.deltas;
     let later = deltas.partition_point(|delta| delta.segment.index <= base.index);
     // The deltas that were in flight when the base began link it to the later ones.
-    let in_flight = deltas[..later]
-        .iter()
-        .position(|delta| delta.segment.parent == base.parent);
+    let in_flight = deltas[..later].iter().position(|delta| delta.segment.parent == base.parent);
     let is_linked =
         |delta: &Arc<StoredSegment>| [base.id, base.parent].contains(&delta.segment.parent);
     let first = match in_flight {
@@ -107,15 +99,8 @@ fn needed(planner: &Planner, start: i64) -> Vec<u64> {
         None if deltas.get(later).is_none_or(is_linked) => later,
         None => later.saturating_sub(1),
     };
-    let fulls = planner
-        .lineage
-        .fulls
-        .iter()
-        .filter(|full| full.segment.index >= base.index);
-    fulls
-        .chain(&deltas[first..])
-        .map(|stored| stored.segment.id)
-        .collect()
+    let fulls = planner.lineage.fulls.iter().filter(|full| full.segment.index >= base.index);
+    fulls.chain(&deltas[first..]).map(|stored| stored.segment.id).collect()
 }
 
 /// Returns the IDs of the deltas that only one of two lineages has, and of their parents. Without them, one
@@ -125,10 +110,7 @@ fn links_since_fork(one: &Planner, other: &Planner) -> Vec<u64> {
         let deltas = planner.lineage.deltas.iter();
         HashSet::<_>::from_iter(deltas.map(|delta| [delta.segment.id, delta.segment.parent]))
     });
-    one.symmetric_difference(&other)
-        .flatten()
-        .copied()
-        .collect()
+    one.symmetric_difference(&other).flatten().copied().collect()
 }
 
 fn before_window(
@@ -144,10 +126,8 @@ fn before_window(
     // The user may have all keys, or only those of this member. A clone that may run has a window, too.
     let mut kept: HashSet<u64> = needed(planner, start).into_iter().collect();
     kept.extend(needed(readable, start));
-    for branch in planner
-        .branches()
-        .iter()
-        .filter(|branch| !is_old(&branch.end, start.min(now - IN_USE)))
+    for branch in
+        planner.branches().iter().filter(|branch| !is_old(&branch.end, start.min(now - IN_USE)))
     {
         let other = Planner::new(catalog, Some(branch.end.segment.id));
         kept.extend(links_since_fork(planner, &other));
@@ -162,16 +142,10 @@ fn before_window(
     let mut names: Vec<String> = segments.flat_map(|stored| stored.chunks()).collect();
     let replaces = planner.lineage.fulls.iter().any(|full| is_expired(&full));
     // A mark goes in the cleanup after its segment.
-    let first_index = catalog
-        .segments
-        .first()
-        .map_or(0, |first| first.segment.index);
+    let first_index = catalog.segments.first().map_or(0, |first| first.segment.index);
     let marks = catalog.marks.iter().filter(|mark| mark.index < first_index);
     names.extend(marks.map(|mark| mark.name()));
-    Expired {
-        names,
-        new_base: replaces.then(|| Arc::clone(base)),
-    }
+    Expired { names, new_base: replaces.then(|| Arc::clone(base)) }
 }
 
 /// Returns the chunks of uploads that will not end: a later upload has replaced them, or they are old.
@@ -183,15 +157,9 @@ fn failed_uploads(catalog: &Catalog, planner: &Planner, now: i64) -> Vec<String>
                 || planner.segments().any(|other| replaces(other, stored)))
             && (stored.segment.kind == Kind::Full || !has_children(catalog, stored.segment.id))
     });
-    let temporary = catalog
-        .temporary
-        .iter()
-        .filter(|object| is_abandoned(object.written, now));
+    let temporary = catalog.temporary.iter().filter(|object| is_abandoned(object.written, now));
     let temporary = temporary.map(|object| object.name.clone());
-    failed
-        .flat_map(|stored| stored.chunks())
-        .chain(temporary)
-        .collect()
+    failed.flat_map(|stored| stored.chunks()).chain(temporary).collect()
 }
 
 fn is_abandoned(written: i64, now: i64) -> bool {
@@ -206,8 +174,5 @@ fn replaces(other: &StoredSegment, stored: &StoredSegment) -> bool {
 }
 
 fn has_children(catalog: &Catalog, id: u64) -> bool {
-    catalog
-        .segments
-        .iter()
-        .any(|other| other.segment.parent == id)
+    catalog.segments.iter().any(|other| other.segment.parent == id)
 }

@@ -103,15 +103,7 @@ impl Segment {
 
 impl fmt::Display for Segment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Segment {
-            kind,
-            index,
-            revision,
-            since,
-            seconds,
-            parent,
-            id,
-        } = self;
+        let Segment { kind, index, revision, since, seconds, parent, id } = self;
         let folder = kind.folder();
         write!(
             f,
@@ -137,25 +129,9 @@ mod tests {
         };
         let name = segment.chunk(3, true);
         let file_name = name.strip_prefix("part/").unwrap();
-        assert_eq!(
-            Segment::parse(Kind::Delta, file_name),
-            Some((segment, 3, true))
-        );
-        assert!(
-            segment.chunk(0, false)
-                < Segment {
-                    index: 1000,
-                    ..segment
-                }
-                .chunk(0, false)
-        );
-        for foreign in [
-            "",
-            "a.000000",
-            "1-2-3-4-5.0",
-            "1-2-3-4-5-6-7.0",
-            "readme.txt",
-        ] {
+        assert_eq!(Segment::parse(Kind::Delta, file_name), Some((segment, 3, true)));
+        assert!(segment.chunk(0, false) < Segment { index: 1000, ..segment }.chunk(0, false));
+        for foreign in ["", "a.000000", "1-2-3-4-5.0", "1-2-3-4-5-6-7.0", "readme.txt"] {
             assert_eq!(Segment::parse(Kind::Delta, foreign), None, "{foreign}");
         }
     }

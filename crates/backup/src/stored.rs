@@ -37,10 +37,7 @@ impl StoredSegment {
 
     /// Returns the segment with its last chunk alone, which is the smallest.
     pub fn last_chunk(&self) -> StoredSegment {
-        StoredSegment {
-            chunks: Vec::from_iter(self.chunks.last().copied()),
-            ..self.clone()
-        }
+        StoredSegment { chunks: Vec::from_iter(self.chunks.last().copied()), ..self.clone() }
     }
 
     /// Returns true if no object is missing or empty.
@@ -53,8 +50,6 @@ impl StoredSegment {
     /// Returns the names of its objects.
     pub(crate) fn chunks(&self) -> Vec<String> {
         let chunks = self.chunks.iter();
-        chunks
-            .map(|(number, is_last)| self.segment.chunk(*number, *is_last))
-            .collect()
+        chunks.map(|(number, is_last)| self.segment.chunk(*number, *is_last)).collect()
     }
 }

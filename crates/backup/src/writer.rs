@@ -48,10 +48,7 @@ impl SegmentWriter {
             chunks: 0,
             written: 0,
             uploaded: Vec::new(),
-            waiting: file.map(|file| SpooledChunks {
-                file,
-                chunks: Vec::new(),
-            }),
+            waiting: file.map(|file| SpooledChunks { file, chunks: Vec::new() }),
         }
     }
 

@@ -28,9 +28,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
         Some(letter) if !letter.is_empty() => (letter, 1024_f64),
         _ => (unit, 1000.0),
     };
-    let power = (0..)
-        .zip(["", "k", "m", "g", "t"])
-        .find(|(_, it)| *it == letter);
+    let power = (0..).zip(["", "k", "m", "g", "t"]).find(|(_, it)| *it == letter);
     let bytes = number.parse::<f64>().ok()? * base.powi(power?.0);
     let is_valid = (bytes == 0.0 || bytes >= 1.0) && bytes < i64::MAX as f64;
     is_valid.then_some(bytes.round() as u64)

@@ -35,9 +35,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 ///
 /// Errors: those of the file system.
 pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
-    replace_with(path, PART, mode, NameSync::Required, |file| {
-        file.write_all(bytes)
-    })
+    replace_with(path, PART, mode, NameSync::Required, |file| file.write_all(bytes))
 }
 
 /// The same as [`replace`], with the content that `fill` writes. The incomplete file has `suffix`, and a
@@ -57,11 +55,7 @@ pub fn replace_with(
     if part.is_file() {
         fs::remove_file(&part)?;
     }
-    let mut file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(&part)?;
+    let mut file = File::options().write(true).create_new(true).mode(mode).open(&part)?;
     let written = fill(&mut file)
         .and_then(|()| timed(path, || file.sync_all()))
         .and_then(|()| rename(&part, path, name_sync));
@@ -111,8 +105,7 @@ fn file_system_of(dir: &Path) -> Option<String> {
         Some((fields.next()?.replace("\\040", " "), fields.next()?))
     });
     // Of several mounts at one point, this takes the last, which hides the others.
-    let (point, kind) = mounts
-        .filter(|(point, _)| dir.starts_with(point))
-        .max_by_key(|(point, _)| point.len())?;
+    let (point, kind) =
+        mounts.filter(|(point, _)| dir.starts_with(point)).max_by_key(|(point, _)| point.len())?;
     Some(format!("{kind} at {point}"))
 }

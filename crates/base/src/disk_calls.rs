@@ -77,10 +77,7 @@ impl DiskWatch {
             .filter(|(_, start)| *start >= self.began)
             .filter(|(path, _)| self.dirs.iter().any(|dir| path.starts_with(dir)))
             .min_by_key(|(_, start)| *start)?;
-        Some(PendingCall {
-            path: path.clone(),
-            age: now.saturating_duration_since(*start),
-        })
+        Some(PendingCall { path: path.clone(), age: now.saturating_duration_since(*start) })
     }
 
     /// Returns the oldest call if it has waited for [`HUNG_AFTER`].
@@ -98,9 +95,7 @@ mod tests {
         let watch = DiskWatch::new(vec!["watched".into()]);
         let oldest_path = || watch.oldest().map(|call| call.path);
         assert_eq!(timed(Path::new("other/a"), oldest_path), None);
-        let nested = timed(Path::new("watched/a"), || {
-            timed(Path::new("watched/b"), oldest_path)
-        });
+        let nested = timed(Path::new("watched/a"), || timed(Path::new("watched/b"), oldest_path));
         assert_eq!(nested, Some("watched/a".into()));
         assert_eq!(oldest_path(), None);
     }

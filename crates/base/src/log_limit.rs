@@ -25,11 +25,7 @@ struct LineCount {
 impl LogLimit {
     /// Allows `lines_max` lines about a subject in each `period`.
     pub const fn new(lines_max: u32, period: Duration) -> LogLimit {
-        LogLimit {
-            lines_max,
-            period,
-            subjects: Mutex::new(BTreeMap::new()),
-        }
+        LogLimit { lines_max, period, subjects: Mutex::new(BTreeMap::new()) }
     }
 
     /// Returns the limit for lines about single requests or connections.

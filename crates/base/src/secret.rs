@@ -32,9 +32,7 @@ impl fmt::Debug for Secret {
 /// A password may contain any separator. So everything up to the last `@` is hidden, also other
 /// addresses of the list.
 pub fn hide_credentials(text: &str) -> String {
-    let query = text
-        .find('?')
-        .filter(|at| text[..*at].contains([':', '/', '.']));
+    let query = text.find('?').filter(|at| text[..*at].contains([':', '/', '.']));
     let (address, query) = text.split_at(query.unwrap_or(text.len()));
     let hidden_query = if query.is_empty() { "" } else { "?…" };
     let login = text.find('@').and_then(|first| {

@@ -11,9 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use prost::Message;
 
-static FILES: Mutex<Files> = Mutex::new(Files {
-    entries: Vec::new(),
-});
+static FILES: Mutex<Files> = Mutex::new(Files { entries: Vec::new() });
 
 #[derive(Message)]
 #[prost(skip_debug)]
@@ -58,10 +56,7 @@ pub fn load(path: &Path) -> io::Result<Vec<u8>> {
 ///
 /// Errors: those of the file system.
 pub fn load_at_most(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
-    if let Some(entry) = Files::lock()
-        .find(path)
-        .filter(|it| it.is_imported || it.is_stream)
-    {
+    if let Some(entry) = Files::lock().find(path).filter(|it| it.is_imported || it.is_stream) {
         return Ok(entry.content.clone());
     }
     let mut content = Vec::new();

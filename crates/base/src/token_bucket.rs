@@ -15,11 +15,7 @@ pub struct TokenBucket {
 impl TokenBucket {
     /// Makes a full bucket for `rate` units a second. It saves up those of the time `burst`.
     pub fn new(rate: u64, burst: Duration) -> TokenBucket {
-        TokenBucket {
-            rate,
-            burst,
-            paid_until: None,
-        }
+        TokenBucket { rate, burst, paid_until: None }
     }
 
     /// Returns the units a second.

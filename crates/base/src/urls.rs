@@ -44,9 +44,7 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 fn bad_scheme(text: &str) -> Error {
-    Error(format!(
-        "URL scheme must be http, https, unix, or unixs: {text}"
-    ))
+    Error(format!("URL scheme must be http, https, unix, or unixs: {text}"))
 }
 
 /// A URL of a listener or a member.
@@ -102,16 +100,12 @@ impl Url {
 
     fn check_tcp(&self) -> Result<(), Error> {
         let Some((_, port)) = self.host_and_port() else {
-            return Err(Error(format!(
-                "URL address does not have the form \"host:port\": {self}"
-            )));
+            return Err(Error(format!("URL address does not have the form \"host:port\": {self}")));
         };
         if !port.bytes().all(|b| b.is_ascii_digit()) {
             let url = &self.text;
             let port = format!(":{port}");
-            return Err(Error(format!(
-                "parse {url:?}: invalid port {port:?} after host"
-            )));
+            return Err(Error(format!("parse {url:?}: invalid port {port:?} after host")));
         }
         if !self.path.is_empty() {
             return Err(Error(format!("URL must not contain a path: {self}")));
@@ -176,10 +170,7 @@ pub fn parse_list(text: &str) -> Result<Vec<Url>, Error> {
     if text.is_empty() {
         return Ok(Vec::new());
     }
-    let mut urls = text
-        .split(',')
-        .map(Url::parse)
-        .collect::<Result<Vec<_>, _>>()?;
+    let mut urls = text.split(',').map(Url::parse).collect::<Result<Vec<_>, _>>()?;
     urls.sort();
     urls.dedup();
     Ok(urls)
@@ -211,10 +202,7 @@ pub fn parse_members(text: &str) -> Result<Members, Error> {
     let mut members = Members::new();
     for pair in text.split(',').filter(|pair| !pair.is_empty()) {
         let (name, url) = pair.split_once('=').unwrap_or((pair, ""));
-        members
-            .entry(name.to_owned())
-            .or_default()
-            .push(Url::parse(url)?);
+        members.entry(name.to_owned()).or_default().push(Url::parse(url)?);
     }
     for urls in members.values_mut() {
         urls.sort();
@@ -264,22 +252,13 @@ mod tests {
     #[test]
     fn errors_have_etcds_text() {
         for (text, complaint) in [
-            (
-                "localhost:2380",
-                "URL scheme must be http, https, unix, or unixs: localhost:2380",
-            ),
+            ("localhost:2380", "URL scheme must be http, https, unix, or unixs: localhost:2380"),
             (
                 "127.0.0.1:2380",
                 "parse \"127.0.0.1:2380\": first path segment in URL cannot contain colon",
             ),
-            (
-                "http://a:b",
-                "parse \"http://a:b\": invalid port \":b\" after host",
-            ),
-            (
-                "http://a",
-                "URL address does not have the form \"host:port\": http://a",
-            ),
+            ("http://a:b", "parse \"http://a:b\": invalid port \":b\" after host"),
+            ("http://a", "URL address does not have the form \"host:port\": http://a"),
             ("http://a:1/x", "URL must not contain a path: http://a:1/x"),
             ("http://a:1/", "URL must not contain a path: http://a:1/"),
             ("", "URL scheme must be http, https, unix, or unixs: "),
@@ -302,10 +281,7 @@ mod tests {
     #[test]
     fn members_may_have_several_urls() {
         let members = parse_members("b=http://z:1,a=http://y:1,a=http://x:1,").expect("parse");
-        assert_eq!(
-            join_members(&members),
-            "a=http://x:1,a=http://y:1,b=http://z:1"
-        );
+        assert_eq!(join_members(&members), "a=http://x:1,a=http://y:1,b=http://z:1");
         assert!(parse_members("a").is_err());
     }
 }

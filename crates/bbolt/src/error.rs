@@ -39,10 +39,7 @@ impl Error {
     }
 
     pub(crate) fn file(path: &Path, source: io::Error) -> Error {
-        Error::File {
-            path: path.to_owned(),
-            source,
-        }
+        Error::File { path: path.to_owned(), source }
     }
 
     pub(crate) fn record(problem: impl Display) -> Error {

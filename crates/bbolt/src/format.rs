@@ -89,9 +89,8 @@ impl Meta {
     ///
     /// Errors: [`Error::Invalid`] with the invalid part.
     pub(crate) fn decode(page: &[u8]) -> Result<Meta> {
-        let bytes = page
-            .get(PAGE_HEADER..PAGE_HEADER + META_BYTES)
-            .ok_or(Error::format("too short"))?;
+        let bytes =
+            page.get(PAGE_HEADER..PAGE_HEADER + META_BYTES).ok_or(Error::format("too short"))?;
         if u32_at(bytes, 0) != Some(MAGIC) {
             return Err(Error::format("the magic number is missing"));
         }
@@ -99,9 +98,7 @@ impl Meta {
             return Err(Error::format("unknown version of the format"));
         }
         if u64_at(bytes, 56) != Some(fnv1a(&bytes[..56])) {
-            return Err(Error::format(
-                "the checksum of its meta page does not match",
-            ));
+            return Err(Error::format("the checksum of its meta page does not match"));
         }
         let meta = Meta {
             page_bytes: u32_at(bytes, 8).ok_or_else(too_short)?,
@@ -142,13 +139,7 @@ mod tests {
 
     #[test]
     fn a_meta_is_read_back_and_a_flipped_bit_is_found() {
-        let meta = Meta {
-            page_bytes: 4096,
-            root: 3,
-            freelist: 2,
-            pages: 4,
-            txid: 1,
-        };
+        let meta = Meta { page_bytes: 4096, root: 3, freelist: 2, pages: 4, txid: 1 };
         let mut page = vec![0; PAGE_HEADER];
         page.extend(meta.encode());
         assert_eq!(Meta::decode(&page).unwrap(), meta);

@@ -75,12 +75,7 @@ mod tests {
     use crate::{Planner, Writer};
 
     fn header(flags: u16, count: u16) -> Vec<u8> {
-        let header = PageHeader {
-            id: 0,
-            flags,
-            count,
-            overflow: 0,
-        };
+        let header = PageHeader { id: 0, flags, count, overflow: 0 };
         header.encode().to_vec()
     }
 
@@ -88,10 +83,7 @@ mod tests {
     fn page() -> impl Strategy<Value = Vec<u8>> {
         let number = prop_oneof![0..6_u32, 0..200_u32, any::<u32>()];
         let flags = prop_oneof![Just(LEAF), Just(BRANCH), any::<u16>()];
-        let entries = vec(
-            (number.clone(), number.clone(), number.clone(), number),
-            0..20,
-        );
+        let entries = vec((number.clone(), number.clone(), number.clone(), number), 0..20);
         (flags, entries, vec(any::<u8>(), 0..60)).prop_map(|(flags, entries, rest)| {
             let mut page = header(flags, entries.len() as u16);
             for (a, b, c, d) in entries {
@@ -151,11 +143,7 @@ mod tests {
                 let at = (ENTRIES - entry) * LEAF_ELEMENT;
                 // One byte of key, then a bucket without a page of its own.
                 let value = rest - ENTRIES * LEAF_ELEMENT - 1;
-                page.extend(
-                    [IS_BUCKET, at as u32, 1, value as u32]
-                        .map(u32::to_le_bytes)
-                        .concat(),
-                );
+                page.extend([IS_BUCKET, at as u32, 1, value as u32].map(u32::to_le_bytes).concat());
             }
             page.extend([level; 1]);
             page.extend([0; 16]);

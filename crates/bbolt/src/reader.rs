@@ -111,11 +111,7 @@ impl Reader {
     }
 
     fn walk(&self, root: Page) -> Result<Cursor<'_>> {
-        let mut cursor = Cursor {
-            reader: self,
-            path: Vec::new(),
-            last: None,
-        };
+        let mut cursor = Cursor { reader: self, path: Vec::new(), last: None };
         cursor.descend(root)?;
         Ok(cursor)
     }
@@ -296,10 +292,7 @@ impl Cursor<'_> {
             return Err(Error::corrupt(page.id, problem));
         }
         if self.path.len() >= DEPTH_MAX {
-            return Err(Error::corrupt(
-                page.id,
-                "the tree is too deep or has a cycle",
-            ));
+            return Err(Error::corrupt(page.id, "the tree is too deep or has a cycle"));
         }
         self.path.push((page, 0));
         Ok(())

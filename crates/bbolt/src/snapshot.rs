@@ -67,11 +67,7 @@ impl SnapshotFile {
             )));
         }
         let file = File::open(path).map_err(at)?;
-        Ok(SnapshotFile {
-            path: path.to_owned(),
-            file,
-            length: metadata.len(),
-        })
+        Ok(SnapshotFile { path: path.to_owned(), file, length: metadata.len() })
     }
 
     /// Reports whether a hash follows the database.
@@ -95,11 +91,7 @@ impl SnapshotFile {
         let mut expected = [0; HASH_BYTES];
         reader.read_exact(&mut expected).map_err(at)?;
         let actual = hasher.finalize();
-        if actual[..] == expected {
-            Ok(())
-        } else {
-            Err(Error::hash(&expected, &actual))
-        }
+        if actual[..] == expected { Ok(()) } else { Err(Error::hash(&expected, &actual)) }
     }
 
     /// Returns the database in the file.
@@ -125,10 +117,7 @@ impl SnapshotFile {
                 lines.join("\n")
             )));
         }
-        let mut status = SnapshotStatus {
-            size: database.size(),
-            ..SnapshotStatus::default()
-        };
+        let mut status = SnapshotStatus { size: database.size(), ..SnapshotStatus::default() };
         let mut keys: HashSet<Box<[u8]>> = HashSet::new();
         for bucket in database.buckets()? {
             status.hash = crc32c::crc32c_append(status.hash, &bucket);

@@ -61,19 +61,11 @@ pub(crate) struct Node {
 
 impl Node {
     fn new(is_leaf: bool) -> Node {
-        Node {
-            is_leaf,
-            entries: Vec::new(),
-            bytes: PAGE_HEADER,
-        }
+        Node { is_leaf, entries: Vec::new(), bytes: PAGE_HEADER }
     }
 
     fn cost(&self, entry: &Entry) -> usize {
-        let element = if self.is_leaf {
-            LEAF_ELEMENT
-        } else {
-            BRANCH_ELEMENT
-        };
+        let element = if self.is_leaf { LEAF_ELEMENT } else { BRANCH_ELEMENT };
         element + entry.key.len() + entry.value_bytes
     }
 
@@ -177,30 +169,18 @@ impl Tree {
         if value_bytes > VALUE_BYTES_MAX {
             return Err(Error::length("value", value_bytes));
         }
-        if self
-            .last_key
-            .as_ref()
-            .is_some_and(|last| last.as_slice() >= key)
-        {
+        if self.last_key.as_ref().is_some_and(|last| last.as_slice() >= key) {
             return Err(Error::order());
         }
         self.last_key = Some(key.to_vec());
-        let entry = Entry {
-            key: key.to_vec(),
-            value: value.to_vec(),
-            value_bytes,
-            flags,
-            child: 0,
-        };
+        let entry =
+            Entry { key: key.to_vec(), value: value.to_vec(), value_bytes, flags, child: 0 };
         self.add(pages, 0, entry)
     }
 
     fn add(&mut self, pages: &mut Pages, depth: usize, entry: Entry) -> Result<()> {
         if depth == self.levels.len() {
-            self.levels.push(Level {
-                held: None,
-                current: Node::new(depth == 0),
-            });
+            self.levels.push(Level { held: None, current: Node::new(depth == 0) });
         }
         let level = &mut self.levels[depth];
         let mut full = None;
@@ -274,8 +254,6 @@ fn even_out(mut before: Node, mut last: Node) -> (Option<Node>, Node) {
         rest.entries.into_iter().for_each(|entry| last.push(entry));
         return (Some(before), last);
     }
-    last.entries
-        .into_iter()
-        .for_each(|entry| before.push(entry));
+    last.entries.into_iter().for_each(|entry| before.push(entry));
     (None, before)
 }

@@ -31,12 +31,7 @@ impl Layout {
     fn first_pages(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         for (id, flags) in [(0, META), (1, META), (FREELIST_PAGE, FREELIST)] {
-            let header = PageHeader {
-                id,
-                flags,
-                count: 0,
-                overflow: 0,
-            };
+            let header = PageHeader { id, flags, count: 0, overflow: 0 };
             bytes.extend(header.encode());
             if flags == META {
                 let meta = Meta {
@@ -124,9 +119,7 @@ impl Writer {
         if self.buckets.finish()? == self.layout {
             Ok(self.take_pages())
         } else {
-            Err(Error::Invalid(
-                "the content has changed while the database was written".to_owned(),
-            ))
+            Err(Error::Invalid("the content has changed while the database was written".to_owned()))
         }
     }
 }
@@ -141,11 +134,7 @@ struct Buckets {
 impl Buckets {
     fn new(encoded: Option<Vec<u8>>) -> Buckets {
         let next = FREELIST_PAGE + 1;
-        Buckets {
-            pages: Pages { encoded, next },
-            root: Tree::default(),
-            current: None,
-        }
+        Buckets { pages: Pages { encoded, next }, root: Tree::default(), current: None }
     }
 
     fn begin(&mut self, name: &[u8]) -> Result<()> {
@@ -185,7 +174,6 @@ impl Buckets {
             Finished::Root(root) => root,
         };
         value[..8].copy_from_slice(&root.to_le_bytes());
-        self.root
-            .push(&mut self.pages, &name, &value, value_bytes, IS_BUCKET)
+        self.root.push(&mut self.pages, &name, &value, value_bytes, IS_BUCKET)
     }
 }

@@ -56,28 +56,17 @@ fn check(file: File, buckets: &[(&[u8], Pairs)]) {
 
 fn numbered(count: u64, value_bytes: usize) -> Pairs {
     let key = |number: u64| number.to_be_bytes().to_vec();
-    (0..count)
-        .map(|number| (key(number), vec![number as u8; value_bytes]))
-        .collect()
+    (0..count).map(|number| (key(number), vec![number as u8; value_bytes])).collect()
 }
 
 #[test]
 fn buckets_of_every_size_are_read_back() {
     // Empty, inline, one leaf, two levels, three levels, and values longer than a page.
-    for (count, value_bytes) in [
-        (0, 0),
-        (3, 10),
-        (40, 50),
-        (1_000, 30),
-        (150_000, 2),
-        (300, 9_000),
-        (2, 100_000),
-    ] {
-        let buckets: [(&[u8], Pairs); 3] = [
-            (b"a", numbered(count, value_bytes)),
-            (b"b", Vec::new()),
-            (b"c", numbered(5, 1)),
-        ];
+    for (count, value_bytes) in
+        [(0, 0), (3, 10), (40, 50), (1_000, 30), (150_000, 2), (300, 9_000), (2, 100_000)]
+    {
+        let buckets: [(&[u8], Pairs); 3] =
+            [(b"a", numbered(count, value_bytes)), (b"b", Vec::new()), (b"c", numbered(5, 1))];
         check(write(&buckets), &buckets);
     }
 }
@@ -90,9 +79,7 @@ fn long_keys_make_branches_of_two() {
             key.resize(3_000, b'x');
             key
         };
-        let pairs: Pairs = (0..count)
-            .map(|number| (long(number), Vec::new()))
-            .collect();
+        let pairs: Pairs = (0..count).map(|number| (long(number), Vec::new())).collect();
         let buckets: [(&[u8], Pairs); 1] = [(b"long", pairs)];
         check(write(&buckets), &buckets);
     }
@@ -109,14 +96,8 @@ fn order_and_length_of_keys_are_checked() {
     writer.bucket(b"one").unwrap();
     writer.put(b"b", 0).unwrap();
     assert_eq!(refusal(&mut writer, b"b"), ORDER);
-    assert_eq!(
-        refusal(&mut writer, b""),
-        "a key of 0 bytes cannot be stored"
-    );
-    assert_eq!(
-        refusal(&mut writer, &[b'z'; 40_000]),
-        "a key of 40000 bytes cannot be stored"
-    );
+    assert_eq!(refusal(&mut writer, b""), "a key of 0 bytes cannot be stored");
+    assert_eq!(refusal(&mut writer, &[b'z'; 40_000]), "a key of 40000 bytes cannot be stored");
     writer.bucket(b"a").unwrap();
     assert_eq!(writer.finish().unwrap_err().to_string(), ORDER);
 }

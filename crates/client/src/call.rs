@@ -30,11 +30,7 @@ pub(crate) struct Call<M, T, S> {
 
 impl<M, T, S> Call<M, T, S> {
     pub(crate) fn new(message: M, send: S) -> Call<M, T, S> {
-        Call {
-            message,
-            send,
-            answer: Mutex::new(None),
-        }
+        Call { message, send, answer: Mutex::new(None) }
     }
 
     /// Returns the answer of the last attempt, which has succeeded.

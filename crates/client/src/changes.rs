@@ -39,10 +39,7 @@ impl Client {
     #[cfg(feature = "tls")]
     pub fn set_tls(&self, options: TlsOptions) -> Result<()> {
         self.shared().change(|current| {
-            let dial = DialOptions {
-                tls: Some(options),
-                ..(*current.dial).clone()
-            };
+            let dial = DialOptions { tls: Some(options), ..(*current.dial).clone() };
             let endpoints = current.balancer.endpoints().cloned().collect();
             current.balancer = Arc::new(Balancer::new(endpoints, &dial)?);
             current.dial = Arc::new(dial);

@@ -128,10 +128,7 @@ impl Connection {
 
     /// Returns the error for a request that has lost this connection.
     pub(crate) fn explain_loss(&self, reason: String) -> Error {
-        Error::ConnectionLost {
-            endpoint: self.endpoint().to_owned(),
-            reason,
-        }
+        Error::ConnectionLost { endpoint: self.endpoint().to_owned(), reason }
     }
 }
 
@@ -151,11 +148,7 @@ impl Balancer {
                     tls.check()?;
                 }
                 Ok(Arc::new(Slot {
-                    route: Route {
-                        endpoint,
-                        tls,
-                        connector: options.connector.clone(),
-                    },
+                    route: Route { endpoint, tls, connector: options.connector.clone() },
                     dialer,
                     dial_timeout: options.dial_timeout,
                     verifier: options.verifier.clone(),
@@ -190,9 +183,7 @@ impl Balancer {
     /// Returns true if the refusals since `started` are final. A server that was there before is
     /// probably starting again.
     fn gives_up(&self, started: Instant) -> bool {
-        let is_overdue = self
-            .refused_max
-            .is_some_and(|most| started.elapsed() >= most);
+        let is_overdue = self.refused_max.is_some_and(|most| started.elapsed() >= most);
         is_overdue && self.slots.iter().all(|slot| slot.only_refused())
             || self.slots.iter().all(|slot| slot.state().rejected)
     }
@@ -202,9 +193,7 @@ impl Balancer {
     /// Errors: [`Error::NoConnection`] if no endpoint could be reached.
     pub(crate) async fn connect(&self, deadline: Instant) -> Result<Connection> {
         let started = Instant::now();
-        let limit = self
-            .connect_timeout
-            .and_then(|timeout| started.checked_add(timeout));
+        let limit = self.connect_timeout.and_then(|timeout| started.checked_add(timeout));
         let deadline = limit.map_or(deadline, |limit| limit.min(deadline));
         let mut pause = ROUND_PAUSE.0;
         let mut tried = Vec::new();
@@ -222,10 +211,7 @@ impl Balancer {
                 if !given_up {
                     sleep_until(deadline).await;
                 }
-                return Err(Error::NoConnection {
-                    waited: started.elapsed(),
-                    tried,
-                });
+                return Err(Error::NoConnection { waited: started.elapsed(), tried });
             }
             sleep_until(wake).await;
             pause = (pause * 2).min(ROUND_PAUSE.1);
@@ -306,10 +292,7 @@ impl Balancer {
 /// was silent in the last round, because it says more.
 fn keep_last_reasons(attempts: &mut Vec<Attempt>, round: Vec<Attempt>) {
     for attempt in round {
-        match attempts
-            .iter_mut()
-            .find(|at| at.endpoint == attempt.endpoint)
-        {
+        match attempts.iter_mut().find(|at| at.endpoint == attempt.endpoint) {
             None => attempts.push(attempt),
             Some(_) if attempt.reason == SILENCE => {}
             Some(at) => at.reason = attempt.reason,
@@ -330,12 +313,7 @@ impl Slot {
     fn connection(self: &Arc<Self>) -> Option<Connection> {
         let state = self.state();
         let (channel, liveness) = state.channel.clone()?;
-        Some(Connection {
-            channel,
-            liveness,
-            slot: Arc::clone(self),
-            generation: state.generation,
-        })
+        Some(Connection { channel, liveness, slot: Arc::clone(self), generation: state.generation })
     }
 
     /// Returns when this endpoint has answered a health check. Dials it if necessary.
@@ -366,10 +344,7 @@ impl Slot {
     fn failed(&self, generation: u64) {
         let mut state = self.state();
         if state.generation == generation {
-            tracing::debug!(
-                endpoint = self.route.endpoint.as_str(),
-                "connection given up"
-            );
+            tracing::debug!(endpoint = self.route.endpoint.as_str(), "connection given up");
             state.channel = None;
             state.count_failure();
         }
@@ -408,31 +383,15 @@ impl Slot {
                 tracing::debug!(endpoint = self.route.endpoint.as_str(), "connected");
                 let generation = state.generation;
                 drop(state);
-                Ok(Connection {
-                    channel,
-                    liveness,
-                    slot: Arc::clone(self),
-                    generation,
-                })
+                Ok(Connection { channel, liveness, slot: Arc::clone(self), generation })
             }
-            Err(Unreachable {
-                reason,
-                refused,
-                rejected,
-            }) => {
-                tracing::debug!(
-                    endpoint = self.route.endpoint.as_str(),
-                    reason,
-                    "no connection"
-                );
+            Err(Unreachable { reason, refused, rejected }) => {
+                tracing::debug!(endpoint = self.route.endpoint.as_str(), reason, "no connection");
                 let mut state = self.state();
                 (state.refused, state.rejected) = (refused, rejected);
                 state.count_failure();
                 drop(state);
-                Err(Attempt {
-                    endpoint: self.route.endpoint.as_str().to_owned(),
-                    reason,
-                })
+                Err(Attempt { endpoint: self.route.endpoint.as_str().to_owned(), reason })
             }
         }
     }
@@ -487,11 +446,7 @@ impl Slot {
             Ok(Err(status)) => root_cause(&status),
             Err(_) => SILENCE.to_owned(),
         };
-        Err(Unreachable {
-            reason,
-            refused: false,
-            rejected: false,
-        })
+        Err(Unreachable { reason, refused: false, rejected: false })
     }
 
     /// Passes a new connection to the verifier, if there is one.

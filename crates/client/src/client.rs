@@ -141,9 +141,8 @@ impl Builder {
     where
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
-        self.dial.verifier = Some(Verifier(Arc::new(move |endpoint, channel| {
-            Box::pin(verify(endpoint, channel))
-        })));
+        self.dial.verifier =
+            Some(Verifier(Arc::new(move |endpoint, channel| Box::pin(verify(endpoint, channel)))));
         self
     }
 
@@ -155,10 +154,8 @@ impl Builder {
 
     /// Authenticates as this user and sends the token with every request.
     pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
-        self.credentials = Some(Credentials::Password {
-            name: name.into(),
-            password: password.into(),
-        });
+        self.credentials =
+            Some(Credentials::Password { name: name.into(), password: password.into() });
         self
     }
 
@@ -207,11 +204,8 @@ impl Builder {
         {
             return Err(Error::BadLimits { receive, send });
         }
-        let endpoints = self
-            .endpoints
-            .iter()
-            .map(|text| Endpoint::parse(text))
-            .collect::<Result<Vec<_>>>()?;
+        let endpoints =
+            self.endpoints.iter().map(|text| Endpoint::parse(text)).collect::<Result<Vec<_>>>()?;
         let shared = Shared::new(endpoints, self.dial.clone(), self.credentials.clone())?;
         Ok(Client {
             shared: Arc::new(shared),
@@ -273,20 +267,14 @@ impl Client {
     /// Returns this client with another time limit for requests.
     #[must_use = "this client stays as it is"]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Client {
-            request_timeout: Some(timeout),
-            ..self.clone()
-        }
+        Client { request_timeout: Some(timeout), ..self.clone() }
     }
 
     /// Returns this client with [`Builder::require_leader`] on. Its watches end with an error on a
     /// member that loses its leader.
     #[must_use = "this client stays as it is"]
     pub fn with_required_leader(&self) -> Self {
-        Client {
-            require_leader: true,
-            ..self.clone()
-        }
+        Client { require_leader: true, ..self.clone() }
     }
 
     /// Returns this client with `token` instead of its user, or with no token for `None`. It uses the same
@@ -294,16 +282,11 @@ impl Client {
     #[must_use = "this client stays as it is"]
     pub fn with_token(&self, token: Option<&str>) -> Self {
         let credentials = token.map(|token| Credentials::Token(token.to_owned()));
-        Client {
-            authenticator: Some(Arc::new(Authenticator::new(credentials))),
-            ..self.clone()
-        }
+        Client { authenticator: Some(Arc::new(Authenticator::new(credentials))), ..self.clone() }
     }
 
     fn authenticator(&self) -> Arc<Authenticator> {
-        self.authenticator
-            .clone()
-            .unwrap_or_else(|| self.shared.current().authenticator)
+        self.authenticator.clone().unwrap_or_else(|| self.shared.current().authenticator)
     }
 
     /// Returns the endpoints as they were given.
@@ -337,10 +320,7 @@ impl Client {
     /// too. A second call adds its prefix to the first.
     #[must_use = "this client stays as it is"]
     pub fn namespace(&self, prefix: impl AsRef<[u8]>) -> Self {
-        Client {
-            namespace: self.namespace.within(prefix.as_ref()),
-            ..self.clone()
-        }
+        Client { namespace: self.namespace.within(prefix.as_ref()), ..self.clone() }
     }
 
     pub(crate) fn shared(&self) -> &Shared {
@@ -435,10 +415,7 @@ impl Client {
     async fn send(&self, rule: Rule, call: &dyn Repeat, token: Option<&Token>) -> Result<()> {
         let size = call.size();
         if size > self.send_bytes_max {
-            return Err(Error::TooLarge {
-                size,
-                limit: self.send_bytes_max,
-            });
+            return Err(Error::TooLarge { size, limit: self.send_bytes_max });
         }
         let deadline = self.deadline();
         retry::run(&self.balancer(), rule, size, deadline, |channel| {

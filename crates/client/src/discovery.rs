@@ -19,11 +19,8 @@ pub async fn discover(domain: &str, name: &str) -> Result<Vec<String>> {
         let domain = domain.trim_end_matches('.');
         match srv_records(&format!("_{service}{suffix}._tcp.{domain}.")).await {
             Ok(records) => {
-                endpoints.extend(
-                    records
-                        .iter()
-                        .map(|(host, port)| format!("{scheme}://{host}:{port}")),
-                );
+                endpoints
+                    .extend(records.iter().map(|(host, port)| format!("{scheme}://{host}:{port}")));
             }
             Err(error) => errors.push(error),
         }

@@ -72,9 +72,7 @@ impl Endpoint {
                 .replacen("://:", "://127.0.0.1:", 1)
                 .parse()
                 .map_err(|err: InvalidUri| refuse_endpoint(text, &err.to_string()))?;
-            let authority = parsed
-                .authority()
-                .ok_or_else(|| refuse_endpoint(text, "no host"))?;
+            let authority = parsed.authority().ok_or_else(|| refuse_endpoint(text, "no host"))?;
             let host = authority.host().to_ascii_lowercase();
             if host.is_empty() {
                 return Err(refuse_endpoint(text, "no host"));
@@ -88,11 +86,7 @@ impl Endpoint {
             };
             (Address::Tcp { host, port }, security)
         };
-        Ok(Endpoint {
-            text: text.to_owned(),
-            address,
-            security,
-        })
+        Ok(Endpoint { text: text.to_owned(), address, security })
     }
 
     pub(crate) fn address(&self) -> &Address {
@@ -173,18 +167,12 @@ impl Endpoint {
     }
 
     fn refuse(&self, reason: String) -> Error {
-        Error::BadEndpoint {
-            endpoint: self.text.clone(),
-            reason,
-        }
+        Error::BadEndpoint { endpoint: self.text.clone(), reason }
     }
 }
 
 fn refuse_endpoint(text: &str, reason: &str) -> Error {
-    Error::BadEndpoint {
-        endpoint: text.to_owned(),
-        reason: reason.to_owned(),
-    }
+    Error::BadEndpoint { endpoint: text.to_owned(), reason: reason.to_owned() }
 }
 
 #[cfg(test)]

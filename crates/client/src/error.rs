@@ -178,10 +178,7 @@ impl Error {
                 true
             }
             Error::Etcd { code, .. } => {
-                matches!(
-                    code,
-                    Code::Unavailable | Code::DeadlineExceeded | Code::Internal
-                )
+                matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Internal)
             }
             Error::Login(why) => why.is_temporary(),
             _ => false,
@@ -190,13 +187,8 @@ impl Error {
 
     /// Returns true if the user lacks the permission, or if the request had no valid token.
     pub fn is_permission_denied(&self) -> bool {
-        matches!(
-            self.code(),
-            Some(Code::PermissionDenied | Code::Unauthenticated)
-        ) || matches!(
-            self.wire(),
-            Some(WireError::PermissionDenied | WireError::UserNameIsEmpty)
-        )
+        matches!(self.code(), Some(Code::PermissionDenied | Code::Unauthenticated))
+            || matches!(self.wire(), Some(WireError::PermissionDenied | WireError::UserNameIsEmpty))
     }
 
     /// Returns true if the requested revision is compacted.
@@ -224,21 +216,16 @@ impl Error {
         let text = match self {
             Error::Etcd { message, .. } => message,
             Error::Login(error) => return error.wire(),
-            Error::WatchCanceled {
-                compact_revision,
-                reason,
-                ..
-            } => match reason.split_once(" desc = ") {
-                _ if *compact_revision != 0 => return Some(WireError::Compacted),
-                Some((_, text)) => text,
-                None => reason,
-            },
+            Error::WatchCanceled { compact_revision, reason, .. } => {
+                match reason.split_once(" desc = ") {
+                    _ if *compact_revision != 0 => return Some(WireError::Compacted),
+                    Some((_, text)) => text,
+                    None => reason,
+                }
+            }
             _ => return None,
         };
-        WireError::ALL
-            .iter()
-            .copied()
-            .find(|row| row.message() == text)
+        WireError::ALL.iter().copied().find(|row| row.message() == text)
     }
 }
 
@@ -294,10 +281,8 @@ fn canceled(compact_revision: i64, reason: &str) -> String {
 }
 
 fn list(tried: &[Attempt]) -> String {
-    let each: Vec<String> = tried
-        .iter()
-        .map(|at| format!("{}: {}", at.endpoint, at.reason))
-        .collect();
+    let each: Vec<String> =
+        tried.iter().map(|at| format!("{}: {}", at.endpoint, at.reason)).collect();
     each.join("; ")
 }
 
@@ -317,25 +302,13 @@ mod tests {
     #[test]
     fn errors_of_etcd_print_as_their_text_and_others_in_grpc_form() {
         let compacted = WireError::Compacted;
-        let error = Error::Etcd {
-            code: compacted.code(),
-            message: compacted.message().into(),
-        };
-        assert_eq!(
-            error.to_string(),
-            "etcdserver: mvcc: required revision has been compacted"
-        );
+        let error = Error::Etcd { code: compacted.code(), message: compacted.message().into() };
+        assert_eq!(error.to_string(), "etcdserver: mvcc: required revision has been compacted");
         assert_eq!(error.wire(), Some(WireError::Compacted));
         assert!(!error.is_fate_unknown());
 
-        let other = Error::Etcd {
-            code: Code::Unimplemented,
-            message: "no such thing".into(),
-        };
-        assert_eq!(
-            other.to_string(),
-            "rpc error: code = Unimplemented desc = no such thing"
-        );
+        let other = Error::Etcd { code: Code::Unimplemented, message: "no such thing".into() };
+        assert_eq!(other.to_string(), "rpc error: code = Unimplemented desc = no such thing");
         assert_eq!(other.wire(), None);
     }
 }

@@ -32,10 +32,7 @@ pub async fn send(
     let (mut sender, driver) = handshake.map_err(|error| with_causes(&error))?;
     let mut driver = AbortOnDropHandle::new(tokio::spawn(driver));
     match sender.send_request(request.map(Full::new)).await {
-        Ok(response) => Ok(response.map(|incoming| Body {
-            incoming,
-            _connection: driver,
-        })),
+        Ok(response) => Ok(response.map(|incoming| Body { incoming, _connection: driver })),
         // The connection ended before it took the request, and has the reason.
         Err(error) if error.is_canceled() => {
             drop(sender);

@@ -50,9 +50,7 @@ impl Liveness {
     }
 
     fn last_read(&self) -> MutexGuard<'_, Instant> {
-        self.last_read
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.last_read.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Notes that the member has sent something.
@@ -68,10 +66,7 @@ impl Liveness {
     /// Counts a request of `bytes` until the returned value is dropped.
     pub(crate) fn note_request(&self, bytes: usize) -> Unanswered<'_> {
         self.unanswered_bytes.fetch_add(bytes, Ordering::Relaxed);
-        Unanswered {
-            liveness: self,
-            bytes,
-        }
+        Unanswered { liveness: self, bytes }
     }
 
     /// Returns when the member is silent. `check` sends it a health check, and `check_others` returns when

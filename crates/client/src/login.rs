@@ -77,11 +77,7 @@ impl fmt::Debug for Authenticator {
 
 impl Authenticator {
     pub(crate) fn new(credentials: Option<Credentials>) -> Self {
-        Authenticator {
-            credentials,
-            state: Mutex::default(),
-            login_turn: Arc::default(),
-        }
+        Authenticator { credentials, state: Mutex::default(), login_turn: Arc::default() }
     }
 
     pub(crate) fn credentials(&self) -> Option<&Credentials> {
@@ -106,10 +102,7 @@ impl Authenticator {
         if let Some(token) = self.state().token() {
             return token;
         }
-        let request = AuthenticateRequest {
-            name: name.clone(),
-            password: password.clone(),
-        };
+        let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
         Box::pin(self.log_in(client, request)).await
     }
 
@@ -134,8 +127,7 @@ impl Authenticator {
         let login = tokio::spawn(async move {
             let answer = client.send_login(request).await;
             let _turn = turn;
-            self.state()
-                .update(answer, client.options.refused_login_pause)
+            self.state().update(answer, client.options.refused_login_pause)
         });
         let outcome = if outlives_caller {
             timeout_at(deadline, login).await.map_err(timed_out)?

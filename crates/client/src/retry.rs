@@ -141,13 +141,7 @@ pub(crate) async fn run<'a>(
         // Without time for another connection, the error would blame a server that has answered.
         let exhausted = attempt >= ATTEMPTS_MAX || nobody_else || is_over(deadline);
         if exhausted || !may_retry(rule, fate) {
-            return Err(into_error(
-                status,
-                fate,
-                connection.endpoint(),
-                deadline,
-                started,
-            ));
+            return Err(into_error(status, fate, connection.endpoint(), deadline, started));
         }
         tracing::debug!(
             endpoint = connection.endpoint(),
@@ -157,13 +151,7 @@ pub(crate) async fn run<'a>(
         if attempt % balancer.quorum() == 0 {
             let wake = Instant::now() + jittered(BACKOFF);
             if wake >= deadline {
-                return Err(into_error(
-                    status,
-                    fate,
-                    connection.endpoint(),
-                    deadline,
-                    started,
-                ));
+                return Err(into_error(status, fate, connection.endpoint(), deadline, started));
             }
             sleep_until(wake).await;
         }
@@ -197,11 +185,7 @@ pub(crate) struct Refusals {
 
 impl Refusals {
     pub(crate) fn until(deadline: Instant) -> Refusals {
-        Refusals {
-            count: 0,
-            tokens: 0,
-            deadline,
-        }
+        Refusals { count: 0, tokens: 0, deadline }
     }
 
     /// Counts a refusal, and returns true when the request may be sent again.
@@ -247,10 +231,9 @@ fn into_error(
                 reason: root_cause(&status),
             }],
         },
-        Fate::Lost => Error::ConnectionLost {
-            endpoint: endpoint.to_owned(),
-            reason: root_cause(&status),
-        },
+        Fate::Lost => {
+            Error::ConnectionLost { endpoint: endpoint.to_owned(), reason: root_cause(&status) }
+        }
         Fate::Unavailable | Fate::Learner | Fate::Answered => from_status(&status),
     }
 }
@@ -258,37 +241,23 @@ fn into_error(
 /// Converts a server's answer into an error.
 pub(crate) fn from_status(status: &Status) -> Error {
     if let Some(text) = too_large(status) {
-        return Error::Etcd {
-            code: Code::ResourceExhausted,
-            message: text,
-        };
+        return Error::Etcd { code: Code::ResourceExhausted, message: text };
     }
-    Error::Etcd {
-        code: status.code(),
-        message: status.message().to_owned(),
-    }
+    Error::Etcd { code: status.code(), message: status.message().to_owned() }
 }
 
 /// Returns the usual gRPC text for an answer above the client's limit, which tonic words
 /// differently. Returns `None` for any other error.
 fn too_large(status: &Status) -> Option<String> {
-    let rest = status
-        .message()
-        .strip_prefix("Error, decoded message length too large: found ")?;
+    let rest = status.message().strip_prefix("Error, decoded message length too large: found ")?;
     let (length, rest) = rest.split_once(" bytes, the limit is: ")?;
     let limit = rest.strip_suffix(" bytes")?;
-    Some(format!(
-        "grpc: received message larger than max ({length} vs. {limit})"
-    ))
+    Some(format!("grpc: received message larger than max ({length} vs. {limit})"))
 }
 
 /// Converts the end of a stream with a deadline into an error.
 pub(crate) fn stream_error(status: Status, endpoints: &str, deadline: Instant) -> Error {
-    let fate = if status.source().is_some() {
-        Fate::Lost
-    } else {
-        Fate::Answered
-    };
+    let fate = if status.source().is_some() { Fate::Lost } else { Fate::Answered };
     into_error(status, fate, endpoints, deadline, Instant::now())
 }
 

@@ -36,10 +36,7 @@ impl Shared {
             authenticator: Arc::new(Authenticator::new(credentials)),
             dial: Arc::new(dial),
         };
-        Ok(Shared {
-            current: RwLock::new(current),
-            lists,
-        })
+        Ok(Shared { current: RwLock::new(current), lists })
     }
 
     pub(crate) fn current(&self) -> Current {
@@ -69,10 +66,7 @@ pub(crate) struct EndpointList {
 impl EndpointList {
     fn new(endpoints: &[Endpoint]) -> Self {
         let texts = endpoints.iter().map(|one| one.as_str().to_owned());
-        EndpointList {
-            texts: texts.collect(),
-            next: OnceLock::new(),
-        }
+        EndpointList { texts: texts.collect(), next: OnceLock::new() }
     }
 
     fn last(&self) -> &[String] {

@@ -188,9 +188,7 @@ impl TlsOptions {
 
 /// Explains an answer that is not TLS.
 fn explained(err: io::Error) -> io::Error {
-    let inner = err
-        .get_ref()
-        .and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    let inner = err.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match inner {
         Some(rustls::Error::InvalidMessage(_)) => {
             io::Error::other("the server does not speak TLS on this port")
@@ -211,9 +209,7 @@ impl<S: Duplex> AsyncRead for Explaining<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0)
-            .poll_read(context, buffer)
-            .map_err(kvd_tls::explain_io)
+        Pin::new(&mut self.0).poll_read(context, buffer).map_err(kvd_tls::explain_io)
     }
 }
 

@@ -39,9 +39,7 @@ pub(crate) fn replacements(line: &str, replaced: &str, kind: &str, values: &[&st
         }
         _ => format!("{mark}{}", escape(rest, quote)),
     };
-    let rests = values
-        .iter()
-        .filter_map(|value| value.strip_prefix(&kept.last));
+    let rests = values.iter().filter_map(|value| value.strip_prefix(&kept.last));
     let mut texts: Vec<String> = rests.clone().map(|rest| opened(rest) + &mark).collect();
     // The common prefix of `a\ b` and `a\;b` ends inside an escape. One more text cuts it before that.
     let prefix = opened(common_prefix(rests));
@@ -88,19 +86,13 @@ mod tests {
         assert_eq!(replacements("get a:b", "b", "9", &["a:b c"]), [r"b\ c"]);
         assert_eq!(replacements("get a'b", "b", "9", &["ab'c"]), [r"'b'\''c'"]);
         assert_eq!(replacements("get ", "", "9", &["~/a"]), [r"\~/a"]);
-        assert_eq!(
-            replacements("import ~/", "~/", "9", &["~/a b"]),
-            [r"~/a\ b"]
-        );
+        assert_eq!(replacements("import ~/", "~/", "9", &["~/a b"]), [r"~/a\ b"]);
     }
 
     #[test]
     fn a_common_prefix_does_not_end_inside_an_escape() {
         let values = ["a b", "a;b"];
-        assert_eq!(
-            replacements("get ", "", "9", &values),
-            [r"a\ b", r"a\;b", "a"]
-        );
+        assert_eq!(replacements("get ", "", "9", &values), [r"a\ b", r"a\;b", "a"]);
         assert_eq!(replacements("get ", "", "63", &values), [r"a\ b", r"a\;b"]);
     }
 }

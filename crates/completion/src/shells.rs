@@ -49,9 +49,8 @@ pub fn answer_if_asked(
     let shell = env::var(&variable).ok();
     let shell = shell.filter(|shell| !matches!(&shell[..], "" | "0"))?;
     let arguments = env::args_os().skip_while(|word| word != "--").skip(1);
-    let arguments: Vec<String> = arguments
-        .map(|word| word.to_string_lossy().into_owned())
-        .collect();
+    let arguments: Vec<String> =
+        arguments.map(|word| word.to_string_lossy().into_owned()).collect();
     let answer = match (&arguments[..], env::var(format!("{variable}_TYPE"))) {
         ([], _) => script(&shell, program),
         ([line, replaced], Ok(kind)) => {
@@ -60,12 +59,7 @@ pub fn answer_if_asked(
             let suggestions = suggest(words.finished, command);
             let values: Vec<&str> = suggestions.iter().map(|one| &one.value[..]).collect();
             let texts = bash::replacements(line, replaced, &kind, &values);
-            Some(
-                texts
-                    .into_iter()
-                    .flat_map(|text| (text + "\n").into_bytes())
-                    .collect(),
-            )
+            Some(texts.into_iter().flat_map(|text| (text + "\n").into_bytes()).collect())
         }
         _ => {
             let words = words_up_to_cursor(&shell, arguments);
@@ -75,10 +69,8 @@ pub fn answer_if_asked(
             suggestions.retain(|one| !(expands_tilde && one.value.starts_with('~')));
             // Nor does it quote this word, which it replaces by its process ID.
             suggestions.retain(|one| !(shell == "fish" && one.value == "%self"));
-            let lines: Vec<String> = suggestions
-                .iter()
-                .filter_map(|one| one.line(&shell))
-                .collect();
+            let lines: Vec<String> =
+                suggestions.iter().filter_map(|one| one.line(&shell)).collect();
             let separator = env::var("_CLAP_IFS").unwrap_or_else(|_| "\n".to_owned());
             Some(lines.join(&separator).into_bytes())
         }
@@ -123,21 +115,14 @@ fn suggest(words: Vec<String>, command: impl FnOnce(&[OsString]) -> Command) -> 
     let directory = env::current_dir().ok();
     // The engine fails if it has no suggestion.
     let candidates = engine::complete(&mut command, words, index, directory.as_deref());
-    candidates
-        .iter()
-        .flatten()
-        .filter_map(Suggestion::new)
-        .collect()
+    candidates.iter().flatten().filter_map(Suggestion::new).collect()
 }
 
 impl Suggestion {
     /// Returns `None` for a value that cannot be shown as it is.
     fn new(candidate: &CompletionCandidate) -> Option<Suggestion> {
         let value = candidate.get_value().to_str()?;
-        let help = candidate
-            .get_help()
-            .map(ToString::to_string)
-            .unwrap_or_default();
+        let help = candidate.get_help().map(ToString::to_string).unwrap_or_default();
         (!value.contains(is_special)).then(|| Suggestion {
             value: value.to_owned(),
             help: escape::line(help.lines().next().unwrap_or_default()).into_owned(),

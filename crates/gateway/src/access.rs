@@ -67,16 +67,12 @@ impl Access {
     /// Differs from etcd, which also refuses logins and requests with a token.
     fn ignores_cert_name(&self, request: &Request) -> bool {
         let path = request.uri().path();
-        let rpc = path
-            .strip_prefix("/v3/")
-            .or_else(|| path.strip_prefix("/v3beta/"));
+        let rpc = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
         self.client_cert_auth
             && self.gateway_enabled
             && rpc.is_some_and(|rpc| !matches!(rpc, "auth/authenticate" | "auth/status"))
             && request.method() != Method::OPTIONS
-            && !TOKEN_HEADERS
-                .iter()
-                .any(|name| request.headers().contains_key(*name))
+            && !TOKEN_HEADERS.iter().any(|name| request.headers().contains_key(*name))
             && request
                 .extensions()
                 .get::<PeerInfo>()
@@ -98,10 +94,7 @@ pub(crate) async fn control(
 ) -> Response {
     let host = host_name(&request);
     if !access.allows_host(&request, &host) {
-        tracing::warn!(
-            host,
-            "refused an HTTP request because its Host is not in --host-whitelist"
-        );
+        tracing::warn!(host, "refused an HTTP request because its Host is not in --host-whitelist");
         return error::misdirected(&explain_host(&host));
     }
     if access.ignores_cert_name(&request) {
@@ -142,18 +135,11 @@ pub(crate) async fn control(
 
 /// Returns the host name that the client used, without port and brackets.
 fn host_name(request: &Request) -> String {
-    let header = request
-        .headers()
-        .get(header::HOST)
-        .and_then(|host| host.to_str().ok());
-    let host = header
-        .or_else(|| request.uri().authority().map(|a| a.as_str()))
-        .unwrap_or("");
+    let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    let host = header.or_else(|| request.uri().authority().map(|a| a.as_str())).unwrap_or("");
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => {
-            let bracketed = name
-                .strip_prefix('[')
-                .and_then(|name| name.strip_suffix(']'));
+            let bracketed = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
             match bracketed {
                 Some(name) => name.to_string(),
                 // An IPv6 address without brackets has no port to remove.

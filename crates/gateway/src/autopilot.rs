@@ -87,10 +87,7 @@ fn json(body: String) -> Response {
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, JSON);
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, error::NOSNIFF);
-    headers.insert(
-        header::CACHE_CONTROL,
-        http::HeaderValue::from_static("no-store"),
-    );
+    headers.insert(header::CACHE_CONTROL, http::HeaderValue::from_static("no-store"));
     response
 }
 
@@ -103,11 +100,7 @@ pub(crate) async fn status(State(logins): State<Logins>, head: Parts) -> Respons
     let summary = Summary::of(&status);
     // The leader may know of users that this member has not received.
     let is_private = logins.member.requires_login() || summary.auth_enabled;
-    if is_private && !logins.is_user(&head).await {
-        json(summary.public())
-    } else {
-        json(status)
-    }
+    if is_private && !logins.is_user(&head).await { json(summary.public()) } else { json(status) }
 }
 
 async fn identity(State(peer): State<Arc<dyn AutopilotPeer>>, method: Method) -> Response {

@@ -124,10 +124,7 @@ pub(crate) async fn call(
     let peer = peer_of(head);
     audit::note_call();
     let call = rpcs.call(path, metadata(&head.headers), peer, messages);
-    Ok(Replies {
-        messages: before(deadline, call).await?,
-        deadline,
-    })
+    Ok(Replies { messages: before(deadline, call).await?, deadline })
 }
 
 /// Calls an RPC with one message each way as the user of a `token`.
@@ -144,10 +141,7 @@ pub(crate) async fn ask<M: Message + Default>(
         HeaderMap::from_iter(token.map(|token| (HeaderName::from_static("token"), token)));
     let messages = one(request.encode_to_vec().into());
     let mut replies = rpcs.call(path, metadata, audit::peer(), messages).await?;
-    let reply = replies
-        .next()
-        .await
-        .unwrap_or_else(|| Err(internal("there is no reply")))?;
+    let reply = replies.next().await.unwrap_or_else(|| Err(internal("there is no reply")))?;
     M::decode(reply).map_err(|error| internal(error.to_string()))
 }
 
@@ -213,10 +207,7 @@ fn is_value(name: &HeaderName, value: &HeaderValue) -> bool {
         let unpadded = base64::engine::general_purpose::STANDARD_NO_PAD;
         return standard.decode(value).is_ok() || unpadded.decode(value).is_ok();
     }
-    value
-        .as_bytes()
-        .iter()
-        .all(|byte| (0x20..=0x7e).contains(byte))
+    value.as_bytes().iter().all(|byte| (0x20..=0x7e).contains(byte))
 }
 
 #[cfg(test)]

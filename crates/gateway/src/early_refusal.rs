@@ -30,9 +30,7 @@ pub(crate) async fn wait_for_body(request: Request, next: Next) -> Response {
     }
     let (sender, mut unread) = oneshot::channel();
     let unread_to = Some(sender);
-    let response = next
-        .run(request.map(|body| Body::new(LentBody { body, unread_to })))
-        .await;
+    let response = next.run(request.map(|body| Body::new(LentBody { body, unread_to }))).await;
     if !response.status().is_success()
         && let Ok(mut body) = unread.try_recv()
     {

@@ -59,19 +59,13 @@ pub(crate) enum Error {
 
 impl From<Status> for Error {
     fn from(status: Status) -> Error {
-        Error::Rpc {
-            code: status.code(),
-            message: status.message().to_owned(),
-        }
+        Error::Rpc { code: status.code(), message: status.message().to_owned() }
     }
 }
 
 /// Returns the error for a wrong argument of a request.
 pub(crate) fn refuse_argument(message: String) -> Error {
-    Error::Rpc {
-        code: Code::InvalidArgument,
-        message,
-    }
+    Error::Rpc { code: Code::InvalidArgument, message }
 }
 
 impl Error {
@@ -181,9 +175,7 @@ pub(crate) fn elsewhere(location: HeaderValue) -> Response {
 /// The answer for another method than GET.
 pub(crate) fn only_get() -> Response {
     let mut response = page_text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-    response
-        .headers_mut()
-        .insert(header::ALLOW, HeaderValue::from_static("GET"));
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
     response
 }
 
@@ -204,10 +196,7 @@ pub(crate) fn other_cluster() -> Response {
 
 /// The answer for a member that was removed from the cluster.
 pub(crate) fn removed() -> Response {
-    page_text(
-        StatusCode::GONE,
-        "the member has been permanently removed from the cluster",
-    )
+    page_text(StatusCode::GONE, "the member has been permanently removed from the cluster")
 }
 
 /// The answer if the member failed, with the reason.
@@ -226,9 +215,8 @@ mod tests {
 
     #[test]
     fn codes_have_the_statuses_of_grpc_gateway() {
-        let want = [
-            200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401,
-        ];
+        let want =
+            [200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401];
         for (code, status) in want.iter().enumerate() {
             let code = Code::from_i32(i32::try_from(code).expect("small"));
             assert_eq!(http_status(code).as_u16(), *status, "{code:?}");
@@ -237,14 +225,8 @@ mod tests {
 
     #[test]
     fn bodies_are_json_for_any_text() {
-        let error = Error::Rpc {
-            code: Code::Unknown,
-            message: "a \"b\"\n\u{e9}".into(),
-        };
-        assert_eq!(
-            error.to_json(),
-            "{\"code\":2,\"message\":\"a \\\"b\\\"\\n\u{e9}\"}"
-        );
+        let error = Error::Rpc { code: Code::Unknown, message: "a \"b\"\n\u{e9}".into() };
+        assert_eq!(error.to_json(), "{\"code\":2,\"message\":\"a \\\"b\\\"\\n\u{e9}\"}");
         let line = Error::NotFound.to_stream_line();
         assert_eq!(line, "{\"error\":{\"code\":5,\"message\":\"Not Found\"}}\n");
     }

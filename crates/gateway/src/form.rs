@@ -80,8 +80,7 @@ mod tests {
     #[test]
     fn forms_are_read_as_go_does() {
         let mut form = Form::default();
-        form.parse(b"value=a+b%20%26%ff&&x&value=second&y=1=2")
-            .unwrap();
+        form.parse(b"value=a+b%20%26%ff&&x&value=second&y=1=2").unwrap();
         assert_eq!(form.get("value").unwrap(), &b"a b &\xff"[..]);
         assert_eq!(form.get("x").unwrap(), "");
         assert_eq!(form.get("y").unwrap(), "1=2");

@@ -115,11 +115,7 @@ mod tests {
         };
         let event = V2Event {
             action: "set".into(),
-            node: Some(V2Node {
-                dir: true,
-                nodes: vec![child.clone()],
-                ..V2Node::default()
-            }),
+            node: Some(V2Node { dir: true, nodes: vec![child.clone()], ..V2Node::default() }),
             prev_node: Some(child),
             refresh: false,
         };

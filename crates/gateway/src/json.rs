@@ -42,14 +42,10 @@ const PADDED: GeneralPurposeConfig =
 const UNPADDED: GeneralPurposeConfig =
     LENIENT.with_decode_padding_mode(DecodePaddingMode::RequireNone);
 /// Both alphabets, each with and without padding.
-static STANDARD_BASE64: [GeneralPurpose; 2] = [
-    GeneralPurpose::new(&STANDARD, PADDED),
-    GeneralPurpose::new(&STANDARD, UNPADDED),
-];
-static URL_SAFE_BASE64: [GeneralPurpose; 2] = [
-    GeneralPurpose::new(&URL_SAFE, PADDED),
-    GeneralPurpose::new(&URL_SAFE, UNPADDED),
-];
+static STANDARD_BASE64: [GeneralPurpose; 2] =
+    [GeneralPurpose::new(&STANDARD, PADDED), GeneralPurpose::new(&STANDARD, UNPADDED)];
+static URL_SAFE_BASE64: [GeneralPurpose; 2] =
+    [GeneralPurpose::new(&URL_SAFE, PADDED), GeneralPurpose::new(&URL_SAFE, UNPADDED)];
 
 /// Reads the first JSON value of `body` as a message of type `descriptor`.
 ///
@@ -143,9 +139,7 @@ impl<'de> Visitor<'de> for MessageSeed {
             if let Some(oneof) = field.containing_oneof() {
                 if seen_oneofs.contains(&oneof.full_name().to_string()) {
                     let oneof = oneof.full_name();
-                    return Err(A::Error::custom(format_args!(
-                        "oneof {oneof} is already set"
-                    )));
+                    return Err(A::Error::custom(format_args!("oneof {oneof} is already set")));
                 }
                 seen_oneofs.push(oneof.full_name().to_string());
             }
@@ -214,9 +208,9 @@ impl<'de> DeserializeSeed<'de> for SingularSeed<'_> {
         D: Deserializer<'de>,
     {
         match self.0.kind() {
-            Kind::Message(descriptor) => MessageSeed(descriptor)
-                .deserialize(deserializer)
-                .map(|m| Some(Value::Message(m))),
+            Kind::Message(descriptor) => {
+                MessageSeed(descriptor).deserialize(deserializer).map(|m| Some(Value::Message(m)))
+            }
             _ => deserializer.deserialize_any(self),
         }
     }
@@ -226,10 +220,7 @@ impl SingularSeed<'_> {
     /// Creates the error for a value of the wrong type or out of range.
     fn invalid<E: serde::de::Error>(&self, value: impl fmt::Display) -> E {
         let field = self.0.name();
-        E::custom(format_args!(
-            "invalid value for {} field {field}: {value}",
-            self.kind_name()
-        ))
+        E::custom(format_args!("invalid value for {} field {field}: {value}", self.kind_name()))
     }
 
     /// Returns the name of the field's type in a proto.
@@ -297,12 +288,7 @@ impl<'de> Visitor<'de> for SingularSeed<'_> {
     type Value = Option<Value>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "a value for {} field {}",
-            self.kind_name(),
-            self.0.name()
-        )
+        write!(f, "a value for {} field {}", self.kind_name(), self.0.name())
     }
 
     fn visit_bool<E: serde::de::Error>(self, value: bool) -> std::result::Result<Option<Value>, E> {
@@ -313,21 +299,15 @@ impl<'de> Visitor<'de> for SingularSeed<'_> {
     }
 
     fn visit_i64<E: serde::de::Error>(self, value: i64) -> std::result::Result<Option<Value>, E> {
-        self.integer(value.into())
-            .map(Some)
-            .ok_or_else(|| self.invalid(value))
+        self.integer(value.into()).map(Some).ok_or_else(|| self.invalid(value))
     }
 
     fn visit_u64<E: serde::de::Error>(self, value: u64) -> std::result::Result<Option<Value>, E> {
-        self.integer(value.into())
-            .map(Some)
-            .ok_or_else(|| self.invalid(value))
+        self.integer(value.into()).map(Some).ok_or_else(|| self.invalid(value))
     }
 
     fn visit_f64<E: serde::de::Error>(self, value: f64) -> std::result::Result<Option<Value>, E> {
-        self.float(value)
-            .map(Some)
-            .ok_or_else(|| self.invalid(value))
+        self.float(value).map(Some).ok_or_else(|| self.invalid(value))
     }
 
     fn visit_str<E: serde::de::Error>(self, text: &str) -> std::result::Result<Option<Value>, E> {
@@ -341,17 +321,13 @@ impl<'de> Visitor<'de> for SingularSeed<'_> {
             }
             Kind::Enum(descriptor) => {
                 // An unknown name counts as an unknown field, which is skipped.
-                let number = descriptor
-                    .get_value_by_name(text)
-                    .map(|value| value.number());
+                let number = descriptor.get_value_by_name(text).map(|value| value.number());
                 return Ok(number.map(Value::EnumNumber));
             }
             Kind::Bool | Kind::Message(_) => None,
             _ => self.number_in(text),
         };
-        value
-            .map(Some)
-            .ok_or_else(|| self.invalid(format_args!("{text:?}")))
+        value.map(Some).ok_or_else(|| self.invalid(format_args!("{text:?}")))
     }
 
     fn visit_unit<E: serde::de::Error>(self) -> std::result::Result<Option<Value>, E> {
@@ -364,16 +340,9 @@ impl<'de> Visitor<'de> for SingularSeed<'_> {
 /// The length decides if padding is required, and line breaks count in it. This follows etcd
 /// exactly: a text that etcd refuses must not be accepted as another key here.
 fn from_base64(text: &str) -> Option<Vec<u8>> {
-    let [padded, unpadded] = if text.contains(['-', '_']) {
-        &URL_SAFE_BASE64
-    } else {
-        &STANDARD_BASE64
-    };
-    let engine = if text.len().is_multiple_of(4) {
-        padded
-    } else {
-        unpadded
-    };
+    let [padded, unpadded] =
+        if text.contains(['-', '_']) { &URL_SAFE_BASE64 } else { &STANDARD_BASE64 };
+    let engine = if text.len().is_multiple_of(4) { padded } else { unpadded };
     if text.contains(['\r', '\n']) {
         engine.decode(text.replace(['\r', '\n'], "")).ok()
     } else {

@@ -82,10 +82,7 @@ pub(crate) struct Summary {
 impl Summary {
     /// Reads the JSON of a status. One that cannot be read is private and not healthy.
     pub(crate) fn of(status: &str) -> Summary {
-        serde_json::from_str(status).unwrap_or(Summary {
-            auth_enabled: true,
-            healthy: false,
-        })
+        serde_json::from_str(status).unwrap_or(Summary { auth_enabled: true, healthy: false })
     }
 
     /// Returns the JSON for a caller without a login.

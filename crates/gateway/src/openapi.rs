@@ -93,9 +93,8 @@ fn add_schema(schemas: &mut Value, message: &MessageDescriptor) {
         return;
     }
     let fields = message.fields();
-    let properties: Map<String, Value> = fields
-        .map(|field| (field.name().to_owned(), field_schema(&field)))
-        .collect();
+    let properties: Map<String, Value> =
+        fields.map(|field| (field.name().to_owned(), field_schema(&field))).collect();
     schemas[message.full_name()] = json!({ "type": "object", "properties": properties });
     for field in message.fields() {
         if let Kind::Message(inner) = field.kind() {
@@ -129,9 +128,5 @@ fn field_schema(field: &FieldDescriptor) -> Value {
         let names: Vec<String> = oneof.fields().map(|it| it.name().to_owned()).collect();
         schema["description"] = format!("At most one of {}.", names.join(", ")).into();
     }
-    if field.is_list() {
-        json!({ "type": "array", "items": schema })
-    } else {
-        schema
-    }
+    if field.is_list() { json!({ "type": "array", "items": schema }) } else { schema }
 }

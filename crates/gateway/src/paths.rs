@@ -65,10 +65,7 @@ mod tests {
             ("/v3/kv/range/", None),
             ("/v3/kv/.range", None),
             ("//", Some("/")),
-            (
-                "//health?serializable=true",
-                Some("/health?serializable=true"),
-            ),
+            ("//health?serializable=true", Some("/health?serializable=true")),
             ("/v3//kv/range", Some("/v3/kv/range")),
             ("/v3/kv/range//", Some("/v3/kv/range/")),
             ("/./v3/kv/../kv/range", Some("/v3/kv/range")),
@@ -77,11 +74,7 @@ mod tests {
         ] {
             let uri: Uri = path.parse().expect("a path");
             let got = cleaned(&uri);
-            assert_eq!(
-                got.as_ref().map(HeaderValue::as_bytes),
-                want.map(str::as_bytes),
-                "{path}"
-            );
+            assert_eq!(got.as_ref().map(HeaderValue::as_bytes), want.map(str::as_bytes), "{path}");
         }
     }
 }

@@ -74,10 +74,7 @@ pub(crate) async fn members(
         },
     };
     let headers = response.headers_mut();
-    headers.insert(
-        KVD_VERSION,
-        HeaderValue::from_static(env!("CARGO_PKG_VERSION")),
-    );
+    headers.insert(KVD_VERSION, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
     name_cluster(&mut response, member.as_ref());
     response
 }

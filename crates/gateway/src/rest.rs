@@ -66,13 +66,7 @@ impl Rest {
         timeout(self.member.request_timeout(), self.member.opened())
             .await
             .map_err(|_| Problem::not_ready())?;
-        Session::open(
-            head,
-            transcoder,
-            Arc::clone(&self.member),
-            Arc::clone(&self.tokens),
-        )
-        .await
+        Session::open(head, transcoder, Arc::clone(&self.member), Arc::clone(&self.tokens)).await
     }
 }
 
@@ -83,12 +77,7 @@ pub(crate) fn add_to(
     member: Arc<dyn Member>,
     origins: BTreeSet<String>,
 ) -> Router {
-    let rest = Arc::new(Rest {
-        gateway,
-        member,
-        origins,
-        tokens: Arc::new(TokenCache::new()),
-    });
+    let rest = Arc::new(Rest { gateway, member, origins, tokens: Arc::new(TokenCache::new()) });
     let others = others.layer(from_fn_with_state(Arc::clone(&rest), accept_password));
     Router::new()
         .route("/v1/kv", any(serve))
@@ -146,10 +135,7 @@ pub(crate) fn defer_event_source(head: &Parts) -> Option<Response> {
         return None;
     }
     let response = watch::refuse_event_source(head, Problem::not_ready());
-    Some(browser::protect(
-        response,
-        Some(HeaderValue::from_static("*")),
-    ))
+    Some(browser::protect(response, Some(HeaderValue::from_static("*"))))
 }
 
 async fn answer(rest: &Rest, request: Request) -> Response {
@@ -175,10 +161,8 @@ async fn execute(
     let query = Query::read(&head)?;
     let mut session = rest.open_session(head, transcoder).await?;
     if let Some(wait) = query.wait
-        && let Outcome::Unchanged {
-            revision,
-            mod_revision,
-        } = wait::wait(&mut session, &query, wait).await?
+        && let Outcome::Unchanged { revision, mod_revision } =
+            wait::wait(&mut session, &query, wait).await?
     {
         let etag = mod_revision.map(|it| [(header::ETAG, condition::etag(it))]);
         let revision = [(read::REVISION, revision)];

@@ -65,10 +65,7 @@ pub fn client_router(
     v2: Option<Arc<dyn V2>>,
     options: Options,
 ) -> Router {
-    let logins = Logins {
-        rpcs: rpcs.clone(),
-        member: member.clone(),
-    };
+    let logins = Logins { rpcs: rpcs.clone(), member: member.clone() };
     let mut router = Router::new()
         .route("/version", any(info::version))
         .route("/debug/vars", any(info::vars).with_state(logins.clone()))
@@ -92,16 +89,9 @@ pub fn client_router(
     if options.gateway_enabled {
         let gateway = Arc::new(Gateway::new(rpcs, options.max_request_bytes));
         let paths = ["/v3/", "/v3/{*rest}", "/v3beta/", "/v3beta/{*rest}"];
-        let routes = paths
-            .iter()
-            .fold(Router::new(), |r, path| r.route(path, any(serve_v3)));
+        let routes = paths.iter().fold(Router::new(), |r, path| r.route(path, any(serve_v3)));
         router = router.route("/v1/view", any(v1::view::view).with_state(gateway.clone()));
-        router = rest::add_to(
-            router,
-            gateway.clone(),
-            member.clone(),
-            options.cors.clone(),
-        );
+        router = rest::add_to(router, gateway.clone(), member.clone(), options.cors.clone());
         router = router.merge(routes.with_state(gateway));
         router = router.route("/openapi.json", any(openapi::serve));
     }
@@ -114,10 +104,7 @@ pub fn client_router(
     };
     let router = with_not_found(router)
         .layer(axum::middleware::from_fn(hangup::control))
-        .layer(axum::middleware::from_fn_with_state(
-            Arc::new(access),
-            access::control,
-        ))
+        .layer(axum::middleware::from_fn_with_state(Arc::new(access), access::control))
         .layer(axum::middleware::from_fn(early_refusal::wait_for_body));
     if member.is_audited() {
         router.layer(axum::middleware::from_fn_with_state(member, audit::record))
@@ -128,9 +115,7 @@ pub fn client_router(
 
 /// Leads browsers to the page. Other clients find nothing at `/`, as in etcd.
 async fn front_door(headers: HeaderMap) -> Response {
-    let accepted = headers
-        .get(header::ACCEPT)
-        .and_then(|value| value.to_str().ok());
+    let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(|accepted| accepted.contains("text/html")) {
         error::elsewhere(HeaderValue::from_static("ui/"))
     } else {
@@ -155,15 +140,9 @@ async fn serve_v3(State(gateway): State<Arc<Gateway>>, request: Request) -> Resp
 ///
 /// `rpcs` decide if a caller may see the state of the members.
 pub fn metrics_router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, ui_enabled: bool) -> Router {
-    let mut router = monitoring(&Logins {
-        rpcs: rpcs.clone(),
-        member: member.clone(),
-    });
+    let mut router = monitoring(&Logins { rpcs: rpcs.clone(), member: member.clone() });
     if ui_enabled {
-        let port = kvd_ui::Port {
-            gateway: false,
-            autopilot: true,
-        };
+        let port = kvd_ui::Port { gateway: false, autopilot: true };
         router = router
             .merge(v1::router(rpcs, member, false))
             .merge(kvd_ui::router(&port))
@@ -189,10 +168,7 @@ fn monitoring(logins: &Logins) -> Router {
     let member = &logins.member;
     Router::new()
         .route("/metrics", any(metrics::metrics))
-        .route(
-            "/v1/autopilot",
-            any(autopilot::status).with_state(logins.clone()),
-        )
+        .route("/v1/autopilot", any(autopilot::status).with_state(logins.clone()))
         .with_state(member.clone())
         .merge(probes::router(member))
 }

@@ -73,11 +73,7 @@ pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bo
             .route("/v1/follow/finish", any(operations::finish))
             .route("/v1/snapshot", any(snapshot::snapshot));
     }
-    router.with_state(Arc::new(V1 {
-        rpcs,
-        member,
-        with_keys,
-    }))
+    router.with_state(Arc::new(V1 { rpcs, member, with_keys }))
 }
 
 impl V1 {

@@ -15,9 +15,7 @@ const CLOCKS_MAX: f64 = 1.0;
 pub(crate) fn of_members(members: &[MemberView]) -> impl Iterator<Item = Finding> {
     let findings = [
         of_clocks(members),
-        of_timer(members, "--heartbeat-interval", |it| {
-            it.heartbeat_interval_ms
-        }),
+        of_timer(members, "--heartbeat-interval", |it| it.heartbeat_interval_ms),
         of_timer(members, "--election-timeout", |it| it.election_timeout_ms)
             .filter(|_| !is_only_minority_slower(members)),
         of_versions(members, |it| Some(&it.inspection.kvd_version))
@@ -91,10 +89,7 @@ fn of_versions(
         .collect();
     (versions.len() > 1).then(|| {
         Finding::new(
-            format!(
-                "the members have different versions: {}",
-                versions.join(", ")
-            ),
+            format!("the members have different versions: {}", versions.join(", ")),
             "Finish the rolling upgrade, one member at a time.",
         )
     })
@@ -104,23 +99,14 @@ fn of_versions(
 fn of_logs(members: &[MemberView]) -> impl Iterator<Item = Finding> {
     let applied = members
         .iter()
-        .filter(|it| {
-            it.presence
-                .status()
-                .is_some_and(|status| status.leader != 0)
-        })
+        .filter(|it| it.presence.status().is_some_and(|status| status.leader != 0))
         .filter_map(|it| Some((it.serving_status()?.raft_applied_index, it.name())));
     let newest = applied.clone().max().map_or(0, |(index, _)| index);
-    applied
-        .filter(move |(index, _)| newest - index > BEHIND_MAX)
-        .map(move |(index, name)| {
-            let remedy = "It may be catching up. If the lag does not shrink, check its disk, \
+    applied.filter(move |(index, _)| newest - index > BEHIND_MAX).map(move |(index, name)| {
+        let remedy = "It may be catching up. If the lag does not shrink, check its disk, \
                       CPU and network.";
-            Finding::new(
-                format!("member {name} is {} log entries behind", newest - index),
-                remedy,
-            )
-        })
+        Finding::new(format!("member {name} is {} log entries behind", newest - index), remedy)
+    })
 }
 
 #[cfg(test)]
@@ -131,31 +117,20 @@ mod tests {
 
     /// Returns the problems of m0, m1 and m2 with these clocks and versions.
     fn problems(facts: [(u64, &str); 3]) -> Vec<String> {
-        let members = facts
-            .iter()
-            .zip(["m0", "m1", "m2"])
-            .map(|(&(clock_ms, version), name)| {
-                let inspection = Inspection {
-                    kvd_version: version.to_owned(),
-                    timing: Some(Timing {
-                        clock_ms,
-                        ..Timing::default()
-                    }),
-                    ..Inspection::default()
-                };
-                MemberView::answering(name, inspection)
-            });
-        of_members(&Vec::from_iter(members))
-            .map(|it| it.problem)
-            .collect()
+        let members = facts.iter().zip(["m0", "m1", "m2"]).map(|(&(clock_ms, version), name)| {
+            let inspection = Inspection {
+                kvd_version: version.to_owned(),
+                timing: Some(Timing { clock_ms, ..Timing::default() }),
+                ..Inspection::default()
+            };
+            MemberView::answering(name, inspection)
+        });
+        of_members(&Vec::from_iter(members)).map(|it| it.problem).collect()
     }
 
     #[test]
     fn clocks_differ_by_more_than_their_questions_took() {
-        assert_eq!(
-            problems([(1_000_100, ""), (0, ""), (1_001_200, "")]),
-            [""; 0]
-        );
+        assert_eq!(problems([(1_000_100, ""), (0, ""), (1_001_200, "")]), [""; 0]);
         assert_eq!(
             problems([(1_000_100, ""), (0, ""), (1_005_200, "")]),
             ["the clock on m2 is 5 s ahead of the clock on m0"]

@@ -70,11 +70,7 @@ impl Figures<'_> {
             let least = earliest.entry(port).or_insert(*left);
             *least = (*least).min(*left);
         }
-        conditions.extend(
-            earliest
-                .iter()
-                .map(|(port, left)| self.certificate(port, *left)),
-        );
+        conditions.extend(earliest.iter().map(|(port, left)| self.certificate(port, *left)));
         conditions.extend(self.alarms());
         conditions
     }
@@ -104,10 +100,7 @@ impl Figures<'_> {
         let cause = (quota > 0 && used as f64 > FULL * quota as f64).then(|| {
             let used = size(used.unsigned_abs());
             let quota = size(quota.unsigned_abs());
-            format!(
-                "the store of {} is nearly full: {used} of {quota}",
-                self.name
-            )
+            format!("the store of {} is nearly full: {used} of {quota}", self.name)
         });
         let remedy = match &self.slow_reader {
             Some(address) => format!(
@@ -192,19 +185,14 @@ impl Figures<'_> {
     /// Returns one bad condition for each alarm, or else a single condition.
     fn alarms(&self) -> Vec<Condition> {
         let Some(alarms) = self.alarms else {
-            return vec![Condition::unknown(
-                "alarms",
-                "the alarms could not be listed",
-            )];
+            return vec![Condition::unknown("alarms", "the alarms could not be listed")];
         };
         // The remedies of other alarms would lift the fence.
         if let Some(fence) = fence(alarms, self.members) {
             return vec![fence];
         }
-        let mut conditions: Vec<Condition> = alarms
-            .iter()
-            .filter_map(|alarm| self.alarm(alarm))
-            .collect();
+        let mut conditions: Vec<Condition> =
+            alarms.iter().filter_map(|alarm| self.alarm(alarm)).collect();
         if conditions.is_empty() {
             conditions.push(Condition::good("alarms"));
         }
@@ -212,10 +200,7 @@ impl Figures<'_> {
     }
 
     fn alarm(&self, alarm: &AlarmMember) -> Option<Condition> {
-        let member = self
-            .members
-            .iter()
-            .find(|member| member.id == alarm.member_id);
+        let member = self.members.iter().find(|member| member.id == alarm.member_id);
         let name = member.map_or_else(|| format!("{:x}", alarm.member_id), member_name);
         match alarm.alarm() {
             AlarmType::None => None,
@@ -294,9 +279,7 @@ mod tests {
         };
         change(&mut figures);
         let mut conditions = figures.conditions().into_iter();
-        conditions
-            .find(|it| it.name == name)
-            .expect("the condition")
+        conditions.find(|it| it.name == name).expect("the condition")
     }
 
     #[test]
@@ -309,32 +292,17 @@ mod tests {
     #[test]
     fn a_disk_is_judged_by_the_percentile_of_enough_syncs() {
         let with = |syncs: &[(f64, f64)]| judge("disk_latency", |it| it.syncs = syncs.to_vec());
-        let slow = with(&[
-            (0.1, 500.0),
-            (0.2, 980.0),
-            (0.4, 1000.0),
-            (f64::INFINITY, 1000.0),
-        ]);
-        assert_eq!(
-            slow.cause,
-            "the disk of m0 is slow: p99 sync latency is 200 ms or more"
-        );
-        assert_eq!(
-            with(&[(0.01, 995.0), (f64::INFINITY, 1000.0)]).state(),
-            State::Good
-        );
-        assert_eq!(
-            with(&[(0.1, 0.0), (f64::INFINITY, 999.0)]).state(),
-            State::Unknown
-        );
+        let slow = with(&[(0.1, 500.0), (0.2, 980.0), (0.4, 1000.0), (f64::INFINITY, 1000.0)]);
+        assert_eq!(slow.cause, "the disk of m0 is slow: p99 sync latency is 200 ms or more");
+        assert_eq!(with(&[(0.01, 995.0), (f64::INFINITY, 1000.0)]).state(), State::Good);
+        assert_eq!(with(&[(0.1, 0.0), (f64::INFINITY, 999.0)]).state(), State::Unknown);
     }
 
     #[test]
     fn certificates_are_renewed_two_weeks_before_they_expire() {
         let expiry = |days: i64| {
-            let certificates = [400, days]
-                .map(|days| ("client".to_owned(), days * 86_400))
-                .to_vec();
+            let certificates =
+                [400, days].map(|days| ("client".to_owned(), days * 86_400)).to_vec();
             judge("client_certificates", |it| it.certificates = certificates)
         };
         assert_eq!(expiry(15).state(), State::Good);

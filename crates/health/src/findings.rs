@@ -30,11 +30,7 @@ pub struct Finding {
 impl Finding {
     /// Makes a finding without a runbook.
     pub fn new(problem: String, remedy: impl Into<String>) -> Finding {
-        Finding {
-            problem,
-            remedy: remedy.into(),
-            runbook: None,
-        }
+        Finding { problem, remedy: remedy.into(), runbook: None }
     }
 
     /// Adds another symptom of the same cause, unless it is there.
@@ -133,11 +129,8 @@ fn explain_no_space(alarm: &mut Finding, conditions: &mut Vec<&Condition>) {
         }
     }
     if !remedies.is_empty() {
-        alarm.remedy = format!(
-            "{} Or make the store smaller: {}",
-            remedies.join(" "),
-            alarm.remedy
-        );
+        alarm.remedy =
+            format!("{} Or make the store smaller: {}", remedies.join(" "), alarm.remedy);
     }
     conditions.retain(|it| !matches!(&*it.name, "quota" | "fragmentation"));
 }
@@ -165,10 +158,7 @@ fn is_out_of_space(view: &ClusterView) -> bool {
 fn merge(conditions: &[&Condition]) -> Vec<Finding> {
     let mut findings: Vec<(&Condition, Finding)> = Vec::new();
     for condition in conditions {
-        match findings
-            .iter_mut()
-            .find(|(first, _)| have_one_cause(first, condition))
-        {
+        match findings.iter_mut().find(|(first, _)| have_one_cause(first, condition)) {
             Some((_, finding)) => finding.add_symptom(&condition.cause),
             None => {
                 let mut finding = Finding::new(condition.cause.clone(), &condition.remedy);
@@ -194,10 +184,7 @@ mod tests {
     use crate::MemberView;
 
     fn judge_member(conditions: Vec<Condition>) -> Judgement {
-        let inspection = Inspection {
-            conditions,
-            ..Inspection::default()
-        };
+        let inspection = Inspection { conditions, ..Inspection::default() };
         judge(&ClusterView {
             members: vec![MemberView::answering("m0", inspection)],
             has_quorum: true,
@@ -214,10 +201,7 @@ mod tests {
     #[test]
     fn a_member_in_doubt_gets_no_disaster_recovery_while_the_cluster_serves() {
         let doubt = Condition::bad("log", "in doubt", kvd_api::health::DOUBT_REMEDY);
-        assert_eq!(
-            judge_member(vec![doubt]).findings[0].remedy,
-            LET_IT_CATCH_UP
-        );
+        assert_eq!(judge_member(vec![doubt]).findings[0].remedy, LET_IT_CATCH_UP);
     }
 
     #[test]
@@ -242,18 +226,11 @@ mod tests {
             ];
             MemberView::answering(
                 name,
-                Inspection {
-                    status: Some(status),
-                    conditions,
-                    ..Inspection::default()
-                },
+                Inspection { status: Some(status), conditions, ..Inspection::default() },
             )
         });
-        let view = ClusterView {
-            members: members.into(),
-            has_quorum: true,
-            ..ClusterView::default()
-        };
+        let view =
+            ClusterView { members: members.into(), has_quorum: true, ..ClusterView::default() };
         let problems = Vec::from_iter(judge(&view).findings.into_iter().map(|it| it.problem));
         assert_eq!(
             problems,

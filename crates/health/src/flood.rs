@@ -46,30 +46,17 @@ fn do_others_suffer(load: &Load) -> bool {
 
 /// Returns the flags for the rates of a client that has these limits, or `None` if they are low enough.
 fn advised_rates<'a>(limits: impl Iterator<Item = &'a RateLimit> + Clone) -> Option<String> {
-    let requests = limits
-        .clone()
-        .filter_map(|it| it.requests)
-        .min()
-        .unwrap_or(u64::MAX);
+    let requests = limits.clone().filter_map(|it| it.requests).min().unwrap_or(u64::MAX);
     let bytes = limits.filter_map(|it| it.bytes).min().unwrap_or(u64::MAX);
     if requests == 0 || bytes == 0 || requests <= ADVISED.0 && bytes <= ADVISED.1 {
         return None;
     }
-    let bytes = if bytes < ADVISED.1 {
-        bytes.to_string()
-    } else {
-        "1MB".to_owned()
-    };
-    Some(format!(
-        "--requests={} --bytes={bytes}",
-        requests.min(ADVISED.0)
-    ))
+    let bytes = if bytes < ADVISED.1 { bytes.to_string() } else { "1MB".to_owned() };
+    Some(format!("--requests={} --bytes={bytes}", requests.min(ADVISED.0)))
 }
 
 pub(crate) fn of_load(load: &Load, limits: &[RateLimit], judgement: &mut Judgement) {
-    let Judgement {
-        findings, notes, ..
-    } = judgement;
+    let Judgement { findings, notes, .. } = judgement;
     let user = find_dominant(&load.users);
     let address = find_dominant(&load.addresses);
     let is_named =
@@ -78,19 +65,16 @@ pub(crate) fn of_load(load: &Load, limits: &[RateLimit], judgement: &mut Judgeme
     let rates = advised_rates(limits.iter().filter(applies));
     // Many clients share the user root, and so does the operator.
     let (flag, caveat) = match (&user, &address) {
-        (Some(user), _) if user.name != "root" || address.is_none() => (
-            format!("--user={}", shell_word(&user.name)),
-            operator_caveat(&user.name, ""),
-        ),
-        (_, Some(address)) => (
-            format!("--address={}", address.name),
-            operator_caveat("", &address.name),
-        ),
+        (Some(user), _) if user.name != "root" || address.is_none() => {
+            (format!("--user={}", shell_word(&user.name)), operator_caveat(&user.name, ""))
+        }
+        (_, Some(address)) => {
+            (format!("--address={}", address.name), operator_caveat("", &address.name))
+        }
         (_, None) => return,
     };
-    let caveat = caveat.map_or_else(String::new, |it| {
-        format!(" {it} If possible, stop the client instead.")
-    });
+    let caveat = caveat
+        .map_or_else(String::new, |it| format!(" {it} If possible, stop the client instead."));
     let (client, row) = match (user, address) {
         (Some(user), Some(address)) => {
             (format!("the user {} at {}", user.name, address.name), user)
@@ -128,9 +112,7 @@ pub(crate) fn of_load(load: &Load, limits: &[RateLimit], judgement: &mut Judgeme
 
 fn find_dominant(rows: &[LoadRow]) -> Option<LoadRow> {
     let mut largest = rows.iter().take_while(|row| row.share > MOST);
-    largest
-        .find(|row| !row.name.is_empty() && exceeds(row, BUSY))
-        .cloned()
+    largest.find(|row| !row.name.is_empty() && exceeds(row, BUSY)).cloned()
 }
 
 fn exceeds(row: &LoadRow, (calls, bytes): (f64, f64)) -> bool {
@@ -150,11 +132,7 @@ mod tests {
             (Some(100), Some(1_000_000), None),
             (Some(0), None, None),
         ] {
-            let limit = RateLimit {
-                requests,
-                bytes,
-                ..RateLimit::default()
-            };
+            let limit = RateLimit { requests, bytes, ..RateLimit::default() };
             assert_eq!(advised_rates([limit].iter()).as_deref(), expected);
         }
     }
@@ -169,11 +147,8 @@ mod tests {
                 latency_ms: Some(300.0),
                 ..LoadRow::default()
             });
-        let mut load = Load {
-            users: vec![user],
-            addresses: vec![first, second],
-            ..Load::default()
-        };
+        let mut load =
+            Load { users: vec![user], addresses: vec![first, second], ..Load::default() };
         assert!(!do_others_suffer(&load));
         load.users.push(other);
         assert!(do_others_suffer(&load));
@@ -189,27 +164,14 @@ mod tests {
             (0.9, 5.0, Some(300.0), (0, 0)),
             (0.4, 5000.0, Some(300.0), (0, 0)),
         ] {
-            let row = LoadRow {
-                name: "10.0.0.7".to_owned(),
-                reads,
-                share,
-                ..LoadRow::default()
-            };
+            let row = LoadRow { name: "10.0.0.7".to_owned(), reads, share, ..LoadRow::default() };
             let load = Load {
-                addresses: vec![
-                    row,
-                    LoadRow {
-                        latency_ms,
-                        ..LoadRow::default()
-                    },
-                ],
+                addresses: vec![row, LoadRow { latency_ms, ..LoadRow::default() }],
                 ..Load::default()
             };
             let mut judgement = Judgement::default();
             of_load(&load, &[], &mut judgement);
-            let Judgement {
-                findings, notes, ..
-            } = judgement;
+            let Judgement { findings, notes, .. } = judgement;
             assert_eq!((findings.len(), notes.len()), expected, "{share} {reads}");
         }
     }

@@ -9,11 +9,7 @@ const REMEDY: &str = "Check the network between these members. Their logs show t
 
 /// Returns one finding for all broken links, or `None` if there is none.
 pub(crate) fn broken(view: &ClusterView) -> Option<Finding> {
-    let serving = Vec::from_iter(
-        view.members
-            .iter()
-            .filter(|it| it.serving_status().is_some()),
-    );
+    let serving = Vec::from_iter(view.members.iter().filter(|it| it.serving_status().is_some()));
     let problems = Vec::from_iter(serving.iter().filter_map(|it| describe(it, &serving)));
     (!problems.is_empty()).then(|| Finding {
         problem: problems.join("; "),
@@ -24,9 +20,8 @@ pub(crate) fn broken(view: &ClusterView) -> Option<Finding> {
 
 /// Names the `callers` that do not reach `target`. Returns `None` if all do.
 fn describe(target: &MemberView, callers: &[&MemberView]) -> Option<String> {
-    let failing = callers
-        .iter()
-        .filter(|it| it.inspection.unreached_ids.contains(&target.member.id));
+    let failing =
+        callers.iter().filter(|it| it.inspection.unreached_ids.contains(&target.member.id));
     let names = Vec::from_iter(failing.map(|it| it.name())).join(", ");
     let urls = target.member.peer_ur_ls.join(", ");
     (!names.is_empty()).then(|| format!("{names} cannot reach {} at {urls}", target.name()))

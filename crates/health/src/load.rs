@@ -71,9 +71,8 @@ pub struct Load {
 impl Load {
     /// Adds up the members' answers to `/v1/busiest`. `show` makes a prefix printable.
     pub fn sum(answers: impl Iterator<Item = String>, show: fn(&[u8]) -> String) -> Load {
-        let reports: Vec<Report> = answers
-            .filter_map(|text| serde_json::from_str(&text).ok())
-            .collect();
+        let reports: Vec<Report> =
+            answers.filter_map(|text| serde_json::from_str(&text).ok()).collect();
         Load {
             prefixes: rows(
                 &reports,
@@ -140,9 +139,6 @@ mod tests {
         let names: Vec<&str> = rows.iter().map(|row| &row.name[..]).collect();
         assert_eq!(names, ["c", "a", "b"]);
         let first = &rows[0];
-        assert_eq!(
-            (first.share, first.errors, first.latency_ms),
-            (0.99, 1.0, Some(4.5))
-        );
+        assert_eq!((first.share, first.errors, first.latency_ms), (0.99, 1.0, Some(4.5)));
     }
 }

@@ -64,11 +64,7 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
             peer_urls.join(", ")
         );
     }
-    Some(Finding {
-        problem,
-        remedy,
-        runbook: Some(runbook.to_owned()),
-    })
+    Some(Finding { problem, remedy, runbook: Some(runbook.to_owned()) })
 }
 
 /// Returns the finding of an outage in which peers refuse the members that answer.
@@ -79,17 +75,13 @@ fn refused(view: &ClusterView) -> Option<Finding> {
     }
     let running = Vec::from_iter(view.members.iter().filter(|it| it.presence.is_running()));
     let (member, replace) = match running[..] {
-        [only] => (
-            format!("member {}", only.name()),
-            replace_command(&only.member.name, only.member.id),
-        ),
+        [only] => {
+            (format!("member {}", only.name()), replace_command(&only.member.name, only.member.id))
+        }
         _ => ("the queried member".to_owned(), replace_command("NAME", 0)),
     };
     let mut finding = refused_member(&member, &replace, &refusals);
-    let silent = view
-        .members
-        .iter()
-        .filter(|it| !matches!(it.presence, Presence::Rejects(_)));
+    let silent = view.members.iter().filter(|it| !matches!(it.presence, Presence::Rejects(_)));
     for viewed in silent.filter(|it| is_part_of_outage(view, it)) {
         if let Some(absence) = absence(viewed, &[], false) {
             finding.add_symptom(&absence.problem);
@@ -114,11 +106,8 @@ pub(crate) fn of_members(view: &ClusterView) -> Vec<Finding> {
     let mut members = Vec::from_iter(&view.members);
     members.retain(|it| !is_part_of_outage(view, it));
     members.sort_by_key(|it| !it.votes());
-    let mut findings = Vec::from_iter(
-        members
-            .iter()
-            .filter_map(|it| absence(it, &records, view.has_quorum)),
-    );
+    let mut findings =
+        Vec::from_iter(members.iter().filter_map(|it| absence(it, &records, view.has_quorum)));
     let voters = Voters::of(view);
     if let Some(first) = findings.first_mut()
         && view.has_quorum
@@ -173,11 +162,7 @@ impl Voters {
 /// Returns the value of `--initial-cluster` for the member that was added as `name`.
 pub fn initial_cluster(members: &[Member], added: u64, name: &str) -> String {
     let entries = members.iter().flat_map(|member| {
-        let name = if member.id == added {
-            name
-        } else {
-            &member.name
-        };
+        let name = if member.id == added { name } else { &member.name };
         (member.peer_ur_ls.iter()).map(move |url| format!("{name}={url}"))
     });
     entries.collect::<Vec<_>>().join(",")
@@ -217,10 +202,7 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
                  NAME with the member's name.",
                 shell_word(initial_cluster(members, member.id, "NAME"))
             ),
-            format!(
-                " If you no longer need it, run `kvctl member remove {:x}`.",
-                member.id
-            ),
+            format!(" If you no longer need it, run `kvctl member remove {:x}`.", member.id),
         ),
         Presence::Refuses(NotServing::NotJoined, _) => (
             format!("member {name} at {urls} is running, but has not joined the cluster"),
@@ -250,11 +232,7 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
     };
     let remedy = first_step + if has_quorum { &with_quorum } else { "" };
     let runbook = Some("docs/runbooks.md#etcdmembersdown".to_owned());
-    Some(Finding {
-        problem,
-        remedy,
-        runbook,
-    })
+    Some(Finding { problem, remedy, runbook })
 }
 
 fn parity(view: &ClusterView) -> Option<Finding> {
@@ -278,10 +256,7 @@ fn parity(view: &ClusterView) -> Option<Finding> {
         "Add or remove one member to get an odd number."
     };
     Some(Finding {
-        problem: format!(
-            "{voters} voting members tolerate no more failures than {}",
-            voters - 1
-        ),
+        problem: format!("{voters} voting members tolerate no more failures than {}", voters - 1),
         remedy: remedy.to_owned(),
         runbook: None,
     })
@@ -319,10 +294,7 @@ mod tests {
                 _ => Presence::Answers(Box::default()),
             },
             asked: Default::default(),
-            inspection: Inspection {
-                lacks_vote: letter == 'p',
-                ..Inspection::default()
-            },
+            inspection: Inspection { lacks_vote: letter == 'p', ..Inspection::default() },
         };
         let view = ClusterView {
             members: members.chars().enumerate().map(viewed).collect(),
@@ -330,11 +302,7 @@ mod tests {
             recovery: Some("--force-new-cluster".to_owned()),
             ..ClusterView::default()
         };
-        crate::judge(&view)
-            .findings
-            .into_iter()
-            .map(|it| it.problem + &it.remedy + "\n")
-            .collect()
+        crate::judge(&view).findings.into_iter().map(|it| it.problem + &it.remedy + "\n").collect()
     }
 
     #[test]
@@ -353,10 +321,7 @@ mod tests {
             ("aax", true, false, true),
         ] {
             let text = advice(members, has_quorum);
-            let named = (
-                text.contains("--force-new-cluster"),
-                text.contains("kvctl member"),
-            );
+            let named = (text.contains("--force-new-cluster"), text.contains("kvctl member"));
             assert_eq!(named, (may_force, may_change), "{members}: {text}");
         }
     }
@@ -365,10 +330,7 @@ mod tests {
     fn a_quorum_loss_is_one_finding_that_names_the_missing_members() {
         let text = advice("add", false);
         assert_eq!(text.lines().count(), 1, "{text}");
-        assert!(
-            text.contains("member m1") && text.contains("member m2"),
-            "{text}"
-        );
+        assert!(text.contains("member m1") && text.contains("member m2"), "{text}");
     }
 
     #[test]

@@ -13,15 +13,9 @@ const RUNBOOK: &str = "docs/incidents.md#members-refuse-each-other";
 /// replaces it, in backquotes.
 pub fn refused_member(member: &str, replace: &str, refusals: &[(String, PeerRefusal)]) -> Finding {
     let peers = refusals.iter().map(|(peer, refusal)| {
-        format!(
-            "member {peer} is running, but refuses it: {}",
-            refusal.reason()
-        )
+        format!("member {peer} is running, but refuses it: {}", refusal.reason())
     });
-    let remedy = if refusals
-        .iter()
-        .any(|(_, it)| *it == PeerRefusal::BelowLevel)
-    {
+    let remedy = if refusals.iter().any(|(_, it)| *it == PeerRefusal::BelowLevel) {
         "Upgrade kvd on this member to the version that the others run.".to_owned()
     } else {
         format!(
@@ -31,10 +25,7 @@ pub fn refused_member(member: &str, replace: &str, refusals: &[(String, PeerRefu
         )
     };
     Finding {
-        problem: format!(
-            "{member} has no quorum; {}",
-            Vec::from_iter(peers).join("; ")
-        ),
+        problem: format!("{member} has no quorum; {}", Vec::from_iter(peers).join("; ")),
         remedy,
         runbook: Some(RUNBOOK.to_owned()),
     }

@@ -96,11 +96,7 @@ impl Presence {
     /// absence does not outweigh a refusal.
     pub fn of_silent(member: &Member, failure: Presence) -> Presence {
         let is_refusal = matches!(failure, Presence::Rejects(_)) && !member.name.is_empty();
-        if member.client_ur_ls.is_empty() && !is_refusal {
-            Presence::Unstarted
-        } else {
-            failure
-        }
+        if member.client_ur_ls.is_empty() && !is_refusal { Presence::Unstarted } else { failure }
     }
 
     /// Returns the member's status, or `None` if it has not answered.
@@ -131,25 +127,19 @@ impl MemberView {
     /// Returns its status, or `None` if it has not answered or receives the store. A member that receives
     /// the store does nothing else, and that is no problem.
     pub fn serving_status(&self) -> Option<&StatusResponse> {
-        self.presence
-            .status()
-            .filter(|_| self.inspection.received_percent.is_none())
+        self.presence.status().filter(|_| self.inspection.received_percent.is_none())
     }
 
     /// Returns its conditions, if it has a [`MemberView::serving_status`].
     pub fn conditions(&self) -> &[Condition] {
-        self.serving_status()
-            .map_or(&[], |_| &self.inspection.conditions)
+        self.serving_status().map_or(&[], |_| &self.inspection.conditions)
     }
 
     /// Makes a member that answers.
     #[cfg(test)]
     pub(crate) fn answering(name: &str, inspection: Inspection) -> MemberView {
         MemberView {
-            member: Member {
-                name: name.to_owned(),
-                ..Member::default()
-            },
+            member: Member { name: name.to_owned(), ..Member::default() },
             presence: Presence::Answers(Box::new(inspection.status.clone().unwrap_or_default())),
             inspection,
             asked: Duration::from_secs(1000)..Duration::from_millis(1_000_200),

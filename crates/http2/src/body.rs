@@ -128,12 +128,7 @@ struct Received {
 
 impl Inlet {
     pub(crate) fn new(taken: Arc<AtomicUsize>, taken_max: usize, stream: Waker) -> Inlet {
-        Inlet {
-            state: Mutex::default(),
-            taken,
-            taken_max,
-            stream,
-        }
+        Inlet { state: Mutex::default(), taken, taken_max, stream }
     }
 
     /// Begins with data for which the client has room again already.
@@ -209,18 +204,12 @@ impl Inlet {
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
         match &mut state.end {
-            Some(End::Complete(trailers)) => Poll::Ready(
-                trailers
-                    .take()
-                    .map(|trailers| Ok(Frame::trailers(trailers))),
-            ),
+            Some(End::Complete(trailers)) => {
+                Poll::Ready(trailers.take().map(|trailers| Ok(Frame::trailers(trailers))))
+            }
             Some(End::Broken) => Poll::Ready(Some(Err(BodyError))),
             None => {
-                if !state
-                    .reader
-                    .as_ref()
-                    .is_some_and(|it| it.will_wake(context.waker()))
-                {
+                if !state.reader.as_ref().is_some_and(|it| it.will_wake(context.waker())) {
                     state.reader = Some(context.waker().clone());
                 }
                 if !std::mem::replace(&mut state.has_waited, true) {

@@ -63,9 +63,7 @@ where
     /// Serves `stream`, which starts with the [`PREFACE`].
     pub fn new(stream: S, handler: H, options: Options) -> Connection<S, H> {
         let timeout = options.ping_timeout;
-        let pinger = options
-            .ping_interval
-            .map(|interval| Pinger::new(interval, timeout));
+        let pinger = options.ping_interval.map(|interval| Pinger::new(interval, timeout));
         Connection {
             stream,
             payload_max: options.payload_max(),
@@ -89,11 +87,7 @@ where
             Err(Error::Silent) => Duration::ZERO,
             _ => FAREWELL,
         };
-        self.ending = Some(Ending {
-            result,
-            limit: Box::pin(sleep(limit)),
-            is_shut: false,
-        });
+        self.ending = Some(Ending { result, limit: Box::pin(sleep(limit)), is_shut: false });
     }
 
     /// Sends the last bytes, and waits until the client has hung up.
@@ -214,12 +208,7 @@ where
         self.keep_alive(context)?;
         self.session.turn()?;
         self.session.poll_recall(context);
-        match self
-            .session
-            .wire
-            .output
-            .poll_send(&mut self.stream, context)
-        {
+        match self.session.wire.output.poll_send(&mut self.stream, context) {
             Poll::Ready(sent) => sent?,
             // The client must read first.
             Poll::Pending if self.session.wire.output.is_full() => return Ok(false),

@@ -64,12 +64,7 @@ impl<'b> Frame<'b> {
             return Ok(None);
         };
         *bytes = rest;
-        Ok(Some(Frame {
-            kind,
-            flags,
-            stream: number(stream),
-            payload,
-        }))
+        Ok(Some(Frame { kind, flags, stream: number(stream), payload }))
     }
 
     pub(crate) fn has(&self, flag: u8) -> bool {
@@ -104,9 +99,7 @@ impl<'b> Frame<'b> {
 /// Returns the length of the frame that `bytes` begin, or 0 if its head is not complete.
 pub(crate) fn length(bytes: &[u8]) -> usize {
     let head = bytes.first_chunk::<HEAD_BYTES>();
-    head.map_or(0, |[a, b, c, ..]| {
-        HEAD_BYTES + u32::from_be_bytes([0, *a, *b, *c]) as usize
-    })
+    head.map_or(0, |[a, b, c, ..]| HEAD_BYTES + u32::from_be_bytes([0, *a, *b, *c]) as usize)
 }
 
 /// Reads a number of 31 bits. The first bit means nothing.

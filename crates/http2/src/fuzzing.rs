@@ -41,10 +41,7 @@ pub fn frames(data: &[u8]) {
     let Some((pace, mut data)) = data.split_first() else {
         return;
     };
-    let options = Options {
-        streams_max: 16,
-        ..Options::default()
-    };
+    let options = Options { streams_max: 16, ..Options::default() };
     let mut session = Session::new(Echo, options);
     let all = session.room();
     for count in 0_u32.. {

@@ -128,11 +128,7 @@ impl<R> Heads<R> {
         let expects_continue =
             expected.is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"100-continue"));
         // Nobody reads the message of a short call before it is whole.
-        let route = if expects_continue {
-            None
-        } else {
-            handler.route(&request)
-        };
+        let route = if expects_continue { None } else { handler.route(&request) };
         let head = Arc::new(Head {
             dialect: Dialect::of(request.headers()),
             request,
@@ -144,10 +140,7 @@ impl<R> Heads<R> {
             if self.recent.len() == RECENT_MAX {
                 self.recent.remove(0);
             }
-            self.recent.push(RecentHead {
-                block: block.into(),
-                head: Arc::clone(&head),
-            });
+            self.recent.push(RecentHead { block: block.into(), head: Arc::clone(&head) });
         }
         Ok(Block::Head(head))
     }
@@ -182,10 +175,7 @@ impl Parts {
                 self.is_malformed |=
                     name == TE && value != "trailers" || is_of_http1(name.as_str());
                 // Refused rather than a panic: a map has an upper limit.
-                self.is_malformed |= self
-                    .headers
-                    .try_append(name.clone(), value.clone())
-                    .is_err();
+                self.is_malformed |= self.headers.try_append(name.clone(), value.clone()).is_err();
                 return;
             }
             Name::OtherPseudo | Name::Malformed => {
@@ -248,12 +238,6 @@ fn length(headers: &HeaderMap) -> Option<Option<u64>> {
 
 /// Returns true for headers that describe an HTTP/1 connection.
 pub(crate) fn is_of_http1(name: &str) -> bool {
-    let names = [
-        "connection",
-        "transfer-encoding",
-        "upgrade",
-        "keep-alive",
-        "proxy-connection",
-    ];
+    let names = ["connection", "transfer-encoding", "upgrade", "keep-alive", "proxy-connection"];
     names.contains(&name)
 }

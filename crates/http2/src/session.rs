@@ -388,19 +388,13 @@ impl<H: Handler> Session<H> {
         if frame.has(flag::END_HEADERS) {
             return self.block(frame.stream, ends_stream, block);
         }
-        self.unfinished = Some(Unfinished {
-            stream: frame.stream,
-            ends_stream,
-            block: block.to_vec(),
-        });
+        self.unfinished =
+            Some(Unfinished { stream: frame.stream, ends_stream, block: block.to_vec() });
         Ok(())
     }
 
     fn continuation(&mut self, frame: Frame<'_>) -> Result<(), Error> {
-        let started = self
-            .unfinished
-            .take()
-            .filter(|started| started.stream == frame.stream);
+        let started = self.unfinished.take().filter(|started| started.stream == frame.stream);
         let Some(mut started) = started else {
             return Err(Error::protocol("CONTINUATION without HEADERS"));
         };
@@ -459,8 +453,7 @@ impl<H: Handler> Session<H> {
             }
             Block::TooLarge => {
                 let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
-                self.wire
-                    .headers(stream, Some(status), &HeaderMap::new(), true);
+                self.wire.headers(stream, Some(status), &HeaderMap::new(), true);
                 if ends_stream {
                     return Ok(());
                 }
@@ -480,10 +473,7 @@ impl<H: Handler> Session<H> {
         let is_unary = head.route.is_some();
         let expects_continue = head.expects_continue && !ends_stream;
         let (request, reply) = if ends_stream {
-            (
-                Request::Complete,
-                Reply::Due(head, Body::whole(Bytes::new())),
-            )
+            (Request::Complete, Reply::Due(head, Body::whole(Bytes::new())))
         } else if is_unary {
             (Request::Collecting(head, Vec::new()), Reply::None)
         } else {

@@ -62,11 +62,7 @@ impl Default for Options {
 impl Options {
     /// Returns the maximum payload of a client's frame.
     pub(crate) fn payload_max(&self) -> usize {
-        if self.has_long_frames {
-            frame::LONG_PAYLOAD_MAX
-        } else {
-            frame::PAYLOAD_MAX
-        }
+        if self.has_long_frames { frame::LONG_PAYLOAD_MAX } else { frame::PAYLOAD_MAX }
     }
 
     /// Writes the first frames of the server.
@@ -86,11 +82,7 @@ impl Options {
             out.extend(id.to_be_bytes());
             out.extend(value.to_be_bytes());
         }
-        if let Some(more) = self
-            .unread_max
-            .checked_sub(FIRST_WINDOW)
-            .filter(|more| *more > 0)
-        {
+        if let Some(more) = self.unread_max.checked_sub(FIRST_WINDOW).filter(|more| *more > 0) {
             out.extend(frame::head(4, kind::WINDOW_UPDATE, 0, 0));
             out.extend(more.to_be_bytes());
         }
@@ -133,10 +125,7 @@ pub(crate) fn read(frame: &Frame<'_>) -> Result<Vec<Setting>, Error> {
             }
             id::INITIAL_WINDOW_SIZE => match i64::from(value) {
                 window if window > WINDOW_MAX => {
-                    return Err(Error::of(
-                        Reason::FlowControl,
-                        "INITIAL_WINDOW_SIZE is too large",
-                    ));
+                    return Err(Error::of(Reason::FlowControl, "INITIAL_WINDOW_SIZE is too large"));
                 }
                 window => Some(Setting::StreamWindow(window)),
             },

@@ -190,11 +190,7 @@ impl<H: Handler> Stream<H> {
         }
         let is_over = body.is_end_stream();
         wire.headers(self.id, Some(parts.status), &parts.headers, is_over);
-        (!is_over).then(|| Sending {
-            body: Some(body),
-            held: Bytes::new(),
-            end: None,
-        })
+        (!is_over).then(|| Sending { body: Some(body), held: Bytes::new(), end: None })
     }
 
     fn send(
@@ -230,9 +226,7 @@ impl<H: Handler> Stream<H> {
                 Some(End::Trailers(trailers))
                     if self.is_unary
                         && self.needs_reset()
-                        && trailers
-                            .get("grpc-status")
-                            .is_some_and(|it| it == UNAVAILABLE) =>
+                        && trailers.get("grpc-status").is_some_and(|it| it == UNAVAILABLE) =>
                 {
                     wire.reset(self.id, Reason::EnhanceYourCalm);
                 }
@@ -297,9 +291,7 @@ impl<H: Handler> Stream<H> {
         }
         self.room += (frame_bytes - data_bytes) as i64;
         if let Some(missing) = &mut self.missing {
-            *missing = missing
-                .checked_sub(data_bytes as u64)
-                .ok_or(Reason::Protocol)?;
+            *missing = missing.checked_sub(data_bytes as u64).ok_or(Reason::Protocol)?;
         }
         Ok(())
     }

@@ -63,11 +63,7 @@ pub(crate) struct Bell {
 
 impl Bell {
     pub(crate) fn new(place: u32, woken: Arc<Woken>) -> Arc<Bell> {
-        Arc::new(Bell {
-            place,
-            is_rung: AtomicBool::new(false),
-            woken,
-        })
+        Arc::new(Bell { place, is_rung: AtomicBool::new(false), woken })
     }
 
     /// Makes the next wake count. Called before the stream is polled.

@@ -142,9 +142,9 @@ pub(crate) fn text(error: &Error) -> String {
 pub(crate) fn reason(error: &Error) -> String {
     match error {
         Error::Login(error) => reason(error),
-        Error::NoConnection { tried, .. } => tried
-            .first()
-            .map_or_else(|| error.to_string(), |attempt| attempt.reason.clone()),
+        Error::NoConnection { tried, .. } => {
+            tried.first().map_or_else(|| error.to_string(), |attempt| attempt.reason.clone())
+        }
         _ => error.to_string(),
     }
 }
@@ -213,10 +213,7 @@ pub(crate) fn advice(error: &Error) -> String {
         _ if error.to_string().contains("Unexpected EOF decoding") => return CUT_OFF.to_owned(),
         _ => return error.wire().and_then(remedy).unwrap_or_default().to_owned(),
     };
-    let mut advice = format!(
-        "no endpoint could be reached within {:.1}s:\n",
-        waited.as_secs_f64()
-    );
+    let mut advice = format!("no endpoint could be reached within {:.1}s:\n", waited.as_secs_f64());
     for at in tried {
         advice.push_str(&format!("  {}: {}\n", at.endpoint, at.reason));
     }

@@ -30,10 +30,7 @@ fn main() -> ExitCode {
     let environment = Environment::new(std::env::vars_os());
     let mut out = BufWriter::new(io::stdout().lock());
     let mut err = io::stderr();
-    let mut streams = Streams {
-        out: &mut out,
-        err: &mut err,
-    };
+    let mut streams = Streams { out: &mut out, err: &mut err };
     if v2::is_wanted() {
         return ExitCode::from(v2::main(&words, &mut streams));
     }

@@ -64,13 +64,7 @@ impl Profiles {
         let folder = path.parent().unwrap_or(Path::new("."));
         fs::create_dir_all(folder)?;
         let text = serde_json::to_vec_pretty(self).map_err(std::io::Error::from)?;
-        Ok(replace_with(
-            path,
-            PART,
-            0o600,
-            NameSync::IfPossible,
-            |file| file.write_all(&text),
-        )?)
+        Ok(replace_with(path, PART, 0o600, NameSync::IfPossible, |file| file.write_all(&text))?)
     }
 
     /// Returns the profile with this name, or without one the current profile.
@@ -83,11 +77,7 @@ impl Profiles {
         let profile = self.profiles.get(name).map(Some);
         profile.ok_or_else(|| {
             let names: Vec<&str> = self.profiles.keys().map(String::as_str).collect();
-            let list = if names.is_empty() {
-                "none".to_owned()
-            } else {
-                names.join(", ")
-            };
+            let list = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
             Failure::error(format!("there is no profile {name:?}; there are: {list}"))
         })
     }
@@ -96,18 +86,12 @@ impl Profiles {
 /// Refuses a profile that is empty, or has a key that is none of the global `flags`.
 pub(crate) fn check_flags(name: &str, profile: &Profile, flags: &[&str]) -> Result<(), Failure> {
     let why = match profile.keys().find(|key| !flags.contains(&key.as_str())) {
-        Some(key) => format!(
-            "has the unknown key {key:?}: use one of {}",
-            flags.join(", ")
-        ),
+        Some(key) => format!("has the unknown key {key:?}: use one of {}", flags.join(", ")),
         None if profile.is_empty() => "is empty: give it \"endpoints\"".to_owned(),
         None => return Ok(()),
     };
     let file = path().unwrap_or_default();
-    Err(Failure::error(format!(
-        "{}: profile {name:?} {why}",
-        file.display()
-    )))
+    Err(Failure::error(format!("{}: profile {name:?} {why}", file.display())))
 }
 
 /// Returns the user's file, or `None` without a home.
@@ -118,9 +102,7 @@ fn path() -> Option<PathBuf> {
 }
 
 fn read_folder_variable(name: &str) -> Option<PathBuf> {
-    std::env::var_os(name)
-        .filter(|value| !value.is_empty())
-        .map(PathBuf::from)
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
 #[cfg(test)]
@@ -136,25 +118,12 @@ mod tests {
         let flags = Profile::from([("endpoints".to_owned(), "a:2379".to_owned())]);
         profiles.profiles.insert("prod".to_owned(), flags.clone());
         profiles.write(&path).unwrap();
-        assert_eq!(
-            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
-            0o600
-        );
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         let read = Profiles::read(&path).unwrap();
         assert_eq!(read.find(Some("prod")).unwrap(), Some(&flags));
         assert_eq!(read.find(None).unwrap(), None);
-        assert!(
-            read.find(Some("test"))
-                .unwrap_err()
-                .message
-                .contains("there are: prod")
-        );
+        assert!(read.find(Some("test")).unwrap_err().message.contains("there are: prod"));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(
-            Profiles::read(&path)
-                .unwrap_err()
-                .message
-                .contains("chmod 600")
-        );
+        assert!(Profiles::read(&path).unwrap_err().message.contains("chmod 600"));
     }
 }

@@ -21,36 +21,18 @@ type Answer<T> = Result<Response<T>, Status>;
 struct Fake;
 
 fn header() -> Option<pb::ResponseHeader> {
-    Some(pb::ResponseHeader {
-        cluster_id: 1,
-        member_id: 2,
-        revision: 3,
-        raft_term: 4,
-    })
+    Some(pb::ResponseHeader { cluster_id: 1, member_id: 2, revision: 3, raft_term: 4 })
 }
 
 fn range(request: &pb::RangeRequest) -> Result<RangeResponse, Status> {
     if request.key.is_empty() {
         return Err(WireError::EmptyKey.into());
     }
-    let pair = KeyValue {
-        key: "foo".into(),
-        value: "bar".into(),
-        version: 1,
-        ..Default::default()
-    };
-    let many = if request.range_end.is_empty() {
-        1
-    } else {
-        20_000
-    };
+    let pair =
+        KeyValue { key: "foo".into(), value: "bar".into(), version: 1, ..Default::default() };
+    let many = if request.range_end.is_empty() { 1 } else { 20_000 };
     let kvs = vec![pair.encode_to_vec().into(); many];
-    Ok(RangeResponse {
-        header: header(),
-        kvs,
-        more: false,
-        count: many as i64,
-    })
+    Ok(RangeResponse { header: header(), kvs, more: false, count: many as i64 })
 }
 
 #[tonic::async_trait]
@@ -67,9 +49,7 @@ impl Kv for Fake {
         request: Request<pb::RangeRequest>,
     ) -> Answer<Self::RangeStreamStream> {
         let whole = range(request.get_ref())?;
-        let piece = pb::RangeStreamResponse {
-            range_response: Some(whole),
-        };
+        let piece = pb::RangeStreamResponse { range_response: Some(whole) };
         Ok(Response::new(tokio_stream::iter(vec![Ok(piece)])))
     }
 
@@ -83,36 +63,24 @@ impl Kv for Fake {
             value: put.value.clone(),
             ..Default::default()
         });
-        Ok(Response::new(pb::PutResponse {
-            header: header(),
-            prev_kv,
-        }))
+        Ok(Response::new(pb::PutResponse { header: header(), prev_kv }))
     }
 
     async fn delete_range(
         &self,
         _: Request<pb::DeleteRangeRequest>,
     ) -> Answer<pb::DeleteRangeResponse> {
-        let answer = pb::DeleteRangeResponse {
-            header: header(),
-            deleted: 1,
-            prev_kvs: vec![],
-        };
+        let answer = pb::DeleteRangeResponse { header: header(), deleted: 1, prev_kvs: vec![] };
         Ok(Response::new(answer))
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Answer<pb::TxnResponse> {
         let ops = request.get_ref().success.len();
         let op = pb::ResponseOp {
-            response: Some(pb::response_op::Response::ResponsePut(
-                pb::PutResponse::default(),
-            )),
+            response: Some(pb::response_op::Response::ResponsePut(pb::PutResponse::default())),
         };
-        let answer = pb::TxnResponse {
-            header: header(),
-            succeeded: true,
-            responses: vec![op; ops],
-        };
+        let answer =
+            pb::TxnResponse { header: header(), succeeded: true, responses: vec![op; ops] };
         Ok(Response::new(answer))
     }
 
@@ -127,10 +95,8 @@ fn server() -> String {
     listener.set_nonblocking(true).expect("nonblocking");
     let address = listener.local_addr().expect("address").to_string();
     std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .expect("runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
         runtime.block_on(async move {
             let listener = tokio::net::TcpListener::from_std(listener).expect("listener");
             tonic::transport::Server::builder()
@@ -188,12 +154,7 @@ fn run_with_input(args: &[&str], input: &str) -> Ended {
         .stderr(Stdio::piped())
         .spawn()
         .expect("spawn");
-    child
-        .stdin
-        .take()
-        .expect("stdin")
-        .write_all(input.as_bytes())
-        .expect("write");
+    child.stdin.take().expect("stdin").write_all(input.as_bytes()).expect("write");
     child.wait_with_output().expect("wait").into()
 }
 
@@ -214,11 +175,7 @@ fn success_is_0_with_data_on_stdout_alone() {
         ),
     ] {
         let ended = run(&[&["--endpoints", &address], args].concat());
-        assert_eq!(
-            (ended.code, &ended.out[..], &ended.err[..]),
-            (Some(0), out, ""),
-            "{args:?}"
-        );
+        assert_eq!((ended.code, &ended.out[..], &ended.err[..]), (Some(0), out, ""), "{args:?}");
     }
 }
 
@@ -227,61 +184,29 @@ fn every_failure_has_etcdctls_exit_code_and_words() {
     let address = server();
     for (code, args, message) in [
         (1, &["get", ""][..], "etcdserver: key is not provided"),
-        (
-            1,
-            &["put", "a", "b", "--lease", "12ff"],
-            "etcdserver: requested lease not found",
-        ),
-        (
-            1,
-            &["compaction", "abc"],
-            "strconv.ParseInt: parsing \"abc\": invalid syntax",
-        ),
+        (1, &["put", "a", "b", "--lease", "12ff"], "etcdserver: requested lease not found"),
+        (1, &["compaction", "abc"], "strconv.ParseInt: parsing \"abc\": invalid syntax"),
         (
             1,
             &["compaction", "5"],
             "rpc error: code = Unimplemented desc = kvd does not implement KV.Compact",
         ),
-        (
-            2,
-            &["--endpoints", "", "get", "a"],
-            "etcdclient: no available endpoints",
-        ),
+        (2, &["--endpoints", "", "get", "a"], "etcdclient: no available endpoints"),
         (
             128,
             &["--cacert", "nosuch.pem", "get", "a"],
             "open nosuch.pem: no such file or directory",
         ),
-        (
-            4,
-            &["get", "foo", "-w", "table"],
-            "table not supported as output format",
-        ),
-        (
-            4,
-            &["get", "foo", "-w", "bogus"],
-            "unsupported output format",
-        ),
-        (
-            4,
-            &["get", "foo", "--consistency", "x"],
-            "unknown consistency flag \"x\"",
-        ),
-        (
-            4,
-            &["check", "perf", "--load", "bogus"],
-            "unknown load option bogus",
-        ),
+        (4, &["get", "foo", "-w", "table"], "table not supported as output format"),
+        (4, &["get", "foo", "-w", "bogus"], "unsupported output format"),
+        (4, &["get", "foo", "--consistency", "x"], "unknown consistency flag \"x\""),
+        (4, &["check", "perf", "--load", "bogus"], "unknown load option bogus"),
         (
             128,
             &["get"],
             "get command needs one argument as key and an optional argument as range_end",
         ),
-        (
-            128,
-            &["get", "foo", "--count-only"],
-            "--count-only is only for `--write-out=fields`",
-        ),
+        (128, &["get", "foo", "--count-only"], "--count-only is only for `--write-out=fields`"),
         (128, &["watch"], "bad number of arguments"),
         (
             128,
@@ -293,21 +218,9 @@ fn every_failure_has_etcdctls_exit_code_and_words() {
             &["watch", "a", "b", "--prefix"],
             "`range_end` and `--prefix` are mutually exclusive",
         ),
-        (
-            128,
-            &["lock"],
-            "lock takes a lock name argument and an optional command to execute",
-        ),
-        (
-            128,
-            &["elect", "name"],
-            "no proposal argument but -l not set",
-        ),
-        (
-            128,
-            &["put", "foo"],
-            "put command needs 1 argument and input from stdin or 2 arguments",
-        ),
+        (128, &["lock"], "lock takes a lock name argument and an optional command to execute"),
+        (128, &["elect", "name"], "no proposal argument but -l not set"),
+        (128, &["put", "foo"], "put command needs 1 argument and input from stdin or 2 arguments"),
         (
             128,
             &["put", "a", "b", "--lease", "zz"],
@@ -331,12 +244,7 @@ fn a_transaction_is_read_from_stdin() {
     let address = server();
     let args = ["--endpoints", &address, "txn"];
     let ended = run_with_input(&args, "mod(\"a\") > \"0\"\n\nput a \"b c\"\nput d e\n\n\n");
-    assert_eq!(
-        (ended.code, &ended.out[..]),
-        (Some(0), "SUCCESS\n\nOK\n\nOK\n"),
-        "{}",
-        ended.err
-    );
+    assert_eq!((ended.code, &ended.out[..]), (Some(0), "SUCCESS\n\nOK\n\nOK\n"), "{}", ended.err);
     let ended = run_with_input(&[&args[..], &["-i"]].concat(), "\n\n\n");
     assert_eq!(
         ended.out,
@@ -348,16 +256,8 @@ fn a_transaction_is_read_from_stdin() {
         (3, "bogus\n\n", "Error: malformed comparison: bogus\n"),
         (3, "\nput\n\n", "Error: invalid txn compare request: put\n"),
         (3, "\nfoo bar\n\n", "Error: invalid txn request: foo bar\n"),
-        (
-            3,
-            "\nget a --nosuch\n\n",
-            "Error: invalid txn request: get a --nosuch\n",
-        ),
-        (
-            3,
-            "\nget a --help\n\n",
-            "Error: invalid txn request: get a --help\n",
-        ),
+        (3, "\nget a --nosuch\n\n", "Error: invalid txn request: get a --nosuch\n"),
+        (3, "\nget a --help\n\n", "Error: invalid txn request: get a --help\n"),
         (3, "\nput a \"\\q\"\n\n", "Error: invalid syntax\n"),
         (4, "\nget a --order x\n\n", "Error: bad sort order x\n"),
         (128, "\nput a\n\n", "Error: put command needs 1 argument"),
@@ -371,14 +271,8 @@ fn a_transaction_is_read_from_stdin() {
 #[test]
 fn a_value_is_read_from_stdin() {
     let address = server();
-    let ended = run_with_input(
-        &["--endpoints", &address, "put", "a", "--prev-kv"],
-        "from stdin",
-    );
-    assert_eq!(
-        (ended.code, &ended.out[..]),
-        (Some(0), "OK\na\nfrom stdin\n")
-    );
+    let ended = run_with_input(&["--endpoints", &address, "put", "a", "--prev-kv"], "from stdin");
+    assert_eq!((ended.code, &ended.out[..]), (Some(0), "OK\na\nfrom stdin\n"));
 }
 
 #[test]
@@ -390,12 +284,7 @@ fn a_reader_that_leaves_early_is_no_failure() {
         .spawn()
         .expect("spawn");
     let mut first = [0; 4];
-    child
-        .stdout
-        .take()
-        .expect("stdout")
-        .read_exact(&mut first)
-        .expect("read");
+    child.stdout.take().expect("stdout").read_exact(&mut first).expect("read");
     assert_eq!(&first, b"foo\n");
     let ended = Ended::from(child.wait_with_output().expect("wait"));
     assert_eq!((ended.code, &ended.err[..]), (Some(0), ""));
@@ -410,11 +299,7 @@ fn an_endpoint_that_cannot_be_reached_is_reported_with_advice() {
         let args = ["--endpoints", &endpoints, "--command-timeout", "100ms"];
         let ended = run(&[&args[..], command].concat());
         assert_eq!(ended.code, Some(1));
-        assert!(
-            ended.err.starts_with("Error: context deadline exceeded\n"),
-            "{}",
-            ended.err
-        );
+        assert!(ended.err.starts_with("Error: context deadline exceeded\n"), "{}", ended.err);
         for part in [&one[..], &two, "refused", "--endpoints", "KVCTL_ENDPOINTS"] {
             assert!(ended.err.contains(part), "{part}: {}", ended.err);
         }
@@ -425,25 +310,13 @@ fn an_endpoint_that_cannot_be_reached_is_reported_with_advice() {
 fn an_endpoint_that_is_down_does_not_matter() {
     let endpoints = format!("{},{}", unused(), server());
     let ended = run(&["--endpoints", &endpoints, "put", "a", "b"]);
-    assert_eq!(
-        (ended.code, &ended.out[..]),
-        (Some(0), "OK\n"),
-        "{}",
-        ended.err
-    );
+    assert_eq!((ended.code, &ended.out[..]), (Some(0), "OK\n"), "{}", ended.err);
 }
 
 #[test]
 fn an_unhealthy_endpoint_fails_the_command() {
     let unused = unused();
-    let args = [
-        "--endpoints",
-        &unused,
-        "--command-timeout",
-        "100ms",
-        "endpoint",
-        "health",
-    ];
+    let args = ["--endpoints", &unused, "--command-timeout", "100ms", "endpoint", "health"];
     let ended = run(&args);
     assert_eq!((ended.code, &ended.out[..]), (Some(1), ""));
     let report = format!(
@@ -452,14 +325,7 @@ fn an_unhealthy_endpoint_fails_the_command() {
     );
     assert!(ended.err.starts_with(&report), "{}", ended.err);
 
-    let ended = run(&[
-        "--endpoints",
-        &unused,
-        "--command-timeout",
-        "100ms",
-        "endpoint",
-        "status",
-    ]);
+    let ended = run(&["--endpoints", &unused, "--command-timeout", "100ms", "endpoint", "status"]);
     assert_eq!(ended.code, Some(1));
     let report =
         format!("Failed to get the status of endpoint {unused} (context deadline exceeded)\n");
@@ -499,10 +365,7 @@ fn a_command_without_a_time_limit_gives_up_connecting() {
         let output = child.wait_with_output().expect("wait");
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success(), "{line}");
-        assert!(
-            error.contains("no answer to the connection"),
-            "{line}: {error}"
-        );
+        assert!(error.contains("no answer to the connection"), "{line}: {error}");
     }
 }
 
@@ -570,11 +433,7 @@ fn variables_of_watch_stand_for_its_key_and_nothing_else() {
     };
     let key = ("ETCDCTL_WATCH_KEY", "k");
     for (args, variables, message) in [
-        (
-            &["foo"][..],
-            &[key][..],
-            "bad number of arguments (found conflicting environment key)",
-        ),
+        (&["foo"][..], &[key][..], "bad number of arguments (found conflicting environment key)"),
         (
             &["foo", "--", "true"],
             &[key],
@@ -629,11 +488,7 @@ fn habits_from_other_tools_get_a_hint() {
 #[test]
 fn version_completion_and_options_need_no_server() {
     let version = run(&["version"]);
-    let expected = concat!(
-        "kvctl version: ",
-        env!("CARGO_PKG_VERSION"),
-        "\nAPI version: 3.7\n"
-    );
+    let expected = concat!("kvctl version: ", env!("CARGO_PKG_VERSION"), "\nAPI version: 3.7\n");
     assert_eq!((version.code, &version.out[..]), (Some(0), expected));
     for (shell, part) in [
         ("bash", "_clap_complete_kvctl kvctl"),
@@ -647,16 +502,7 @@ fn version_completion_and_options_need_no_server() {
     }
     let none = run(&["completion"]);
     assert_eq!(none.code, Some(1));
-    assert!(
-        none.err
-            .starts_with("Error: accepts 1 arg(s), received 0\nUsage:\n"),
-        "{}",
-        none.err
-    );
+    assert!(none.err.starts_with("Error: accepts 1 arg(s), received 0\nUsage:\n"), "{}", none.err);
     let options = run(&["options"]);
-    assert!(
-        options.out.contains("--command-timeout duration"),
-        "{}",
-        options.out
-    );
+    assert!(options.out.contains("--command-timeout duration"), "{}", options.out);
 }

@@ -52,11 +52,7 @@ impl Rpcs for ThroughGateway {
     }
 
     fn recalled(&self, peer: &PeerInfo, bytes: usize) -> BoxFuture<'static, Status> {
-        Box::pin(
-            self.port
-                .lender(peer)
-                .recalled(Resource::Memory(bytes as u64)),
-        )
+        Box::pin(self.port.lender(peer).recalled(Resource::Memory(bytes as u64)))
     }
 
     fn refuse(&self) -> Status {
@@ -79,10 +75,7 @@ impl Rpcs for ThroughGateway {
         peer: PeerInfo,
         messages: Messages,
     ) -> BoxFuture<'static, Result<Messages, Status>> {
-        let peer = PeerInfo {
-            gateway: true,
-            ..peer
-        };
+        let peer = PeerInfo { gateway: true, ..peer };
         let opening = Arc::clone(&self.opening);
         let call = self.port.pass(path, &metadata, peer, messages);
         Box::pin(async move {

@@ -146,10 +146,7 @@ fn sandbox_hint(error: &anyhow::Error) -> &'static str {
 
 fn is_denied(cause: &(dyn std::error::Error + 'static)) -> bool {
     let cause = cause.downcast_ref::<io::Error>().map(io::Error::kind);
-    matches!(
-        cause,
-        Some(ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied)
-    )
+    matches!(cause, Some(ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied))
 }
 
 /// Reports the error as etcd does: one about the form of the command line as text with the usage,

@@ -50,12 +50,7 @@ impl ServedMember {
     pub fn new(features: &Features, opening: Arc<Opening>) -> ServedMember {
         let member = Arc::clone(&features.member);
         let v2 = V2Keys::new(Arc::clone(&member));
-        ServedMember {
-            member,
-            autopilot: Arc::clone(&features.autopilot),
-            v2,
-            opening,
-        }
+        ServedMember { member, autopilot: Arc::clone(&features.autopilot), v2, opening }
     }
 
     /// Comes before each request for keys of API version 2.
@@ -65,11 +60,7 @@ impl ServedMember {
     }
 
     fn read(&self) -> Result<(), String> {
-        let options = RangeOptions {
-            limit: 1,
-            keys_only: true,
-            ..RangeOptions::default()
-        };
+        let options = RangeOptions { limit: 1, keys_only: true, ..RangeOptions::default() };
         match self.member.store.range(PROBED_KEY, &[], &options) {
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
@@ -88,10 +79,7 @@ impl Member for ServedMember {
 
     fn alarms(&self) -> Vec<AlarmType> {
         let alarms = self.member.alarms.active();
-        alarms
-            .iter()
-            .filter_map(|alarm| AlarmType::try_from(alarm.alarm).ok())
-            .collect()
+        alarms.iter().filter_map(|alarm| AlarmType::try_from(alarm.alarm).ok()).collect()
     }
 
     fn id(&self) -> MemberId {
@@ -132,9 +120,7 @@ impl Member for ServedMember {
     }
 
     fn count_check(&self, probe: Probe, check: Check, ok: bool) {
-        self.member
-            .metrics
-            .health_check(probe.name(), check.name(), ok);
+        self.member.metrics.health_check(probe.name(), check.name(), ok);
     }
 
     fn members(&self) -> Vec<etcdserverpb::Member> {
@@ -174,10 +160,7 @@ impl Member for ServedMember {
 
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>> {
         Box::pin(async move {
-            let hashed = self
-                .member
-                .scan(move |store| Ok(store.hash_kv(revision)))
-                .await;
+            let hashed = self.member.scan(move |store| Ok(store.hash_kv(revision))).await;
             let hash = match hashed.map_err(text)? {
                 Ok(hash) => hash,
                 Err(kvd_mvcc::Error::Compacted { .. }) => return Err(COMPACTED.to_owned()),
@@ -228,17 +211,12 @@ impl Member for ServedMember {
     }
 
     fn accepts_token(&self, metadata: &HeaderMap) -> BoxFuture<'_, bool> {
-        let credentials = Credentials {
-            token: Credentials::token(metadata),
-            common_name: None,
-        };
+        let credentials = Credentials { token: Credentials::token(metadata), common_name: None };
         Box::pin(async move {
             let Ok(caller) = self.member.identify(&credentials).await else {
                 return false;
             };
-            Rule::User
-                .check(&self.member.auth.view(), caller.as_ref())
-                .is_ok()
+            Rule::User.check(&self.member.auth.view(), caller.as_ref()).is_ok()
         })
     }
 
@@ -256,13 +234,9 @@ impl Member for ServedMember {
             return;
         };
         line.backdate(call.began);
-        let credentials = Credentials {
-            token: Credentials::token(&call.metadata),
-            common_name: None,
-        };
-        let caller = member
-            .auth
-            .identify(&credentials, member.raft.applied_index());
+        let credentials =
+            Credentials { token: Credentials::token(&call.metadata), common_name: None };
+        let caller = member.auth.identify(&credentials, member.raft.applied_index());
         line.called_by(if call.is_root {
             Some(ROOT_USER.into())
         } else {
@@ -318,10 +292,7 @@ impl V2 for ServedMember {
         let client = ClientId::new(None, peer);
         Box::pin(async move {
             self.admit_v2().await?;
-            self.v2
-                .get(client, &path, recursive, quorum)
-                .await
-                .map_err(text)
+            self.v2.get(client, &path, recursive, quorum).await.map_err(text)
         })
     }
 
@@ -332,12 +303,7 @@ impl V2 for ServedMember {
         since: u64,
         as_root: bool,
     ) -> BoxFuture<'_, Result<V2Watching, String>> {
-        let wish = Wish {
-            path,
-            recursive,
-            since,
-            as_root,
-        };
+        let wish = Wish { path, recursive, since, as_root };
         Box::pin(async move {
             self.admit_v2().await?;
             let (started, index) = self.v2.watch(wish).await.map_err(text)?;
@@ -370,19 +336,14 @@ impl V2 for ServedMember {
     ) -> BoxFuture<'_, Result<(), String>> {
         let receiver = v2_sender(peer, as_root);
         Box::pin(async move {
-            let throttled = self
-                .member
-                .rate_limiter
-                .throttle(&receiver, Cost::Answer(bytes), None)
-                .await;
+            let throttled =
+                self.member.rate_limiter.throttle(&receiver, Cost::Answer(bytes), None).await;
             throttled.map_err(text)
         })
     }
 
     fn charge_answer(&self, peer: &PeerInfo, as_root: bool, bytes: u64) {
-        self.member
-            .rate_limiter
-            .charge_answer(&v2_sender(peer, as_root), bytes);
+        self.member.rate_limiter.charge_answer(&v2_sender(peer, as_root), bytes);
     }
 
     fn raft(&self) -> (LogIndex, Term) {

@@ -70,16 +70,11 @@ impl Notifier {
 
     fn start_with(socket: OsString, wait_max: Duration) -> io::Result<Notifier> {
         let (sender, activities) = channel();
-        let systemd = Systemd {
-            socket,
-            has_failed: false,
-        };
+        let systemd = Systemd { socket, has_failed: false };
         let thread = thread::Builder::new()
             .name("kvd-notify".into())
             .spawn(move || send_updates(systemd, &activities, wait_max))?;
-        Ok(Notifier {
-            thread: Some((sender, thread)),
-        })
+        Ok(Notifier { thread: Some((sender, thread)) })
     }
 
     /// Changes the activity. Never waits.

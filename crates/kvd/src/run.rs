@@ -72,11 +72,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     let connections = limits::connections()?;
     let listeners = Listeners::bind(settings)?;
     let monitoring = &settings.monitoring;
-    let level = if monitoring.is_extensive {
-        Level::Extensive
-    } else {
-        Level::Basic
-    };
+    let level = if monitoring.is_extensive { Level::Extensive } else { Level::Basic };
     let metrics = Arc::new(Metrics::new(level, kvd_api::ETCD_VERSION));
     metrics.slow_request.set_limit(monitoring.slow_request);
     metrics.slow_apply.set_limit(monitoring.slow_apply);
@@ -316,14 +312,8 @@ impl Run<'_> {
             opening: takes_grpc.then(|| Arc::clone(&self.opening)),
             ..self.options(server, protocols, self.security.of_clients())
         };
-        serve::start_clients(
-            listeners,
-            &services,
-            options,
-            &self.workers,
-            &self.connections,
-        )
-        .context("serving clients")
+        serve::start_clients(listeners, &services, options, &self.workers, &self.connections)
+            .context("serving clients")
     }
 
     /// Returns the protocols of the listeners in `--listen-client-urls`.
@@ -349,17 +339,11 @@ impl Run<'_> {
     }
 
     fn served_member(&self, server: &Server) -> Arc<ServedMember> {
-        Arc::new(ServedMember::new(
-            server.features(),
-            Arc::clone(&self.opening),
-        ))
+        Arc::new(ServedMember::new(server.features(), Arc::clone(&self.opening)))
     }
 
     fn through_gateway(&self, port: &ClientPort) -> Arc<ThroughGateway> {
-        Arc::new(ThroughGateway {
-            port: port.clone(),
-            opening: Arc::clone(&self.opening),
-        })
+        Arc::new(ThroughGateway { port: port.clone(), opening: Arc::clone(&self.opening) })
     }
 
     fn serve_metrics(&self, server: &Server, listeners: Vec<Listener>) -> anyhow::Result<Serving> {
@@ -406,10 +390,7 @@ async fn stop(
     for serving in clients {
         let cut = serving.stop(member_limits::DRAIN_DEADLINE).await;
         if cut > 0 {
-            warn!(
-                connections = cut,
-                "closed connections before their requests were finished"
-            );
+            warn!(connections = cut, "closed connections before their requests were finished");
         }
     }
     if has_led && !server.member().raft.is_leader() {
@@ -449,9 +430,6 @@ fn outcome(ending: Option<Ending>, stopped: anyhow::Result<()>) -> anyhow::Resul
 }
 
 fn stopped_early(signal: &str) -> anyhow::Result<Exit> {
-    info!(
-        signal,
-        "received signal; stopping before the member was started"
-    );
+    info!(signal, "received signal; stopping before the member was started");
     Ok(Exit::Stop)
 }

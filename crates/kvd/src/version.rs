@@ -8,9 +8,7 @@ pub fn lines() -> String {
         "etcd Version: {}\nGit SHA: {}\nGo Version: none ({})\nGo OS/Arch: {}/{}\n\
          kvd Version: {}\n",
         kvd_api::ETCD_VERSION,
-        option_env!("KVD_GIT_SHA")
-            .or(option_env!("BUILD_GIT_SHA"))
-            .unwrap_or("unknown"),
+        option_env!("KVD_GIT_SHA").or(option_env!("BUILD_GIT_SHA")).unwrap_or("unknown"),
         option_env!("BUILD_RUSTC_VERSION").unwrap_or("Rust"),
         std::env::consts::OS,
         architecture(),
@@ -33,17 +31,9 @@ mod tests {
     #[test]
     fn begins_with_etcds_lines() {
         let text = super::lines();
-        let starts: Vec<&str> = text
-            .lines()
-            .map(|line| line.split(':').next().unwrap_or_default())
-            .collect();
-        let expected = [
-            "etcd Version",
-            "Git SHA",
-            "Go Version",
-            "Go OS/Arch",
-            "kvd Version",
-        ];
+        let starts: Vec<&str> =
+            text.lines().map(|line| line.split(':').next().unwrap_or_default()).collect();
+        let expected = ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch", "kvd Version"];
         assert_eq!(starts, expected);
         assert!(text.starts_with("etcd Version: 3.7.4\n"), "{text}");
     }

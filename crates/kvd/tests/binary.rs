@@ -5,11 +5,7 @@ use std::process::{Command, Output};
 
 fn kvd(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvd"));
-    command
-        .env_clear()
-        .args(arguments)
-        .output()
-        .expect("run kvd")
+    command.env_clear().args(arguments).output().expect("run kvd")
 }
 
 #[test]
@@ -36,10 +32,7 @@ fn an_unknown_flag_prints_the_usage_and_exits_2() {
     let output = kvd(&["--nope"]);
     assert_eq!(output.status.code(), Some(2));
     let text = String::from_utf8(output.stderr).expect("text");
-    assert!(
-        text.starts_with("flag provided but not defined: -nope\nUsage:\n"),
-        "{text}"
-    );
+    assert!(text.starts_with("flag provided but not defined: -nope\nUsage:\n"), "{text}");
 }
 
 #[test]
@@ -75,10 +68,7 @@ fn build_variables_cause_no_warning() {
         .output()
         .expect("run kvd");
     let text = String::from_utf8(output.stderr).expect("text");
-    assert!(
-        text.contains("failed to verify flags") && !text.contains("unrecognized"),
-        "{text}"
-    );
+    assert!(text.contains("failed to verify flags") && !text.contains("unrecognized"), "{text}");
 }
 
 #[test]
@@ -97,17 +87,8 @@ fn a_refused_setting_is_a_log_line_and_exits_1() {
             .starts_with("--experimental-local-address: choosing"),
         "{line}"
     );
-    assert!(
-        line["caller"]
-            .as_str()
-            .expect("caller")
-            .starts_with("kvd/main.rs:"),
-        "{line}"
-    );
-    assert_eq!(
-        line["ts"].as_str().map(str::len),
-        Some("2026-01-02T03:04:05.678901Z".len())
-    );
+    assert!(line["caller"].as_str().expect("caller").starts_with("kvd/main.rs:"), "{line}");
+    assert_eq!(line["ts"].as_str().map(str::len), Some("2026-01-02T03:04:05.678901Z".len()));
 }
 
 #[test]
@@ -130,10 +111,7 @@ fn a_taken_port_is_named_with_advice() {
     let line: serde_json::Value = serde_json::from_str(last).expect("json");
     assert_eq!(line["level"], "fatal", "{line}");
     let error = line["error"].as_str().expect("error");
-    assert!(
-        error.contains(&url) && error.contains("--listen-peer-urls"),
-        "{error}"
-    );
+    assert!(error.contains(&url) && error.contains("--listen-peer-urls"), "{error}");
     assert!(error.contains("another process listens there"), "{error}");
 }
 
@@ -169,10 +147,7 @@ fn only_the_journal_gets_priorities() {
         .replace(r#"{"level":"warn""#, r#"<4>{"level":"warn""#)
         .replace(r#"{"level":"fatal""#, r#"<2>{"level":"fatal""#);
     assert_eq!(journal, expected);
-    assert!(
-        journal.contains("<4>") && journal.contains("<2>"),
-        "{journal}"
-    );
+    assert!(journal.contains("<4>") && journal.contains("<2>"), "{journal}");
 }
 
 #[test]
@@ -202,15 +177,8 @@ fn logs_go_to_a_file() {
     std::fs::write(&config, text).expect("write");
     let output = kvd(&["--config-file", config.to_str().expect("path")]);
     assert_eq!(output.status.code(), Some(1));
-    assert!(
-        output.stderr.is_empty(),
-        "{:?}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert!(output.stderr.is_empty(), "{:?}", String::from_utf8_lossy(&output.stderr));
     let text = std::fs::read_to_string(&file).expect("log");
     assert!(text.contains("\tinfo\t"), "{text}");
-    assert!(
-        text.lines().last().expect("a line").contains("\tfatal\t"),
-        "{text}"
-    );
+    assert!(text.lines().last().expect("a line").contains("\tfatal\t"), "{text}");
 }

@@ -193,11 +193,7 @@ pub(crate) struct Restore {
     pub(crate) member: NewMember,
     /// Ignore snapshot integrity hash value (required if copied from a data directory of etcd)
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
-    #[arg(
-        default_value = "false",
-        default_missing_value = "true",
-        hide_default_value = true
-    )]
+    #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     #[arg(value_name = "BOOL", value_parser = boolean)]
     pub(crate) skip_hash_check: bool,
     /// No effect; accepted for compatibility with etcdutl
@@ -216,11 +212,7 @@ pub(crate) struct Bump {
     /// Mark the latest revision after restore as the point of scheduled compaction (required if
     /// --bump-revision > 0, disallowed otherwise)
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
-    #[arg(
-        default_value = "false",
-        default_missing_value = "true",
-        hide_default_value = true
-    )]
+    #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     #[arg(value_name = "BOOL", value_parser = boolean)]
     pub(crate) mark_compacted: bool,
 }

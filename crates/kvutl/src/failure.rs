@@ -52,10 +52,7 @@ impl fmt::Display for Failure {
 
 impl<E: Into<anyhow::Error>> From<E> for Failure {
     fn from(error: E) -> Failure {
-        Failure {
-            code: ERROR,
-            error: error.into(),
-        }
+        Failure { code: ERROR, error: error.into() }
     }
 }
 
@@ -71,10 +68,7 @@ mod tests {
         let failed: Result<(), _> = Err(missing()).context("a/b");
         let failure = Failure::from(failed.unwrap_err());
         assert_eq!(failure.to_string(), "a/b: entity not found");
-        let failure = Failure::from(kvd_state::Error::Io {
-            path: "a/b".into(),
-            source: missing(),
-        });
+        let failure = Failure::from(kvd_state::Error::Io { path: "a/b".into(), source: missing() });
         assert_eq!(failure.to_string(), "a/b: entity not found");
     }
 }

@@ -70,10 +70,7 @@ pub(crate) fn hashkv(hash: &HashKv, format: Format, out: &mut dyn Write) -> Outc
 }
 
 fn unsupported() -> Outcome {
-    Err(Failure::with_code(
-        BAD_FEATURE,
-        "protobuf not supported as output format",
-    ))
+    Err(Failure::with_code(BAD_FEATURE, "protobuf not supported as output format"))
 }
 
 #[cfg(test)]
@@ -120,11 +117,7 @@ mod tests {
 
     #[test]
     fn a_hash_looks_as_in_etcdutl() {
-        let hash = HashKv {
-            hash: 3_628_877_040,
-            hash_revision: 2,
-            compact_revision: -1,
-        };
+        let hash = HashKv { hash: 3_628_877_040, hash_revision: 2, compact_revision: -1 };
         let mut out = Vec::new();
         hashkv(&hash, Format::Simple, &mut out).unwrap();
         hashkv(&hash, Format::Json, &mut out).unwrap();

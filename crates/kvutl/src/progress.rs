@@ -61,14 +61,11 @@ fn style(target: Option<PathBuf>) -> ProgressStyle {
     // A template that does not parse changes the look alone.
     let style =
         ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_spinner());
-    style.with_key(
-        "written",
-        move |_: &ProgressState, text: &mut dyn std::fmt::Write| {
-            let bytes = target.as_deref().map_or(0, size);
-            // Only a part of the bar would be missing.
-            let _ = write!(text, "{}", HumanBytes(bytes));
-        },
-    )
+    style.with_key("written", move |_: &ProgressState, text: &mut dyn std::fmt::Write| {
+        let bytes = target.as_deref().map_or(0, size);
+        // Only a part of the bar would be missing.
+        let _ = write!(text, "{}", HumanBytes(bytes));
+    })
 }
 
 /// Returns the room that the files below a folder take, without holes. Files may come and go meanwhile.

@@ -42,10 +42,7 @@ pub fn run() -> ExitCode {
         .with_writer(move || Above(above.clone()))
         .with_target(false)
         .with_ansi(false);
-    tracing_subscriber::registry()
-        .with(lines)
-        .with(filter)
-        .init();
+    tracing_subscriber::registry().with(lines).with(filter).init();
     // Not locked, because sled prints from other threads when it meets a truncated file.
     let mut out = BufWriter::new(io::stdout());
     let done = commands::owner::keep(&cli.command, || execute(&cli, &mut out));
@@ -92,11 +89,8 @@ fn move_commands_first(mut words: Vec<OsString>) -> Vec<OsString> {
 /// Returns true if `word` is a flag of any command, and the next word is its value.
 fn takes_value(command: &clap::Command, word: &str) -> bool {
     let mut flags = command.get_arguments().filter(|arg| {
-        arg.get_long()
-            .is_some_and(|long| word == format!("--{long}"))
-            || arg
-                .get_short()
-                .is_some_and(|short| word == format!("-{short}"))
+        arg.get_long().is_some_and(|long| word == format!("--{long}"))
+            || arg.get_short().is_some_and(|short| word == format!("-{short}"))
     });
     flags.any(|arg| arg.get_action().takes_values() && !arg.is_require_equals_set())
         || command.get_subcommands().any(|it| takes_value(it, word))
@@ -110,11 +104,7 @@ fn refused(error: &clap::Error) -> ExitCode {
         return ExitCode::from(failure::BAD_FEATURE);
     }
     let _ = error.print();
-    ExitCode::from(if error.use_stderr() {
-        failure::ERROR
-    } else {
-        failure::SUCCESS
-    })
+    ExitCode::from(if error.use_stderr() { failure::ERROR } else { failure::SUCCESS })
 }
 
 /// Reports whether `--write-out` names an unknown format, which has an exit code of its own.

@@ -43,20 +43,10 @@ struct Source {
 
 impl Source {
     fn open(dir: &Path) -> Source {
-        let options = Options {
-            engine: EngineKind::Redb,
-            ..Options::default()
-        };
+        let options = Options { engine: EngineKind::Redb, ..Options::default() };
         let (store, writer) = kvd_mvcc::open(&dir.join("store"), options).unwrap();
         let seeded = kvd_raft::seed_log(&dir.join("wal"), 9, MemberId(1), &members()).unwrap();
-        Source {
-            store,
-            writer,
-            position: Position {
-                index: seeded.index.0,
-                bytes: seeded.bytes,
-            },
-        }
+        Source { store, writer, position: Position { index: seeded.index.0, bytes: seeded.bytes } }
     }
 
     fn commit(&mut self) {
@@ -64,14 +54,9 @@ impl Source {
     }
 
     fn put_lease(&mut self, id: i64, remaining_ttl: i64) {
-        let record = LeaseRecord {
-            id,
-            ttl: 600,
-            remaining_ttl,
-        };
+        let record = LeaseRecord { id, ttl: 600, remaining_ttl };
         let key = Bytes::copy_from_slice(&id.to_be_bytes());
-        self.writer
-            .table_put(Table::Lease, key, record.encode_to_vec().into());
+        self.writer.table_put(Table::Lease, key, record.encode_to_vec().into());
     }
 
     /// Applies random puts, deletes and transactions, some with leases, and compactions up to the
@@ -87,21 +72,15 @@ impl Source {
             for _ in 0..if random.random_ratio(1, 10) { 3 } else { 1 } {
                 let number = random.random_range(0..200);
                 if random.random_ratio(1, 5) {
-                    let end = if random.random_ratio(1, 10) {
-                        key(number + 4)
-                    } else {
-                        Bytes::new()
-                    };
+                    let end =
+                        if random.random_ratio(1, 10) { key(number + 4) } else { Bytes::new() };
                     txn.delete_range(&key(number), &end, false).unwrap();
                 } else {
                     let length = random.random_range(0..300);
                     let mut value = vec![0; length];
                     random.fill(&mut value[..]);
-                    let lease = if random.random_ratio(1, 4) {
-                        random.random_range(1..=20)
-                    } else {
-                        0
-                    };
+                    let lease =
+                        if random.random_ratio(1, 4) { random.random_range(1..=20) } else { 0 };
                     txn.put(key(number), value.into(), lease).unwrap();
                 }
             }
@@ -112,9 +91,7 @@ impl Source {
                 && operation < OPERATIONS * 9 / 10
                 && current > compacted + 50
             {
-                self.writer
-                    .compact(random.random_range(compacted.max(1) + 1..=current))
-                    .unwrap();
+                self.writer.compact(random.random_range(compacted.max(1) + 1..=current)).unwrap();
             }
             self.commit();
         }
@@ -137,10 +114,7 @@ impl Source {
 }
 
 fn kvutl(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_kvutl"))
-        .args(arguments)
-        .output()
-        .unwrap()
+    Command::new(env!("CARGO_BIN_EXE_kvutl")).args(arguments).output().unwrap()
 }
 
 fn succeed(output: &Output) -> String {
@@ -212,13 +186,8 @@ fn ten_thousand_operations_come_back_with_the_same_hashes() {
     assert_eq!(succeed(&kvutl(&["hashkv", whole])), expected);
     // The restored member saves the same history, although it never ran.
     let again = dir.path().join("again.db");
-    let saved = succeed(&kvutl(&[
-        "snapshot",
-        "save",
-        again.to_str().unwrap(),
-        "--data-dir",
-        whole,
-    ]));
+    let saved =
+        succeed(&kvutl(&["snapshot", "save", again.to_str().unwrap(), "--data-dir", whole]));
     assert!(saved.ends_with(&format!("Revision {current}\n")), "{saved}");
     let again = again.to_str().unwrap();
     assert_eq!(succeed(&kvutl(&["hashkv", again])), expected);
@@ -250,9 +219,7 @@ fn etcdutl_reads_a_snapshot_as_kvutl_does() {
     let dir = tempfile::tempdir().unwrap();
     let mut source = Source::open(dir.path());
     source.run(seed());
-    source
-        .store
-        .wait_compacted(source.store.compacted_revision());
+    source.store.wait_compacted(source.store.compacted_revision());
     let file = dir.path().join("snapshot.db");
     source.save(&file);
     let etcdutl = Path::new(&folder).join("etcdutl");
@@ -293,13 +260,7 @@ fn member_and_pipe(dir: &Path) -> (PathBuf, PathBuf) {
     fs::create_dir_all(data.join("member")).unwrap();
     fs::rename(dir.join("store"), data.join("member").join("store")).unwrap();
     let pipe = dir.join("pipe");
-    assert!(
-        Command::new("mkfifo")
-            .arg(&pipe)
-            .status()
-            .unwrap()
-            .success()
-    );
+    assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
     (data, pipe)
 }
 
@@ -374,16 +335,10 @@ fn a_damaged_file_is_refused_and_leaves_nothing_behind() {
     let text = fail(&restore(&damaged, &data, &["--skip-hash-check"]), 1);
     assert!(text.contains("not a bbolt database"), "{text}");
     let text = fail(&restore(&damaged, &data, &[]), 1);
-    assert!(
-        text.contains("snapshot missing hash but --skip-hash-check=false"),
-        "{text}"
-    );
+    assert!(text.contains("snapshot missing hash but --skip-hash-check=false"), "{text}");
     let missing = dir.path().join("missing.db");
     let text = fail(&restore(&missing, &data, &[]), 1);
-    assert!(
-        text.contains("missing.db: No such file or directory"),
-        "{text}"
-    );
+    assert!(text.contains("missing.db: No such file or directory"), "{text}");
 
     // A database without its hash, as in a data directory of etcd.
     fs::write(&damaged, &content[..content.len() - 32]).unwrap();
@@ -417,10 +372,7 @@ fn directories_in_use_and_members_that_make_no_sense_are_refused() {
 
     let other = dir.path().join("other");
     let text = fail(&restore(&file, &other, &["--mark-compacted"]), 128);
-    assert_eq!(
-        text,
-        "Error: --mark-compacted required if --revision-bump > 0\n"
-    );
+    assert_eq!(text, "Error: --mark-compacted required if --revision-bump > 0\n");
     fail(&restore(&file, &other, &["--bump-revision", "5"]), 128);
     for command in ["restore", "status"] {
         let text = fail(&kvutl(&["snapshot", command]), 128);
@@ -479,36 +431,15 @@ fn every_table_comes_back() {
         roles: vec!["root".into()],
         ..Default::default()
     };
-    let role = kvd_api::pb::authpb::Role {
-        name: "root".into(),
-        ..Default::default()
-    };
-    let alarm = kvd_api::pb::etcdserverpb::AlarmMember {
-        member_id: 7,
-        alarm: 2,
-    };
+    let role = kvd_api::pb::authpb::Role { name: "root".into(), ..Default::default() };
+    let alarm = kvd_api::pb::etcdserverpb::AlarmMember { member_id: 7, alarm: 2 };
     let one = Bytes::from_static(&[1]);
     let revision = Bytes::copy_from_slice(&9_u64.to_be_bytes());
     let tables: BTreeMap<Table, Vec<(Bytes, Bytes)>> = BTreeMap::from([
-        (
-            Table::Auth,
-            vec![
-                ("authEnabled".into(), one),
-                ("authRevision".into(), revision),
-            ],
-        ),
-        (
-            Table::AuthUsers,
-            vec![("root".into(), user.encode_to_vec().into())],
-        ),
-        (
-            Table::AuthRoles,
-            vec![("root".into(), role.encode_to_vec().into())],
-        ),
-        (
-            Table::Alarm,
-            vec![(alarm.encode_to_vec().into(), Bytes::new())],
-        ),
+        (Table::Auth, vec![("authEnabled".into(), one), ("authRevision".into(), revision)]),
+        (Table::AuthUsers, vec![("root".into(), user.encode_to_vec().into())]),
+        (Table::AuthRoles, vec![("root".into(), role.encode_to_vec().into())]),
+        (Table::Alarm, vec![(alarm.encode_to_vec().into(), Bytes::new())]),
     ]);
     for (table, entries) in &tables {
         for (key, value) in entries {

@@ -38,11 +38,7 @@ impl Account {
     /// Errors: the file cannot be read.
     pub fn read(user: Secret, password_file: PathBuf) -> io::Result<Account> {
         let password = Mutex::new(password_in(&text_file::load(&password_file)?));
-        Ok(Account {
-            user,
-            password_file,
-            password,
-        })
+        Ok(Account { user, password_file, password })
     }
 
     /// Makes the clients of `builder` log in.

@@ -162,11 +162,7 @@ async fn run_others(
     };
     let leases = direct_leases::wait_quiet(migration, &source.client, quiet_for)
         .map(|cause| judge("direct_leases", cause, MOVE_CLIENTS));
-    let slow = [
-        history(migration, source).boxed(),
-        writes.boxed(),
-        leases.boxed(),
-    ];
+    let slow = [history(migration, source).boxed(), writes.boxed(), leases.boxed()];
     let mut slow = FuturesUnordered::from_iter(slow);
     while let Some(condition) = slow.next().await {
         sink(condition)?;
@@ -188,9 +184,7 @@ fn judge(name: &str, cause: Result<Option<String>>, remedy: &str) -> Condition {
 
 fn diverged(migration: &Migration, name: &str) -> Option<Condition> {
     let divergence = divergence::known(migration)?;
-    let proof = divergence
-        .trim_end_matches(divergence::REMEDY)
-        .trim_end_matches("; ");
+    let proof = divergence.trim_end_matches(divergence::REMEDY).trim_end_matches("; ");
     Some(Condition::bad(name, proof, divergence::REMEDY))
 }
 
@@ -198,23 +192,17 @@ pub(crate) fn phase(migration: &Migration) -> Condition {
     let state = migration.following.state();
     let (cause, remedy) = match state.phase() {
         Phase::Following => return Condition::good("phase"),
-        Phase::None if migration.source.is_none() => (
-            "this cluster follows no other one".to_owned(),
-            "start a new cluster with --follow",
-        ),
-        Phase::None | Phase::Copying => (
-            "the copy is incomplete".to_owned(),
-            "see kvctl follow status",
-        ),
-        Phase::Fencing | Phase::Lifting => (
-            "another cutover is under way".to_owned(),
-            "wait for its end",
-        ),
+        Phase::None if migration.source.is_none() => {
+            ("this cluster follows no other one".to_owned(), "start a new cluster with --follow")
+        }
+        Phase::None | Phase::Copying => {
+            ("the copy is incomplete".to_owned(), "see kvctl follow status")
+        }
+        Phase::Fencing | Phase::Lifting => {
+            ("another cutover is under way".to_owned(), "wait for its end")
+        }
         Phase::Open => (
-            format!(
-                "this cluster has taken over at revision {} already",
-                last_copied(&state)
-            ),
+            format!("this cluster has taken over at revision {} already", last_copied(&state)),
             if state.is_finished {
                 "the migration is finished, so --follow can be removed"
             } else {
@@ -250,10 +238,7 @@ async fn old_alarms(migration: &Migration, source: &SourceCluster, client: &Clie
         Err(error) => return judge(NAME, Err(source_error(error)), ""),
     };
     if let Some(alarm) = alarms.iter().find(|alarm| !fence::is_own(migration, alarm)) {
-        let cause = format!(
-            "the source cluster has the alarm {}",
-            alarm.alarm().as_str_name()
-        );
+        let cause = format!("the source cluster has the alarm {}", alarm.alarm().as_str_name());
         let remedy = "if another cluster has taken over from it, follow that one; otherwise remove the cause \
                       and disarm the alarm";
         return Condition::bad(NAME, cause, remedy);
@@ -264,11 +249,7 @@ async fn old_alarms(migration: &Migration, source: &SourceCluster, client: &Clie
         let is_full = quota > 0 && status.db_size / QUOTA_PERCENT > quota / 100;
         member.endpoints().next().filter(|_| is_full)
     });
-    let full = tasks::join_all(questions)
-        .await
-        .into_iter()
-        .flatten()
-        .next();
+    let full = tasks::join_all(questions).await.into_iter().flatten().next();
     let cause =
         full.map(|endpoint| format!("the store of {endpoint} has nearly reached its quota"));
     Condition::checked(NAME, cause, "compact and defragment it first")
@@ -304,10 +285,7 @@ async fn request_size(migration: &Migration) -> Condition {
     let standings = members::ask_all(&migration.member, StandingRequest::default()).await;
     let cause = standings.map(|standings| {
         let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
-        answers
-            .map(|it| &it.oversized_write)
-            .find(|it| !it.is_empty())
-            .cloned()
+        answers.map(|it| &it.oversized_write).find(|it| !it.is_empty()).cloned()
     });
     let remedy = "give all members the --max-request-bytes and --max-txn-ops of the source cluster";
     judge("request_size", cause, remedy)

@@ -57,19 +57,13 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
 pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Result<()> {
     let client = follower(source).await?;
     // A snapshot of another cluster would differ, but prove nothing.
-    divergence::check_answer(
-        migration,
-        &header_of(client).await.map_err(source_error)?,
-        0,
-    )
-    .await?;
+    divergence::check_answer(migration, &header_of(client).await.map_err(source_error)?, 0).await?;
     for _ in 0..TRIES {
         let store = migration.member.store.clone();
         let notes = Arc::clone(&migration.notes);
-        let verdict = download::read(migration, client, move |file| {
-            compare_with(file, &store, &notes)
-        })
-        .await?;
+        let verdict =
+            download::read(migration, client, move |file| compare_with(file, &store, &notes))
+                .await?;
         forget_nested_txn(migration, client).await;
         match verdict {
             HistoryMatch::Incomparable => {}
@@ -117,11 +111,7 @@ fn compare_with(file: &Reader, store: &Store, notes: &Notes) -> Result<HistoryMa
                 notes.add_write_size(put.key.len() + put.value.len(), || key_prefix(&put.key));
                 // A deletion has no version. One operation can make any number of them.
                 if put.version > 0 {
-                    puts = if put.mod_revision == revision {
-                        puts + 1
-                    } else {
-                        1
-                    };
+                    puts = if put.mod_revision == revision { puts + 1 } else { 1 };
                     revision = put.mod_revision;
                     notes.add_txn_size(puts, || key_prefix(&put.key));
                 }
@@ -154,7 +144,5 @@ async fn follower(source: &SourceCluster) -> Result<&Client> {
     });
     let answers = tasks::join_all(questions).await.into_iter().flatten();
     let best = answers.min_by_key(|(is_leader, _)| *is_leader);
-    Ok(best
-        .ok_or_else(|| failed("no member of the source cluster answers"))?
-        .1)
+    Ok(best.ok_or_else(|| failed("no member of the source cluster answers"))?.1)
 }

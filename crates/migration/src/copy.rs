@@ -87,10 +87,7 @@ async fn check_source(migration: &Migration, source: &SourceCluster) {
                 fence::look_for_foreign(migration, source.nearest_member().await?.0).await
             };
             if let Err(error) = looking.await {
-                migration
-                    .notes
-                    .is_source_full
-                    .store(false, Ordering::Relaxed);
+                migration.notes.is_source_full.store(false, Ordering::Relaxed);
                 tracing::debug!(%error, "cannot check the alarms of the source cluster; trying again");
             }
         }
@@ -186,12 +183,8 @@ async fn abort_stalled_cutovers(migration: &Migration, source: &SourceCluster) -
         match state.phase() {
             Phase::Fencing => {
                 if timeout(patience, states.changed()).await.is_err() {
-                    give_up(
-                        migration,
-                        state,
-                        "the member that took over did not finish in time",
-                    )
-                    .await?;
+                    give_up(migration, state, "the member that took over did not finish in time")
+                        .await?;
                 }
             }
             Phase::Lifting => {
@@ -229,9 +222,7 @@ async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> 
         let revision = migration.member.store.current_revision();
         tracing::info!(revision, "copied the source cluster; following its changes");
         migration.notes.obstacle.lock().clear();
-        return advance_phase(migration, state, Phase::Following)
-            .await
-            .map(drop);
+        return advance_phase(migration, state, Phase::Following).await.map(drop);
     }
     tokio::select! {
         copied = copy_changes(migration, client) => copied,
@@ -253,9 +244,7 @@ async fn begin(
             Ok(answer) if answer.can_follow => level = level.min(answer.protocol_level),
             Ok(answer) => {
                 let version = &answer.kvd_version;
-                return Err(failed(format!(
-                    "member {name:?} runs kvd {version}: update it first"
-                )));
+                return Err(failed(format!("member {name:?} runs kvd {version}: update it first")));
             }
             Err(reason) => return Err(failed(format!("member {name:?}: {reason}"))),
         }
@@ -270,9 +259,7 @@ async fn begin(
     if advance_phase(migration, state, Phase::Copying).await? {
         Ok(())
     } else {
-        Err(failed(
-            "this cluster has data of its own: --follow needs an empty one",
-        ))
+        Err(failed("this cluster has data of its own: --follow needs an empty one"))
     }
 }
 
@@ -349,16 +336,11 @@ async fn monitor(migration: &Migration, client: &Client) -> Result<()> {
 async fn copy_snapshot(migration: &Migration, client: &Client) -> Result<()> {
     let state = migration.following.state();
     let revision = migration.member.store.current_revision();
-    tracing::warn!(
-        revision,
-        "the history after this revision is compacted: copying a snapshot"
-    );
+    tracing::warn!(revision, "the history after this revision is compacted: copying a snapshot");
     if snapshot::copy(migration, client, true).await? {
         Ok(())
     } else {
-        advance_phase(migration, state, Phase::Copying)
-            .await
-            .map(drop)
+        advance_phase(migration, state, Phase::Copying).await.map(drop)
     }
 }
 
@@ -382,18 +364,9 @@ fn add(waiting: &mut Batches, response: WatchResponse) -> Result<()> {
             }
         };
         // As in every store, the record of a deletion has the key alone.
-        let pair = if is_deletion {
-            KeyValue {
-                key: pair.key,
-                ..KeyValue::default()
-            }
-        } else {
-            pair
-        };
-        waiting.add(
-            RevKey::new(revision, is_deletion),
-            pair.encode_to_vec().into(),
-        );
+        let pair =
+            if is_deletion { KeyValue { key: pair.key, ..KeyValue::default() } } else { pair };
+        waiting.add(RevKey::new(revision, is_deletion), pair.encode_to_vec().into());
     }
     Ok(())
 }

@@ -80,28 +80,18 @@ pub fn take_over(
 
 /// Runs `work` to its end, also if the caller goes away.
 async fn uninterrupted(work: impl Future<Output = Result<i64>> + Send + 'static) -> Result<i64> {
-    tasks::spawn(work)
-        .await
-        .map_err(|error| Error::Internal(error.to_string()))?
+    tasks::spawn(work).await.map_err(|error| Error::Internal(error.to_string()))?
 }
 
 /// Waits until no member needs the source cluster, because the caller may stop it next. A member that does
 /// not answer cannot be waited for.
 async fn wait_for_members(migration: &Migration) -> Result<()> {
-    let waits = apply::members(&migration.member.store)?
-        .into_iter()
-        .map(|record| {
-            members::ask_until(&migration.member, MemberId(record.id), |it| {
-                it.is_none_or(|it| !it.needs_old_cluster)
-            })
-        });
-    if timeout(
-        migration.member.config.request_timeout(),
-        tasks::join_all(waits),
-    )
-    .await
-    .is_err()
-    {
+    let waits = apply::members(&migration.member.store)?.into_iter().map(|record| {
+        members::ask_until(&migration.member, MemberId(record.id), |it| {
+            it.is_none_or(|it| !it.needs_old_cluster)
+        })
+    });
+    if timeout(migration.member.config.request_timeout(), tasks::join_all(waits)).await.is_err() {
         tracing::warn!("a member has not learned of the cutover yet");
     }
     Ok(())
@@ -129,23 +119,12 @@ async fn fence_and_open(
     state: FollowState,
     ttls: &HashMap<i64, i64>,
 ) -> Result<i64> {
-    let (client, _) = migration
-        .source()?
-        .nearest_member()
-        .await
-        .map_err(source_error)?;
-    let state = FollowState {
-        failure: String::new(),
-        ..state
-    };
+    let (client, _) = migration.source()?.nearest_member().await.map_err(source_error)?;
+    let state = FollowState { failure: String::new(), ..state };
     if !advance_phase(migration, state.clone(), Phase::Fencing).await? {
         return Err(failed("another cutover is under way"));
     }
-    let fencing = FollowState {
-        number: state.number + 1,
-        keeps_fence: true,
-        ..state
-    };
+    let fencing = FollowState { number: state.number + 1, keeps_fence: true, ..state };
     let opening = open(migration, client, &fencing, ttls);
     let opened = timeout(fence::FENCED_MAX, opening).await;
     let Err(error) = opened.unwrap_or_else(|_| Err(WireError::Timeout.into())) else {
@@ -178,16 +157,11 @@ async fn open(
     fence::raise(migration, client, fencing.number).await?;
     let copying = async {
         let revision = revision_of(client).await.map_err(source_error)?;
-        wait_for_revision(migration, revision)
-            .await
-            .map(|()| revision)
+        wait_for_revision(migration, revision).await.map(|()| revision)
     };
     // Of two clusters that raise their fences at once, at least one sees that of the other.
     let alone = async {
-        if fence::has_foreign(migration, client)
-            .await
-            .map_err(source_error)?
-        {
+        if fence::has_foreign(migration, client).await.map_err(source_error)? {
             Err(failed(
                 "the source cluster has a second alarm CORRUPT: another cluster is taking over from it",
             ))
@@ -208,11 +182,7 @@ async fn open(
     if !open_at(migration, fencing, revision, leases).await? {
         return Err(failed("the state changed in the meantime"));
     }
-    tracing::info!(
-        revision,
-        ?took,
-        "this cluster has taken over: stop the old members now"
-    );
+    tracing::info!(revision, ?took, "this cluster has taken over: stop the old members now");
     Ok(())
 }
 
@@ -229,11 +199,7 @@ async fn open_at(
         changed: false,
         ..state.clone()
     };
-    let follow = Follow {
-        step: Some(Step::State(next)),
-        leases,
-        unknown_ttl: UNKNOWN_TTL,
-    };
+    let follow = Follow { step: Some(Step::State(next)), leases, unknown_ttl: UNKNOWN_TTL };
     propose_whole(migration, follow).await
 }
 
@@ -272,9 +238,7 @@ async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
         }
         Err(_) => return Ok(()),
     };
-    Err(failed(format!(
-        "{doubt}, or add --force to open this copy nevertheless"
-    )))
+    Err(failed(format!("{doubt}, or add --force to open this copy nevertheless")))
 }
 
 /// Opens this cluster without the source cluster. Returns the last copied revision.
@@ -286,11 +250,7 @@ async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
         compacted: revision + LOST_REVISIONS_MAX,
         ..FollowCopy::default()
     };
-    let state = FollowState {
-        skipped_revisions: LOST_REVISIONS_MAX,
-        keeps_fence: false,
-        ..state
-    };
+    let state = FollowState { skipped_revisions: LOST_REVISIONS_MAX, keeps_fence: false, ..state };
     if propose_copy(migration, &bump).await?
         && users::unlock(migration).await?
         && open_at(migration, &state, bump.compacted, Vec::new()).await?
@@ -334,10 +294,7 @@ pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
             return Err(refuse_after_changes());
         }
         check_can_continue(migration, source, &state).await?;
-        let state = FollowState {
-            keeps_fence: false,
-            ..state
-        };
+        let state = FollowState { keeps_fence: false, ..state };
         if !advance_phase(migration, state, Phase::Lifting).await? {
             return Err(refuse_after_changes());
         }
@@ -368,9 +325,7 @@ async fn check_can_continue(
         refuse_give_back(format!("the source cluster does not answer: {error}"))
     })?;
     if header.cluster_id != state.cluster_id || header.revision < state.revision {
-        return Err(refuse_give_back(
-            "the source cluster lacks revisions of this one".to_owned(),
-        ));
+        return Err(refuse_give_back("the source cluster lacks revisions of this one".to_owned()));
     }
     let client = &client.with_timeout(ANSWER_WAIT);
     let renewals = stream::iter(migration.member.leases.ids()).map(|id| async move {
@@ -382,9 +337,7 @@ async fn check_can_continue(
     });
     let renewing = renewals.buffer_unordered(LEASES_AT_ONCE).try_collect();
     let ended: Vec<Option<i64>> = renewing.await.map_err(|error| {
-        refuse_give_back(format!(
-            "the source cluster does not renew the leases: {error}"
-        ))
+        refuse_give_back(format!("the source cluster does not renew the leases: {error}"))
     })?;
     let ended = ended.into_iter().flatten().collect();
     match direct_leases::find_promised(migration, ended).await? {

@@ -53,12 +53,7 @@ pub(crate) async fn wait_quiet(
         let samples = sample(client, std::mem::take(&mut suspects)).await?;
         let standings = ask_renewals(migration).await?;
         let now = clock(Instant::now());
-        for Sample {
-            answer,
-            asked_at,
-            answered_at,
-        } in samples
-        {
+        for Sample { answer, asked_at, answered_at } in samples {
             let ttl = answer.ttl as f64;
             let granted = answer.granted_ttl as f64;
             let renewed_at = clock(asked_at) - (granted - ttl);
@@ -137,20 +132,15 @@ pub(crate) async fn find_promised(migration: &Migration, ids: HashSet<i64>) -> R
         return Ok(None);
     }
     let standings = ask_renewals(migration).await?;
-    let promised = stored_leases(&migration.member.store)
-        .into_iter()
-        .find(|it| {
-            ids.contains(&it.id)
-                && forwarded_age(&standings, it.id).is_some_and(|age| age < it.ttl as f64)
-        });
+    let promised = stored_leases(&migration.member.store).into_iter().find(|it| {
+        ids.contains(&it.id)
+            && forwarded_age(&standings, it.id).is_some_and(|age| age < it.ttl as f64)
+    });
     Ok(promised.map(|it| it.id))
 }
 
 async fn ask_renewals(migration: &Migration) -> Result<Arc<[Standing]>> {
-    let request = StandingRequest {
-        with_renewals: true,
-        ..StandingRequest::default()
-    };
+    let request = StandingRequest { with_renewals: true, ..StandingRequest::default() };
     members::ask_all(&migration.member, request).await
 }
 
@@ -158,33 +148,22 @@ async fn ask_renewals(migration: &Migration) -> Result<Arc<[Standing]>> {
 fn forwarded_age(standings: &[Standing], id: i64) -> Option<f64> {
     let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
     let ages = answers.filter_map(|answer| answer.forwarded_renewals.get(&id));
-    ages.min()
-        .map(|age| Duration::from_millis(*age).as_secs_f64())
+    ages.min().map(|age| Duration::from_millis(*age).as_secs_f64())
 }
 
 /// Names a lease by its ID and the prefix of its first key.
 pub(crate) async fn name(client: &Client, id: i64) -> Result<String> {
-    let keys = client
-        .lease_time_to_live(id, true)
-        .await
-        .map_err(source_error)?
-        .keys;
-    let of_keys = keys.first().map_or_else(String::new, |key| {
-        format!(" of {}", escape::line(&key_prefix(key)))
-    });
+    let keys = client.lease_time_to_live(id, true).await.map_err(source_error)?.keys;
+    let of_keys = keys
+        .first()
+        .map_or_else(String::new, |key| format!(" of {}", escape::line(&key_prefix(key))));
     Ok(format!("the lease {id:016x}{of_keys}"))
 }
 
 async fn describe(client: &Client, standings: &[Standing], id: i64) -> Result<String> {
-    let lease = format!(
-        "{} is renewed at the source cluster",
-        name(client, id).await?
-    );
-    let unknown = standings.iter().find(|it| {
-        !it.answer
-            .as_ref()
-            .is_ok_and(|it| it.protocol_level >= LEVEL)
-    });
+    let lease = format!("{} is renewed at the source cluster", name(client, id).await?);
+    let unknown =
+        standings.iter().find(|it| !it.answer.as_ref().is_ok_and(|it| it.protocol_level >= LEVEL));
     Ok(match unknown {
         None => format!("{lease}, and not through this one"),
         Some(it) => format!(

@@ -58,13 +58,11 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     pub(crate) fn last(&self) -> Option<DirectWrite> {
-        self.last
-            .as_ref()
-            .map(|(revision, time, prefix)| DirectWrite {
-                revision: *revision,
-                ago_ms: millis(time.elapsed()),
-                prefix: prefix.clone(),
-            })
+        self.last.as_ref().map(|(revision, time, prefix)| DirectWrite {
+            revision: *revision,
+            ago_ms: millis(time.elapsed()),
+            prefix: prefix.clone(),
+        })
     }
 
     /// Returns the time for which there was no direct write, or `None` if there never was one.
@@ -82,10 +80,7 @@ impl Ledger {
 }
 
 fn count_between(revisions: &VecDeque<i64>, first: i64, last: i64) -> i64 {
-    revisions
-        .iter()
-        .map(|it| i64::from((first + 1..=last).contains(it)))
-        .sum()
+    revisions.iter().map(|it| i64::from((first + 1..=last).contains(it))).sum()
 }
 
 fn remember(revisions: &mut VecDeque<i64>, revision: i64) {
@@ -98,10 +93,7 @@ fn remember(revisions: &mut VecDeque<i64>, revision: i64) {
 /// Classifies the copied revisions whenever this cluster follows. Never returns.
 pub(crate) async fn run(migration: &Migration) {
     loop {
-        migration
-            .following
-            .wait_for_owner(|owner| owner == FOLLOWED)
-            .await;
+        migration.following.wait_for_owner(|owner| owner == FOLLOWED).await;
         if let Err(error) = classify(migration).await {
             tracing::debug!(%error, "lost track of direct writes; beginning again");
             sleep(limits::CHANGE_PAUSE).await;
@@ -160,10 +152,7 @@ fn longest_wait(standings: &[Standing]) -> Duration {
 
 /// Returns the lease of a key at `revision`, or `None` if that is compacted.
 fn lease_at(store: &Store, key: &[u8], revision: i64) -> Option<i64> {
-    let options = RangeOptions {
-        revision,
-        ..RangeOptions::default()
-    };
+    let options = RangeOptions { revision, ..RangeOptions::default() };
     let pair = store.range(key, b"", &options).ok()?.kvs.pop()?;
     Some(KeyValue::decode(pair).ok()?.lease)
 }
@@ -217,9 +206,8 @@ impl Pending {
         }
         let store = &migration.member.store;
         let leases: Vec<Option<i64>> = kvd_raft::let_others_run(|| {
-            let leases = deletions
-                .iter()
-                .map(|(revision, key, _)| lease_at(store, key, revision - 1));
+            let leases =
+                deletions.iter().map(|(revision, key, _)| lease_at(store, key, revision - 1));
             leases.collect()
         });
         let ids: HashSet<i64> = leases.iter().flatten().copied().collect();
@@ -295,28 +283,17 @@ pub(crate) async fn wait_quiet(
     quiet_for: Duration,
 ) -> Result<Option<String>> {
     let ledger = &migration.notes.ledger;
-    let is_quiet = || {
-        ledger
-            .borrow()
-            .quiet_time()
-            .is_none_or(|it| it >= quiet_for)
-    };
+    let is_quiet = || ledger.borrow().quiet_time().is_none_or(|it| it >= quiet_for);
     loop {
         let was_quiet = is_quiet();
         if was_quiet {
-            wait_classified(
-                migration,
-                revision_of(&source.client).await.map_err(source_error)?,
-            )
-            .await?
+            wait_classified(migration, revision_of(&source.client).await.map_err(source_error)?)
+                .await?
         } else {
             sleep(INTERVAL / 4).await
         }
         let last = ledger.borrow().last();
-        if let Some(DirectWrite {
-            revision, prefix, ..
-        }) = last.filter(|it| it.revision > first)
-        {
+        if let Some(DirectWrite { revision, prefix, .. }) = last.filter(|it| it.revision > first) {
             let prefix = escape::line(&prefix);
             return Ok(Some(format!(
                 "a write to {prefix} (revision {revision}) did not come through this cluster"

@@ -71,9 +71,7 @@ pub(crate) async fn check_answer(
     floor: i64,
 ) -> Result<()> {
     if header.cluster_id != migration.following.state().cluster_id {
-        return Err(failed(
-            "the endpoints of --follow belong to another cluster than before",
-        ));
+        return Err(failed("the endpoints of --follow belong to another cluster than before"));
     }
     let revision = header.revision;
     if revision >= floor {
@@ -145,10 +143,7 @@ fn fit(store: &Store, revision: i64, events: &[Event]) -> Result<bool> {
 }
 
 fn read_pair(store: &Store, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
-    let options = RangeOptions {
-        revision,
-        ..RangeOptions::default()
-    };
+    let options = RangeOptions { revision, ..RangeOptions::default() };
     let pair = store.range(key, b"", &options)?.kvs.pop();
     let pair = pair.map(KeyValue::decode).transpose();
     pair.map_err(|error| Error::Internal(error.to_string()))
@@ -175,10 +170,7 @@ pub(crate) async fn replicate(migration: &Migration) -> Result<()> {
             divergence: migration.notes.divergence.lock().clone(),
             ..AmendFollowState::default()
         };
-        migration
-            .member
-            .propose(Request::AmendFollowState(amendment))
-            .await?;
+        migration.member.propose(Request::AmendFollowState(amendment)).await?;
     }
     Ok(())
 }

@@ -62,21 +62,14 @@ impl Migration {
         if let Some(source) = &source {
             source.identity.bind(following.subscribe());
         }
-        Migration {
-            member,
-            following,
-            source,
-            notes: Arc::default(),
-        }
+        Migration { member, following, source, notes: Arc::default() }
     }
 
     /// Returns the source cluster.
     ///
     /// Errors: [`WireError::FollowIsMissing`].
     pub(crate) fn source(&self) -> Result<&SourceCluster> {
-        self.source
-            .as_ref()
-            .ok_or_else(|| WireError::FollowIsMissing.into())
+        self.source.as_ref().ok_or_else(|| WireError::FollowIsMissing.into())
     }
 
     /// Returns the reason why the copy is wrong or stuck, or why writes are lost. It is empty if there is
@@ -103,26 +96,17 @@ impl Migration {
                 self.is_source_replaced()
                     .then(|| format!("{obstacle}. {REPLACED}; {}", divergence::REMEDY)),
             )
-            .chain(
-                fence::check_no_foreign(self)
-                    .err()
-                    .map(|error| error.to_string()),
-            )
+            .chain(fence::check_no_foreign(self).err().map(|error| error.to_string()))
             .chain([lost_writes, obstacle])
             .chain(self.is_guard_missing().then(|| GUARD_MISSING.to_owned()));
-        reasons
-            .find(|reason| !reason.is_empty())
-            .unwrap_or_default()
+        reasons.find(|reason| !reason.is_empty()).unwrap_or_default()
     }
 
     /// Returns true if this member leads, and all endpoints lead to other clusters.
     fn is_source_replaced(&self) -> bool {
         self.following.owner() == (Owner::Source { has_copy: true })
             && !self.notes.obstacle.lock().is_empty()
-            && self
-                .source
-                .as_ref()
-                .is_some_and(|source| source.check_endpoints().is_err())
+            && self.source.as_ref().is_some_and(|source| source.check_endpoints().is_err())
     }
 
     /// Returns the bad condition for an alarm of the source cluster, if it has one.
@@ -136,10 +120,7 @@ impl Migration {
         } else {
             return None;
         };
-        let endpoints = source
-            .client
-            .endpoints()
-            .map(kvd_base::secret::hide_credentials_in);
+        let endpoints = source.client.endpoints().map(kvd_base::secret::hide_credentials_in);
         let endpoints = escape::shell_word(Vec::from_iter(endpoints).join(","));
         Some(Condition::bad(
             CONDITION,
@@ -212,11 +193,7 @@ impl Upstream for Migration {
 
     fn check_serves(&self) -> BoxFuture<'_, Result<()>> {
         // A standby must stay ready when its source cluster is lost.
-        if self
-            .source
-            .as_ref()
-            .is_none_or(|source| source.is_read_only)
-        {
+        if self.source.as_ref().is_none_or(|source| source.is_read_only) {
             return Box::pin(async {
                 self.wait_readable(Freshness::Complete).await?;
                 fence::check_no_foreign(self)
@@ -224,11 +201,8 @@ impl Upstream for Migration {
         }
         Box::pin(async {
             // The probe's own time limit would hide the cause.
-            let answer = timeout(
-                self.member.config.request_timeout() / 2,
-                reads::catch_up(self),
-            )
-            .await;
+            let answer =
+                timeout(self.member.config.request_timeout() / 2, reads::catch_up(self)).await;
             answer.unwrap_or(Err(Error::Unavailable(
                 "kvd: the other cluster does not answer, or the copy is far behind: see kvctl follow status",
             )))
@@ -379,10 +353,7 @@ pub fn restore_state(has_source: bool, store: &Store) -> Result<Arc<Following>> 
         }
         (true, Phase::Open) => {
             let revision = state.revision;
-            tracing::info!(
-                revision,
-                "--follow has no effect: this cluster has taken over"
-            );
+            tracing::info!(revision, "--follow has no effect: this cluster has taken over");
         }
         (false, _) if following.owner().is_source() => tracing::warn!(
             "this cluster follows another one, and this member was started without --follow: it refuses \

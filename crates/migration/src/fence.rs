@@ -34,10 +34,7 @@ fn mark(migration: &Migration) -> u64 {
 }
 
 fn alarm(migration: &Migration, number: u64) -> AlarmMember {
-    AlarmMember {
-        member_id: mark(migration) | (number & NUMBER),
-        alarm: AlarmType::Corrupt.into(),
-    }
+    AlarmMember { member_id: mark(migration) | (number & NUMBER), alarm: AlarmType::Corrupt.into() }
 }
 
 /// Returns true if this cluster has raised the alarm.
@@ -67,21 +64,11 @@ pub(crate) async fn look_for_foreign(
     // The status comes first, because listing the alarms adds an entry to the log of etcd.
     let client = client.with_timeout(ANSWER_WAIT);
     let errors = client.any_status().await?.errors;
-    let is_full = errors
-        .iter()
-        .any(|error| error.contains(AlarmType::Nospace.as_str_name()));
-    migration
-        .notes
-        .is_source_full
-        .store(is_full, Ordering::Relaxed);
-    let is_fenced = errors
-        .iter()
-        .any(|error| error.contains(AlarmType::Corrupt.as_str_name()))
+    let is_full = errors.iter().any(|error| error.contains(AlarmType::Nospace.as_str_name()));
+    migration.notes.is_source_full.store(is_full, Ordering::Relaxed);
+    let is_fenced = errors.iter().any(|error| error.contains(AlarmType::Corrupt.as_str_name()))
         && has_foreign(migration, &client).await?;
-    migration
-        .notes
-        .has_foreign_fence
-        .store(is_fenced, Ordering::Relaxed);
+    migration.notes.has_foreign_fence.store(is_fenced, Ordering::Relaxed);
     Ok(())
 }
 
@@ -106,15 +93,9 @@ pub(crate) fn check_no_foreign(migration: &Migration) -> Result<()> {
 ///
 /// Errors: the member has not confirmed it. The fence may be there.
 pub(crate) async fn raise(migration: &Migration, client: &Client, number: u64) -> Result<()> {
-    client
-        .alarm_raise(&alarm(migration, number))
-        .await
-        .map_err(source_error)?;
+    client.alarm_raise(&alarm(migration, number)).await.map_err(source_error)?;
     // Without a fence, revoking a lease that does not exist fails with another error.
-    let refused = client
-        .lease_revoke(migration.member.new_lease_id())
-        .await
-        .err();
+    let refused = client.lease_revoke(migration.member.new_lease_id()).await.err();
     match refused.as_ref().map(kvd_client::Error::wire) {
         Some(Some(WireError::CorruptCluster)) => Ok(()),
         _ => Err(failed(

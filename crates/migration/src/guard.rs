@@ -56,9 +56,7 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
 async fn check(migration: &Migration, source: &SourceCluster, state: &FollowState) -> Result<()> {
     let answer = source.nearest_member().await;
     let is_refused = answer.as_ref().is_err_and(refuses_account);
-    let answer = answer
-        .ok()
-        .filter(|(_, header)| header.cluster_id == state.cluster_id);
+    let answer = answer.ok().filter(|(_, header)| header.cluster_id == state.cluster_id);
     let is_silent = &migration.notes.is_source_silent;
     is_silent.store(answer.is_none(), Ordering::Relaxed);
     if is_refused {
@@ -71,11 +69,8 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
     let Some((client, header)) = answer else {
         return Ok(());
     };
-    let fenced = if state.keeps_fence {
-        keep_fence(migration, client, state).await
-    } else {
-        Ok(())
-    };
+    let fenced =
+        if state.keeps_fence { keep_fence(migration, client, state).await } else { Ok(()) };
     record_lost_writes(migration, state, header.revision).await;
     fenced
 }
@@ -85,18 +80,12 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
 /// Errors: as [`check`].
 async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
     let alarms = client.alarm_list().await.map_err(|error| {
-        failed(format!(
-            "the fence of the source cluster cannot be checked: {error}"
-        ))
+        failed(format!("the fence of the source cluster cannot be checked: {error}"))
     })?;
     if !alarms.alarms.iter().any(|it| fence::is_own(migration, it)) {
         raise_again(migration, client, state).await?;
     }
-    if alarms
-        .alarms
-        .iter()
-        .any(|it| fence::is_foreign(migration, it))
-    {
+    if alarms.alarms.iter().any(|it| fence::is_foreign(migration, it)) {
         Err(failed(
             "the source cluster has a second alarm CORRUPT: make sure that no other cluster has taken over \
              from it",
@@ -179,16 +168,8 @@ pub fn finish(migration: &Migration) -> BoxFuture<'_, Result<()>> {
                 check_no_holder(migration, source).await?;
             }
         }
-        let amendment = AmendFollowState {
-            finish: true,
-            ..AmendFollowState::default()
-        };
-        match migration
-            .member
-            .propose(Request::AmendFollowState(amendment))
-            .await?
-            .applied
-        {
+        let amendment = AmendFollowState { finish: true, ..AmendFollowState::default() };
+        match migration.member.propose(Request::AmendFollowState(amendment)).await?.applied {
             Applied::Followed { accepted: true } => Ok(()),
             _ => Err(failed("this cluster has not taken over")),
         }

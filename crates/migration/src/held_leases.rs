@@ -29,10 +29,7 @@ pub(crate) fn guarded_since(migration: &Migration) -> Option<Instant> {
         return None;
     }
     let mut cutover = migration.notes.cutover.lock();
-    if cutover
-        .take_if(|(number, _)| *number != state.number)
-        .is_some()
-    {
+    if cutover.take_if(|(number, _)| *number != state.number).is_some() {
         migration.notes.held_leases.lock().clear();
     }
     Some(cutover.get_or_insert((state.number, Instant::now())).1)

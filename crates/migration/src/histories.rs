@@ -41,9 +41,7 @@ pub(crate) enum HistoryMatch {
 /// Returns the key of the pair in a record.
 pub(crate) fn key_of((place, pair): &Record) -> Result<Bytes> {
     let pair = KeyValue::decode(pair.clone());
-    Ok(pair
-        .map_err(|error| failed(format!("the record of {place:?}: {error}")))?
-        .key)
+    Ok(pair.map_err(|error| failed(format!("the record of {place:?}: {error}")))?.key)
 }
 
 impl History<'_> {
@@ -82,27 +80,18 @@ impl History<'_> {
 pub(crate) fn compare(mut one: History<'_>, mut other: History<'_>) -> Result<HistoryMatch> {
     let compacted = one.compacted.max(other.compacted);
     let hasher = RandomState::new();
-    let beginnings = (
-        one.read_up_to(compacted, &hasher)?,
-        other.read_up_to(compacted, &hasher)?,
-    );
+    let beginnings = (one.read_up_to(compacted, &hasher)?, other.read_up_to(compacted, &hasher)?);
     let (Some((one_hash, one_next)), Some((other_hash, other_next))) = beginnings else {
         return Ok(HistoryMatch::Incomparable);
     };
     if one_hash != other_hash {
-        return Ok(HistoryMatch::Differ {
-            after: 0,
-            until: compacted,
-        });
+        return Ok(HistoryMatch::Differ { after: 0, until: compacted });
     }
     let mut records = one_next.zip(other_next);
     while let Some((left, right)) = records {
         if left != right {
             let until = left.0.revision().min(right.0.revision()).main;
-            return Ok(HistoryMatch::Differ {
-                after: until - 1,
-                until,
-            });
+            return Ok(HistoryMatch::Differ { after: until - 1, until });
         }
         records = (one.next_record)()?.zip((other.next_record)()?);
     }
@@ -119,15 +108,9 @@ mod tests {
     fn records(text: &'static str) -> impl FnMut() -> Result<Option<Record>> {
         let mut records = text.split_whitespace().map(|word| {
             let revision = Revision::new(word[..1].parse().expect("a revision"), 0);
-            let pair = KeyValue {
-                key: word[1..2].into(),
-                value: word[2..].into(),
-                ..KeyValue::default()
-            };
-            (
-                RevKey::new(revision, word.len() == 2),
-                pair.encode_to_vec().into(),
-            )
+            let pair =
+                KeyValue { key: word[1..2].into(), value: word[2..].into(), ..KeyValue::default() };
+            (RevKey::new(revision, word.len() == 2), pair.encode_to_vec().into())
         });
         move || Ok(records.next())
     }
@@ -145,14 +128,9 @@ mod tests {
             (0, "2a=x 3b=x 4a=z 5b", differ(3, 4)),
             (0, "2a=x 4a=y 5b", differ(2, 3)),
         ] {
-            let whole = History {
-                compacted: 0,
-                next_record: &mut records("2a=x 3b=x 4a=y 5b 6c=x"),
-            };
-            let other = History {
-                compacted,
-                next_record: &mut records(text),
-            };
+            let whole =
+                History { compacted: 0, next_record: &mut records("2a=x 3b=x 4a=y 5b 6c=x") };
+            let other = History { compacted, next_record: &mut records(text) };
             assert_eq!(compare(whole, other).expect("readable"), expected, "{text}");
         }
     }

@@ -62,20 +62,18 @@ impl Identity {
     ) -> Builder {
         let marking = Arc::clone(self);
         let verifying = Arc::clone(self);
-        builder
-            .metadata(move |metadata| marking.mark(metadata))
-            .verify_connections(move |endpoint, channel| {
+        builder.metadata(move |metadata| marking.mark(metadata)).verify_connections(
+            move |endpoint, channel| {
                 let endpoint = endpoint.as_str().to_owned();
                 Arc::clone(&verifying).verify(endpoint, channel, witnesses.clone())
-            })
+            },
+        )
     }
 
     /// Returns a sentence about each endpoint that does not lead to the source cluster.
     pub(crate) fn skipped_endpoints(&self) -> Vec<String> {
         let skipped = self.skipped.lock();
-        let sentences = skipped
-            .iter()
-            .map(|(endpoint, reason)| format!("{endpoint} {reason}"));
+        let sentences = skipped.iter().map(|(endpoint, reason)| format!("{endpoint} {reason}"));
         sentences.collect()
     }
 
@@ -138,10 +136,7 @@ impl Identity {
     /// not tell.
     async fn ask_cluster_id(&self, channel: Channel) -> Result<u64, Status> {
         let mut cluster = ClusterClient::new(channel.clone());
-        match cluster
-            .member_list(self.request(MemberListRequest::default()))
-            .await
-        {
+        match cluster.member_list(self.request(MemberListRequest::default())).await {
             Ok(members) => return Ok(members.into_inner().header.unwrap_or_default().cluster_id),
             Err(status) if needs_login(status.code()) => {}
             Err(status) => return Err(status),
@@ -151,19 +146,10 @@ impl Identity {
             request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest::default())),
         };
         let requests = self.request(stream::iter([create]).chain(stream::pending()));
-        let watching = async {
-            WatchClient::new(channel)
-                .watch(requests)
-                .await?
-                .into_inner()
-                .message()
-                .await
-        };
+        let watching =
+            async { WatchClient::new(channel).watch(requests).await?.into_inner().message().await };
         match watching.await {
-            Ok(answer) => Ok(answer
-                .and_then(|it| it.header)
-                .unwrap_or_default()
-                .cluster_id),
+            Ok(answer) => Ok(answer.and_then(|it| it.header).unwrap_or_default().cluster_id),
             Err(status) if needs_login(status.code()) => Ok(0),
             Err(status) => Err(status),
         }
@@ -192,11 +178,7 @@ impl Migration {
     ///
     /// Errors: [`kvd_state::error::Error::Refused`].
     pub fn refuse_loop(&self, id: u64) -> Result<()> {
-        if id == self.following.state().id {
-            Err(failed(LOOP))
-        } else {
-            Ok(())
-        }
+        if id == self.following.state().id { Err(failed(LOOP)) } else { Ok(()) }
     }
 }
 
@@ -206,16 +188,12 @@ impl Migration {
 pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
     let answers = tasks::join_all(unverified.iter().map(header_of)).await;
     let ids: Vec<u64> = answers.iter().flatten().map(|it| it.cluster_id).collect();
-    let most_common = ids
-        .iter()
-        .min_by_key(|id| Reverse(ids.iter().filter(|other| other == id).count()));
+    let most_common =
+        ids.iter().min_by_key(|id| Reverse(ids.iter().filter(|other| other == id).count()));
     if let Some(id) = most_common {
         return Ok(*id);
     }
-    if tasks::join_all(unverified.iter().map(has_no_copy))
-        .await
-        .contains(&true)
-    {
+    if tasks::join_all(unverified.iter().map(has_no_copy)).await.contains(&true) {
         return Err(failed(
             "an endpoint of --follow is a kvd that has not begun its own copy: if it leads back to this \
              cluster, in a loop, give --follow the addresses of the old members",
@@ -224,18 +202,12 @@ pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
     // A refusal says more than an endpoint that is down.
     let errors = answers.into_iter().filter_map(Result::err);
     let error = errors.min_by_key(kvd_client::Error::is_temporary);
-    Err(source_error(
-        error.unwrap_or(kvd_client::Error::NoEndpoints),
-    ))
+    Err(source_error(error.unwrap_or(kvd_client::Error::NoEndpoints)))
 }
 
 /// Returns true if the server behind `client` is a kvd that waits for its own source cluster.
 async fn has_no_copy(client: &Client) -> bool {
     // Unlike a read, a write is not repeated. No lease has the ID 0.
-    let answer = client
-        .with_timeout(ANSWER_WAIT)
-        .with_token(None)
-        .lease_revoke(0)
-        .await;
+    let answer = client.with_timeout(ANSWER_WAIT).with_token(None).lease_revoke(0).await;
     answer.is_err_and(|error| error.wire() == Some(WireError::StillCopying))
 }

@@ -73,11 +73,7 @@ impl SourceCluster {
 
     /// Returns all clients.
     pub(crate) fn clients(&self) -> impl Iterator<Item = &Client> {
-        self.members
-            .iter()
-            .chain(&self.unverified)
-            .chain(&*self.witnesses)
-            .chain([&self.client])
+        self.members.iter().chain(&self.unverified).chain(&*self.witnesses).chain([&self.client])
     }
 
     /// Refuses a request if no endpoint leads to the source cluster, because trying again would not help.
@@ -124,18 +120,12 @@ pub(crate) fn refuses_account(error: &kvd_client::Error) -> bool {
 
 /// Returns a client for each endpoint of `client`.
 fn one_by_one(client: &Client) -> kvd_client::Result<Vec<Client>> {
-    client
-        .endpoints()
-        .map(|endpoint| client.only(endpoint))
-        .collect()
+    client.endpoints().map(|endpoint| client.only(endpoint)).collect()
 }
 
 /// Returns the ID and the current revision of the cluster behind `client`, confirmed by its majority.
 pub(crate) async fn header_of(client: &Client) -> kvd_client::Result<ResponseHeader> {
-    let answer = client
-        .with_timeout(ANSWER_WAIT)
-        .get(b"\0", GetOptions::new().keys_only())
-        .await?;
+    let answer = client.with_timeout(ANSWER_WAIT).get(b"\0", GetOptions::new().keys_only()).await?;
     Ok(answer.header.unwrap_or_default())
 }
 

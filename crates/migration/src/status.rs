@@ -71,9 +71,8 @@ pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
                 let ledger = migration.notes.ledger.borrow();
                 status.quiet_ms = ledger.quiet_time().map(millis);
                 // While the users are unknown, the caller may be anybody.
-                status.last_direct_write = ledger
-                    .last()
-                    .filter(|_| users::check_known(migration).is_ok());
+                status.last_direct_write =
+                    ledger.last().filter(|_| users::check_known(migration).is_ok());
             }
         }
         if is_open && !state.is_finished || !is_open && migration.source.is_some() {
@@ -89,10 +88,7 @@ pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
 
 /// Returns true if the copy reaches `revision` soon enough for a cutover.
 pub(crate) async fn reaches_soon(migration: &Migration, revision: i64) -> bool {
-    matches!(
-        timeout(CLOSE_WAIT, wait_for_revision(migration, revision)).await,
-        Ok(Ok(()))
-    )
+    matches!(timeout(CLOSE_WAIT, wait_for_revision(migration, revision)).await, Ok(Ok(())))
 }
 
 /// Counts the new revisions of the source cluster, and those that did not come through this one.

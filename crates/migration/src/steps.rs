@@ -41,14 +41,7 @@ pub(crate) fn last_copied(state: &FollowState) -> i64 {
 /// Proposes a step. Returns false if it came too late.
 pub(crate) async fn propose_step(migration: &Migration, step: Step) -> Result<bool> {
     let step = Some(step);
-    propose_whole(
-        migration,
-        Follow {
-            step,
-            ..Follow::default()
-        },
-    )
-    .await
+    propose_whole(migration, Follow { step, ..Follow::default() }).await
 }
 
 /// Proposes a batch of the copy until it is there. This may repeat it, because it names the revision before
@@ -74,15 +67,10 @@ pub(crate) async fn propose_copy(migration: &Migration, copy: &FollowCopy) -> Re
 
 /// As [`propose_step`], with leases.
 pub(crate) async fn propose_whole(migration: &Migration, follow: Follow) -> Result<bool> {
-    let reply = migration
-        .member
-        .propose_as(None, Request::Follow(follow))
-        .await?;
+    let reply = migration.member.propose_as(None, Request::Follow(follow)).await?;
     match reply.applied {
         Applied::Followed { accepted } => Ok(accepted),
-        other => Err(Error::Internal(format!(
-            "a step of following was answered with {other:?}"
-        ))),
+        other => Err(Error::Internal(format!("a step of following was answered with {other:?}"))),
     }
 }
 
@@ -92,20 +80,13 @@ pub(crate) async fn advance_phase(
     state: FollowState,
     phase: Phase,
 ) -> Result<bool> {
-    let next = FollowState {
-        phase: phase.into(),
-        number: state.number + 1,
-        ..state
-    };
+    let next = FollowState { phase: phase.into(), number: state.number + 1, ..state };
     propose_step(migration, Step::State(next)).await
 }
 
 /// Compacts the copy as the source cluster was.
 pub(crate) async fn compact(migration: &Migration, compacted: i64) -> Result<()> {
-    let copy = FollowCopy {
-        compacted,
-        ..FollowCopy::default()
-    };
+    let copy = FollowCopy { compacted, ..FollowCopy::default() };
     propose_step(migration, Step::Copy(copy)).await.map(drop)
 }
 
@@ -116,7 +97,5 @@ pub(crate) async fn give_up(
     failure: &str,
 ) -> Result<()> {
     let failure = failure.to_owned();
-    advance_phase(migration, FollowState { failure, ..state }, Phase::Lifting)
-        .await
-        .map(drop)
+    advance_phase(migration, FollowState { failure, ..state }, Phase::Lifting).await.map(drop)
 }

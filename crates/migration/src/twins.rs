@@ -37,9 +37,7 @@ pub(crate) enum Kin {
 
 /// Compares `endpoint` with the others. `clients` has a client of each endpoint.
 pub(crate) async fn identify(clients: &[Client], endpoint: &str) -> Kin {
-    let own = clients
-        .iter()
-        .position(|client| client.endpoints().any(|it| it == endpoint));
+    let own = clients.iter().position(|client| client.endpoints().any(|it| it == endpoint));
     let Some(own) = own else {
         return Kin::Source;
     };

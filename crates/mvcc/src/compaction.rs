@@ -84,11 +84,7 @@ struct Pacer<'a> {
 
 impl<'a> Pacer<'a> {
     fn new(parts: &'a StoreParts) -> Self {
-        Pacer {
-            parts,
-            first_revision: parts.index.current(),
-            step_start: Instant::now(),
-        }
+        Pacer { parts, first_revision: parts.index.current(), step_start: Instant::now() }
     }
 
     /// Pauses in proportion to the last step, unless nothing was written during the job or the job is
@@ -114,22 +110,20 @@ impl<'a> Pacer<'a> {
 
 /// Starts the thread that runs the jobs in the queue.
 pub(crate) fn spawn(parts: Arc<StoreParts>) -> Result<JoinHandle<()>> {
-    let spawned = thread::Builder::new()
-        .name("mvcc-compaction".into())
-        .spawn(move || {
-            while let Some(job) = parts.queue.next() {
-                match catch_panic("compaction", || run(&parts, job)) {
-                    Ok(true) => parts.queue.done(Ok(Some(job.revision))),
-                    Ok(false) => parts.queue.done(Ok(None)),
-                    Err(error) => {
-                        parts.queue.done(Err(error.to_string()));
-                        if let Some(on_fault) = &parts.options.on_fault {
-                            on_fault(&error);
-                        }
+    let spawned = thread::Builder::new().name("mvcc-compaction".into()).spawn(move || {
+        while let Some(job) = parts.queue.next() {
+            match catch_panic("compaction", || run(&parts, job)) {
+                Ok(true) => parts.queue.done(Ok(Some(job.revision))),
+                Ok(false) => parts.queue.done(Ok(None)),
+                Err(error) => {
+                    parts.queue.done(Err(error.to_string()));
+                    if let Some(on_fault) = &parts.options.on_fault {
+                        on_fault(&error);
                     }
                 }
             }
-        });
+        }
+    });
     spawned.map_err(|source| Error::io("the compaction thread", source))
 }
 
@@ -333,11 +327,7 @@ fn finish(parts: &StoreParts, revision: i64) -> TableChange {
     let key = Bytes::from_static(FINISHED);
     let value = encode_revision(revision);
     parts.ledger.set(Table::Meta, key.clone(), value.clone());
-    TableChange {
-        table: Table::Meta,
-        key,
-        value: Some(value),
-    }
+    TableChange { table: Table::Meta, key, value: Some(value) }
 }
 
 #[cfg(test)]

@@ -151,10 +151,7 @@ impl Error {
 
     /// Creates an [`Error::Corrupt`] for the bytes at `place`.
     pub(crate) fn corrupt(place: impl Into<String>, problem: impl Into<String>) -> Self {
-        Error::Corrupt {
-            place: place.into(),
-            problem: problem.into(),
-        }
+        Error::Corrupt { place: place.into(), problem: problem.into() }
     }
 
     /// Returns true if this is an answer to a request, the same on every member, and not a fault of

@@ -165,9 +165,7 @@ impl Index {
         let state = self.state.read();
         let most = CountLimits::default();
         let (count, _) =
-            state
-                .keys
-                .count((Bound::Unbounded, Bound::Unbounded), state.current, most);
+            state.keys.count((Bound::Unbounded, Bound::Unbounded), state.current, most);
         count
     }
 
@@ -180,10 +178,7 @@ impl Index {
     pub(crate) fn unlock(&self, guard: RwLockWriteGuard<'_, IndexContent>) {
         let previous = self.current();
         let current = guard.current;
-        assert!(
-            current >= previous,
-            "the revision goes back from {previous} to {current}"
-        );
+        assert!(current >= previous, "the revision goes back from {previous} to {current}");
         self.store_revisions(&guard);
     }
 
@@ -236,10 +231,7 @@ impl Index {
             drop(state);
             state = self.state.read();
             if at < state.compacted {
-                return Err(Error::Compacted {
-                    requested: at,
-                    compacted: state.compacted,
-                });
+                return Err(Error::Compacted { requested: at, compacted: state.compacted });
             }
         }
     }
@@ -305,19 +297,14 @@ impl Index {
         let mut resume = None;
         while count < limit {
             let state = self.state.read();
-            resume = state.slice_at(
-                range,
-                resume.as_deref(),
-                Some(i64::MAX),
-                SLICE,
-                |key, entry| {
+            resume =
+                state.slice_at(range, resume.as_deref(), Some(i64::MAX), SLICE, |key, entry| {
                     if let Some((key_state, lease)) = entry.latest() {
                         each(key, key_state, lease);
                         count += 1;
                     }
                     count < limit
-                },
-            );
+                });
             if resume.is_none() {
                 return count;
             }
@@ -399,10 +386,7 @@ impl Index {
     pub(crate) fn publish(&self, revision: i64) {
         let mut state = self.state.write();
         let current = state.current;
-        assert!(
-            revision > current,
-            "revision {revision} is published after {current}"
-        );
+        assert!(revision > current, "revision {revision} is published after {current}");
         state.current = revision;
         self.current.store(revision, Ordering::Release);
     }
@@ -414,10 +398,7 @@ impl Index {
     pub(crate) fn begin_compaction(&self, revision: i64) -> Result<i64> {
         let mut state = self.state.write();
         if revision <= state.compacted {
-            return Err(Error::Compacted {
-                requested: revision,
-                compacted: state.compacted,
-            });
+            return Err(Error::Compacted { requested: revision, compacted: state.compacted });
         }
         state.check(revision)?;
         self.compacted.store(revision, Ordering::Release);

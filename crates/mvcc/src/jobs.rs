@@ -45,9 +45,7 @@ pub(crate) fn encode_revision(revision: i64) -> Bytes {
 
 /// Decodes a value of [`encode_revision`].
 pub(crate) fn decode_revision(value: Option<Bytes>) -> Result<Option<i64>> {
-    value
-        .map(|value| Ok(RevKey::decode(&value)?.revision().main))
-        .transpose()
+    value.map(|value| Ok(RevKey::decode(&value)?.revision().main)).transpose()
 }
 
 /// Returns the revision that `tables` have under [`SCHEDULED`] or [`FINISHED`].
@@ -208,11 +206,7 @@ mod tests {
     #[test]
     fn a_job_is_urgent_only_while_a_caller_or_another_job_waits() {
         let queue = Queue::default();
-        let job = Job {
-            revision: 2,
-            previous: 1,
-            previous_finished: true,
-        };
+        let job = Job { revision: 2, previous: 1, previous_finished: true };
         queue.extend([job, job]);
         queue.next().expect("the first job");
         assert!(queue.is_urgent());

@@ -53,10 +53,8 @@ impl<T: Parcel> Lane<T> {
             {
                 return Some(Arc::clone(lane));
             }
-            let lane = Arc::new(Lane {
-                waiting: Mutex::new(Some(Vec::new())),
-                wake: Notify::new(),
-            });
+            let lane =
+                Arc::new(Lane { waiting: Mutex::new(Some(Vec::new())), wake: Notify::new() });
             let end = End(Arc::clone(&lane));
             runtime.spawn(async move { end.0.run().await });
             *current = Some((runtime.id(), Arc::clone(&lane)));
@@ -164,9 +162,7 @@ mod tests {
     }
 
     fn runtime() -> tokio::runtime::Runtime {
-        tokio::runtime::Builder::new_current_thread()
-            .build()
-            .expect("a runtime")
+        tokio::runtime::Builder::new_current_thread().build().expect("a runtime")
     }
 
     fn letters(count: usize) -> (Vec<Letter>, Vec<oneshot::Receiver<()>>) {
@@ -229,10 +225,6 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_runtime_of_many_threads_has_no_lane() {
-        assert!(
-            tokio::spawn(async { lane().is_none() })
-                .await
-                .expect("the task")
-        );
+        assert!(tokio::spawn(async { lane().is_none() }).await.expect("the task"));
     }
 }

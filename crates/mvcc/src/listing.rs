@@ -108,16 +108,11 @@ pub(crate) fn measure(
     options: &RangeOptions,
 ) -> Result<RangeSize> {
     let range = range.filtered(&options.filter);
-    let most = RangeOptions {
-        count_max: options.limit,
-        ..*options
-    };
-    let (size, _) = view.visit(
-        index,
-        range,
-        most.most(),
-        |size: &mut RangeSize, key, key_state, _| size.add(key, key_state.length),
-    )?;
+    let most = RangeOptions { count_max: options.limit, ..*options };
+    let (size, _) =
+        view.visit(index, range, most.most(), |size: &mut RangeSize, key, key_state, _| {
+            size.add(key, key_state.length)
+        })?;
     Ok(size)
 }
 
@@ -158,11 +153,7 @@ pub(crate) fn list(
 ) -> Result<Listing> {
     let index = &parts.index;
     let records = &parts.records;
-    let most = RangeOptions {
-        limit,
-        ..RangeOptions::default()
-    }
-    .most();
+    let most = RangeOptions { limit, ..RangeOptions::default() }.most();
     let mut long = None;
     let whole = read::retry_if_compacted(|| {
         let (pairs, visited) = read::revisions(index, view, range, most)?;

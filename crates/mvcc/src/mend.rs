@@ -81,8 +81,7 @@ impl WriteBack {
             Some(since) if !is_patient => since + BRIEF,
             _ => Instant::now() + PATIENCE,
         };
-        self.patient_readers
-            .fetch_add(is_patient.into(), Ordering::Relaxed);
+        self.patient_readers.fetch_add(is_patient.into(), Ordering::Relaxed);
         let mut is_mended = false;
         on_wait(&mut || loop {
             is_mended = segments.damage.lock().wanted.is_empty();
@@ -91,8 +90,7 @@ impl WriteBack {
             }
             thread::sleep(POLL);
         });
-        self.patient_readers
-            .fetch_sub(is_patient.into(), Ordering::Relaxed);
+        self.patient_readers.fetch_sub(is_patient.into(), Ordering::Relaxed);
         if is_patient && !is_mended && !self.control.lock().is_stopping() {
             self.report_damage(segments.expect_whole())?;
             return Ok(true);
@@ -163,13 +161,7 @@ impl Store {
 
     /// Returns true if a segment is known to be damaged, and has not been rewritten.
     pub fn has_damage(&self) -> bool {
-        !self
-            .write_back()
-            .segments()
-            .damage
-            .lock()
-            .segments
-            .is_empty()
+        !self.write_back().segments().damage.lock().segments.is_empty()
     }
 
     /// Returns true while a [patient](patiently) read waits.

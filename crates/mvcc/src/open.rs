@@ -46,18 +46,13 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
         options,
     });
     let index = recovered.position.as_ref().map_or(0, |at| at.index);
-    parts
-        .edits
-        .reset(index, parts.index.compacted(), parts.index.current());
+    parts.edits.reset(index, parts.index.compacted(), parts.index.current());
     parts.ledger.replace(recovered.tables, recovered.position);
     if let Some(job) = unfinished {
         compaction::resume(&parts, job)?;
     }
     parts.mark(index);
-    let threads = vec![
-        compaction::spawn(parts.clone())?,
-        watch::spawn(parts.clone())?,
-    ];
+    let threads = vec![compaction::spawn(parts.clone())?, watch::spawn(parts.clone())?];
     let writer = Writer::new(OpenStore::new(parts, threads));
     Ok((writer.store(), writer))
 }

@@ -38,10 +38,7 @@ pub(crate) struct OpenStore {
 
 impl OpenStore {
     pub(crate) fn new(parts: Arc<StoreParts>, threads: Vec<JoinHandle<()>>) -> Arc<OpenStore> {
-        Arc::new(OpenStore {
-            parts,
-            threads: Mutex::new(threads),
-        })
+        Arc::new(OpenStore { parts, threads: Mutex::new(threads) })
     }
 
     pub(crate) fn close(&self) {

@@ -99,11 +99,7 @@ impl Pin {
     /// for the revision before its transaction.
     pub(crate) fn new(parts: &Arc<StoreParts>, before: Revision) -> Result<Pin> {
         let hold = parts.index.holds.hold(before.main - 1);
-        Ok(Pin {
-            place: parts.index.place(before)?,
-            parts: Arc::clone(parts),
-            hold,
-        })
+        Ok(Pin { place: parts.index.place(before)?, parts: Arc::clone(parts), hold })
     }
 
     /// The last revision that is completely a part of the state.
@@ -162,16 +158,9 @@ mod tests {
     #[test]
     fn a_place_inside_a_transaction_stays_readable_after_a_compaction() {
         let dir = tempfile::tempdir().expect("a directory");
-        let options = Options {
-            engine: EngineKind::Memory,
-            ..Options::default()
-        };
+        let options = Options { engine: EngineKind::Memory, ..Options::default() };
         let (store, mut writer) = crate::open(dir.path(), options).expect("opens");
-        let all = |pin: &Pin| {
-            pin.range(b"a", b"z", &RangeOptions::default())
-                .expect("reads")
-                .kvs
-        };
+        let all = |pin: &Pin| pin.range(b"a", b"z", &RangeOptions::default()).expect("reads").kvs;
         let mut places = Vec::new();
         for round in 0..3 {
             let mut txn = writer.txn();
@@ -179,10 +168,7 @@ mod tests {
                 let read = txn.range(b"a", b"z", &RangeOptions::default());
                 places.push((txn.pin(0).expect("pins"), read.expect("reads").kvs));
                 match round {
-                    1 => drop(
-                        txn.delete_range(key.as_bytes(), b"", false)
-                            .expect("deletes"),
-                    ),
+                    1 => drop(txn.delete_range(key.as_bytes(), b"", false).expect("deletes")),
                     _ => drop(txn.put(key.into(), key.into(), 0).expect("puts")),
                 }
             }

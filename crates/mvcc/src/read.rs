@@ -153,11 +153,7 @@ pub(crate) fn range(
         most.visited = Some(0);
         let ((), visited) = view.visit(index, range, most, |(), _, _, _| {})?;
         let Visited { count, current } = visited;
-        return Ok(RangeResult {
-            kvs: Vec::new(),
-            count,
-            revision: current,
-        });
+        return Ok(RangeResult { kvs: Vec::new(), count, revision: current });
     }
     retry_if_compacted(|| {
         if options.keys_only {
@@ -178,10 +174,7 @@ pub(crate) fn retry_if_compacted<T>(mut read: impl FnMut() -> Result<Attempt<T>>
         }
     }
     let place = missing.map_or_else(String::new, |revision| format!("the record of {revision}"));
-    Err(Error::corrupt(
-        place,
-        "the segments do not have it, but the index does",
-    ))
+    Err(Error::corrupt(place, "the segments do not have it, but the index does"))
 }
 
 /// The result of a range, or the revision of a record that a compaction has just removed.
@@ -240,11 +233,7 @@ pub(crate) fn fetch(
     // Collecting reuses the memory of the records' vector.
     let encoded_pairs = records.all(&revisions)?.into_iter().zip(revisions);
     let kvs: Attempt<_> = encoded_pairs.map(|(kv, at)| kv.ok_or(at)).collect();
-    Ok(kvs.map(|kvs| RangeResult {
-        kvs,
-        count,
-        revision: current,
-    }))
+    Ok(kvs.map(|kvs| RangeResult { kvs, count, revision: current }))
 }
 
 fn keys_only(
@@ -283,11 +272,7 @@ fn keys_only(
         }
         kvs.push(kv);
     }
-    Ok(Ok(RangeResult {
-        kvs,
-        count,
-        revision: current,
-    }))
+    Ok(Ok(RangeResult { kvs, count, revision: current }))
 }
 
 /// Returns the leases of the pairs that were put at `revisions`.
@@ -312,11 +297,9 @@ fn leases_at(revisions: &[Revision], records: &impl Fetch) -> Result<Attempt<Vec
 /// Writes a `KeyValue` without value and lease.
 fn encode_key(key: &[u8], key_state: KeyState, buffer: &mut BytesMut) {
     encode_bytes(key, buffer);
-    for (field, value) in [
-        (2, key_state.created),
-        (3, key_state.modified.main),
-        (4, key_state.version),
-    ] {
+    for (field, value) in
+        [(2, key_state.created), (3, key_state.modified.main), (4, key_state.version)]
+    {
         if value != 0 {
             buffer.put_u8(field << 3);
             encode_varint(value as u64, buffer);
@@ -354,12 +337,8 @@ mod tests {
     #[test]
     fn hand_made_encodings_are_those_of_the_message() {
         let key = vec![b'k'; 300];
-        let key_state = KeyState {
-            modified: Revision::new(1 << 40, 2),
-            created: 7,
-            version: 300,
-            length: 0,
-        };
+        let key_state =
+            KeyState { modified: Revision::new(1 << 40, 2), created: 7, version: 300, length: 0 };
         let message = KeyValue {
             key: key.clone().into(),
             create_revision: 7,
@@ -373,10 +352,7 @@ mod tests {
         encode_lease(-5, &mut buffer);
         assert_eq!(buffer, message.encode_to_vec());
 
-        let message = KeyValue {
-            key: key.clone().into(),
-            ..KeyValue::default()
-        };
+        let message = KeyValue { key: key.clone().into(), ..KeyValue::default() };
         assert_eq!(encode_tombstone(&key), message.encode_to_vec());
     }
 }

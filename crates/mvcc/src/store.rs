@@ -188,10 +188,7 @@ impl Store {
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv> {
         let parts = self.parts();
         match parts.hashes.get(revision) {
-            Some(hash) => Ok(HashKv {
-                current_revision: parts.index.current(),
-                ..hash
-            }),
+            Some(hash) => Ok(HashKv { current_revision: parts.index.current(), ..hash }),
             None => self.hash_history(revision),
         }
     }
@@ -209,16 +206,10 @@ impl Store {
         let current = parts.index.current();
         let compacted = parts.index.compacted();
         if revision > current {
-            return Err(Error::FutureRevision {
-                requested: revision,
-                current,
-            });
+            return Err(Error::FutureRevision { requested: revision, current });
         }
         if revision > 0 && revision < compacted {
-            return Err(Error::Compacted {
-                requested: revision,
-                compacted,
-            });
+            return Err(Error::Compacted { requested: revision, compacted });
         }
         let revision = if revision == 0 { current } else { revision };
         let mut keep = parts.index.keep(revision);
@@ -260,9 +251,7 @@ impl Store {
         let (tables, _, revision) = parts.ledger.committed(|| parts.index.current());
         let mut checksum = Checksum::default();
         let last = Revision::new(revision, i64::MAX);
-        parts
-            .records
-            .each_summary(last, |record| checksum = checksum.and_record(record));
+        parts.records.each_summary(last, |record| checksum = checksum.and_record(record));
         let mut hash = checksum.crc;
         for (table, key, value) in tables {
             hash = crc32c::crc32c_append(hash, format!("{table:?}").as_bytes());
@@ -366,10 +355,7 @@ impl Store {
         );
         let removed = parts.edits.removed();
         if removed > revision && revision > 0 {
-            return Err(Error::Compacted {
-                requested: revision,
-                compacted: removed,
-            });
+            return Err(Error::Compacted { requested: revision, compacted: removed });
         }
         let position = position.unwrap_or_default();
         let records = parts.records.clone();
@@ -377,11 +363,7 @@ impl Store {
             Content::new(records, hold, installs, tables, current, position)?.after(revision);
         let mut times = self.times_after(revision);
         times.retain(|(noted, _)| *noted <= current);
-        Ok(Changes {
-            content,
-            edits,
-            times,
-        })
+        Ok(Changes { content, edits, times })
     }
 
     /// Returns true if there may be changes after a revision and a log index that a backup needs.
@@ -453,11 +435,7 @@ impl Store {
 
     /// Returns the number of open [contents](Store::content). Each holds compactions back.
     pub fn open_contents(&self) -> usize {
-        self.parts()
-            .records
-            .write_back
-            .holds
-            .load(Ordering::Acquire)
+        self.parts().records.write_back.holds.load(Ordering::Acquire)
     }
 
     /// Estimates the bytes that the requested compactions have yet to remove. Visits every key, so call it
@@ -469,9 +447,7 @@ impl Store {
         let kept = pin.measure(&[0], &[0], &RangeOptions::default())?.bytes;
         let last = Revision::new(pin.revision(), i64::MAX);
         let mut stored = 0;
-        self.parts()
-            .records
-            .each_summary(last, |record| stored += u64::from(record.length));
+        self.parts().records.each_summary(last, |record| stored += u64::from(record.length));
         Ok(stored.saturating_sub(kept))
     }
 
@@ -559,10 +535,7 @@ impl Store {
     /// The fault of a background thread, if any. Nothing is written after it, so the member must
     /// stop.
     pub fn failure(&self) -> Option<String> {
-        self.parts()
-            .records
-            .failure()
-            .or_else(|| self.parts().queue.failure())
+        self.parts().records.failure().or_else(|| self.parts().queue.failure())
     }
 
     /// Flushes committed changes, stops the threads and unlocks the directory. Reads through other

@@ -46,11 +46,7 @@ impl Writer {
     /// the last noted time is the same, or later.
     pub fn note_time(&mut self, seconds: i64) {
         let current = self.store().current_revision();
-        let last = self
-            .store()
-            .table_last(Table::Meta, PREFIX)
-            .as_ref()
-            .and_then(decode);
+        let last = self.store().table_last(Table::Meta, PREFIX).as_ref().and_then(decode);
         if last.is_none_or(|(_, last)| seconds > last) {
             let value = Bytes::copy_from_slice(&seconds.to_be_bytes());
             self.table_put(Table::Meta, key(current), value);
@@ -75,9 +71,7 @@ impl Writer {
     pub(crate) fn compact_times(&mut self, revision: i64) {
         let times = self.store().revision_times();
         // The newest one at or below the compacted revision tells the age of what is left.
-        let gone = times
-            .partition_point(|(noted, _)| *noted <= revision)
-            .saturating_sub(1);
+        let gone = times.partition_point(|(noted, _)| *noted <= revision).saturating_sub(1);
         for (noted, _) in &times[..gone] {
             self.table_delete(Table::Meta, &key(*noted));
         }
@@ -87,10 +81,7 @@ impl Writer {
 impl Store {
     /// Returns revisions with the time when they were written, in seconds since 1970. Both ascend.
     pub fn revision_times(&self) -> Vec<(i64, i64)> {
-        self.table_scan(Table::Meta)
-            .iter()
-            .filter_map(decode)
-            .collect()
+        self.table_scan(Table::Meta).iter().filter_map(decode).collect()
     }
 }
 
@@ -103,10 +94,7 @@ mod tests {
     #[test]
     fn times_are_thinned_after_a_day_and_compacted_with_their_revisions() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let options = Options {
-            flush_interval: Duration::from_secs(3600),
-            ..Options::default()
-        };
+        let options = Options { flush_interval: Duration::from_secs(3600), ..Options::default() };
         let (store, mut writer) = open(dir.path(), options.clone()).expect("open");
         // Revisions 2 to 7. The clock goes back once.
         for (index, seconds) in [100, 105, 90, 110, 90_000, 90_001].into_iter().enumerate() {
@@ -117,18 +105,12 @@ mod tests {
             if seconds == 110 {
                 assert_eq!(store.revision_times(), [(2, 100), (3, 105), (5, 110)]);
             }
-            writer.commit(Position {
-                index: index as u64 + 1,
-                ..Position::default()
-            });
+            writer.commit(Position { index: index as u64 + 1, ..Position::default() });
         }
         let thinned = [(2, 100), (5, 110), (6, 90_000), (7, 90_001)];
         assert_eq!(store.revision_times(), thinned);
         writer.compact(5).expect("is new");
-        writer.commit(Position {
-            index: 7,
-            ..Position::default()
-        });
+        writer.commit(Position { index: 7, ..Position::default() });
         assert_eq!(store.revision_times(), thinned[1..]);
         store.flush().expect("flush");
         drop((store, writer));

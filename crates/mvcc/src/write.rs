@@ -50,11 +50,7 @@ pub struct Writer {
 
 impl Writer {
     pub(crate) fn new(store: Arc<OpenStore>) -> Self {
-        Writer {
-            store,
-            open: false,
-            jobs: Vec::new(),
-        }
+        Writer { store, open: false, jobs: Vec::new() }
     }
 
     /// Returns the read side.
@@ -82,14 +78,7 @@ impl Writer {
         let parts = &self.store.parts;
         parts.ledger.set(table, key.clone(), value.clone());
         parts.edits.add(table, &key, Some(&value));
-        parts.records.stage(
-            Vec::new(),
-            vec![TableChange {
-                table,
-                key,
-                value: Some(value),
-            }],
-        );
+        parts.records.stage(Vec::new(), vec![TableChange { table, key, value: Some(value) }]);
     }
 
     /// Removes `key` from a small table, in the same way as [`Self::table_put`].
@@ -99,14 +88,7 @@ impl Writer {
         parts.ledger.remove(table, key);
         let key = Bytes::copy_from_slice(key);
         parts.edits.add(table, &key, None);
-        parts.records.stage(
-            Vec::new(),
-            vec![TableChange {
-                table,
-                key,
-                value: None,
-            }],
-        );
+        parts.records.stage(Vec::new(), vec![TableChange { table, key, value: None }]);
     }
 
     /// Compacts at `revision`: reads below it fail from now on. The next [`Self::commit`] makes the
@@ -129,11 +111,7 @@ impl Writer {
         let value = jobs::encode_revision(revision);
         self.table_put(Table::Meta, Bytes::from_static(SCHEDULED), value);
         self.compact_times(revision);
-        self.jobs.push(Job {
-            revision,
-            previous,
-            previous_finished,
-        });
+        self.jobs.push(Job { revision, previous, previous_finished });
     }
 
     /// Notes the time of a command in seconds since 1970, for a [backup](crate::Store::changes).
@@ -153,9 +131,7 @@ impl Writer {
     /// writes it later; see [`crate::Store::flush`].
     pub fn commit(&mut self, position: Position) {
         let parts = &self.store.parts;
-        parts
-            .edits
-            .end_command(position.index, parts.index.current());
+        parts.edits.end_command(position.index, parts.index.current());
         parts.records.commit(position.clone());
         parts.ledger.close_unit(position);
         self.open = false;
@@ -283,10 +259,7 @@ impl WriteTxn<'_> {
         let revision = key_state.modified;
         let Some(record) = self.fetch(revision)? else {
             let place = format!("the record of {revision}");
-            return Err(Error::corrupt(
-                place,
-                "the segments do not have it, but the index does",
-            ));
+            return Err(Error::corrupt(place, "the segments do not have it, but the index does"));
         };
         KeyValue::decode(record)
             .map(Some)
@@ -326,23 +299,16 @@ impl WriteTxn<'_> {
         let previous = previous.map(prev_kv);
         let from = previous.map_or(0, |previous| previous.lease);
         if from != lease {
-            self.lease_changes.push(LeaseChange {
-                key: record.key.clone(),
-                from,
-                to: lease,
-            });
+            self.lease_changes.push(LeaseChange { key: record.key.clone(), from, to: lease });
         }
-        self.records
-            .push((revision.key(), record.encode_to_vec().into()));
+        self.records.push((revision.key(), record.encode_to_vec().into()));
         Ok(previous)
     }
 
     /// Returns the deleted keys that had a lease, with the lease, in order of deletion.
     pub fn detached(&self) -> Vec<(Bytes, i64)> {
         let detached = self.lease_changes.iter().filter(|change| change.to == 0);
-        detached
-            .map(|change| (change.key.clone(), change.from))
-            .collect()
+        detached.map(|change| (change.key.clone(), change.from)).collect()
     }
 
     /// Returns the keys whose lease this transaction has changed, in the order of the changes.
@@ -384,11 +350,7 @@ impl WriteTxn<'_> {
 
     /// The revision that reads in this transaction see.
     fn current(&self) -> i64 {
-        if self.changed() {
-            self.main
-        } else {
-            self.main - 1
-        }
+        if self.changed() { self.main } else { self.main - 1 }
     }
 
     fn next(&self) -> Revision {

@@ -52,8 +52,7 @@ fn put_all(writer: &mut Writer) {
     for number in 0..VALUES {
         let value = vec![number as u8; MIB];
         let mut txn = writer.txn();
-        txn.put(format!("key {}", number % 10).into(), value.into(), 0)
-            .expect("put");
+        txn.put(format!("key {}", number % 10).into(), value.into(), 0).expect("put");
         if number == VALUES / 2 {
             for small in 0..SMALL {
                 let key = format!("small {small}");
@@ -66,10 +65,7 @@ fn put_all(writer: &mut Writer) {
 }
 
 fn position(index: u64) -> Position {
-    Position {
-        index,
-        bytes: Bytes::new(),
-    }
+    Position { index, bytes: Bytes::new() }
 }
 
 fn save(store: &Store, path: &Path) {
@@ -89,11 +85,7 @@ fn no_work_takes_memory_for_all_values() {
     let (store, mut writer) = open();
     put_all(&mut writer);
     store.flush().expect("flushes");
-    let size = |store: &Store| {
-        store
-            .measure(b"\0", b"\0", &Default::default())
-            .expect("visits")
-    };
+    let size = |store: &Store| store.measure(b"\0", b"\0", &Default::default()).expect("visits");
     let written = size(&store);
     drop(writer);
     store.close();
@@ -118,9 +110,7 @@ fn no_work_takes_memory_for_all_values() {
         store.flush().expect("flushes");
     });
     within_room("installing a snapshot", || {
-        writer
-            .install(&snapshot, position(VALUES + 1))
-            .expect("installs");
+        writer.install(&snapshot, position(VALUES + 1)).expect("installs");
     });
     assert_eq!(size(&store), written);
 }

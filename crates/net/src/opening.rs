@@ -31,10 +31,7 @@ pub struct Opening {
 impl Opening {
     /// Begins a start. With `root_password`, a new cluster enables auth before it serves clients.
     pub fn new(root_password: Option<Secret>) -> Opening {
-        Opening {
-            root_password,
-            ..Opening::default()
-        }
+        Opening { root_password, ..Opening::default() }
     }
 
     /// Returns once `member` may serve clients. `ready` is polled only after the root user is set up.

@@ -171,16 +171,12 @@ impl NodeContext {
         if request_ids.is_empty() {
             return;
         }
-        self.options
-            .events
-            .proposals_failed(request_ids.len() as u64);
+        self.options.events.proposals_failed(request_ids.len() as u64);
         (self.options.on_failed)(request_ids, failure);
     }
 
     /// The error for calls after the node has stopped, with the fault that stopped it.
     pub(crate) fn stopped(&self) -> Error {
-        Error::Stopped {
-            fault: self.status.borrow().fault.clone(),
-        }
+        Error::Stopped { fault: self.status.borrow().fault.clone() }
     }
 }

@@ -77,9 +77,6 @@ impl Error {
 
     /// Wraps an I/O error with the operation that failed.
     pub(crate) fn io(what: impl Into<String>, source: std::io::Error) -> Error {
-        Error::Io {
-            what: what.into(),
-            source,
-        }
+        Error::Io { what: what.into(), source }
     }
 }

@@ -86,16 +86,8 @@ mod tests {
     fn corpus() -> Vec<Vec<u8>> {
         let mut records = Vec::new();
         let id = LogId { term: 3, index: 9 };
-        let entry = Entry {
-            id,
-            kind: 1,
-            data: Bytes::from_static(b"some data"),
-        };
-        let vote = Vote {
-            term: 3,
-            node: 5,
-            committed: true,
-        };
+        let entry = Entry { id, kind: 1, data: Bytes::from_static(b"some data") };
+        let vote = Vote { term: 3, node: 5, committed: true };
         for record in [
             Record::Entry(entry),
             Record::Vote(vote),
@@ -111,14 +103,10 @@ mod tests {
         builder.push(1, b"one");
         builder.push(2, b"");
         let commands = builder.finish().as_bytes().to_vec();
-        let entry = pb::Entry {
-            log_id: Some(pb::LogId { term: 1, index: 2 }),
-            ..pb::Entry::default()
-        };
-        let append = pb::AppendRequest {
-            entries: vec![entry.clone()],
-            ..pb::AppendRequest::default()
-        };
+        let entry =
+            pb::Entry { log_id: Some(pb::LogId { term: 1, index: 2 }), ..pb::Entry::default() };
+        let append =
+            pb::AppendRequest { entries: vec![entry.clone()], ..pb::AppendRequest::default() };
         vec![
             records,
             [&[7][..], &commands].concat(),

@@ -32,10 +32,7 @@ pub(crate) struct Limits {
 
 impl Limits {
     pub(crate) fn new(heartbeat: Duration, election: Duration) -> Limits {
-        Limits {
-            heartbeat,
-            election,
-        }
+        Limits { heartbeat, election }
     }
 
     /// Length of a leader's lease. A follower refuses to elect another leader for this long after a
@@ -110,9 +107,8 @@ impl Limits {
     /// Returns `--heartbeat-interval` and `--election-timeout` in milliseconds for a round trip:
     /// one and ten round trips, as etcd's tuning guide advises.
     pub(crate) fn for_round_trip(round_trip: Duration) -> (u64, u64) {
-        let heartbeat = (round_trip.as_millis() as u64)
-            .next_multiple_of(50)
-            .clamp(50, ELECTION_MS_MAX / 10);
+        let heartbeat =
+            (round_trip.as_millis() as u64).next_multiple_of(50).clamp(50, ELECTION_MS_MAX / 10);
         (heartbeat, heartbeat * 10)
     }
 

@@ -80,9 +80,7 @@ impl LogStore {
             return Ok(());
         };
         let stored = StoredMembership::new(Some(entry.log_id), membership.clone());
-        self.memberships
-            .update(|it| it.append(&stored))
-            .map_err(wal::Error::into_io)
+        self.memberships.update(|it| it.append(&stored)).map_err(wal::Error::into_io)
     }
 
     /// Brings the log in line with `applied`, the last entry that is durable in the state machine.
@@ -141,11 +139,7 @@ impl LogStore {
         let is_held = last.is_none_or(|last| {
             let held = self.wal.last_of_each_term(last.index, last.index);
             held.first() == Some(&id_out(last))
-                || self
-                    .wal
-                    .bounds()
-                    .0
-                    .is_some_and(|purged| purged.index >= last.index)
+                || self.wal.bounds().0.is_some_and(|purged| purged.index >= last.index)
         });
         let (_, end) = self.wal.bounds();
         let voted = self.wal.vote().map_or(0, |vote| vote.term);
@@ -240,11 +234,7 @@ impl LogStore {
     /// needs that space.
     fn save_space(&self, applied: wal::LogId) -> wal::Result<()> {
         let is_tight = self.wal.options().space_is_tight.load(Ordering::Relaxed);
-        if is_tight && self.segment_count() > 1 {
-            self.wal.purge(applied)
-        } else {
-            Ok(())
-        }
+        if is_tight && self.segment_count() > 1 { self.wal.purge(applied) } else { Ok(()) }
     }
 
     /// Number of files in the log.
@@ -282,9 +272,7 @@ impl LogStore {
 
     async fn entries(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let places = self.wal.find(range, bytes_max);
-        let on_disk = places
-            .iter()
-            .any(|place| matches!(place, EntryPlace::In(..)));
+        let on_disk = places.iter().any(|place| matches!(place, EntryPlace::In(..)));
         let entries = if on_disk {
             let loading = tasks::spawn_blocking(move || wal::load(places));
             loading.await.map_err(io::Error::other)?
@@ -304,9 +292,7 @@ impl LogStore {
     async fn piece(&self, range: &mut Range<u64>) -> io::Result<Vec<Entry>> {
         let bytes_max = self.wal.options().read_bytes_max;
         let entries = self.entries(range.clone(), bytes_max).await?;
-        range.start = entries
-            .last()
-            .map_or(range.end, |last| last.log_id.index + 1);
+        range.start = entries.last().map_or(range.end, |last| last.log_id.index + 1);
         Ok(entries)
     }
 }
@@ -323,10 +309,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let bytes_max = self.wal.options().read_bytes_max;
         let mut entries = self.entries(start..end, bytes_max).await?;
-        if entries
-            .first()
-            .is_some_and(|first| first.log_id.index != start)
-        {
+        if entries.first().is_some_and(|first| first.log_id.index != start) {
             entries.clear();
         }
         Ok(entries)
@@ -342,20 +325,17 @@ impl RaftLogReader<TypeConfig> for LogStore {
         // Reads piece by piece, so that a long replay after a restart is never in memory as a
         // whole.
         let state = (self.clone(), bounds(&range), Vec::new().into_iter());
-        Box::pin(stream::try_unfold(
-            state,
-            |(store, mut range, mut ready)| async move {
-                loop {
-                    if let Some(entry) = ready.next() {
-                        return Ok(Some((entry, (store, range, ready))));
-                    }
-                    if range.is_empty() {
-                        return Ok(None);
-                    }
-                    ready = store.piece(&mut range).await?.into_iter();
+        Box::pin(stream::try_unfold(state, |(store, mut range, mut ready)| async move {
+            loop {
+                if let Some(entry) = ready.next() {
+                    return Ok(Some((entry, (store, range, ready))));
                 }
-            },
-        ))
+                if range.is_empty() {
+                    return Ok(None);
+                }
+                ready = store.piece(&mut range).await?.into_iter();
+            }
+        }))
     }
 
     async fn leader_bounded_stream<RB>(
@@ -369,33 +349,25 @@ impl RaftLogReader<TypeConfig> for LogStore {
         // The vote is checked after each piece is read. Entries that were read before the vote
         // changed are the leader's.
         let state = (self.clone(), Some(bounds(&range)), Vec::new().into_iter());
-        Box::pin(stream::try_unfold(
-            state,
-            move |(store, range, mut ready)| async move {
-                let mut range = range;
-                loop {
-                    if let Some(entry) = ready.next() {
-                        return Ok(Some((entry, (store, range, ready))));
-                    }
-                    let Some(mut rest) = range.take() else {
-                        return Ok(None);
-                    };
-                    let entries = store.piece(&mut rest).await?;
-                    let vote = store.wal.vote().map(vote_in);
-                    if vote
-                        != Some(Vote {
-                            leader_id: leader,
-                            committed: true,
-                        })
-                    {
-                        let changed = openraft::errors::LeaderChanged::new(leader, vote);
-                        return Err(LeaderBoundedStreamError::LeaderChanged(changed));
-                    }
-                    range = (!rest.is_empty()).then_some(rest);
-                    ready = entries.into_iter();
+        Box::pin(stream::try_unfold(state, move |(store, range, mut ready)| async move {
+            let mut range = range;
+            loop {
+                if let Some(entry) = ready.next() {
+                    return Ok(Some((entry, (store, range, ready))));
                 }
-            },
-        ))
+                let Some(mut rest) = range.take() else {
+                    return Ok(None);
+                };
+                let entries = store.piece(&mut rest).await?;
+                let vote = store.wal.vote().map(vote_in);
+                if vote != Some(Vote { leader_id: leader, committed: true }) {
+                    let changed = openraft::errors::LeaderChanged::new(leader, vote);
+                    return Err(LeaderBoundedStreamError::LeaderChanged(changed));
+                }
+                range = (!rest.is_empty()).then_some(rest);
+                ready = entries.into_iter();
+            }
+        }))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -405,9 +377,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {
         // openraft's documentation asks for the first entry of each leader, its code and its test
         // suite for the last.
-        let last = self
-            .wal
-            .last_of_each_term(range.start().index, range.end().index);
+        let last = self.wal.last_of_each_term(range.start().index, range.end().index);
         Ok(last.into_iter().map(id_in).collect())
     }
 }
@@ -417,10 +387,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let (purged, last) = self.wal.bounds();
-        Ok(LogState {
-            last_purged_log_id: purged.map(id_in),
-            last_log_id: last.map(id_in),
-        })
+        Ok(LogState { last_purged_log_id: purged.map(id_in), last_log_id: last.map(id_in) })
     }
 
     async fn get_log_reader(&mut self) -> LogStore {
@@ -477,9 +444,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        self.wal
-            .truncate_after(last.map(id_out))
-            .map_err(wal::Error::into_io)
+        self.wal.truncate_after(last.map(id_out)).map_err(wal::Error::into_io)
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
@@ -516,46 +481,28 @@ pub(crate) fn id_in(id: wal::LogId) -> LogId {
 }
 
 pub(crate) fn id_out(id: LogId) -> wal::LogId {
-    wal::LogId {
-        term: id.leader_id.term,
-        index: id.index,
-    }
+    wal::LogId { term: id.leader_id.term, index: id.index }
 }
 
 pub(crate) fn vote_in(vote: wal::Vote) -> Vote {
-    let leader_id = LeaderId {
-        term: vote.term,
-        voted_for: MemberId(vote.node),
-    };
-    Vote {
-        leader_id,
-        committed: vote.committed,
-    }
+    let leader_id = LeaderId { term: vote.term, voted_for: MemberId(vote.node) };
+    Vote { leader_id, committed: vote.committed }
 }
 
 fn vote_out(vote: &Vote) -> wal::Vote {
     let leader = vote.leader_id;
-    wal::Vote {
-        term: leader.term,
-        node: leader.voted_for.0,
-        committed: vote.committed,
-    }
+    wal::Vote { term: leader.term, node: leader.voted_for.0, committed: vote.committed }
 }
 
 fn entry_out(entry: Entry) -> wal::Entry {
     let (kind, data) = match &entry.payload {
         EntryPayload::Blank => (BLANK, Bytes::new()),
         EntryPayload::Normal(commands) => (COMMANDS, commands.as_bytes().clone()),
-        EntryPayload::Membership(membership) => (
-            MEMBERSHIP,
-            membership_out(membership).encode_to_vec().into(),
-        ),
+        EntryPayload::Membership(membership) => {
+            (MEMBERSHIP, membership_out(membership).encode_to_vec().into())
+        }
     };
-    wal::Entry {
-        id: id_out(entry.log_id),
-        kind,
-        data,
-    }
+    wal::Entry { id: id_out(entry.log_id), kind, data }
 }
 
 /// Reads a stored entry.

@@ -65,10 +65,7 @@ fn record(before: Duration) {
     let took = cpu_time().saturating_sub(before);
     let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
     if LONGEST.fetch_max(micros, Ordering::Relaxed) < micros && took >= LOGGED {
-        tracing::warn!(
-            cpu_ms = micros / 1000,
-            "one piece of work has delayed the heartbeats"
-        );
+        tracing::warn!(cpu_ms = micros / 1000, "one piece of work has delayed the heartbeats");
     }
 }
 

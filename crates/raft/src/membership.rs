@@ -90,10 +90,7 @@ mod tests {
     use super::*;
 
     fn node(learner: bool) -> PeerNode {
-        PeerNode {
-            learner,
-            ..PeerNode::default()
-        }
+        PeerNode { learner, ..PeerNode::default() }
     }
 
     #[test]
@@ -105,25 +102,18 @@ mod tests {
         ]);
         let membership =
             Membership::new(vec![BTreeSet::from([MemberId(1)])], nodes).expect("valid");
-        let voters: Vec<(u64, bool)> = to_members(&membership)
-            .iter()
-            .map(|member| (member.id.0, member.voter))
-            .collect();
+        let voters: Vec<(u64, bool)> =
+            to_members(&membership).iter().map(|member| (member.id.0, member.voter)).collect();
         assert_eq!(voters, [(1, true), (2, true), (3, false)]);
         assert_eq!(pending(&membership), [MemberId(2)]);
-        assert_eq!(
-            split(&membership),
-            (vec![MemberId(1)], vec![MemberId(2), MemberId(3)])
-        );
+        assert_eq!(split(&membership), (vec![MemberId(1)], vec![MemberId(2), MemberId(3)]));
     }
 
     #[test]
     fn a_leaving_voter_is_not_listed_while_voters_change() {
         let nodes = BTreeMap::from([(MemberId(1), node(false)), (MemberId(2), node(false))]);
-        let configs = vec![
-            BTreeSet::from([MemberId(1), MemberId(2)]),
-            BTreeSet::from([MemberId(1)]),
-        ];
+        let configs =
+            vec![BTreeSet::from([MemberId(1), MemberId(2)]), BTreeSet::from([MemberId(1)])];
         let membership = Membership::new(configs, nodes).expect("valid");
         let ids: Vec<u64> = to_members(&membership).iter().map(|m| m.id.0).collect();
         assert_eq!(ids, [1]);

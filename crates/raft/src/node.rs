@@ -123,14 +123,10 @@ impl Node {
         let verdicts = applier.verdicts();
         let raft = Raft::new(options.member_id, config, network, log.clone(), applier)
             .await
-            .map_err(|fatal| Error::Stopped {
-                fault: Some(fatal.to_string()),
-            })?;
+            .map_err(|fatal| Error::Stopped { fault: Some(fatal.to_string()) })?;
         raft.with_state_machine(|applier| Box::pin(async { applier.serve() }))
             .await
-            .map_err(|fatal| Error::Stopped {
-                fault: Some(fatal.to_string()),
-            })?;
+            .map_err(|fatal| Error::Stopped { fault: Some(fatal.to_string()) })?;
         let context = Arc::new(NodeContext {
             options,
             limits: peers.limits,
@@ -154,9 +150,7 @@ impl Node {
         }
         context.allow_elections();
         watcher::refresh(&context);
-        Ok(Node {
-            parts: Arc::new(NodeParts::spawn(context, snapshots)),
-        })
+        Ok(Node { parts: Arc::new(NodeParts::spawn(context, snapshots)) })
     }
 
     /// Puts a command into the queue of proposals. Never waits.
@@ -172,10 +166,7 @@ impl Node {
         command: Bytes,
         deadline: std::time::Instant,
     ) -> Result<()> {
-        let proposed = self
-            .parts
-            .proposer
-            .propose(request_id, command, Instant::from(deadline));
+        let proposed = self.parts.proposer.propose(request_id, command, Instant::from(deadline));
         proposed.map_err(|error| match error {
             Error::Stopped { .. } => self.parts.context.stopped(),
             other => other,
@@ -251,10 +242,7 @@ impl Node {
 
     /// Puts the check of the sender in front of a service for the peer port.
     pub fn check_senders<S>(&self, service: S) -> SenderCheck<S> {
-        SenderCheck {
-            context: self.parts.context.clone(),
-            service,
-        }
+        SenderCheck { context: self.parts.context.clone(), service }
     }
 
     /// Marks this member as removed from the cluster. The application calls it when it learns of
@@ -284,10 +272,7 @@ impl Node {
         let voters = context.status.borrow().voters.clone();
         voters
             .iter()
-            .filter(|id| {
-                self.connected_since(**id)
-                    .is_some_and(|since| since.elapsed() >= time)
-            })
+            .filter(|id| self.connected_since(**id).is_some_and(|since| since.elapsed() >= time))
             .filter_map(|id| context.peer(*id)?.unreachable_members())
             .any(|unreachable| unreachable.contains(&context.options.member_id))
     }
@@ -353,9 +338,7 @@ impl Node {
     pub async fn promised_term(&self) -> Result<Term> {
         let raft = self.parts.context.raft();
         let term = raft.with_raft_state(|state| Term(state.vote_ref().leader_id.term));
-        term.await.map_err(|fatal| Error::Stopped {
-            fault: Some(fatal.to_string()),
-        })
+        term.await.map_err(|fatal| Error::Stopped { fault: Some(fatal.to_string()) })
     }
 
     /// Reads the log and the vote files back from the disk, past the page cache, and checks them. Calls
@@ -395,12 +378,8 @@ impl Node {
         });
         let log = parts.context.log.clone();
         let closed = tasks::spawn_blocking(move || log.close()).await;
-        closed.map_err(|error| Error::Stopped {
-            fault: Some(error.to_string()),
-        })??;
-        stopped.map_err(|error| Error::Stopped {
-            fault: Some(error.to_string()),
-        })
+        closed.map_err(|error| Error::Stopped { fault: Some(error.to_string()) })??;
+        stopped.map_err(|error| Error::Stopped { fault: Some(error.to_string()) })
     }
 }
 
@@ -427,18 +406,12 @@ impl NodeParts {
         };
         let batcher = Batcher::run(context.clone(), queue, stop.clone());
         spawn("batcher", batcher.boxed());
-        spawn(
-            "promoter",
-            until_stop(promoter::run(context.clone()).boxed()),
-        );
+        spawn("promoter", until_stop(promoter::run(context.clone()).boxed()));
         let stalls = stall::run(context.clone(), context.stalled.clone());
         spawn("stalls", until_stop(stalls.boxed()));
         spawn("doubt", until_stop(doubt::run(context.clone()).boxed()));
         spawn("prober", until_stop(prober::run(context.clone()).boxed()));
-        spawn(
-            "reachability",
-            until_stop(reachability::run(context.clone()).boxed()),
-        );
+        spawn("reachability", until_stop(reachability::run(context.clone()).boxed()));
         let failover = failover::run(context.clone());
         spawn("failover", until_stop(failover.boxed()));
         let stopping = stop.clone();
@@ -484,18 +457,12 @@ async fn open_log(
     position: Option<Bytes>,
     stalled: &Arc<watch::Sender<bool>>,
 ) -> Result<LogStore> {
-    let position = position
-        .map(decode_position)
-        .transpose()
-        .map_err(Error::position)?;
+    let position = position.map(decode_position).transpose().map_err(Error::position)?;
     let is_forced = options.force_new_cluster.is_some();
     let mut wal = wal::Options::new(&options.wal_dir, options.cluster_id, options.member_id.0);
     wal.vote_copy = Some(options.vote_copy.clone());
     wal.has_begun = options.has_begun;
-    wal.stored = position
-        .as_ref()
-        .and_then(|(applied, _)| *applied)
-        .map(id_out);
+    wal.stored = position.as_ref().and_then(|(applied, _)| *applied).map(id_out);
     wal.segment_bytes = options.segment_bytes;
     wal.disk = options.disk.clone();
     wal.events = options.events.clone();
@@ -505,18 +472,13 @@ async fn open_log(
     wal.is_only_copy = !is_forced && is_sole_voter(options, &wal, position)?;
     let opened = tasks::spawn_blocking(move || LogStore::open(wal))
         .await
-        .map_err(|error| Error::Stopped {
-            fault: Some(error.to_string()),
-        })?;
+        .map_err(|error| Error::Stopped { fault: Some(error.to_string()) })?;
     let log = opened?;
     for finding in log.wal().findings() {
         tracing::warn!(%finding, "the write-ahead log was torn or damaged: continuing with its intact part");
     }
     if let Some(doubt) = log.doubt().filter(|_| is_forced) {
-        tracing::warn!(
-            "--force-new-cluster: continuing although {}",
-            doubt::describe(doubt)
-        );
+        tracing::warn!("--force-new-cluster: continuing although {}", doubt::describe(doubt));
         let ended = log.limit_doubt(None).await;
         ended.map_err(|error| Error::io("--force-new-cluster: the log", error))?;
     }
@@ -567,9 +529,7 @@ async fn restore_first_entry(log: &LogStore, bootstrap: Option<&[Member]>) -> Re
     let nodes: BTreeMap<MemberId, PeerNode> = members.iter().map(|m| (m.id, m.node())).collect();
     let membership = Membership::new(vec![nodes.keys().copied().collect()], nodes)
         .map_err(|error| Error::Membership(error.to_string()))?;
-    let written = log
-        .write(log_id(0, 0), EntryPayload::Membership(membership))
-        .await;
+    let written = log.write(log_id(0, 0), EntryPayload::Membership(membership)).await;
     written.map_err(|error| Error::io("write the first entry of the log", error))
 }
 
@@ -584,8 +544,6 @@ async fn initialize(context: &NodeContext, members: &[Member]) -> Result<()> {
         // The log is not empty: this is a restart.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
         Err(RaftError::APIError(error)) => Err(Error::Membership(error.to_string())),
-        Err(RaftError::Fatal(fatal)) => Err(Error::Stopped {
-            fault: Some(fatal.to_string()),
-        }),
+        Err(RaftError::Fatal(fatal)) => Err(Error::Stopped { fault: Some(fatal.to_string()) }),
     }
 }

@@ -121,10 +121,7 @@ pub struct Fault {
 impl Fault {
     /// Creates a fault with a description.
     pub fn new(what: impl Into<String>) -> Fault {
-        Fault {
-            what: what.into(),
-            source: None,
-        }
+        Fault { what: what.into(), source: None }
     }
 
     /// Creates a fault with a description and the error that caused it.
@@ -132,10 +129,7 @@ impl Fault {
         what: impl Into<String>,
         source: impl std::error::Error + Send + Sync + 'static,
     ) -> Fault {
-        Fault {
-            what: what.into(),
-            source: Some(Box::new(source)),
-        }
+        Fault { what: what.into(), source: Some(Box::new(source)) }
     }
 }
 

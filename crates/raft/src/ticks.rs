@@ -108,13 +108,9 @@ mod tests {
 
     #[test]
     fn periods_are_multiples_or_fractions() {
-        for (period, fitting) in [
-            (500_000, 512_000),
-            (100_000, 128_000),
-            (60_000, 32_000),
-            (20_000, 16_000),
-            (0, 1),
-        ] {
+        for (period, fitting) in
+            [(500_000, 512_000), (100_000, 128_000), (60_000, 32_000), (20_000, 16_000), (0, 1)]
+        {
             assert_eq!(fit(period), fitting, "{period}");
         }
     }

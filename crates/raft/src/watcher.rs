@@ -135,9 +135,8 @@ pub(crate) fn current(context: &NodeContext) -> Status {
     let receiver = context.raft().metrics();
     let metrics: &RaftMetrics<TypeConfig> = &receiver.borrow_watched();
     let (voters, learners) = membership::split(metrics.membership_config.membership());
-    let leader = metrics
-        .current_leader
-        .filter(|leader| is_live(context, metrics, *leader, &voters));
+    let leader =
+        metrics.current_leader.filter(|leader| is_live(context, metrics, *leader, &voters));
     let role = match metrics.state {
         ServerState::Leader if leader.is_some() => Role::Leader,
         ServerState::Candidate => Role::Candidate,

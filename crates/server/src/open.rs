@@ -44,15 +44,7 @@ pub(crate) async fn open(
     directories::prepare(&config)?;
     let space = Space::new(&config.member_dir(), &config.wal_path());
     let (store, writer) = open_store(&config, &metrics, supervisor).await?;
-    match assemble(
-        config.clone(),
-        settings,
-        Arc::clone(&metrics),
-        writer,
-        space,
-    )
-    .await
-    {
+    match assemble(config.clone(), settings, Arc::clone(&metrics), writer, space).await {
         Err(Error::Raft(kvd_raft::Error::Wal(wal::Error::EndsEarly { last_index, .. })))
             if is_alone(&store) =>
         {
@@ -172,10 +164,8 @@ fn open_audit(settings: &audit::Settings, space: &Space) -> Result<Audit> {
     let audit::Settings::Metadata(path) = settings else {
         return Ok(Audit::default());
     };
-    Audit::open(path, Box::new(space.room_for_logs())).map_err(|source| Error::Io {
-        path: path.clone(),
-        source,
-    })
+    Audit::open(path, Box::new(space.room_for_logs()))
+        .map_err(|source| Error::Io { path: path.clone(), source })
 }
 
 /// Logs which member this is. Returns that, and the first members if this start founds the cluster.
@@ -265,11 +255,7 @@ async fn defragment_at_start(config: &Config, store: &kvd_mvcc::Store) -> Result
     let done = done.map_err(|error| {
         Error::Internal(format!("defragmenting the store did not finish: {error}"))
     })??;
-    tracing::info!(
-        before = done.before,
-        after = done.after,
-        "defragmented the store"
-    );
+    tracing::info!(before = done.before, after = done.after, "defragmented the store");
     Ok(())
 }
 
@@ -286,18 +272,16 @@ fn store_fault(fault: &kvd_mvcc::Error) -> String {
 
 /// Returns the members that this one knows without its store and its log.
 fn known_peers(config: &Config, identity: &Identity) -> Vec<kvd_raft::Member> {
-    let peers = spare::peers(config)
-        .into_iter()
-        .map(|peer| kvd_raft::Member {
-            id: match MemberId(peer.id) {
-                // The ID that it has if it is a founder. Any other member refuses the question.
-                MemberId::NONE => identity::member_id(&peer.urls, &identity.token),
-                id => id,
-            },
-            name: String::new(),
-            peer_urls: peer.urls,
-            voter: true,
-        });
+    let peers = spare::peers(config).into_iter().map(|peer| kvd_raft::Member {
+        id: match MemberId(peer.id) {
+            // The ID that it has if it is a founder. Any other member refuses the question.
+            MemberId::NONE => identity::member_id(&peer.urls, &identity.token),
+            id => id,
+        },
+        name: String::new(),
+        peer_urls: peer.urls,
+        voter: true,
+    });
     peers.collect()
 }
 

@@ -78,11 +78,7 @@ impl Server {
             member.reporters.add(&monitor);
             check_at_start(&member).await?;
             tasks::start(&supervisor, &features, &monitor);
-            Ok(Server {
-                member,
-                features,
-                supervisor,
-            })
+            Ok(Server { member, features, supervisor })
         })
     }
 
@@ -193,12 +189,10 @@ impl Server {
     pub async fn ended(&self) -> Ending {
         let ending = self.supervisor.ended().await;
         if let Ending::Damaged(damage) = &ending
-            && let Err(error) = damage::record(
-                &self.member.config,
-                damage,
-                damage::Found::WhileServing,
-                || self.member.status().purged_index == LogIndex(0),
-            )
+            && let Err(error) =
+                damage::record(&self.member.config, damage, damage::Found::WhileServing, || {
+                    self.member.status().purged_index == LogIndex(0)
+                })
         {
             return Ending::Failed(error.to_string());
         }
@@ -250,9 +244,8 @@ fn record_if_damage(config: &Config, supervisor: &Supervisor, error: Error) -> E
         _ => Damage::of(&error),
     };
     let Some(damage) = damage else { return error };
-    match damage::record(config, &damage, damage::Found::AtStart, || {
-        damage::has_whole_log(config)
-    }) {
+    match damage::record(config, &damage, damage::Found::AtStart, || damage::has_whole_log(config))
+    {
         Ok(()) => StartError::Damaged(damage.to_string()).into(),
         Err(error) => error,
     }

@@ -152,9 +152,7 @@ async fn run_to_failure(task: BoxFuture<'static, ()>) -> String {
 
 fn message(panic: &dyn Any) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    formatted
-        .or(panic.downcast_ref::<&str>().copied())
-        .unwrap_or("without a message")
+    formatted.or(panic.downcast_ref::<&str>().copied()).unwrap_or("without a message")
 }
 
 #[cfg(test)]
@@ -173,10 +171,7 @@ mod tests {
     #[tokio::test]
     async fn a_task_of_the_core_that_panics_or_returns_stops_the_member() {
         let panics = async { panic!("no lease {}", 7) }.boxed();
-        for (task, failure) in [
-            (panics, "panicked: no lease 7"),
-            (async {}.boxed(), "ended"),
-        ] {
+        for (task, failure) in [(panics, "panicked: no lease 7"), (async {}.boxed(), "ended")] {
             let supervisor = supervisor();
             supervisor.start_core("expiry", task);
             let expected = Ending::Failed(format!("the task expiry {failure}"));
@@ -196,12 +191,7 @@ mod tests {
                 std::future::pending().await
             })
         });
-        let observe = || {
-            (
-                starts.load(Ordering::Relaxed),
-                supervisor.conditions()[0].state(),
-            )
-        };
+        let observe = || (starts.load(Ordering::Relaxed), supervisor.conditions()[0].state());
         // The starts are after 0, 1, 3 and 7 seconds.
         sleep(Duration::from_secs(6)).await;
         assert_eq!(observe(), (3, State::Bad));

@@ -38,47 +38,30 @@ pub(crate) fn start(
 ) {
     let member = || Arc::clone(&features.member);
     for (name, task) in [
-        (
-            "raft status",
-            watch_status(member(), Arc::clone(supervisor)).boxed(),
-        ),
+        ("raft status", watch_status(member(), Arc::clone(supervisor)).boxed()),
         ("lease expiry", expiry_loop::run(member())),
         ("compaction", compactor::run(member())),
         ("disk space", no_space::run(member())),
         ("shortage", shortage::run(member())),
         ("corruption check", corruption::periodic(member())),
         ("compaction check", corruption::compaction(member())),
-        (
-            "scrub",
-            end_on_damage(supervisor, damage::scrub::run(Arc::clone(monitor))),
-        ),
-        (
-            "comparison",
-            end_on_damage(supervisor, damage::compare::run(Arc::clone(monitor))),
-        ),
+        ("scrub", end_on_damage(supervisor, damage::scrub::run(Arc::clone(monitor)))),
+        ("comparison", end_on_damage(supervisor, damage::compare::run(Arc::clone(monitor)))),
         ("mending", damage::mend::run(Arc::clone(monitor))),
         ("spare file", damage::keep_spare(member())),
         ("protocol level", protocol::run(member())),
         ("metrics history", record_metrics(member()).boxed()),
-        (
-            "token sweep",
-            sweep_tokens(Arc::clone(&features.member.auth)).boxed(),
-        ),
+        ("token sweep", sweep_tokens(Arc::clone(&features.member.auth)).boxed()),
     ] {
         supervisor.start_core(name, task);
     }
     let autopilot = Arc::clone(&features.autopilot);
-    supervisor.start_feature("autopilot", move || {
-        autopilot::run(Arc::clone(&autopilot)).boxed()
-    });
+    supervisor.start_feature("autopilot", move || autopilot::run(Arc::clone(&autopilot)).boxed());
     let migration = Arc::clone(&features.migration);
-    supervisor.start_feature("migration", move || {
-        kvd_migration::run(Arc::clone(&migration))
-    });
+    supervisor.start_feature("migration", move || kvd_migration::run(Arc::clone(&migration)));
     let features = Arc::clone(features);
-    supervisor.start_feature("backup", move || {
-        back_up_while_complete(Arc::clone(&features)).boxed()
-    });
+    supervisor
+        .start_feature("backup", move || back_up_while_complete(Arc::clone(&features)).boxed());
 }
 
 fn end_on_damage(
@@ -86,9 +69,7 @@ fn end_on_damage(
     search: BoxFuture<'static, Damage>,
 ) -> BoxFuture<'static, ()> {
     let supervisor = Arc::clone(supervisor);
-    search
-        .map(move |damage| supervisor.end(Ending::Damaged(damage)))
-        .boxed()
+    search.map(move |damage| supervisor.end(Ending::Damaged(damage))).boxed()
 }
 
 /// Runs the backup, and aborts it whenever the store is an incomplete copy of a source cluster, or may be
@@ -158,10 +139,7 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
         let is_deaf = now.leader.is_none() && member.node.received_percent().is_some();
         if now.leader != leader && !is_deaf {
             member.metrics.v2.leads(now.leader);
-            tracing::info!(
-                "{}",
-                election(member.member_id, leader, now.leader, now.term)
-            );
+            tracing::info!("{}", election(member.member_id, leader, now.leader, now.term));
             leader = now.leader;
             member.leaderless.note(leader.is_some());
         }
@@ -173,9 +151,7 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
         }
         let changed = if is_deaf {
             // The transfer may end without a further change.
-            tokio::time::timeout(RETRY, status.changed())
-                .await
-                .unwrap_or(Ok(()))
+            tokio::time::timeout(RETRY, status.changed()).await.unwrap_or(Ok(()))
         } else {
             status.changed().await
         };
@@ -211,10 +187,7 @@ fn election(
 async fn set_cluster_version(member: Arc<MemberContext>) {
     while member.raft.is_leader() && apply::cluster_version(&member.store).is_none() {
         let version = STORAGE_VERSION.to_owned();
-        let request = Request::SetClusterVersion(SetClusterVersion {
-            version,
-            backup: None,
-        });
+        let request = Request::SetClusterVersion(SetClusterVersion { version, backup: None });
         match member.propose(request).await {
             // A stopping member refuses all further proposals.
             Ok(_) | Err(Error::Wire(WireError::ServerStopped)) => return,

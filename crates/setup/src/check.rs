@@ -23,10 +23,7 @@ pub fn run(settings: &Settings) -> Result<String> {
     for output in &settings.log.outputs {
         if let LogOutput::File(path) = output {
             check_writable(path).with_context(|| {
-                format!(
-                    "cannot write logs to {}; check --log-outputs",
-                    path.display()
-                )
+                format!("cannot write logs to {}; check --log-outputs", path.display())
             })?;
         }
     }
@@ -45,19 +42,11 @@ pub fn run(settings: &Settings) -> Result<String> {
         format!("cannot read {data_dir}; check --data-dir, and run this as the member's user")
     })?;
     if has_data {
-        return Ok(format!(
-            "The settings are valid for a restart with the data in {data_dir}."
-        ));
+        return Ok(format!("The settings are valid for a restart with the data in {data_dir}."));
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    runtime
-        .context("starting threads")?
-        .block_on(check_first_start(settings))?;
-    Ok(format!(
-        "The settings are valid for a first start: {data_dir} has no member's data."
-    ))
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.context("starting threads")?.block_on(check_first_start(settings))?;
+    Ok(format!("The settings are valid for a first start: {data_dir} has no member's data."))
 }
 
 /// Checks a member without data. Only its peers could tell that their cluster is already running, so this

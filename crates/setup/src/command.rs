@@ -45,10 +45,7 @@ pub fn prepare(
     arguments: &[String],
     environment: &Environment,
 ) -> std::result::Result<Command, Failure> {
-    let parsed = command_line(arguments).map_err(|error| Failure {
-        error,
-        notes: Vec::new(),
-    })?;
+    let parsed = command_line(arguments).map_err(|error| Failure { error, notes: Vec::new() })?;
     let mut given = match parsed {
         Parsed::ShortHelp => return Ok(Command::ShortHelp),
         Parsed::Help => return Ok(Command::Help),
@@ -76,11 +73,7 @@ pub fn prepare(
         given.note_misspelled("--config", "--config-file");
     }
     // ETCD_CONFIG only warns, because scripts around etcd may use it for their own purposes.
-    if !from_file
-        && environment
-            .get("KVD_CONFIG")
-            .is_some_and(|path| !path.is_empty())
-    {
+    if !from_file && environment.get("KVD_CONFIG").is_some_and(|path| !path.is_empty()) {
         given.note_misspelled("KVD_CONFIG", "KVD_CONFIG_FILE");
     }
     let mut resolved = read.and_then(|()| {
@@ -103,9 +96,7 @@ pub fn prepare(
 
 /// Warns of each flag and variable beside a config file. As in etcd, they have no effect.
 fn note_ignored(file: &mut Assignments, command_line: &Assignments, environment: &Environment) {
-    let flags = command_line
-        .written()
-        .map(|name| (format!("--{name}"), name));
+    let flags = command_line.written().map(|name| (format!("--{name}"), name));
     for (ignored, name) in flags.chain(env::given(environment)) {
         if matches!(name, "restore-from" | "follow") && file.get(name).is_empty() {
             // Without these, the member would serve an empty store in place of the expected data.

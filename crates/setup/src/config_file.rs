@@ -49,10 +49,7 @@ const TRANSPORT: [&str; 2] = ["client-transport-security", "peer-transport-secur
 pub fn read(path: &Path) -> Result<Assignments> {
     let read = read_short(path).and_then(decode);
     let text = read.map_err(|error| {
-        unusable(format!(
-            "open {}: {error}; check --config-file",
-            path.display()
-        ))
+        unusable(format!("open {}: {error}; check --config-file", path.display()))
     })?;
     let mut assignments = parse(path, &text)?;
     let path = path.to_owned();
@@ -217,16 +214,14 @@ fn set(assignments: &mut Assignments, key: &str, flag: &'static Flag, value: &Va
     let Some(text) = text_of(key, flag, value)? else {
         return Ok(());
     };
-    assignments
-        .set(flag, &text, Source::File)
-        .map_err(|complaint| {
-            unusable(format!(
-                "config file: invalid value {:?} for {}: {}",
-                excerpt(&secrets::shown(flag.kind, &text)),
-                excerpt(key),
-                excerpt(&complaint)
-            ))
-        })
+    assignments.set(flag, &text, Source::File).map_err(|complaint| {
+        unusable(format!(
+            "config file: invalid value {:?} for {}: {}",
+            excerpt(&secrets::shown(flag.kind, &text)),
+            excerpt(key),
+            excerpt(&complaint)
+        ))
+    })
 }
 
 fn is_key(flag: &Flag) -> bool {
@@ -269,10 +264,8 @@ fn text_of(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>> {
         }
         (_, value) => scalar(value).ok_or_else(|| shape("a text"))?,
     };
-    let empty_is_default = matches!(
-        flag.kind,
-        Kind::Urls | Kind::List | Kind::Origins | Kind::Choice(_)
-    );
+    let empty_is_default =
+        matches!(flag.kind, Kind::Urls | Kind::List | Kind::Origins | Kind::Choice(_));
     Ok((!(text.is_empty() && empty_is_default)).then_some(text))
 }
 
@@ -336,9 +329,7 @@ fn as_map<'a>(key: &str, value: &'a Value) -> Result<&'a Mapping> {
 }
 
 fn bad_shape(key: &str, shape: &str, wanted: &str) -> Error {
-    unusable(format!(
-        "config file: {key} cannot be {shape}: want {wanted}"
-    ))
+    unusable(format!("config file: {key} cannot be {shape}: want {wanted}"))
 }
 
 #[cfg(test)]
@@ -387,10 +378,7 @@ mod tests {
             assert_eq!(read.get("heartbeat-interval"), "50");
             assert_eq!(read.get("pre-vote"), "false");
             assert_eq!(read.get("log-outputs"), "stdout,x.log");
-            assert_eq!(
-                value::duration(read.get("grpc-keepalive-interval")),
-                Some(3_000_000_000)
-            );
+            assert_eq!(value::duration(read.get("grpc-keepalive-interval")), Some(3_000_000_000));
             assert_eq!(read.get("auto-compaction-retention"), "1");
             assert_eq!(read.get("socket-reuse-port"), "true");
             assert_eq!(read.get("listen-peer-urls"), "http://localhost:2380");
@@ -405,10 +393,7 @@ mod tests {
         assert_eq!(read.get("discovery-user"), "u");
         assert_eq!(read.secret("discovery-token"), Some(&Secret::new("t")));
         let defaults = "client-transport-security: {cert-file: '', client-cert-auth: false}";
-        parsed(defaults)
-            .expect("parse")
-            .check_built()
-            .expect("defaults are no refusal");
+        parsed(defaults).expect("parse").check_built().expect("defaults are no refusal");
     }
 
     #[test]
@@ -478,10 +463,7 @@ mod tests {
         assert_eq!(read.get("enable-pprof"), "true");
         assert_eq!(read.get("unsafe-no-fsync"), "true");
         assert_eq!(read.get("quota-backend-bytes"), "8589934592");
-        assert_eq!(
-            value::duration(read.get("grpc-keepalive-interval")),
-            Some(3_000_000_000)
-        );
+        assert_eq!(value::duration(read.get("grpc-keepalive-interval")), Some(3_000_000_000));
     }
 
     #[test]
@@ -591,23 +573,14 @@ mod tests {
     fn refuses_unknown_keys_that_could_open_the_member_or_move_its_data() {
         for (text, hint) in [
             ("data_dir: x", ": did you mean data-dir?"),
-            (
-                "client-transport-securiity: {a: b}",
-                "client-transport-security?",
-            ),
+            ("client-transport-securiity: {a: b}", "client-transport-security?"),
             ("peer-transport-security: {ca: x}", "crl-file"),
-            (
-                "client-transport-security: {client-cert-aut: true}",
-                "client-cert-auth?",
-            ),
+            ("client-transport-security: {client-cert-aut: true}", "client-cert-auth?"),
         ] {
             let error = parsed(text).expect_err(text).to_string();
             assert!(error.ends_with(hint), "{text}: {error}");
         }
-        for text in [
-            "client-transport-security: {ca-file: }",
-            "x-y: {cert-file: a}",
-        ] {
+        for text in ["client-transport-security: {ca-file: }", "x-y: {cert-file: a}"] {
             parsed(text).expect(text);
         }
     }
@@ -627,14 +600,7 @@ mod tests {
             assert_eq!(read.misspelled()[0].correct, correct);
         }
         let legacy = crate::flags::table::all().filter(|flag| !is_key(flag));
-        let others = [
-            "ca-file",
-            "enable-v3",
-            "max-snapshot",
-            "peers",
-            "addr",
-            "log_output",
-        ];
+        let others = ["ca-file", "enable-v3", "max-snapshot", "peers", "addr", "log_output"];
         for key in legacy.map(|flag| flag.name).chain(others) {
             let read = parsed(&format!("{key}: x")).expect(key);
             assert_eq!(read.misspelled(), [], "{key}");
@@ -645,22 +611,10 @@ mod tests {
     fn a_misnamed_tls_key_is_ignored_only_if_other_keys_do_its_job() {
         let tls = "cert-file: c, key-file: k";
         for (key, other_keys, correct) in [
-            (
-                "peer-client-cert-auth: true",
-                "trusted-ca-file: ca",
-                "client-cert-auth",
-            ),
-            (
-                "peer-client-cert-auth: true",
-                "client-cert-auth: true",
-                "client-cert-auth",
-            ),
+            ("peer-client-cert-auth: true", "trusted-ca-file: ca", "client-cert-auth"),
+            ("peer-client-cert-auth: true", "client-cert-auth: true", "client-cert-auth"),
             ("ca-file: ca", "trusted-ca-file: ca", "trusted-ca-file"),
-            (
-                "peer-trusted-ca-file: ca",
-                "trusted-ca-file: ca",
-                "trusted-ca-file",
-            ),
+            ("peer-trusted-ca-file: ca", "trusted-ca-file: ca", "trusted-ca-file"),
             ("peer-cert-allowed-cn: a", "allowed-cn: [a]", "allowed-cn"),
             ("peer-crl-file: r", "crl-file: r", "crl-file"),
         ] {
@@ -668,20 +622,14 @@ mod tests {
             assert_eq!(parsed(&text).expect(&text).misspelled(), []);
             let text = format!("peer-transport-security: {{{key}, {tls}}}");
             let error = parsed(&text).expect_err(&text).to_string();
-            assert!(
-                error.ends_with(&format!("did you mean {correct}?")),
-                "{error}"
-            );
+            assert!(error.ends_with(&format!("did you mean {correct}?")), "{error}");
         }
         for (keys, is_accepted) in [
             ("peer-cert-file: c, cert-file: c", true),
             ("peer-cert-file: c, auto-tls: true", false),
             ("peer-auto-tls: true, cert-file: c", true),
             ("peer-auto-tls: true", false),
-            (
-                "peer-client-cert-auth: true, trusted-ca-file: ca, auto-tls: true",
-                false,
-            ),
+            ("peer-client-cert-auth: true, trusted-ca-file: ca, auto-tls: true", false),
             ("peer-cert-allowed-cn: a, allowed-cn: [a, b]", false),
             ("log-level: debug, debug: true", true),
             ("tls-min-version: TLS1.3", false),

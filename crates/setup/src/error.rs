@@ -17,15 +17,8 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub(crate) fn excerpt(text: &str) -> Cow<'_, str> {
     const CHARACTERS: usize = 200;
     let line = text.lines().next().unwrap_or_default();
-    let end = line
-        .char_indices()
-        .nth(CHARACTERS)
-        .map_or(line.len(), |(place, _)| place);
-    if end == text.len() {
-        Cow::Borrowed(text)
-    } else {
-        Cow::Owned(format!("{}…", &text[..end]))
-    }
+    let end = line.char_indices().nth(CHARACTERS).map_or(line.len(), |(place, _)| place);
+    if end == text.len() { Cow::Borrowed(text) } else { Cow::Owned(format!("{}…", &text[..end])) }
 }
 
 /// The reason why the settings cannot be used. Texts are etcd's where etcd has one.

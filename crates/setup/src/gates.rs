@@ -37,11 +37,7 @@ pub struct FeatureGates {
 impl FeatureGates {
     /// Reads `A=true,B=false` and adds it to the earlier values. The error is etcd's text.
     pub fn set(&mut self, text: &str) -> Result<(), String> {
-        for pair in text
-            .split(',')
-            .map(str::trim)
-            .filter(|pair| !pair.is_empty())
-        {
+        for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
             let Some((name, word)) = pair.split_once('=') else {
                 return Err(format!("missing bool value for {pair}"));
             };
@@ -93,9 +89,7 @@ impl FeatureGates {
         // The gates `AllAlpha` and `AllBeta` only set others, so their own value is always off.
         let stages = stages.map(|(name, stage)| (name, stage, false));
         let gates = KNOWN.iter();
-        stages
-            .into_iter()
-            .chain(gates.map(|gate| (gate.0, gate.2, self.is_enabled(gate.0))))
+        stages.into_iter().chain(gates.map(|gate| (gate.0, gate.2, self.is_enabled(gate.0))))
     }
 
     /// Returns the gates without effect that differ from their default, and unknown ones.
@@ -125,9 +119,7 @@ pub fn known() -> Vec<String> {
         "AllBeta=true|false (BETA - default=false)".to_owned(),
     ];
     lines.extend(
-        KNOWN
-            .iter()
-            .map(|gate| format!("{}=true|false ({} - default={})", gate.0, gate.2, gate.1)),
+        KNOWN.iter().map(|gate| format!("{}=true|false ({} - default={})", gate.0, gate.2, gate.1)),
     );
     lines
 }
@@ -144,10 +136,7 @@ mod tests {
             complain("LeaseCheckpoinnt=true"),
             "unrecognized feature gate: LeaseCheckpoinnt"
         );
-        assert_eq!(
-            complain("LeaseCheckpoint"),
-            "missing bool value for LeaseCheckpoint"
-        );
+        assert_eq!(complain("LeaseCheckpoint"), "missing bool value for LeaseCheckpoint");
         assert_eq!(
             complain("LeaseCheckpoint=x"),
             "invalid value of LeaseCheckpoint=x, err: strconv.ParseBool: parsing \"x\": \
@@ -158,9 +147,7 @@ mod tests {
     #[test]
     fn a_gate_said_by_name_beats_its_stage() {
         let mut gates = FeatureGates::default();
-        gates
-            .set("LeaseCheckpoint=false, AllAlpha=true")
-            .expect("set");
+        gates.set("LeaseCheckpoint=false, AllAlpha=true").expect("set");
         assert!(!gates.is_enabled("LeaseCheckpoint"));
         assert!(gates.is_enabled("CompactHashCheck"));
         assert!(gates.is_enabled("FastLeaseKeepAlive"));

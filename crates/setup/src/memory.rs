@@ -72,9 +72,7 @@ fn needed(quota: u64) -> u64 {
 
 /// Reads the line `MemTotal:  1234 kB`.
 fn total(machine: &str) -> Option<u64> {
-    let line = machine
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let line = machine.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
 }
 
@@ -117,10 +115,7 @@ pub fn lock() -> Result<()> {
              (ulimit -l unlimited, LimitMEMLOCK=infinity) or grant CAP_IPC_LOCK"
         );
     }
-    let raised = Rlimit {
-        current: limit.maximum,
-        ..limit
-    };
+    let raised = Rlimit { current: limit.maximum, ..limit };
     let all = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
     setrlimit(Resource::Memlock, raised)
         .and_then(|()| mlockall(all))

@@ -25,11 +25,7 @@ pub struct Misspelled {
 
 impl fmt::Display for Misspelled {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} has no effect: write {} instead",
-            self.name, self.correct
-        )
+        write!(f, "{} has no effect: write {} instead", self.name, self.correct)
     }
 }
 

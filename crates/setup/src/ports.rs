@@ -104,23 +104,15 @@ impl Security {
         let client = Live::open(Port::Client, client_options, Arc::clone(metrics))?;
         let peer_options = options(settings, Port::Peer, &peer_urls)?;
         let peer = Live::open(Port::Peer, peer_options, Arc::clone(metrics))?;
-        let watched: Vec<Arc<Live>> = [&client, &peer]
-            .into_iter()
-            .filter(|live| live.has_files())
-            .cloned()
-            .collect();
+        let watched: Vec<Arc<Live>> =
+            [&client, &peer].into_iter().filter(|live| live.has_files()).cloned().collect();
         let watch = if watched.is_empty() {
             None
         } else {
             Some(Watch::start(watched, settings.tls_recheck_interval)?)
         };
         let finder = Finder::of(settings, PeerDialer::new(Arc::clone(&peer)));
-        Ok(Security {
-            client,
-            peer,
-            finder,
-            _watch: watch,
-        })
+        Ok(Security { client, peer, finder, _watch: watch })
     }
 
     /// Reads the certificates as [`Security::open`] does, but generates none.
@@ -128,10 +120,9 @@ impl Security {
     /// Errors: those of [`Security::open`].
     pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
         let metrics = Arc::new(Metrics::new(Level::Basic, kvd_api::ETCD_VERSION));
-        for (port, flags) in [
-            (Port::Client, &settings.client_tls),
-            (Port::Peer, &settings.peer_tls),
-        ] {
+        for (port, flags) in
+            [(Port::Client, &settings.client_tls), (Port::Peer, &settings.peer_tls)]
+        {
             // A validity of 0 is refused before anything is generated.
             if !flags.auto || !flags.is_empty() || settings.self_signed_years == 0 {
                 Live::open(port, options(settings, port, &[])?, Arc::clone(&metrics))?;
@@ -152,10 +143,7 @@ impl Security {
 
     /// TLS for `--listen-client-urls` and `--listen-client-http-urls`.
     pub fn of_clients(&self) -> Secure {
-        Secure {
-            live: Arc::clone(&self.client),
-            check_client_san: false,
-        }
+        Secure { live: Arc::clone(&self.client), check_client_san: false }
     }
 
     /// TLS for `--listen-metrics-urls`. As in etcd, a client's certificate must fit its address
@@ -191,11 +179,7 @@ fn options(settings: &Settings, port: Port, urls: &[&Vec<Url>]) -> anyhow::Resul
         options.protocol = flags.protocol.clone();
     }
     if !options.is_empty() {
-        info!(
-            "tls-info" = options.to_string(),
-            "starting with {} TLS",
-            port.name()
-        );
+        info!("tls-info" = options.to_string(), "starting with {} TLS", port.name());
     }
     if port == Port::Client && !settings.serves_clients_with_tls() {
         // As in etcd, files that no URL needs are not read.

@@ -63,14 +63,10 @@ pub(crate) async fn run(
     if !repair::is_needed(config) {
         return Ok(());
     }
-    let process = Arc::new(Repairing {
-        progress: repair::Progress::default(),
-        metrics: Arc::clone(metrics),
-    });
+    let process =
+        Arc::new(Repairing { progress: repair::Progress::default(), metrics: Arc::clone(metrics) });
     let clients = kvd_gateway::waiting_router(process.clone());
-    let peers = repair::peer_routes(config)?
-        .into_axum_router()
-        .fallback_service(clients.clone());
+    let peers = repair::peer_routes(config)?.into_axum_router().fallback_service(clients.clone());
     let early = BootstrapServer::start(peers, clients, ports)?;
     let repaired = repair::repair(config, metrics, &process.progress).await;
     early.stop().await;
@@ -90,11 +86,7 @@ pub fn restart() -> io::Error {
         command.env(NAME, OsStr::from_bytes(name.as_bytes()));
     }
     match export_settings() {
-        Ok(settings) => command
-            .args(arguments)
-            .env(RESTARTED, "1")
-            .stdin(settings)
-            .exec(),
+        Ok(settings) => command.args(arguments).env(RESTARTED, "1").stdin(settings).exec(),
         Err(error) => error,
     }
 }

@@ -47,10 +47,7 @@ impl<'a> Request<'a> {
 
     /// Makes a POST of the text `json` to `path`; see [`Request::get`].
     pub fn post(url: &'a str, path: &'a str, json: String) -> Request<'a> {
-        Request {
-            json: Some(json),
-            ..Request::get(url, path)
-        }
+        Request { json: Some(json), ..Request::get(url, path) }
     }
 
     /// Adds a header to those that every request has.

@@ -52,11 +52,7 @@ async fn complete(
         config.join = join;
         config.initial_cluster = members(&cluster);
     }
-    if let Some(recovery) = settings
-        .recovery
-        .as_ref()
-        .filter(|_| is_new && config.join.is_none())
-    {
+    if let Some(recovery) = settings.recovery.as_ref().filter(|_| is_new && config.join.is_none()) {
         recovery::restore_alone(recovery, ports, config).await?;
     }
     Ok(auto::start::watching(settings))
@@ -123,10 +119,7 @@ fn is_log(file: std::fs::DirEntry) -> bool {
 pub fn removed_early<'a>(server: &'a Server, security: &'a Security) -> LocalBoxFuture<'a, Ending> {
     Box::pin(async move {
         let config = &server.member().config;
-        let others = config
-            .initial_cluster
-            .iter()
-            .filter(|(name, _)| **name != config.name);
+        let others = config.initial_cluster.iter().filter(|(name, _)| **name != config.name);
         let mut urls: BTreeSet<String> = others.flat_map(|(_, urls)| urls.clone()).collect();
         // The discovery of the first start may no longer work, so the known peers are used.
         match identity::load(&config.data_dir) {
@@ -184,8 +177,5 @@ pub fn config(settings: &Settings, security: &Security) -> Config {
 }
 
 fn members(cluster: &Members) -> BTreeMap<String, Vec<String>> {
-    cluster
-        .iter()
-        .map(|(name, urls)| (name.clone(), texts(urls)))
-        .collect()
+    cluster.iter().map(|(name, urls)| (name.clone(), texts(urls))).collect()
 }

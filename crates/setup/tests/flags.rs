@@ -52,10 +52,7 @@ fn words(line: &str) -> Vec<String> {
 }
 
 fn environment(pairs: &[(&str, &str)]) -> Environment {
-    pairs
-        .iter()
-        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-        .collect()
+    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
 /// Keeps log lines as text.
@@ -111,18 +108,9 @@ fn the_table_has_every_flag_of_etcd_once() {
     for name in ETCD.split_whitespace() {
         assert!(find(name).is_some(), "{name} is missing");
     }
-    assert_eq!(
-        ETCD.split_whitespace().count(),
-        113 + 15,
-        "etcd 3.7.1 has 128 names"
-    );
+    assert_eq!(ETCD.split_whitespace().count(), 113 + 15, "etcd 3.7.1 has 128 names");
     for flag in all() {
-        assert_eq!(
-            all().filter(|other| other.name == flag.name).count(),
-            1,
-            "{}",
-            flag.name
-        );
+        assert_eq!(all().filter(|other| other.name == flag.name).count(), 1, "{}", flag.name);
     }
 }
 
@@ -130,12 +118,7 @@ fn the_table_has_every_flag_of_etcd_once() {
 fn defaults_and_aliases_are_well_formed() {
     for flag in all() {
         if flag.kind != Kind::Bare {
-            assert_eq!(
-                value::check(flag.kind, flag.default),
-                Ok(()),
-                "{}",
-                flag.name
-            );
+            assert_eq!(value::check(flag.kind, flag.default), Ok(()), "{}", flag.name);
         }
         if let Status::Alias(target) = flag.status {
             let target = find(target).unwrap_or_else(|| panic!("{} leads nowhere", flag.name));
@@ -204,10 +187,7 @@ fn one_or_two_dashes_and_both_ways_to_give_a_value() {
     for line in ["--name a", "-name a", "--name=a", "-name=a"] {
         assert_eq!(run(line).expect(line).member.name, "a", "{line}");
     }
-    assert_eq!(
-        run("--wal-dir=a=b").expect("text").member.wal_dir,
-        Some("a=b".into())
-    );
+    assert_eq!(run("--wal-dir=a=b").expect("text").member.wal_dir, Some("a=b".into()));
     for (line, on) in [
         ("--pre-vote", true),
         ("--pre-vote=true", true),
@@ -218,11 +198,7 @@ fn one_or_two_dashes_and_both_ways_to_give_a_value() {
         assert_eq!(run(line).expect(line).member.pre_vote, on, "{line}");
     }
     assert_eq!(
-        run("--heartbeat-interval 0x32 --")
-            .expect("hex")
-            .member
-            .heartbeat_interval
-            .as_millis(),
+        run("--heartbeat-interval 0x32 --").expect("hex").member.heartbeat_interval.as_millis(),
         50
     );
 }
@@ -244,11 +220,7 @@ fn mistakes_have_etcds_texts_and_exit_codes() {
             2,
             "invalid value \"-1\" for flag -heartbeat-interval: parse error",
         ),
-        (
-            "--pre-vote=maybe",
-            2,
-            "invalid boolean value \"maybe\" for -pre-vote: parse error",
-        ),
+        ("--pre-vote=maybe", 2, "invalid boolean value \"maybe\" for -pre-vote: parse error"),
         ("--pre-vote false", 1, "\"false\" is not a valid flag"),
         ("foo", 1, "\"foo\" is not a valid flag"),
         ("-- foo", 1, "\"foo\" is not a valid flag"),
@@ -290,43 +262,27 @@ fn mistakes_have_etcds_texts_and_exit_codes() {
             "--election-timeout[100ms] should be at least as 5 times as \
              --heartbeat-interval[100ms]",
         ),
-        (
-            "--follow-read-only",
-            1,
-            "the --follow-… flags require endpoints in --follow",
-        ),
+        ("--follow-read-only", 1, "the --follow-… flags require endpoints in --follow"),
         (
             "--follow https://old:2379 --follow-cert c --follow-key k",
             1,
             "--follow-cert: a cluster that asks its clients for certificates can only be followed by one \
              that does, too: set --client-cert-auth and --trusted-ca-file, and https in --listen-client-urls",
         ),
-        (
-            "--heartbeat-interval 0",
-            1,
-            "--heartbeat-interval must be >0 (set to 0ms)",
-        ),
+        ("--heartbeat-interval 0", 1, "--heartbeat-interval must be >0 (set to 0ms)"),
         (
             "--election-timeout 60000",
             1,
             "--election-timeout[60000ms] is too long, and should be set less than 50000ms",
         ),
-        (
-            "--auto-compaction-mode=foo",
-            1,
-            "unknown auto-compaction-mode \"foo\"",
-        ),
+        ("--auto-compaction-mode=foo", 1, "unknown auto-compaction-mode \"foo\""),
         (
             "--feature-gates=LeaseCheckpointPersist=true",
             1,
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate \
              LeaseCheckpoint",
         ),
-        (
-            "--log-format=foo",
-            1,
-            "unknown log format: foo, supported values json, console",
-        ),
+        ("--log-format=foo", 1, "unknown log format: foo, supported values json, console"),
         ("--logger=foo", 1, "unknown logger option \"foo\""),
         ("--log-level=foo", 1, "unrecognized level: \"foo\""),
         ("--config-file /nope", 1, "open /nope: "),
@@ -368,10 +324,7 @@ fn flags_that_are_not_built_are_refused_by_name_unless_they_say_the_default() {
             "--experimental-local-address=127.0.0.1",
             "--experimental-local-address: choosing the address",
         ),
-        (
-            "--enable-log-rotation",
-            "--log-outputs requires a single file",
-        ),
+        ("--enable-log-rotation", "--log-outputs requires a single file"),
     ] {
         let (code, message) = complaint(line);
         assert_eq!(code, 1, "{line}");
@@ -391,10 +344,7 @@ fn the_first_members_are_found_in_one_way() {
             "--discovery-srv x --discovery-token t --discovery-endpoints e",
             "multiple discovery or bootstrap flags are set",
         ),
-        (
-            "--discovery-token t",
-            "both --discovery-token and --discovery-endpoints must be set",
-        ),
+        ("--discovery-token t", "both --discovery-token and --discovery-endpoints must be set"),
         (
             "--discovery-token t --discovery-endpoints e,,f",
             "--discovery-endpoints must not contain empty endpoints",
@@ -478,14 +428,8 @@ fn tls_flags_that_do_not_fit_are_refused_in_etcds_words() {
             "--tls-min-version TLS1.3 --tls-max-version TLS1.2".to_owned(),
             "min version (TLS1.3) is greater than max version (TLS1.2)",
         ),
-        (
-            "--cipher-suites TLS_X".to_owned(),
-            "unexpected TLS cipher suite \"TLS_X\"",
-        ),
-        (
-            "--tls-recheck-interval 0s".to_owned(),
-            "--tls-recheck-interval must be >0 (set to 0s)",
-        ),
+        ("--cipher-suites TLS_X".to_owned(), "unexpected TLS cipher suite \"TLS_X\""),
+        ("--tls-recheck-interval 0s".to_owned(), "--tls-recheck-interval must be >0 (set to 0s)"),
         (
             "--listen-client-urls http://127.0.0.1:1 --advertise-client-urls http://a:1 \
              --listen-client-http-urls https://127.0.0.1:1"
@@ -511,10 +455,7 @@ fn tls_flags_are_settings_and_say_what_has_no_effect() {
     )
     .expect("accepted");
     let file = |path: &Option<std::path::PathBuf>| path.as_ref().map(|p| p.display().to_string());
-    assert_eq!(
-        file(&settings.client_tls.trusted_ca_file).as_deref(),
-        Some("t")
-    );
+    assert_eq!(file(&settings.client_tls.trusted_ca_file).as_deref(), Some("t"));
     assert_eq!(file(&settings.client_tls.crl_file).as_deref(), Some("r"));
     assert_eq!(file(&settings.peer_tls.cert_file).as_deref(), Some("p"));
     assert!(settings.client_tls.client_cert_auth && !settings.peer_tls.client_cert_auth);
@@ -550,13 +491,7 @@ fn old_and_senseless_flags_are_accepted_with_a_warning() {
         .collect();
     assert_eq!(
         ignored,
-        [
-            "backend-batch-limit",
-            "proxy",
-            "experimental-enable-v2v3",
-            "snapshot",
-            "max-wals"
-        ]
+        ["backend-batch-limit", "proxy", "experimental-enable-v2v3", "snapshot", "max-wals"]
     );
     let gates = "have no effect in kvd gates=[\"StopGRPCServiceOnDefrag\"]";
     assert!(log.contains(gates), "{log}");
@@ -566,20 +501,12 @@ fn old_and_senseless_flags_are_accepted_with_a_warning() {
 fn the_last_of_two_wins_with_a_warning() {
     let (settings, log) = run_with("--name a --name b", &[]).expect("accepted");
     assert_eq!(settings.member.name, "b");
-    assert!(
-        log.contains("using the last value flag-name=\"name\""),
-        "{log}"
-    );
+    assert!(log.contains("using the last value flag-name=\"name\""), "{log}");
 }
 
 #[test]
 fn kvd_variables_win_over_etcds_and_flags_exclude_both() {
-    let both = [
-        ("ETCD_NAME", "a"),
-        ("KVD_NAME", "b"),
-        ("ETCD_DATA_DIR", ""),
-        ("ETCD_NOPE", "1"),
-    ];
+    let both = [("ETCD_NAME", "a"), ("KVD_NAME", "b"), ("ETCD_DATA_DIR", ""), ("ETCD_NOPE", "1")];
     let (settings, log) = run_with("", &both).expect("accepted");
     assert_eq!(settings.member.name, "b");
     assert_eq!(settings.member.data_dir.to_str(), Some("b.etcd"));
@@ -597,32 +524,19 @@ fn kvd_variables_win_over_etcds_and_flags_exclude_both() {
         );
     }
     let old = [("ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT", "3")];
-    assert!(
-        run_with("--compaction-batch-limit 4", &old).is_err(),
-        "an old name is the same flag"
-    );
+    assert!(run_with("--compaction-batch-limit 4", &old).is_err(), "an old name is the same flag");
     let error = run_with("", &[("ETCD_HEARTBEAT_INTERVAL", "zz")]).expect_err("not a number");
-    assert_eq!(
-        error.to_string(),
-        "invalid value \"zz\" for ETCD_HEARTBEAT_INTERVAL: parse error"
-    );
+    assert_eq!(error.to_string(), "invalid value \"zz\" for ETCD_HEARTBEAT_INTERVAL: parse error");
     assert_eq!(error.exit_code(), 1);
     let (_, log) = run_with("", &[("ETCD_VERSION", "3.5.0")]).expect("a base image's variable");
-    assert!(
-        log.contains("special environment variable key=\"ETCD_VERSION\""),
-        "{log}"
-    );
+    assert!(log.contains("special environment variable key=\"ETCD_VERSION\""), "{log}");
 }
 
 #[test]
 fn a_config_file_replaces_flags_and_environment() {
     let folder = tempfile::tempdir().expect("tempdir");
     let path = folder.path().join("kvd.yml");
-    std::fs::write(
-        &path,
-        "name: filed\nlisten-client-urls: http://127.0.0.1:1\n",
-    )
-    .expect("write");
+    std::fs::write(&path, "name: filed\nlisten-client-urls: http://127.0.0.1:1\n").expect("write");
     let path = path.to_str().expect("path");
     let line = format!("--name flagged --config-file {path} --cert-file refused-otherwise");
     let (settings, log) = run_with(&line, &[("ETCD_NAME", "conflicting-otherwise")]).expect("file");
@@ -639,12 +553,7 @@ fn a_config_file_replaces_flags_and_environment() {
 
 #[test]
 fn help_and_version_come_before_rules() {
-    for line in [
-        "--help",
-        "-h",
-        "--name a -help --nope",
-        "--cert-file x --help",
-    ] {
+    for line in ["--help", "-h", "--name a -help --nope", "--cert-file x --help"] {
         assert!(
             matches!(
                 prepare(&words(line), &Environment::new()),
@@ -662,13 +571,12 @@ fn help_and_version_come_before_rules() {
 
 #[test]
 fn values_become_types() {
-    let settings = run(
-        "--name a --quota-backend-bytes=-1 --snapshot-count=0 --max-concurrent-streams=0 \
+    let settings =
+        run("--name a --quota-backend-bytes=-1 --snapshot-count=0 --max-concurrent-streams=0 \
          --grpc-keepalive-timeout=0s --auto-compaction-retention=5m --log-level=debug \
          --log-format=console --log-outputs=stderr,/tmp/x.log,stderr --wal-dir=/w \
-         --listen-metrics-urls http://127.0.0.1:9,http://127.0.0.1:8",
-    )
-    .expect("settings");
+         --listen-metrics-urls http://127.0.0.1:9,http://127.0.0.1:8")
+        .expect("settings");
     assert_eq!(settings.member.quota_backend_bytes, -1);
     assert_eq!(settings.member.snapshot_count, 10_000);
     assert_eq!(settings.max_concurrent_streams, u32::MAX);
@@ -679,31 +587,16 @@ fn values_become_types() {
     );
     assert_eq!(settings.log.level, LogLevel::Debug);
     assert_eq!(settings.log.format, Some(LogFormat::Console));
-    assert_eq!(
-        settings.log.outputs,
-        [LogOutput::Stderr, LogOutput::File("/tmp/x.log".into())]
-    );
+    assert_eq!(settings.log.outputs, [LogOutput::Stderr, LogOutput::File("/tmp/x.log".into())]);
     assert_eq!(
         kvd_base::urls::join(&settings.listen_metrics_urls),
         "http://127.0.0.1:8,http://127.0.0.1:9"
     );
-    assert_eq!(
-        kvd_base::urls::join_members(&settings.initial_cluster),
-        "a=http://localhost:2380"
-    );
+    assert_eq!(kvd_base::urls::join_members(&settings.initial_cluster), "a=http://localhost:2380");
     let revision = run("--auto-compaction-mode=revision --auto-compaction-retention=1000");
-    assert_eq!(
-        revision.expect("settings").member.auto_compaction,
-        AutoCompaction::Revision(1000)
-    );
-    let hours = run("--auto-compaction-retention=2")
-        .expect("settings")
-        .member
-        .auto_compaction;
-    assert_eq!(
-        hours,
-        AutoCompaction::Periodic(std::time::Duration::from_secs(7200))
-    );
+    assert_eq!(revision.expect("settings").member.auto_compaction, AutoCompaction::Revision(1000));
+    let hours = run("--auto-compaction-retention=2").expect("settings").member.auto_compaction;
+    assert_eq!(hours, AutoCompaction::Periodic(std::time::Duration::from_secs(7200)));
     for warn in ["warn", "warning", "Warning"] {
         let settings = run(&format!("--log-level={warn}")).expect(warn);
         assert_eq!(settings.log.level, LogLevel::Warn, "{warn}");
@@ -738,15 +631,9 @@ fn sizes_take_units_also_in_a_config_file() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&file, "quota-backend-bytes: 8GiB\nmax-request-bytes: 3MB\n").expect("written");
     let from_file = format!("--config-file {}", file.path().display());
-    for line in [
-        "--quota-backend-bytes 8GiB --max-request-bytes 3MB",
-        &from_file,
-    ] {
+    for line in ["--quota-backend-bytes 8GiB --max-request-bytes 3MB", &from_file] {
         let settings = format!("{:?}", prepare(&words(line), &Environment::new()));
-        assert!(
-            settings.contains("8589934592") && settings.contains("3000000"),
-            "{settings}"
-        );
+        assert!(settings.contains("8589934592") && settings.contains("3000000"), "{settings}");
     }
 }
 
@@ -756,13 +643,8 @@ fn the_defaults_cause_no_warning() {
         panic!("the defaults are refused");
     };
     let file = tempfile::NamedTempFile::new().expect("a file");
-    let logger = tracing_subscriber::fmt()
-        .with_writer(file.reopen().expect("opened"))
-        .finish();
+    let logger = tracing_subscriber::fmt().with_writer(file.reopen().expect("opened")).finish();
     tracing::subscriber::with_default(logger, || notes.iter().for_each(|note| note.emit()));
     let log = std::fs::read_to_string(&file).expect("the log");
-    assert!(
-        log.contains("default.etcd") && !log.contains("WARN"),
-        "{log}"
-    );
+    assert!(log.contains("default.etcd") && !log.contains("WARN"), "{log}");
 }

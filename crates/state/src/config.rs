@@ -162,9 +162,7 @@ impl Config {
 
     /// Returns the directory of the write-ahead log.
     pub fn wal_path(&self) -> PathBuf {
-        self.wal_dir
-            .clone()
-            .unwrap_or_else(|| self.member_dir().join("wal"))
+        self.wal_dir.clone().unwrap_or_else(|| self.member_dir().join("wal"))
     }
 
     /// Returns the directory of everything except a separate write-ahead log.

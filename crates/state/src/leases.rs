@@ -183,12 +183,7 @@ impl Leases {
     /// Adds a lease. Returns false if the ID is in use.
     pub fn grant(&self, id: i64, ttl: i64) -> bool {
         let mut state = self.state.lock();
-        let LeaseState {
-            lessor,
-            primary,
-            memory,
-            ..
-        } = &mut *state;
+        let LeaseState { lessor, primary, memory, .. } = &mut *state;
         let granted = lessor.grant(id, ttl, 0);
         if granted {
             // Nothing replicated depends on this clock.
@@ -252,11 +247,8 @@ impl Leases {
             return None;
         }
         state.asked_by = term;
-        let reply = LeaseRecallReply {
-            known: true,
-            noted: state.reigns.noted.0,
-            ..state.memory.tell(now)
-        };
+        let reply =
+            LeaseRecallReply { known: true, noted: state.reigns.noted.0, ..state.memory.tell(now) };
         Some((reply, state.reigns))
     }
 
@@ -320,11 +312,7 @@ impl Leases {
     pub fn checkpoint(&self, id: i64, remaining_ttl: i64) -> Option<LeaseRecord> {
         let mut state = self.state.lock();
         let lease = state.lessor.checkpoint(id, remaining_ttl)?;
-        Some(LeaseRecord {
-            id,
-            ttl: lease.granted_ttl(),
-            remaining_ttl,
-        })
+        Some(LeaseRecord { id, ttl: lease.granted_ttl(), remaining_ttl })
     }
 
     /// Moves keys between leases.
@@ -418,13 +406,7 @@ impl Leases {
     /// Winds the [`clock`] of leases. Returns the length of the stall that ends at `now`, or zero.
     pub fn wind_clock(&self, now: Instant) -> Duration {
         let mut state = self.state.lock();
-        let LeaseState {
-            lessor,
-            primary: Some(primary),
-            memory,
-            ..
-        } = &mut *state
-        else {
+        let LeaseState { lessor, primary: Some(primary), memory, .. } = &mut *state else {
             return Duration::ZERO;
         };
         let stall = primary.clock.wind(now);
@@ -452,12 +434,7 @@ impl Leases {
     /// Renews a lease at the time `now` if this member manages the leases in `term`.
     pub fn renew(&self, id: i64, term: Term, now: Instant) -> Renewal {
         let mut state = self.state.lock();
-        let LeaseState {
-            lessor,
-            primary,
-            memory,
-            ..
-        } = &mut *state;
+        let LeaseState { lessor, primary, memory, .. } = &mut *state;
         let Some(primary) = primary.as_mut().filter(|primary| primary.term == term) else {
             return Renewal::NotPrimary;
         };
@@ -543,32 +520,23 @@ impl Leases {
     /// Returns leases whose checkpoint is due at `now`, with their remaining seconds, rounded up.
     pub fn take_checkpoints(&self, now: Instant, limit: usize) -> Vec<(i64, i64)> {
         let mut state = self.state.lock();
-        let LeaseState {
-            lessor, primary, ..
-        } = &mut *state;
+        let LeaseState { lessor, primary, .. } = &mut *state;
         let Some(primary) = primary else {
             return Vec::new();
         };
-        let due = primary
-            .expiry
-            .take_checkpoints(primary.clock.at(now), limit);
+        let due = primary.expiry.take_checkpoints(primary.clock.at(now), limit);
         let left = due.into_iter().map(|(id, left)| {
             let up = i64::from(left.subsec_nanos() > 0);
             (id, whole_seconds(left).saturating_add(up))
         });
         // After an election a lease may have more than its TTL left and needs no checkpoint.
-        left.filter(|(id, left)| lessor.get(*id).is_some_and(|l| *left < l.granted_ttl()))
-            .collect()
+        left.filter(|(id, left)| lessor.get(*id).is_some_and(|l| *left < l.granted_ttl())).collect()
     }
 }
 
 fn seconds(ttl: i64) -> Duration {
     // Applying a grant refuses TTLs that an instant cannot hold.
-    Duration::from_secs(
-        u64::try_from(ttl)
-            .unwrap_or(0)
-            .min(limits::LEASE_TTL_MAX_SECONDS),
-    )
+    Duration::from_secs(u64::try_from(ttl).unwrap_or(0).min(limits::LEASE_TTL_MAX_SECONDS))
 }
 
 fn whole_seconds(duration: Duration) -> i64 {

@@ -58,17 +58,11 @@ mod tests {
     use crate::apply::commands::cost;
 
     fn put(key: &'static str, value: &'static str) -> PutRequest {
-        PutRequest {
-            key: key.into(),
-            value: value.into(),
-            ..Default::default()
-        }
+        PutRequest { key: key.into(), value: value.into(), ..Default::default() }
     }
 
     fn op(request: request_op::Request) -> RequestOp {
-        RequestOp {
-            request: Some(request),
-        }
+        RequestOp { request: Some(request) }
     }
 
     #[test]
@@ -97,10 +91,7 @@ mod tests {
 
     #[test]
     fn requests_that_cannot_grow_the_store_cost_nothing() {
-        let delete = DeleteRangeRequest {
-            key: "a".into(),
-            ..Default::default()
-        };
+        let delete = DeleteRangeRequest { key: "a".into(), ..Default::default() };
         assert_eq!(cost(&Request::DeleteRange(delete.clone())), 0);
         let txn = TxnRequest {
             success: vec![

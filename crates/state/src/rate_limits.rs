@@ -69,9 +69,7 @@ impl Buckets {
             Cost::Answer(bytes) => (None, bytes),
         };
         let of_requests = self.requests.as_mut().zip(requests);
-        of_requests
-            .into_iter()
-            .chain(self.bytes.as_mut().zip(Some(bytes)))
+        of_requests.into_iter().chain(self.bytes.as_mut().zip(Some(bytes)))
     }
 }
 
@@ -145,9 +143,7 @@ impl RateLimits {
     pub fn shuts_out(&self, sender: &Sender) -> bool {
         let buckets = self.buckets.lock();
         let own = sender.names().filter_map(|name| buckets.get(&name));
-        own.flat_map(|it| [it.requests, it.bytes])
-            .flatten()
-            .any(|it| it.rate() == 0)
+        own.flat_map(|it| [it.requests, it.bytes]).flatten().any(|it| it.rate() == 0)
     }
 
     /// Charges `cost`, and returns its delay. Returns `None` and charges nothing if the delay would be above
@@ -170,8 +166,7 @@ impl RateLimits {
         }
         for name in sender.names() {
             if let Some(own) = buckets.get_mut(&name) {
-                own.paying(cost)
-                    .for_each(|(bucket, units)| bucket.charge(units, now));
+                own.paying(cost).for_each(|(bucket, units)| bucket.charge(units, now));
             }
         }
         Some(delay)
@@ -187,52 +182,29 @@ mod tests {
     #[test]
     fn a_client_gets_a_burst_then_delays_then_refusals_by_its_tightest_limit() {
         let limits = RateLimits::default();
-        let user = RateLimit {
-            user: "batch".into(),
-            requests: Some(10),
-            ..RateLimit::default()
-        };
-        let address = RateLimit {
-            address: "10.0.0.7".into(),
-            bytes: Some(1000),
-            ..RateLimit::default()
-        };
+        let user = RateLimit { user: "batch".into(), requests: Some(10), ..RateLimit::default() };
+        let address =
+            RateLimit { address: "10.0.0.7".into(), bytes: Some(1000), ..RateLimit::default() };
         limits.replace(&[user.clone(), address]);
-        let sender = Sender {
-            user: Some("batch".into()),
-            address: "::ffff:10.0.0.7".parse().ok(),
-        };
+        let sender = Sender { user: Some("batch".into()), address: "::ffff:10.0.0.7".parse().ok() };
         let now = Instant::now();
-        let delays: Vec<_> = (0..30)
-            .map_while(|_| limits.reserve(&sender, Cost::Request(1), now, SECOND))
-            .collect();
+        let delays: Vec<_> =
+            (0..30).map_while(|_| limits.reserve(&sender, Cost::Request(1), now, SECOND)).collect();
         assert_eq!(delays.len(), 21);
         assert_eq!((delays[10], delays[15]), (Duration::ZERO, SECOND / 2));
 
         let later = now + 60 * SECOND;
         limits.reserve(&sender, Cost::Answer(4000), later, SECOND);
-        assert_eq!(
-            limits.reserve(&sender, Cost::Request(0), later, SECOND),
-            None
-        );
-        assert_eq!(
-            limits.reserve(&sender, Cost::Request(0), later, 5 * SECOND),
-            Some(3 * SECOND)
-        );
+        assert_eq!(limits.reserve(&sender, Cost::Request(0), later, SECOND), None);
+        assert_eq!(limits.reserve(&sender, Cost::Request(0), later, 5 * SECOND), Some(3 * SECOND));
         assert_eq!(
             limits.reserve(&Sender::default(), Cost::Request(1 << 30), later, SECOND),
             Some(Duration::ZERO)
         );
 
         assert!(!limits.shuts_out(&sender));
-        limits.replace(&[RateLimit {
-            requests: Some(0),
-            ..user
-        }]);
+        limits.replace(&[RateLimit { requests: Some(0), ..user }]);
         assert!(limits.shuts_out(&sender));
-        assert_eq!(
-            limits.reserve(&sender, Cost::Request(0), later, 3600 * SECOND),
-            None
-        );
+        assert_eq!(limits.reserve(&sender, Cost::Request(0), later, 3600 * SECOND), None);
     }
 }

@@ -96,9 +96,7 @@ impl Names {
         rest.truncate(REPORTED);
         all.append(&mut rest);
         all.sort_by(|(a, this), (b, other)| (other.calls(), a).cmp(&(this.calls(), b)));
-        all.into_iter()
-            .map(|(name, load)| (name.into_vec(), load))
-            .collect()
+        all.into_iter().map(|(name, load)| (name.into_vec(), load)).collect()
     }
 }
 
@@ -309,15 +307,9 @@ mod tests {
     #[test]
     fn counting_begins_with_a_question_and_finds_busy_names_among_many() {
         let busiest = Busiest::default();
-        let client = Client {
-            user: Some("ann".into()),
-            address: Some(IpAddr::from([10, 0, 0, 7])),
-        };
-        let read = Load {
-            reads: 1,
-            bytes: 10,
-            ..Load::default()
-        };
+        let client =
+            Client { user: Some("ann".into()), address: Some(IpAddr::from([10, 0, 0, 7])) };
+        let read = Load { reads: 1, bytes: 10, ..Load::default() };
         busiest.add(&client, b"a/b/c", read);
         assert!(!busiest.is_on());
         assert_eq!(busiest.report().prefixes, []);
@@ -328,11 +320,7 @@ mod tests {
         }
         let report = busiest.report();
         let calls = 3 * NAMES_MAX as u64;
-        let busy = Load {
-            reads: calls,
-            bytes: 10 * calls,
-            ..Load::default()
-        };
+        let busy = Load { reads: calls, bytes: 10 * calls, ..Load::default() };
         assert_eq!(report.prefixes[0], (b"/busy/one/".to_vec(), busy));
         assert_eq!(report.users[0].1.reads, 2 * calls);
         assert_eq!(report.addresses[0].0, b"10.0.0.7");

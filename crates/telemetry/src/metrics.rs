@@ -207,20 +207,14 @@ impl Metrics {
         let is_fit = (1..=API_VERSION_BYTES_MAX).contains(&version.len());
         let has_room = versions.len() < API_VERSIONS_MAX;
         drop(versions);
-        let version = if is_fit && has_room {
-            version
-        } else {
-            "unknown"
-        };
+        let version = if is_fit && has_room { version } else { "unknown" };
         let requests = &self.table.client_requests;
         let counters = ApiVersion {
             unary: requests.with_label_values(&["unary", version]),
             stream: requests.with_label_values(&["stream", version]),
         };
         let counter = counters.of(is_stream);
-        self.api_versions
-            .write()
-            .insert(version.to_owned(), counters);
+        self.api_versions.write().insert(version.to_owned(), counters);
         counter
     }
 
@@ -242,42 +236,22 @@ impl Metrics {
             self.table.server_id.with_label_values(&[&id]).set(1);
             id
         });
-        self.table
-            .has_leader
-            .set(i64::from(status.leader.is_some()));
-        self.table
-            .is_leader
-            .set(i64::from(status.leader == Some(member_id)));
-        self.table
-            .is_learner
-            .set(i64::from(status.learners.contains(&member_id)));
-        self.table
-            .wal_in_doubt
-            .set(i64::from(status.doubt.is_some()));
-        self.table
-            .wal_findings
-            .set(clamped(status.log_findings.len() as u64));
-        self.table
-            .proposals_committed
-            .set(clamped(status.commit_index.0));
-        self.table
-            .proposals_applied
-            .set(clamped(status.applied_index.0));
+        self.table.has_leader.set(i64::from(status.leader.is_some()));
+        self.table.is_leader.set(i64::from(status.leader == Some(member_id)));
+        self.table.is_learner.set(i64::from(status.learners.contains(&member_id)));
+        self.table.wal_in_doubt.set(i64::from(status.doubt.is_some()));
+        self.table.wal_findings.set(clamped(status.log_findings.len() as u64));
+        self.table.proposals_committed.set(clamped(status.commit_index.0));
+        self.table.proposals_applied.set(clamped(status.applied_index.0));
         for peer in status.voters.iter().chain(&status.learners) {
             let peer = format!("{peer:x}");
-            self.table
-                .known_peers
-                .with_label_values(&[local, &peer])
-                .set(1);
+            self.table.known_peers.with_label_values(&[local, &peer]).set(1);
         }
     }
 
     fn set_active(&self, peer: MemberId, active: i64) {
         if let Some(local) = self.local_id.get() {
-            self.table
-                .active_peers
-                .with_label_values(&[local, &format!("{peer:x}")])
-                .set(active);
+            self.table.active_peers.with_label_values(&[local, &format!("{peer:x}")]).set(active);
         }
     }
 
@@ -288,55 +262,36 @@ impl Metrics {
 
     /// Counts a refused promotion of a learner by this member.
     pub fn learner_not_promoted(&self, reason: &str) {
-        self.table
-            .learner_promote_failures
-            .with_label_values(&[reason])
-            .inc();
+        self.table.learner_promote_failures.with_label_values(&[reason]).inc();
     }
 
     /// Sets the cluster version. The label has the form `major.minor`.
     pub fn set_cluster_version(&self, version: &str) {
         // etcd's label has no patch level.
-        let minor = version
-            .rmatch_indices('.')
-            .next()
-            .map_or(version, |(at, _)| &version[..at]);
+        let minor = version.rmatch_indices('.').next().map_or(version, |(at, _)| &version[..at]);
         self.table.cluster_version.reset();
-        self.table
-            .cluster_version
-            .with_label_values(&[minor])
-            .set(1);
+        self.table.cluster_version.with_label_values(&[minor]).set(1);
     }
 
     /// Counts one run of a health check: `probe` is `livez` or `readyz`.
     pub fn health_check(&self, probe: &str, check: &str, ok: bool) {
-        self.table
-            .healthcheck
-            .with_label_values(&[probe, check])
-            .set(i64::from(ok));
+        self.table.healthcheck.with_label_values(&[probe, check]).set(i64::from(ok));
         let status = if ok { "success" } else { "error" };
-        self.table
-            .healthchecks
-            .with_label_values(&[probe, check, status])
-            .inc();
+        self.table.healthchecks.with_label_values(&[probe, check, status]).inc();
     }
 
     /// Counts a step of a compaction.
     pub fn compacted(&self, step: CompactionStep) {
         let table = &self.table;
         match step {
-            CompactionStep::Index(took) => table
-                .debugging_mvcc_index_compaction_pause
-                .observe(to_millis(took)),
+            CompactionStep::Index(took) => {
+                table.debugging_mvcc_index_compaction_pause.observe(to_millis(took))
+            }
             CompactionStep::Batch(took) => {
-                table
-                    .debugging_mvcc_compaction_pause
-                    .observe(to_millis(took));
+                table.debugging_mvcc_compaction_pause.observe(to_millis(took));
             }
             CompactionStep::Finished { took, removed } => {
-                table
-                    .debugging_mvcc_compaction_total
-                    .observe(to_millis(took));
+                table.debugging_mvcc_compaction_total.observe(to_millis(took));
                 table.debugging_mvcc_compaction_keys.inc_by(removed as u64);
                 table.debugging_mvcc_compaction_last.set(unix_seconds());
             }
@@ -352,20 +307,13 @@ impl Metrics {
                 Ok(kind) => kind.as_str_name().to_owned(),
                 Err(_) => alarm.alarm.to_string(),
             };
-            alarms
-                .with_label_values(&[&format!("{:x}", alarm.member_id), &kind])
-                .set(1);
+            alarms.with_label_values(&[&format!("{:x}", alarm.member_id), &kind]).set(1);
         }
     }
 
     /// Counts one answer of `/health`.
     pub fn health(&self, healthy: bool) {
-        if healthy {
-            &self.table.health_success
-        } else {
-            &self.table.health_failures
-        }
-        .inc();
+        if healthy { &self.table.health_success } else { &self.table.health_failures }.inc();
     }
 
     /// Returns the durations of applying `op`, etcd's name of a command. The caller keeps the
@@ -436,21 +384,12 @@ pub struct Outcomes {
 impl Outcomes {
     fn new(durations: &HistogramVec, labels: Vec<&'static str>) -> Outcomes {
         let durations = durations.clone();
-        Outcomes {
-            durations,
-            labels,
-            success: OnceLock::new(),
-            failure: OnceLock::new(),
-        }
+        Outcomes { durations, labels, success: OnceLock::new(), failure: OnceLock::new() }
     }
 
     /// Records one duration.
     pub fn observe(&self, ok: bool, took: Duration) {
-        let (slot, label) = if ok {
-            (&self.success, "true")
-        } else {
-            (&self.failure, "false")
-        };
+        let (slot, label) = if ok { (&self.success, "true") } else { (&self.failure, "false") };
         let histogram = slot.get_or_init(|| {
             let mut labels = self.labels.clone();
             labels.push(label);

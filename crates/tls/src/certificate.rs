@@ -65,10 +65,7 @@ impl Certificate {
         }
         let usage = parsed.extended_key_usage();
         certificate.usable = match usage.map_err(|_| "its extended key usage is damaged")? {
-            None => Usable {
-                by_clients: true,
-                by_servers: true,
-            },
+            None => Usable { by_clients: true, by_servers: true },
             Some(usage) => Usable {
                 by_clients: usage.value.any || usage.value.client_auth,
                 by_servers: usage.value.any || usage.value.server_auth,
@@ -88,10 +85,7 @@ fn decode_text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
             let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks() else {
                 return None;
             };
-            units
-                .iter()
-                .map(|unit| char::from_u32(u16::from_be_bytes(*unit).into()))
-                .collect()
+            units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into())).collect()
         }
         _ => attribute.as_str().ok().map(str::to_owned),
     }

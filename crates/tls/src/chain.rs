@@ -48,14 +48,8 @@ impl Roots {
         algorithms: &WebPkiSupportedAlgorithms,
     ) -> Result<(), Error> {
         let others: Vec<_> = others.iter().filter_map(|it| parse(it).ok()).collect();
-        let mut search = Search {
-            roots: self,
-            others: &others,
-            purpose,
-            now,
-            algorithms,
-            signatures: 0,
-        };
+        let mut search =
+            Search { roots: self, others: &others, purpose, now, algorithms, signatures: 0 };
         let parsed = parse(leaf)?;
         search.check_usable(&parsed, self.contains(leaf))?;
         if self.contains(leaf) {
@@ -80,19 +74,9 @@ impl Search<'_> {
     fn complete(&mut self, path: &[&X509Certificate<'_>]) -> Result<(), Error> {
         let last = path[path.len() - 1];
         let name = last.issuer().as_raw();
-        let roots: Vec<_> = self
-            .roots
-            .named(name)
-            .filter_map(|it| parse(it).ok())
-            .collect();
-        let others = self
-            .others
-            .iter()
-            .filter(|it| it.subject().as_raw() == name);
-        let candidates = roots
-            .iter()
-            .map(|it| (it, true))
-            .chain(others.map(|it| (it, false)));
+        let roots: Vec<_> = self.roots.named(name).filter_map(|it| parse(it).ok()).collect();
+        let others = self.others.iter().filter(|it| it.subject().as_raw() == name);
+        let candidates = roots.iter().map(|it| (it, true)).chain(others.map(|it| (it, false)));
         let mut bad_signature = None;
         let mut bad_issuer = None;
         for (issuer, is_trusted) in candidates {
@@ -114,9 +98,7 @@ impl Search<'_> {
                 Err(error) => bad_issuer = bad_issuer.or(Some(error)),
             }
         }
-        Err(bad_issuer
-            .or(bad_signature)
-            .unwrap_or(CertificateError::UnknownIssuer.into()))
+        Err(bad_issuer.or(bad_signature).unwrap_or(CertificateError::UnknownIssuer.into()))
     }
 
     fn complete_with(
@@ -169,10 +151,7 @@ fn check_may_issue(
     is_trusted: bool,
     cas_below: usize,
 ) -> Result<(), Error> {
-    let constraints = issuer
-        .basic_constraints()
-        .map_err(damaged)?
-        .map(|it| it.value);
+    let constraints = issuer.basic_constraints().map_err(damaged)?.map(|it| it.value);
     let usage = issuer.key_usage().map_err(damaged)?.map(|it| it.value);
     let cas_max = constraints.and_then(|it| it.path_len_constraint);
     // Earlier versions have no field that marks a CA.

@@ -45,20 +45,12 @@ pub fn may_sign(ca: &[u8], host: &str) -> Result<bool, Error> {
         Ok(IpAddr::V6(ip)) => (Kind::Ip, ip.octets().to_vec()),
         Err(_) => (Kind::Dns, host.into()),
     };
-    Ok(Constraints::read(&ca)?
-        .violation(Name {
-            kind,
-            bytes: &bytes,
-        })
-        .is_none())
+    Ok(Constraints::read(&ca)?.violation(Name { kind, bytes: &bytes }).is_none())
 }
 
 /// Checks that the constraints of `certificate` can be read, and do not forbid every subject.
 pub(crate) fn check_supported(certificate: &X509Certificate<'_>) -> Result<(), Error> {
-    if Constraints::read(certificate)?
-        .forbidden
-        .contains(&Kind::Directory)
-    {
+    if Constraints::read(certificate)?.forbidden.contains(&Kind::Directory) {
         return Err(refusal(
             "the certificate has critical constraints on directory names, which are not supported: issue it \
              with nameConstraints that are not critical".into(),
@@ -104,9 +96,8 @@ struct Constraints<'a> {
 
 impl<'a> Constraints<'a> {
     fn read(certificate: &X509Certificate<'a>) -> Result<Self, Error> {
-        let Some(extension) = certificate
-            .get_extension_unique(&OID_X509_EXT_NAME_CONSTRAINTS)
-            .map_err(damaged)?
+        let Some(extension) =
+            certificate.get_extension_unique(&OID_X509_EXT_NAME_CONSTRAINTS).map_err(damaged)?
         else {
             return Ok(Constraints::default());
         };
@@ -155,10 +146,7 @@ impl<'a> Constraints<'a> {
         let Some(name) = name.parse() else {
             return Some("has a form that cannot be checked against");
         };
-        if excluded
-            .iter()
-            .any(|it| name.is_within(it) || name.is_wildcard_for(it))
-        {
+        if excluded.iter().any(|it| name.is_within(it) || name.is_wildcard_for(it)) {
             Some("is excluded by")
         } else if permitted.is_empty() || permitted.iter().any(|it| name.is_within(it)) {
             None
@@ -301,9 +289,7 @@ impl ParsedName<'_> {
 /// Returns true if `host` is `domain` or below it. A domain with a leading dot matches only hosts below it,
 /// and an empty domain or a single dot matches all.
 fn is_in_domain(host: &str, domain: &[u8]) -> bool {
-    let (head, tail) = host
-        .as_bytes()
-        .split_at(host.len().saturating_sub(domain.len()));
+    let (head, tail) = host.as_bytes().split_at(host.len().saturating_sub(domain.len()));
     let is_at_label = head.is_empty() || head.ends_with(b".") || domain.starts_with(b".");
     matches!(domain, b"" | b".") || is_at_label && tail.eq_ignore_ascii_case(domain)
 }
@@ -335,11 +321,7 @@ fn split_mailbox(mailbox: &str) -> Option<(String, &str)> {
     };
     let mut unquoted = String::new();
     while let Some(character) = characters.next() {
-        unquoted.push(if character == '\\' {
-            characters.next()?
-        } else {
-            character
-        });
+        unquoted.push(if character == '\\' { characters.next()? } else { character });
     }
     is_domain(host).then_some((unquoted, host))
 }
@@ -363,16 +345,10 @@ mod tests {
             (Kind::Email, "ann@a.test", r#""a\nn"@A.test"#, false),
         ] {
             let constraints = Constraints {
-                excluded: vec![Name {
-                    kind,
-                    bytes: subtree.as_bytes(),
-                }],
+                excluded: vec![Name { kind, bytes: subtree.as_bytes() }],
                 ..Constraints::default()
             };
-            let violation = constraints.violation(Name {
-                kind,
-                bytes: name.as_bytes(),
-            });
+            let violation = constraints.violation(Name { kind, bytes: name.as_bytes() });
             assert_eq!(violation.is_none(), is_allowed, "{name}");
         }
     }

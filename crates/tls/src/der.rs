@@ -8,10 +8,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 /// Returns true if `issuer` has signed `leaf`, and `leaf` names it. Checks neither validity nor uses.
 pub fn has_issued(issuer: &CertificateDer<'_>, leaf: &CertificateDer<'_>) -> bool {
     let algorithms = crate::provider::all().signature_verification_algorithms;
-    match (
-        X509Certificate::from_der(issuer),
-        X509Certificate::from_der(leaf),
-    ) {
+    match (X509Certificate::from_der(issuer), X509Certificate::from_der(leaf)) {
         (Ok((_, issuer)), Ok((_, certificate))) => {
             issuer.subject().as_raw() == certificate.issuer().as_raw()
                 && verify_signature(&issuer, &certificate, &algorithms).is_ok()
@@ -30,9 +27,8 @@ pub(crate) fn verify_signature(
     let (key_algorithm, key) =
         public_key(issuer.public_key().raw).ok_or(CertificateError::BadEncoding)?;
     let candidates = algorithms.all.iter();
-    let mut candidates = candidates
-        .filter(|it| it.signature_alg_id().as_ref() == algorithm)
-        .peekable();
+    let mut candidates =
+        candidates.filter(|it| it.signature_alg_id().as_ref() == algorithm).peekable();
     if candidates.peek().is_none() {
         return Err(CertificateError::UnsupportedSignatureAlgorithmContext {
             signature_algorithm_id: algorithm.to_vec(),
@@ -59,9 +55,7 @@ fn signature_of<'a>(certificate: &X509Certificate<'a>) -> Option<(&'a [u8], &'a 
 /// Returns the public key of `certificate`.
 pub(crate) fn key_of(certificate: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfoDer<'static>> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
-    Some(SubjectPublicKeyInfoDer::from(
-        parsed.public_key().raw.to_vec(),
-    ))
+    Some(SubjectPublicKeyInfoDer::from(parsed.public_key().raw.to_vec()))
 }
 
 /// Returns the algorithm and the bits of a public key.
@@ -87,9 +81,7 @@ pub(crate) fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
         if digits.len() > 4 {
             return None;
         }
-        length = digits
-            .iter()
-            .fold(0, |length, digit| length << 8 | usize::from(*digit));
+        length = digits.iter().fold(0, |length, digit| length << 8 | usize::from(*digit));
     }
     rest.split_at_checked(length)
 }

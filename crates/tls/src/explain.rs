@@ -100,16 +100,9 @@ fn of_certificate(error: &CertificateError) -> String {
         NotValidYet | NotValidYetContext { .. } => {
             "certificate not valid yet: compare the clocks of this machine and of the one that issued it"
         }
-        NotValidForNameContext {
-            expected,
-            presented,
-        } => {
+        NotValidForNameContext { expected, presented } => {
             let names: Vec<String> = presented.iter().map(|name| strip_name_type(name)).collect();
-            let names = if names.is_empty() {
-                "no name".to_owned()
-            } else {
-                names.join(", ")
-            };
+            let names = if names.is_empty() { "no name".to_owned() } else { names.join(", ") };
             return format!(
                 "certificate is valid for {names}, not for {}: use one of its names, or add this one to \
                  its subjectAltName",
@@ -138,10 +131,7 @@ fn of_certificate(error: &CertificateError) -> String {
 
 fn strip_name_type(name: &str) -> String {
     // rustls wraps each name in that of its type: `DnsName("a")`.
-    name.split(['(', ')'])
-        .nth(1)
-        .unwrap_or(name)
-        .replace('"', "")
+    name.split(['(', ')']).nth(1).unwrap_or(name).replace('"', "")
 }
 
 const UNKNOWN_EXTENSION: &str =

@@ -33,7 +33,5 @@ pub fn identity(
 /// no way to ask for its password.
 pub fn is_encrypted(pem: &[u8]) -> bool {
     let marks: [&[u8]; 2] = [b"BEGIN ENCRYPTED PRIVATE KEY", b"Proc-Type: 4,ENCRYPTED"];
-    marks
-        .into_iter()
-        .any(|mark| pem.windows(mark.len()).any(|window| window == mark))
+    marks.into_iter().any(|mark| pem.windows(mark.len()).any(|window| window == mark))
 }

@@ -29,15 +29,9 @@ pub fn verify_tls12(
     let mut verifiers = of_scheme.flat_map(|(_, verifiers)| verifiers.iter());
     let is_right = verifiers.any(|verifier| {
         verifier.public_key_alg_id().as_ref() == algorithm
-            && verifier
-                .verify_signature(key, message, signed.signature())
-                .is_ok()
+            && verifier.verify_signature(key, message, signed.signature()).is_ok()
     });
-    if is_right {
-        Ok(HandshakeSignatureValid::assertion())
-    } else {
-        Err(bad)
-    }
+    if is_right { Ok(HandshakeSignatureValid::assertion()) } else { Err(bad) }
 }
 
 /// Checks that the key of `certificate` has signed `message`, by the rules of TLS 1.3.

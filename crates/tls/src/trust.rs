@@ -29,10 +29,7 @@ impl Roots {
             let added = store.add(certificate.clone());
             added.map_err(|error| format!("certificate {}: {}", at + 1, explain(&error)))?;
         }
-        Ok(Roots {
-            subjects: store.subjects(),
-            certificates,
-        })
+        Ok(Roots { subjects: store.subjects(), certificates })
     }
 
     /// Trusts the system's certificates.
@@ -46,10 +43,7 @@ impl Roots {
             let why: Vec<String> = native.errors.iter().map(ToString::to_string).collect();
             return Err(why.join("; "));
         }
-        Ok(Roots {
-            subjects: store.subjects(),
-            certificates: native.certs,
-        })
+        Ok(Roots { subjects: store.subjects(), certificates: native.certs })
     }
 
     /// The subjects, from which a client can tell which certificate to show.
@@ -100,20 +94,14 @@ impl ServerTrust {
             return Err("there is no certificate to trust".to_owned());
         }
         Ok(ServerTrust {
-            trusted: Some(Trusted {
-                roots,
-                rule: Box::new(rule),
-            }),
+            trusted: Some(Trusted { roots, rule: Box::new(rule) }),
             algorithms: provider.signature_verification_algorithms,
         })
     }
 
     /// Trusts any certificate.
     pub fn anyone(provider: &CryptoProvider) -> ServerTrust {
-        ServerTrust {
-            trusted: None,
-            algorithms: provider.signature_verification_algorithms,
-        }
+        ServerTrust { trusted: None, algorithms: provider.signature_verification_algorithms }
     }
 }
 

@@ -19,11 +19,7 @@ const SVG: &str = "image/svg+xml";
 
 macro_rules! asset {
     ($name:literal, $kind:expr, $file:literal) => {
-        Asset {
-            name: $name,
-            kind: $kind,
-            content: include_bytes!(concat!("../assets/", $file)),
-        }
+        Asset { name: $name, kind: $kind, content: include_bytes!(concat!("../assets/", $file)) }
     };
     ($file:literal, $kind:expr) => {
         asset!($file, $kind, $file)
@@ -74,11 +70,7 @@ pub(crate) const RUNBOOKS: &[Asset] = &[
     asset!("autopilot.md", TEXT, "../../../docs/autopilot.md"),
     asset!("backup.md", TEXT, "../../../docs/backup.md"),
     asset!("cluster.md", TEXT, "../../../docs/cluster.md"),
-    asset!(
-        "data-corruption.md",
-        TEXT,
-        "../../../docs/data-corruption.md"
-    ),
+    asset!("data-corruption.md", TEXT, "../../../docs/data-corruption.md"),
     asset!("kubernetes.md", TEXT, "../../../docs/kubernetes.md"),
     asset!("migration.md", TEXT, "../../../docs/migration.md"),
     asset!("operations.md", TEXT, "../../../docs/operations.md"),

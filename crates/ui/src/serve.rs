@@ -47,10 +47,8 @@ impl Served {
             Content::Embedded(bytes) => *bytes,
             Content::Made(text) => text.as_bytes(),
         };
-        let digest: String = Sha256::digest(bytes)[..16]
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let digest: String =
+            Sha256::digest(bytes)[..16].iter().map(|byte| format!("{byte:02x}")).collect();
         Served {
             kind: HeaderValue::from_static(kind),
             tag: HeaderValue::from_str(&format!("\"{digest}\""))
@@ -116,17 +114,8 @@ pub fn router(port: &Port) -> Router {
     });
     let described = Content::Made(description.to_string());
     let mut router = Router::new().route("/ui", get(to_the_page));
-    router = add(
-        router,
-        "port.json",
-        Served::new("application/json", described),
-    );
-    for Asset {
-        name,
-        kind,
-        content,
-    } in ASSETS.iter().chain(RUNBOOKS)
-    {
+    router = add(router, "port.json", Served::new("application/json", described));
+    for Asset { name, kind, content } in ASSETS.iter().chain(RUNBOOKS) {
         router = add(router, name, Served::new(kind, Content::Embedded(content)));
     }
     router
@@ -168,10 +157,7 @@ mod tests {
             request = request.header(header::IF_NONE_MATCH, tag);
         }
         let request = request.body(Body::empty()).expect("a request");
-        let port = Port {
-            gateway: true,
-            ..Port::default()
-        };
+        let port = Port { gateway: true, ..Port::default() };
         let response = router(&port).oneshot(request).await.expect("infallible");
         let (parts, body) = response.into_parts();
         let body = body.collect().await.expect("a body").to_bytes();
@@ -262,23 +248,13 @@ mod tests {
         for asset in ASSETS {
             let text = String::from_utf8_lossy(asset.content);
             let elsewhere = ["https://", "http://", "@import", "url("];
-            let inline = [
-                "innerHTML",
-                "outerHTML",
-                "insertAdjacentHTML",
-                "eval(",
-                "style=\"",
-            ];
+            let inline = ["innerHTML", "outerHTML", "insertAdjacentHTML", "eval(", "style=\""];
             for word in elsewhere.iter().chain(&inline) {
                 let namespace = text.replace("http://www.w3.org/", "");
                 assert!(!namespace.contains(word), "{}: {word}", asset.name);
             }
             assert!(!text.contains("<script>"), "{}", asset.name);
-            assert!(
-                !text.contains("localStorage.setItem(\"token"),
-                "{}",
-                asset.name
-            );
+            assert!(!text.contains("localStorage.setItem(\"token"), "{}", asset.name);
         }
     }
 }

@@ -22,9 +22,7 @@ pub(super) fn read(input: &mut &[u8], depth: usize) -> Option<Value> {
         ..24 => u64::from(info),
         24..28 => {
             let bytes = input.split_off(..1_usize << (info - 24))?;
-            bytes
-                .iter()
-                .fold(0, |number, byte| number << 8 | u64::from(*byte))
+            bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
         }
         _ => return None,
     };
@@ -32,11 +30,9 @@ pub(super) fn read(input: &mut &[u8], depth: usize) -> Option<Value> {
         (0, _) => argument.into(),
         (1, _) => (-1 - i64::try_from(argument).ok()?).into(),
         (2 | 3, _) => text(input.split_off(..usize::try_from(argument).ok()?)?),
-        (4, _) => Value::Sequence(
-            (0..argument)
-                .map(|_| read(input, depth + 1))
-                .collect::<Option<_>>()?,
-        ),
+        (4, _) => {
+            Value::Sequence((0..argument).map(|_| read(input, depth + 1)).collect::<Option<_>>()?)
+        }
         (5, _) => {
             let pairs = (0..argument).map(|_| {
                 let key = read(input, depth + 1)?.as_str()?.to_owned();
@@ -44,12 +40,7 @@ pub(super) fn read(input: &mut &[u8], depth: usize) -> Option<Value> {
             });
             // CBOR orders keys by their length, and kubectl by name.
             let sorted: BTreeMap<String, Value> = pairs.collect::<Option<_>>()?;
-            Value::Mapping(
-                sorted
-                    .into_iter()
-                    .map(|(key, value)| (key.into(), value))
-                    .collect(),
-            )
+            Value::Mapping(sorted.into_iter().map(|(key, value)| (key.into(), value)).collect())
         }
         (6, _) => read(input, depth + 1)?,
         (_, 20 | 21) => (info == 21).into(),
@@ -68,9 +59,5 @@ fn half(bits: u16) -> f64 {
         0 => fraction * 2_f64.powi(-24),
         exponent => (fraction + 1024.0) * 2_f64.powi(exponent - 25),
     };
-    if bits >> 15 == 0 {
-        magnitude
-    } else {
-        -magnitude
-    }
+    if bits >> 15 == 0 { magnitude } else { -magnitude }
 }

@@ -19,10 +19,8 @@ pub(super) fn message(schema: &Schema, name: &str, fields: &Fields<'_>, depth: u
         let number = run[0].0;
         let field = schema.get(name).and_then(|it| it.fields.get(&number));
         let shape = field.map(|field| &field.shape);
-        let mut values: Vec<Value> = run
-            .iter()
-            .map(|(_, it)| content(schema, shape, *it, depth))
-            .collect();
+        let mut values: Vec<Value> =
+            run.iter().map(|(_, it)| content(schema, shape, *it, depth)).collect();
         let value = match field {
             Some(field) if is_map(schema, field) => {
                 Value::Mapping(values.into_iter().map(pair).collect())
@@ -80,8 +78,7 @@ fn scalar(name: &str, fields: &Fields<'_>) -> Option<Value> {
         seconds if is(".meta.v1.Time") || is(".meta.v1.MicroTime") => {
             let time =
                 chrono::DateTime::from_timestamp(seconds, u32::try_from(fields.number(2)).ok()?)?;
-            time.to_rfc3339_opts(chrono::SecondsFormat::AutoSi, true)
-                .into()
+            time.to_rfc3339_opts(chrono::SecondsFormat::AutoSi, true).into()
         }
         0 if is(".intstr.IntOrString") => fields.number(2).into(),
         _ if is(".intstr.IntOrString") => text(fields.bytes(3)),

@@ -48,11 +48,7 @@ pub struct Schema(HashMap<String, MessageType>);
 
 impl Field {
     fn new(name: &str, shape: Shape, is_repeated: bool) -> Field {
-        Field {
-            name: name.to_owned(),
-            shape,
-            is_repeated,
-        }
+        Field { name: name.to_owned(), shape, is_repeated }
     }
 }
 
@@ -88,20 +84,11 @@ impl Schema {
                 (2, Field::new("value", shape, false)),
             ]
             .into();
-            self.0.insert(
-                entry.clone(),
-                MessageType {
-                    fields,
-                    is_map_entry: true,
-                },
-            );
+            self.0.insert(entry.clone(), MessageType { fields, is_map_entry: true });
             shape = Shape::Message(entry);
         }
         let fields = &mut self.0.entry(format!(".{message}")).or_default().fields;
-        fields.insert(
-            number.parse().ok()?,
-            Field::new(name, shape, kind.starts_with('*')),
-        );
+        fields.insert(number.parse().ok()?, Field::new(name, shape, kind.starts_with('*')));
         Some(())
     }
 

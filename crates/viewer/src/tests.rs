@@ -13,16 +13,8 @@ fn field(number: u32, content: impl AsRef<[u8]>) -> Vec<u8> {
 
 fn object(api_version: &str, kind: &str, rest: &[u8]) -> Vec<u8> {
     let types = [field(1, api_version), field(2, kind)].concat();
-    let metadata = field(
-        1,
-        [field(1, "web"), field(2, ""), field(17, "noise")].concat(),
-    );
-    [
-        b"k8s\0".to_vec(),
-        field(1, types),
-        field(2, [&metadata[..], rest].concat()),
-    ]
-    .concat()
+    let metadata = field(1, [field(1, "web"), field(2, ""), field(17, "noise")].concat());
+    [b"k8s\0".to_vec(), field(1, types), field(2, [&metadata[..], rest].concat())].concat()
 }
 
 #[test]
@@ -32,10 +24,7 @@ fn fields_have_the_built_in_names_or_those_of_a_schema() {
     let value = object("apps/v1", "Deployment", &field(2, replicas));
     let head = "apiVersion: apps/v1\nkind: Deployment\n";
     let yaml = Viewer::default().yaml(&value).unwrap();
-    assert_eq!(
-        yaml,
-        format!("{head}metadata:\n  name: web\nspec:\n  replicas: 3\n")
-    );
+    assert_eq!(yaml, format!("{head}metadata:\n  name: web\nspec:\n  replicas: 3\n"));
 
     let message = |name: &str, field: &str, number, kind: Type| DescriptorProto {
         name: Some(name.to_owned()),
@@ -57,23 +46,15 @@ fn fields_have_the_built_in_names_or_those_of_a_schema() {
         ..Default::default()
     }];
     let schema = Schema::from_descriptors(&FileDescriptorSet { file }.encode_to_vec()).unwrap();
-    let named = Viewer {
-        schema,
-        ..Viewer::default()
-    };
+    let named = Viewer { schema, ..Viewer::default() };
     let yaml = named.yaml(&value).unwrap();
     assert!(yaml.ends_with("spec:\n  copies: 3\n"), "{yaml}");
 }
 
 #[test]
 fn secrets_are_hidden_but_their_changes_are_seen() {
-    let secret = |password| {
-        object(
-            "v1",
-            "Secret",
-            &field(2, [field(1, "pw"), field(2, password)].concat()),
-        )
-    };
+    let secret =
+        |password| object("v1", "Secret", &field(2, [field(1, "pw"), field(2, password)].concat()));
     let json = br#"{"kind":"Secret","apiVersion":"v1","data":{"pw":"hunter2"}}"#;
     let hiding = Viewer::default();
     for value in [
@@ -85,39 +66,19 @@ fn secrets_are_hidden_but_their_changes_are_seen() {
           metadata:\n  annotations:\n    copy: hunter2\nstringData: {a: hunter2}\n",
     ] {
         let yaml = hiding.yaml(value).unwrap();
-        assert!(
-            yaml.contains("pw: <hidden") && !yaml.contains("hunter"),
-            "{yaml}"
-        );
+        assert!(yaml.contains("pw: <hidden") && !yaml.contains("hunter"), "{yaml}");
     }
-    assert_ne!(
-        hiding.yaml(&secret("hunter2")),
-        hiding.yaml(&secret("hunter3"))
-    );
-    let showing = Viewer {
-        shows_secrets: true,
-        ..Viewer::default()
-    };
-    assert!(
-        showing
-            .yaml(&secret("hunter2"))
-            .unwrap()
-            .ends_with("pw: hunter2\n")
-    );
+    assert_ne!(hiding.yaml(&secret("hunter2")), hiding.yaml(&secret("hunter3")));
+    let showing = Viewer { shows_secrets: true, ..Viewer::default() };
+    assert!(showing.yaml(&secret("hunter2")).unwrap().ends_with("pw: hunter2\n"));
     let encrypted = hiding.yaml(b"k8s:enc:aescbc:v1:key1:\xff").unwrap();
-    assert!(
-        encrypted.starts_with("<encrypted with aescbc, 24 B"),
-        "{encrypted}"
-    );
+    assert!(encrypted.starts_with("<encrypted with aescbc, 24 B"), "{encrypted}");
     assert_eq!(hiding.yaml(b"k8s\0 is no object"), None);
 }
 
 #[test]
 fn secrets_are_hidden_in_lists_and_in_values_that_cannot_be_parsed() {
-    let showing = Viewer {
-        shows_secrets: true,
-        ..Viewer::default()
-    };
+    let showing = Viewer { shows_secrets: true, ..Viewer::default() };
     for value in [
         &br#"{"apiVersion":"v1","kind":"List","items":[{"kind":"Secret","data":{"a":"hunter"}}]}"#
             [..],
@@ -128,11 +89,7 @@ fn secrets_are_hidden_in_lists_and_in_values_that_cannot_be_parsed() {
         b"\xd9\xd9\xf7\xbfJapiVersionBv1DkindFSecretDdata\xa1AaFhunter\xff",
     ] {
         let view = Viewer::default().view(value).unwrap();
-        assert!(
-            view.is_secret && !view.yaml.contains("hunter"),
-            "{}",
-            view.yaml
-        );
+        assert!(view.is_secret && !view.yaml.contains("hunter"), "{}", view.yaml);
         assert!(showing.yaml(value).unwrap().contains("hunter"));
     }
 }
@@ -140,13 +97,9 @@ fn secrets_are_hidden_in_lists_and_in_values_that_cannot_be_parsed() {
 #[test]
 fn inlined_fields_and_unknown_kinds_are_shown() {
     let volume = field(2, field(1, field(2, field(1, field(1, "/tmp")))));
-    let pod = Viewer::default()
-        .yaml(&object("v1", "Pod", &volume))
-        .unwrap();
+    let pod = Viewer::default().yaml(&object("v1", "Pod", &volume)).unwrap();
     assert!(pod.ends_with("  - hostPath:\n      path: /tmp\n"), "{pod}");
-    let other = Viewer::default()
-        .yaml(&object("x/v1", "Y", &field(2, "text")))
-        .unwrap();
+    let other = Viewer::default().yaml(&object("x/v1", "Y", &field(2, "text"))).unwrap();
     assert!(other.ends_with("  name: web\n2: text\n"), "{other}");
 }
 

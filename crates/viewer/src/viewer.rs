@@ -43,11 +43,7 @@ impl Viewer {
     /// Returns the view of a value of Kubernetes, or `None` for any other value.
     pub fn view(&self, value: &[u8]) -> Option<View> {
         if let Some(title) = self.encrypted(value) {
-            return Some(View {
-                yaml: format!("{title}\n"),
-                title,
-                is_secret: false,
-            });
+            return Some(View { yaml: format!("{title}\n"), title, is_secret: false });
         }
         if let Some(envelope) = value.strip_prefix(MAGIC) {
             return self.object(self.unwrap_envelope(envelope)?);
@@ -72,22 +68,16 @@ impl Viewer {
 
     /// Returns a value of Kubernetes as YAML, and any other value as it is.
     pub fn text<'v>(&self, value: &'v [u8]) -> Cow<'v, [u8]> {
-        self.yaml(value)
-            .map_or(Cow::Borrowed(value), |yaml| Cow::Owned(yaml.into_bytes()))
+        self.yaml(value).map_or(Cow::Borrowed(value), |yaml| Cow::Owned(yaml.into_bytes()))
     }
 
     /// Returns the kind and name of a value of Kubernetes, and any other value as it is.
     pub fn title<'v>(&self, value: &'v [u8]) -> Cow<'v, [u8]> {
-        self.view(value).map_or(Cow::Borrowed(value), |view| {
-            Cow::Owned(view.title.into_bytes())
-        })
+        self.view(value).map_or(Cow::Borrowed(value), |view| Cow::Owned(view.title.into_bytes()))
     }
 
     fn encrypted(&self, value: &[u8]) -> Option<String> {
-        let provider = value
-            .strip_prefix(ENCRYPTED)?
-            .split(|byte| *byte == b':')
-            .next()?;
+        let provider = value.strip_prefix(ENCRYPTED)?.split(|byte| *byte == b':').next()?;
         let provider = String::from_utf8_lossy(&provider[..provider.len().min(16)]);
         let size = size(value.len() as u64);
         let mark = self.mark(value);
@@ -101,11 +91,7 @@ impl Viewer {
         }
         let text = String::from_utf8_lossy(value);
         names_secret(&text).then(|| View {
-            yaml: if self.shows_secrets {
-                format!("{text}\n")
-            } else {
-                self.hidden(value) + "\n"
-            },
+            yaml: if self.shows_secrets { format!("{text}\n") } else { self.hidden(value) + "\n" },
             title: SECRET.to_owned(),
             is_secret: true,
         })
@@ -150,11 +136,7 @@ impl Viewer {
         }
         let is_secret = self.hide_secrets(&mut object);
         let yaml = serde_yaml_ng::to_string(&object).ok()?;
-        Some(View {
-            yaml,
-            title,
-            is_secret,
-        })
+        Some(View { yaml, title, is_secret })
     }
 
     /// Reads a `runtime.Unknown`: field 1 has the API version and the kind, and field 2 the object.
@@ -174,10 +156,7 @@ impl Viewer {
                     // Never the user's type, so that the data is always found.
                     _ if kind == SECRET => (&*BUILT_IN, ".core.v1.Secret"),
                     Some(name) => (&self.schema, name),
-                    None => (
-                        &*BUILT_IN,
-                        BUILT_IN.type_of(&api_version, &kind).unwrap_or(OBJECT),
-                    ),
+                    None => (&*BUILT_IN, BUILT_IN.type_of(&api_version, &kind).unwrap_or(OBJECT)),
                 };
                 object.extend(decode::message(schema, name, &fields, 0));
             }
@@ -188,9 +167,9 @@ impl Viewer {
 
     fn hide(&self, field: Option<&mut Value>) {
         match field {
-            Some(Value::Mapping(map)) => map
-                .values_mut()
-                .for_each(|value| *value = self.hidden(&*value).into()),
+            Some(Value::Mapping(map)) => {
+                map.values_mut().for_each(|value| *value = self.hidden(&*value).into())
+            }
             Some(value) => *value = self.hidden(&*value).into(),
             None => {}
         }
@@ -213,7 +192,5 @@ impl Viewer {
 pub(super) fn names_secret(text: &str) -> bool {
     // The letters are CBOR's heads of a string of six bytes.
     let between = ['"', '\'', ':', ' ', 'F', 'f'];
-    text.split("kind")
-        .skip(1)
-        .any(|rest| rest.trim_start_matches(between).starts_with(SECRET))
+    text.split("kind").skip(1).any(|rest| rest.trim_start_matches(between).starts_with(SECRET))
 }

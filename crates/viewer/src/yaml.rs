@@ -12,11 +12,7 @@ struct Entry<'t>(&'t str);
 impl<'t> Entry<'t> {
     /// Returns the first line before and after its colon.
     fn head(self) -> (&'t str, &'t str) {
-        self.0
-            .lines()
-            .next()
-            .and_then(|line| line.split_once(':'))
-            .unwrap_or_default()
+        self.0.lines().next().and_then(|line| line.split_once(':')).unwrap_or_default()
     }
 
     fn key(self) -> &'t str {
@@ -25,12 +21,7 @@ impl<'t> Entry<'t> {
 
     /// Returns the first word behind the colon.
     fn word(self) -> &'t str {
-        self.head()
-            .1
-            .split_whitespace()
-            .next()
-            .unwrap_or_default()
-            .trim_matches(['"', '\''])
+        self.head().1.split_whitespace().next().unwrap_or_default().trim_matches(['"', '\''])
     }
 
     fn children(self) -> Vec<Entry<'t>> {
@@ -85,10 +76,7 @@ pub(super) fn view(viewer: &Viewer, text: &str) -> Option<View> {
             yaml += &format!("{}:\n", entry.head().0);
             parts = entry.children();
         }
-        for part in parts
-            .into_iter()
-            .filter(|part| part.key() != "managedFields")
-        {
+        for part in parts.into_iter().filter(|part| part.key() != "managedFields") {
             if hides && part.key() == "items" {
                 yaml += &format!("items: {}\n", viewer.hidden(part.0));
             } else if hides && (HIDDEN_FIELDS.contains(&part.key()) || part.key() == "metadata") {
@@ -99,11 +87,7 @@ pub(super) fn view(viewer: &Viewer, text: &str) -> Option<View> {
         }
     }
     let title = format!("{kind} {}", name.map_or("", Entry::word));
-    Some(View {
-        yaml,
-        title,
-        is_secret,
-    })
+    Some(View { yaml, title, is_secret })
 }
 
 fn hide(viewer: &Viewer, entry: Entry<'_>) -> String {

@@ -47,10 +47,7 @@ impl LogContext {
     /// Stores and reports the failure that ends all writing.
     pub(crate) fn fail(&self, why: &str) {
         if self.failed.set(why.to_owned()).is_ok() {
-            tracing::error!(
-                why,
-                "the write-ahead log has failed: this member is stopping"
-            );
+            tracing::error!(why, "the write-ahead log has failed: this member is stopping");
         }
     }
 }
@@ -65,10 +62,7 @@ pub(crate) struct Busy {
 
 impl Busy {
     fn new() -> Busy {
-        Busy {
-            start: Instant::now(),
-            since: AtomicU64::new(0),
-        }
+        Busy { start: Instant::now(), since: AtomicU64::new(0) }
     }
 
     pub(crate) fn begin(&self) {

@@ -149,36 +149,18 @@ impl Finding {
     pub(crate) fn new(file: &Path, offset: u64, what: impl Into<String>) -> Finding {
         let file = file.to_owned();
         let what = what.into();
-        Finding {
-            file,
-            offset,
-            what,
-            is_damage: false,
-        }
+        Finding { file, offset, what, is_damage: false }
     }
 
     pub(crate) fn into_error(self, advice: &'static str) -> Error {
-        let Finding {
-            file, offset, what, ..
-        } = self;
-        Error::Corrupt {
-            file,
-            offset,
-            what,
-            advice,
-        }
+        let Finding { file, offset, what, .. } = self;
+        Error::Corrupt { file, offset, what, advice }
     }
 }
 
 impl std::fmt::Display for Finding {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "{}: {} at byte {}",
-            self.file.display(),
-            self.what,
-            self.offset
-        )
+        write!(f, "{}: {} at byte {}", self.file.display(), self.what, self.offset)
     }
 }
 

@@ -39,19 +39,12 @@ pub(crate) fn encode(last: LogId, owner: Owner) -> [u8; EXTENT_BYTES] {
 /// Reads the extent at the front of `bytes`. Returns `None` if there is no intact one.
 pub(crate) fn decode(bytes: &[u8], owner: Owner) -> Option<LogId> {
     let mut fields = bytes.get(2..EXTENT_BYTES)?;
-    let last = LogId {
-        term: !fields.get_u64_le(),
-        index: !fields.get_u64_le(),
-    };
+    let last = LogId { term: !fields.get_u64_le(), index: !fields.get_u64_le() };
     bytes.starts_with(&encode(last, owner)).then_some(last)
 }
 
 /// Returns the length of the extent at the front of a frame's `payload`, or 0 if it has none.
 pub(crate) fn length(payload: &[u8], seed: u32, sequence: u64) -> usize {
-    let owner = Owner {
-        seed,
-        sequence,
-        length: payload.len(),
-    };
+    let owner = Owner { seed, sequence, length: payload.len() };
     decode(payload, owner).map_or(0, |_| EXTENT_BYTES)
 }

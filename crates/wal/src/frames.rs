@@ -95,16 +95,8 @@ pub(crate) struct FrameReader<'a> {
 
 impl<'a> FrameReader<'a> {
     pub(crate) fn new(path: &Path, file: &'a dyn DiskFile) -> Result<FrameReader<'a>> {
-        let size = file
-            .size()
-            .map_err(|error| Error::io("measure", path, error))?;
-        Ok(FrameReader {
-            path: path.to_owned(),
-            file,
-            size,
-            start: 0,
-            bytes: Bytes::new(),
-        })
+        let size = file.size().map_err(|error| Error::io("measure", path, error))?;
+        Ok(FrameReader { path: path.to_owned(), file, size, start: 0, bytes: Bytes::new() })
     }
 
     /// Returns `length` bytes at `offset`, or `None` if the file is shorter.
@@ -142,13 +134,7 @@ impl<'a> FrameReader<'a> {
         let payload = self
             .get(start, u64::from(header.length))?
             .filter(|payload| header.matches(payload, seed));
-        Ok(payload.map(|payload| Frame {
-            offset,
-            sequence,
-            header: head,
-            payload,
-            before: None,
-        }))
+        Ok(payload.map(|payload| Frame { offset, sequence, header: head, payload, before: None }))
     }
 
     /// Returns the frame with `sequence` at `offset`, or what follows instead.
@@ -157,10 +143,7 @@ impl<'a> FrameReader<'a> {
             return Ok(Next::Frame(frame));
         }
         let next = self.search(offset, sequence, seed)?;
-        if let Next::Gap {
-            offset,
-            sequence: later,
-        } = next
+        if let Next::Gap { offset, sequence: later } = next
             && later == sequence + 1
             && let Some(frame) = self.frame(offset, later, seed)?
             && frame.repeats(sequence)
@@ -189,22 +172,14 @@ impl<'a> FrameReader<'a> {
         seed: u32,
         size_min: u64,
     ) -> Result<Option<LogId>> {
-        let head = self
-            .get(offset, (FRAME_HEADER_BYTES + EXTENT_BYTES) as u64)?
-            .unwrap_or_default();
+        let head =
+            self.get(offset, (FRAME_HEADER_BYTES + EXTENT_BYTES) as u64)?.unwrap_or_default();
         let Some(header) = FrameHeader::decode(&head, seed) else {
             return Ok(None);
         };
         let length = header.length as usize;
         let end = offset + (FRAME_HEADER_BYTES + length + MARK_BYTES) as u64;
-        let last = extent::decode(
-            &head[FRAME_HEADER_BYTES..],
-            Owner {
-                seed,
-                sequence,
-                length,
-            },
-        );
+        let last = extent::decode(&head[FRAME_HEADER_BYTES..], Owner { seed, sequence, length });
         Ok(last.filter(|_| self.size >= end.max(size_min)))
     }
 
@@ -241,10 +216,8 @@ impl<'a> FrameReader<'a> {
 fn magics(bytes: &[u8]) -> impl Iterator<Item = usize> + '_ {
     const PIECE: usize = 4096;
     static ZEROS: [u8; PIECE] = [0; PIECE];
-    let pieces = bytes
-        .chunks(PIECE)
-        .enumerate()
-        .filter(|(_, piece)| **piece != ZEROS[..piece.len()]);
+    let pieces =
+        bytes.chunks(PIECE).enumerate().filter(|(_, piece)| **piece != ZEROS[..piece.len()]);
     pieces.flat_map(move |(number, piece)| {
         let start = number * PIECE;
         (start..start + piece.len()).filter(|place| bytes[*place..].starts_with(&FRAME_MAGIC[..3]))

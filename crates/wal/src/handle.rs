@@ -72,9 +72,7 @@ impl Drop for WriterHandle {
 
 impl std::fmt::Debug for Wal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Wal")
-            .field("dir", &self.writer.context.options.dir)
-            .finish_non_exhaustive()
+        f.debug_struct("Wal").field("dir", &self.writer.context.options.dir).finish_non_exhaustive()
     }
 }
 
@@ -99,11 +97,7 @@ impl Wal {
         let memberships = recovered.votes.memberships.clone();
         let context = Arc::new(LogContext::new(options, findings));
         let writer = Writer::new(context.clone(), recovered, lock)?;
-        watchdog::spawn(
-            &context,
-            context.options.stall,
-            context.options.stalled.clone(),
-        )?;
+        watchdog::spawn(&context, context.options.stall, context.options.stalled.clone())?;
         let (ops, inbox) = mpsc::channel();
         let writer = Arc::new(Mutex::new(Some(writer)));
         let served = writer.clone();
@@ -118,15 +112,7 @@ impl Wal {
             .map_err(|error| Error::io("start a thread for", &dir, error))?;
         let ops = Mutex::new(Some(ops));
         let thread = Mutex::new(Some(thread));
-        Ok(Wal {
-            writer: Arc::new(WriterHandle {
-                context,
-                writer,
-                ops,
-                thread,
-                memberships,
-            }),
-        })
+        Ok(Wal { writer: Arc::new(WriterHandle { context, writer, ops, thread, memberships }) })
     }
 
     /// Appends entries that follow the last one. They can be read when this returns. `done` is
@@ -144,12 +130,7 @@ impl Wal {
     }
 
     fn append_by(&self, thread: Thread, entries: Vec<Entry>, done: Done) -> Result<()> {
-        if entries
-            .iter()
-            .map(|entry| entry.data.len() + 32)
-            .sum::<usize>()
-            > APPEND_BYTES_MAX
-        {
+        if entries.iter().map(|entry| entry.data.len() + 32).sum::<usize>() > APPEND_BYTES_MAX {
             let source = io::Error::from(io::ErrorKind::FileTooLarge);
             return Err(Error::io("append that much at once", self.dir(), source));
         }
@@ -245,8 +226,7 @@ impl Wal {
 
     /// Waits while more than [`Options::queue_bytes_max`] bytes are queued for the file.
     pub async fn room(&self) {
-        self.room_below(self.writer.context.options.queue_bytes_max)
-            .await;
+        self.room_below(self.writer.context.options.queue_bytes_max).await;
     }
 
     /// Returns true if at most half of [`Options::queue_bytes_max`] is queued for the file. A
@@ -258,8 +238,7 @@ impl Wal {
 
     /// Waits until [`Wal::has_room`] returns true.
     pub async fn wait_for_half_room(&self) {
-        self.room_below(self.writer.context.options.queue_bytes_max / 2)
-            .await;
+        self.room_below(self.writer.context.options.queue_bytes_max / 2).await;
     }
 
     async fn room_below(&self, bytes: usize) {
@@ -286,14 +265,9 @@ impl Wal {
         let op = Op::Close(Box::new(move |result| {
             let _ = done.send(result);
         }));
-        self.writer
-            .context
-            .queued_bytes
-            .fetch_add(op.bytes(), Ordering::Relaxed);
+        self.writer.context.queued_bytes.fetch_add(op.bytes(), Ordering::Relaxed);
         ops.send(op).map_err(|_| Error::Closed)?;
-        let closed = outcome
-            .recv()
-            .unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into()));
+        let closed = outcome.recv().unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into()));
         if let Some(thread) = self.writer.thread.lock().take() {
             let _ = thread.join();
         }
@@ -326,10 +300,7 @@ impl Wal {
     /// Keeps `error` for [`Wal::damage`] if it reports damage.
     pub fn note_damage(&self, error: &Error) {
         if let Error::Corrupt { .. } = error {
-            self.writer
-                .context
-                .damaged
-                .get_or_init(|| error.to_string());
+            self.writer.context.damaged.get_or_init(|| error.to_string());
         }
     }
 
@@ -385,11 +356,7 @@ impl Wal {
 
     /// Returns the last entry of each term between two indexes, both included.
     pub fn last_of_each_term(&self, first: u64, last: u64) -> Vec<LogId> {
-        self.writer
-            .context
-            .log
-            .lock()
-            .last_of_each_term(first, last)
+        self.writer.context.log.lock().last_of_each_term(first, last)
     }
 
     /// Returns the entries of `range` that the log holds, from its start, until it has found
@@ -456,17 +423,11 @@ impl Piece {
     fn read(at: Location, segment: &Segment) -> Result<Piece> {
         let fail = |error| Error::io("read", &segment.path, error);
         let size = segment.file.size().map_err(fail)?;
-        let length = READ_BYTES
-            .max(u64::from(at.length))
-            .min(size.saturating_sub(at.offset));
+        let length = READ_BYTES.max(u64::from(at.length)).min(size.saturating_sub(at.offset));
         let mut buffer = vec![0; length as usize];
         let read = segment.file.read_at(&mut buffer, at.offset).map_err(fail)?;
         buffer.truncate(read);
-        Ok(Piece {
-            segment: at.segment,
-            start: at.offset,
-            bytes: buffer.into(),
-        })
+        Ok(Piece { segment: at.segment, start: at.offset, bytes: buffer.into() })
     }
 
     fn get(&self, at: Location) -> Option<Bytes> {

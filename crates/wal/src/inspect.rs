@@ -100,9 +100,9 @@ fn lock(dir: &Path) -> Result<Option<File>> {
     };
     match file.try_lock().map_err(io::Error::from) {
         Ok(()) => Ok(Some(file)),
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(Error::Locked {
-            dir: dir.to_owned(),
-        }),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            Err(Error::Locked { dir: dir.to_owned() })
+        }
         Err(error) => Err(Error::io("lock", &path, error)),
     }
 }

@@ -58,10 +58,9 @@ impl Log {
     /// Returns the last entry, or the last purged one if none follows it.
     pub(crate) fn last(&self) -> Option<LogId> {
         match self.slots.back() {
-            Some(slot) => Some(LogId {
-                term: slot.term,
-                index: self.first + self.slots.len() as u64 - 1,
-            }),
+            Some(slot) => {
+                Some(LogId { term: slot.term, index: self.first + self.slots.len() as u64 - 1 })
+            }
             None => self.purged,
         }
     }
@@ -76,38 +75,31 @@ impl Log {
         if let Some(purged) = self.purged.filter(|purged| purged.index == index) {
             return Some(purged);
         }
-        let slot = self
-            .slots
-            .get(usize::try_from(index.checked_sub(self.first)?).ok()?)?;
-        Some(LogId {
-            term: slot.term,
-            index,
-        })
+        let slot = self.slots.get(usize::try_from(index.checked_sub(self.first)?).ok()?)?;
+        Some(LogId { term: slot.term, index })
     }
 
     /// Returns the first of `ids` whose index is committed here with another term, and the entry here. `ids`
     /// ascend.
     pub(crate) fn contradiction(&self, ids: impl Iterator<Item = LogId>) -> Option<(LogId, LogId)> {
         let committed = self.committed.max(self.purged)?;
-        ids.take_while(|id| id.index <= committed.index)
-            .find_map(|id| {
-                let own = match self.id_at(id.index) {
-                    Some(own) => Some(own).filter(|own| *own != id),
-                    None => self
-                        .purged
-                        .filter(|purged| id.index < purged.index && id.term > purged.term),
-                };
-                own.map(|own| (id, own))
-            })
+        ids.take_while(|id| id.index <= committed.index).find_map(|id| {
+            let own = match self.id_at(id.index) {
+                Some(own) => Some(own).filter(|own| *own != id),
+                None => {
+                    self.purged.filter(|purged| id.index < purged.index && id.term > purged.term)
+                }
+            };
+            own.map(|own| (id, own))
+        })
     }
 
     /// Checks that an entry may be appended at `index`.
     pub(crate) fn follows(&self, index: u64) -> Result<()> {
         match self.last() {
-            Some(last) if Some(index) != last.index.checked_add(1) => Err(Error::Hole {
-                index,
-                last: last.index,
-            }),
+            Some(last) if Some(index) != last.index.checked_add(1) => {
+                Err(Error::Hole { index, last: last.index })
+            }
             _ => Ok(()),
         }
     }
@@ -117,11 +109,7 @@ impl Log {
         self.follows(entry.id.index)?;
         self.start_at(entry.id.index);
         self.cached_bytes += entry.data.len();
-        self.slots.push_back(Slot {
-            term: entry.id.term,
-            entry: Some(entry),
-            location: None,
-        });
+        self.slots.push_back(Slot { term: entry.id.term, entry: Some(entry), location: None });
         self.assert_invariants();
         Ok(())
     }
@@ -135,11 +123,7 @@ impl Log {
         self.start_at(id.index);
         debug_assert_eq!(self.cold, self.slots.len(), "a start caches no entry");
         self.cold += 1;
-        self.slots.push_back(Slot {
-            term: id.term,
-            entry: None,
-            location: Some(location),
-        });
+        self.slots.push_back(Slot { term: id.term, entry: None, location: Some(location) });
         Ok(())
     }
 
@@ -154,9 +138,7 @@ impl Log {
             "only written entries leave the memory"
         );
         debug_assert!(
-            self.slots
-                .get(self.cold)
-                .map_or(self.cached_bytes == 0, |it| it.entry.is_some()),
+            self.slots.get(self.cold).map_or(self.cached_bytes == 0, |it| it.entry.is_some()),
             "the cache has the newest entries"
         );
     }
@@ -173,23 +155,16 @@ impl Log {
         let Some(place) = id.index.checked_sub(self.first) else {
             return;
         };
-        if let Some(slot) = self
-            .slots
-            .get_mut(place as usize)
-            .filter(|slot| slot.term == id.term)
-        {
+        if let Some(slot) = self.slots.get_mut(place as usize).filter(|slot| slot.term == id.term) {
             slot.location = Some(location);
         }
     }
 
     /// Removes every entry after `last`, or all entries if it is `None`.
     pub(crate) fn truncate_after(&mut self, last: Option<LogId>) {
-        let end = last.map_or(self.first, |last| {
-            last.index.saturating_add(1).max(self.first)
-        });
-        let kept_count = usize::try_from(end - self.first)
-            .unwrap_or(usize::MAX)
-            .min(self.slots.len());
+        let end = last.map_or(self.first, |last| last.index.saturating_add(1).max(self.first));
+        let kept_count =
+            usize::try_from(end - self.first).unwrap_or(usize::MAX).min(self.slots.len());
         for slot in self.slots.drain(kept_count..) {
             self.cached_bytes -= slot.entry.map_or(0, |entry| entry.data.len());
         }
@@ -204,9 +179,7 @@ impl Log {
         }
         self.purged = Some(upto);
         let end = upto.index.saturating_add(1).max(self.first);
-        let gone = usize::try_from(end - self.first)
-            .unwrap_or(usize::MAX)
-            .min(self.slots.len());
+        let gone = usize::try_from(end - self.first).unwrap_or(usize::MAX).min(self.slots.len());
         for slot in self.slots.drain(..gone) {
             self.cached_bytes -= slot.entry.map_or(0, |entry| entry.data.len());
         }
@@ -256,10 +229,7 @@ impl Log {
                     let Some(segment) = self.segments.get(&at.segment) else {
                         break;
                     };
-                    let id = LogId {
-                        term: slot.term,
-                        index,
-                    };
+                    let id = LogId { term: slot.term, index };
                     (at.length as usize, EntryPlace::In(id, at, segment.clone()))
                 }
                 (None, None) => break,
@@ -291,11 +261,7 @@ mod tests {
     use super::*;
 
     fn entry(term: u64, index: u64) -> Entry {
-        Entry {
-            id: LogId { term, index },
-            kind: 0,
-            data: vec![index as u8; 10].into(),
-        }
+        Entry { id: LogId { term, index }, kind: 0, data: vec![index as u8; 10].into() }
     }
 
     fn log(indexes: Range<u64>) -> Log {
@@ -307,12 +273,7 @@ mod tests {
     }
 
     fn at(segment: u64) -> Location {
-        Location {
-            segment,
-            offset: 0,
-            length: 10,
-            crc: 0,
-        }
+        Location { segment, offset: 0, length: 10, crc: 0 }
     }
 
     fn indexes(places: &[EntryPlace]) -> Vec<u64> {
@@ -366,10 +327,7 @@ mod tests {
             log.push(entry(term, index)).expect("follows");
         }
         let ids = |first, last| -> Vec<_> {
-            log.last_of_each_term(first, last)
-                .iter()
-                .map(|id| (id.term, id.index))
-                .collect()
+            log.last_of_each_term(first, last).iter().map(|id| (id.term, id.index)).collect()
         };
         assert_eq!(ids(1, 6), [(1, 2), (2, 4), (5, 6)]);
         assert_eq!(ids(3, 5), [(2, 4), (5, 5)]);

@@ -57,9 +57,6 @@ impl Mark {
             return None;
         }
         let mut fields = Bytes::copy_from_slice(fields);
-        Some(Mark {
-            sequence: fields.get_u64_le(),
-            last: decode_optional_id(&mut fields)?,
-        })
+        Some(Mark { sequence: fields.get_u64_le(), last: decode_optional_id(&mut fields)? })
     }
 }

@@ -79,10 +79,7 @@ impl Options {
     }
 
     pub(crate) fn identity(&self) -> Identity {
-        Identity {
-            cluster_id: self.cluster_id,
-            member_id: self.member_id,
-        }
+        Identity { cluster_id: self.cluster_id, member_id: self.member_id }
     }
 }
 
@@ -97,10 +94,7 @@ pub struct StallLimits {
 
 impl Default for StallLimits {
     fn default() -> StallLimits {
-        StallLimits {
-            after: Duration::from_secs(1),
-            recovery: Duration::from_secs(5),
-        }
+        StallLimits { after: Duration::from_secs(1), recovery: Duration::from_secs(5) }
     }
 }
 

@@ -35,16 +35,8 @@ impl<'a> Salvage<'a> {
         let next = stored.map_or(0, |id| id.index + 1);
         let mut runs = scan.earlier_runs.iter().chain([&scan.log]);
         match runs.rfind(|run| run.range().contains(&next) && follows(run, stored)) {
-            Some(run) => Salvage {
-                run,
-                indexes: next..run.range().end,
-                last: run.last(),
-            },
-            None => Salvage {
-                run: &scan.log,
-                indexes: next..next,
-                last: stored,
-            },
+            Some(run) => Salvage { run, indexes: next..run.range().end, last: run.last() },
+            None => Salvage { run: &scan.log, indexes: next..next, last: stored },
         }
     }
 }
@@ -56,8 +48,7 @@ fn follows(run: &Log, stored: Option<LogId>) -> bool {
     if let Some(held) = run.id_at(stored.index) {
         return held == stored;
     }
-    run.id_at(stored.index + 1)
-        .is_some_and(|next| next.term == stored.term)
+    run.id_at(stored.index + 1).is_some_and(|next| next.term == stored.term)
         || run
             .committed
             .is_some_and(|id| id.index > stored.index && run.id_at(id.index) == Some(id))
@@ -83,9 +74,8 @@ pub(crate) fn rebuild(
     let spare = reserve(options, &dir.join(spare_name(0)), 0)?;
     let run = salvage.run;
     let mut indexes = salvage.indexes.clone();
-    let committed = run
-        .committed
-        .filter(|id| indexes.contains(&id.index) && run.id_at(id.index) == Some(*id));
+    let committed =
+        run.committed.filter(|id| indexes.contains(&id.index) && run.id_at(id.index) == Some(*id));
     let mut frame = vec![0; FRAME_HEADER_BYTES];
     let state = [
         Some(Record::Truncate(None)),
@@ -93,10 +83,7 @@ pub(crate) fn rebuild(
         options.stored.map(Record::Purge),
         committed.map(Record::Committed),
     ];
-    state
-        .iter()
-        .flatten()
-        .for_each(|record| record.encode(&mut frame));
+    state.iter().flatten().for_each(|record| record.encode(&mut frame));
     let mut offset = SEGMENT_HEADER_BYTES;
     let mut sequence = header.sequence;
     loop {

@@ -56,11 +56,7 @@ pub struct Vote {
 impl Vote {
     /// Returns a vote that is granted to no member. The member can vote in later terms only.
     pub fn spent(term: u64) -> Vote {
-        Vote {
-            term,
-            node: 0,
-            committed: false,
-        }
+        Vote { term, node: 0, committed: false }
     }
 
     /// Returns the one of `votes` that was saved last. Of equal ones it returns the last.
@@ -198,18 +194,11 @@ fn decode_entry(bytes: &mut Bytes) -> Option<Entry> {
     }
     let kind = bytes.get_u8();
     let length = bytes.get_u32_le() as usize;
-    (bytes.len() >= length).then(|| Entry {
-        id,
-        kind,
-        data: bytes.split_to(length),
-    })
+    (bytes.len() >= length).then(|| Entry { id, kind, data: bytes.split_to(length) })
 }
 
 fn decode_id(bytes: &mut Bytes) -> Option<LogId> {
-    (bytes.len() >= 16).then(|| LogId {
-        term: bytes.get_u64_le(),
-        index: bytes.get_u64_le(),
-    })
+    (bytes.len() >= 16).then(|| LogId { term: bytes.get_u64_le(), index: bytes.get_u64_le() })
 }
 
 /// Reads a byte that is 0 or 1. Returns `None` for any other.
@@ -243,11 +232,7 @@ impl FrameHeader {
         let sequence = rest.get_u64_le();
         let header_crc = rest.get_u32_le();
         let payload_crc = rest.get_u32_le();
-        (crc == header_crc).then_some(FrameHeader {
-            sequence,
-            length,
-            payload_crc,
-        })
+        (crc == header_crc).then_some(FrameHeader { sequence, length, payload_crc })
     }
 
     /// Returns true if the header belongs to these records.
@@ -283,18 +268,10 @@ mod tests {
         let data = proptest::collection::vec(any::<u8>(), 0..300);
         prop_oneof![
             (log_id(), any::<u8>(), data).prop_map(|(id, kind, data)| {
-                Record::Entry(Entry {
-                    id,
-                    kind,
-                    data: data.into(),
-                })
+                Record::Entry(Entry { id, kind, data: data.into() })
             }),
             (any::<u64>(), any::<u64>(), any::<bool>()).prop_map(|(term, node, committed)| {
-                Record::Vote(Vote {
-                    term,
-                    node,
-                    committed,
-                })
+                Record::Vote(Vote { term, node, committed })
             }),
             log_id().prop_map(Record::Committed),
             proptest::option::of(log_id()).prop_map(Record::Truncate),
@@ -355,12 +332,7 @@ mod tests {
     #[test]
     fn a_vote_is_written_as_documented() {
         let mut bytes = Vec::new();
-        Record::Vote(Vote {
-            term: 5,
-            node: 1,
-            committed: true,
-        })
-        .encode(&mut bytes);
+        Record::Vote(Vote { term: 5, node: 1, committed: true }).encode(&mut bytes);
         assert_eq!(bytes, b"\x02\x05\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01");
     }
 }

@@ -58,8 +58,7 @@ fn read_files(options: &Options) -> Result<(SavedVotes, Scan)> {
         for number in &scan.numbers {
             let path = options.dir.join(segment_name(*number));
             let file = options.disk.open(&path);
-            file.map_err(|error| Error::io("open", &path, error))?
-                .drop_cache();
+            file.map_err(|error| Error::io("open", &path, error))?.drop_cache();
         }
         saved = SavedVotes::read(options)?;
         scan = Scan::read(options, saved.record, &mut |_, _, _| {})?;
@@ -102,16 +101,8 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
     let known_sequence = saved.record.map_or(0, |record| record.mark.sequence);
     let sequence = scan.sequence.max(known_sequence);
     if doubt.is_some() && doubt != saved_doubt {
-        let mark = Mark {
-            sequence: scan.sequence,
-            last,
-        };
-        votes.save(VoteRecord {
-            vote,
-            doubt,
-            mark,
-            is_closed: false,
-        })?;
+        let mark = Mark { sequence: scan.sequence, last };
+        votes.save(VoteRecord { vote, doubt, mark, is_closed: false })?;
     }
     if let Some(salvage) = salvage {
         rebuild(options, &scan, &salvage, vote, sequence)?;
@@ -137,10 +128,7 @@ fn refusal(saved: &SavedVotes, scan: &Scan, finding: Finding, last: Option<LogId
     let ends_cleanly = scan.has_lost_end && scan.own_end_mark().is_some();
     if was_running && ends_cleanly && scan.damage.len() == 1 {
         let last_index = last.map_or(0, |id| id.index);
-        return Error::EndsEarly {
-            finding,
-            last_index,
-        };
+        return Error::EndsEarly { finding, last_index };
     }
     finding.into_error(ADVICE_LOST)
 }
@@ -150,10 +138,7 @@ fn list_findings(scan: &Scan, saved: &SavedVotes) -> Vec<Finding> {
         .damage
         .iter()
         .chain(&saved.findings)
-        .map(|finding| Finding {
-            is_damage: true,
-            ..finding.clone()
-        });
+        .map(|finding| Finding { is_damage: true, ..finding.clone() });
     damage.chain(scan.torn.iter().cloned()).collect()
 }
 
@@ -177,9 +162,7 @@ fn check_vote(options: &Options, saved: &SavedVotes, scan: &mut Scan) {
 /// Treats the last frame as torn if it looks so, although it had been synced. A disk that acknowledges syncs
 /// too early leaves such a frame, and a member that is alone cuts it.
 fn treat_as_torn(saved: &SavedVotes, scan: &mut Scan) {
-    let lacks_one_frame = saved
-        .record
-        .is_some_and(|it| it.mark.sequence == scan.sequence + 1);
+    let lacks_one_frame = saved.record.is_some_and(|it| it.mark.sequence == scan.sequence + 1);
     let is_in_last_segment = scan.segments.last().is_some_and(|(segment, _)| {
         matches!(&scan.damage[..], [only] if only.file == segment.path && only.offset == scan.offset)
     });
@@ -190,11 +173,7 @@ fn treat_as_torn(saved: &SavedVotes, scan: &mut Scan) {
 
 /// Returns the newest vote in any file, or a spent one if the entry `last` is of a later term.
 fn newest_vote(saved: &SavedVotes, scan: &Scan, last: Option<LogId>) -> Option<Vote> {
-    let of_runs = scan
-        .earlier_runs
-        .iter()
-        .chain([&scan.log])
-        .map(|run| run.vote);
+    let of_runs = scan.earlier_runs.iter().chain([&scan.log]).map(|run| run.vote);
     let vote = Vote::newest(of_runs.chain([saved.record.and_then(|record| record.vote)]));
     let is_foreign = !scan.damage.is_empty() || last != scan.log.last();
     last.filter(|id| is_foreign && id.term > vote.map_or(0, |vote| vote.term))
@@ -218,9 +197,7 @@ fn assess_loss(saved: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Option<Do
     } else {
         let marks = scan.end_marks.iter().map(|(_, mark)| *mark);
         let later = marks.filter(|mark| mark.sequence > scan.sequence);
-        let closing = record
-            .filter(|record| record.is_closed)
-            .map(|record| record.mark);
+        let closing = record.filter(|record| record.is_closed).map(|record| record.mark);
         let newest = later.chain(closing).max_by_key(|mark| mark.sequence);
         // The sync mark would have shown that the frame was synced, and no frame follows an unsynced one.
         let is_torn = !is_damaged && record.is_some() && saved.findings.is_empty();
@@ -248,22 +225,16 @@ fn assess_loss(saved: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Option<Do
 }
 
 fn widest(one: Doubt, other: Doubt) -> Doubt {
-    Doubt {
-        bound: one.bound.max(other.bound),
-        synced: one.synced.max(other.synced),
-    }
+    Doubt { bound: one.bound.max(other.bound), synced: one.synced.max(other.synced) }
 }
 
 fn remove_spares(options: &Options) -> Result<()> {
     let disk = &options.disk;
     let dir = &options.dir;
-    let names = disk
-        .list(dir)
-        .map_err(|error| Error::io("list the directory", dir, error))?;
+    let names = disk.list(dir).map_err(|error| Error::io("list the directory", dir, error))?;
     for name in names.iter().filter(|name| is_spare(name)) {
         let path = dir.join(name);
-        disk.remove(&path)
-            .map_err(|error| Error::io("remove a spare segment", &path, error))?;
+        disk.remove(&path).map_err(|error| Error::io("remove a spare segment", &path, error))?;
     }
     Ok(())
 }
@@ -281,10 +252,7 @@ fn make_durable(options: &Options, scan: &mut Scan) -> Result<()> {
         Some(newest) => repeat(scan, &segment, &newest)?,
         None => (Vec::new(), scan.offset),
     };
-    let end_mark = Mark {
-        sequence: scan.sequence,
-        last: scan.log.last(),
-    };
+    let end_mark = Mark { sequence: scan.sequence, last: scan.log.last() };
     bytes.extend_from_slice(&end_mark.encode(segment.seed));
     write(&segment, &bytes, offset)?;
     // Older frames need a sync only if the member ran without syncs.
@@ -306,21 +274,12 @@ fn repeat(scan: &mut Scan, segment: &Segment, newest: &Frame) -> Result<(Vec<u8>
     let size = segment.file.size();
     let size = size.map_err(|error| Error::io("measure", &segment.path, error))?;
     if newest.repeats(newest.sequence - 1) || offset + (bytes.len() + MARK_BYTES) as u64 > size {
-        return Ok((
-            [&newest.header[..], &newest.payload].concat(),
-            newest.offset,
-        ));
+        return Ok(([&newest.header[..], &newest.payload].concat(), newest.offset));
     }
     seal_frame(&mut bytes, sequence, segment.seed);
     let mut header = Bytes::copy_from_slice(&bytes);
     let payload = header.split_off(FRAME_HEADER_BYTES);
-    let frame = Frame {
-        offset,
-        sequence,
-        header,
-        payload,
-        before: None,
-    };
+    let frame = Frame { offset, sequence, header, payload, before: None };
     scan.take_frame(frame, segment, &mut |_, _, _| {})?;
     Ok((bytes, offset))
 }

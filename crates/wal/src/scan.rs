@@ -77,10 +77,7 @@ impl Scan {
             names => names.map_err(|error| Error::io("list the directory", dir, error))?,
         };
         let mut scan = Scan {
-            numbers: names
-                .iter()
-                .filter_map(|name| segment_number(name))
-                .collect(),
+            numbers: names.iter().filter_map(|name| segment_number(name)).collect(),
             offset: SEGMENT_HEADER_BYTES,
             sequence: 1,
             ..Scan::default()
@@ -123,9 +120,7 @@ impl Scan {
         self.end_marks.clear();
         let segment = match open_segment(options, number) {
             Ok(segment) => Arc::new(segment),
-            Err(Error::Corrupt {
-                file, offset, what, ..
-            }) => {
+            Err(Error::Corrupt { file, offset, what, .. }) => {
                 self.split(Finding::new(&file, offset, what));
                 return Ok(());
             }
@@ -200,11 +195,7 @@ impl Scan {
             let from = frame.payload.len() - rest.len();
             let offset = frame.offset + (FRAME_HEADER_BYTES + from) as u64;
             let record = Record::decode(&mut rest).ok_or_else(|| {
-                Error::corrupt(
-                    path,
-                    offset,
-                    "a record with an unknown format but a valid checksum",
-                )
+                Error::corrupt(path, offset, "a record with an unknown format but a valid checksum")
             })?;
             visit(path, offset, &record);
             match record {
@@ -252,13 +243,9 @@ impl Scan {
             }
             _ => return,
         };
-        let missing = self
-            .numbers
-            .first()
-            .map_or(0, |oldest| oldest.saturating_sub(1));
+        let missing = self.numbers.first().map_or(0, |oldest| oldest.saturating_sub(1));
         let what = format!("the log {what}: its oldest segment is missing");
-        self.damage
-            .push(Finding::new(&dir.join(segment_name(missing)), 0, what));
+        self.damage.push(Finding::new(&dir.join(segment_name(missing)), 0, what));
     }
 
     /// Checks that nothing is missing after the last valid frame. `mark` is that of the vote files.
@@ -266,11 +253,7 @@ impl Scan {
         let Some((last, _)) = self.segments.last() else {
             let has_begun = options.has_begun || mark.is_some() || options.stored.is_some();
             if self.numbers.is_empty() && has_begun {
-                self.damage.push(Finding::new(
-                    &options.dir,
-                    0,
-                    "the write-ahead log is missing",
-                ));
+                self.damage.push(Finding::new(&options.dir, 0, "the write-ahead log is missing"));
                 self.has_lost_end = true;
             }
             return;
@@ -300,14 +283,9 @@ impl Scan {
 /// Errors: those of [`SegmentHeader::decode`] and of the disk.
 pub(crate) fn open_segment(options: &Options, number: u64) -> Result<Segment> {
     let path = options.dir.join(segment_name(number));
-    let file = options
-        .disk
-        .open(&path)
-        .map_err(|error| Error::io("open", &path, error))?;
+    let file = options.disk.open(&path).map_err(|error| Error::io("open", &path, error))?;
     let mut bytes = [0; SEGMENT_HEADER_BYTES as usize];
-    let read = file
-        .read_at(&mut bytes, 0)
-        .map_err(|error| Error::io("read", &path, error))?;
+    let read = file.read_at(&mut bytes, 0).map_err(|error| Error::io("read", &path, error))?;
     let header = SegmentHeader::decode(&bytes[..read], &path, options.identity())?;
     if header.number != number {
         let what = format!(
@@ -316,11 +294,5 @@ pub(crate) fn open_segment(options: &Options, number: u64) -> Result<Segment> {
         );
         return Err(Error::corrupt(&path, 0, what));
     }
-    Ok(Segment {
-        number,
-        sequence: header.sequence,
-        seed: header.seed(),
-        path,
-        file,
-    })
+    Ok(Segment { number, sequence: header.sequence, seed: header.seed(), path, file })
 }

@@ -41,11 +41,7 @@ fn check_votes(context: &LogContext) -> Result<()> {
     let saved = SavedVotes::read(&context.options)?;
     match (saved.findings.into_iter().next(), saved.record) {
         (Some(finding), _) => Err(finding.into_error(ADVICE_DAMAGED)),
-        (None, None) => Err(Error::corrupt(
-            &context.options.dir,
-            0,
-            "the vote files are missing",
-        )),
+        (None, None) => Err(Error::corrupt(&context.options.dir, 0, "the vote files are missing")),
         (None, Some(_)) => Ok(()),
     }
 }
@@ -61,11 +57,7 @@ fn check_segment(
     segment.file.drop_cache();
     let named = match open_segment(&context.options, segment.number) {
         Err(error) if error.is_missing_file() => {
-            return Err(Error::corrupt(
-                path,
-                0,
-                "this segment of the log is missing",
-            ));
+            return Err(Error::corrupt(path, 0, "this segment of the log is missing"));
         }
         named => named?,
     };
@@ -75,11 +67,7 @@ fn check_segment(
     let mut reported = 0;
     while sequence < end {
         let Next::Frame(frame) = window.next(offset, sequence, segment.seed)? else {
-            return Err(Error::corrupt(
-                path,
-                offset,
-                format!("frame {sequence} is damaged"),
-            ));
+            return Err(Error::corrupt(path, offset, format!("frame {sequence} is damaged")));
         };
         (offset, sequence) = (frame.end(), frame.sequence + 1);
         if offset - reported >= PIECE_BYTES || sequence >= end {

@@ -84,10 +84,7 @@ impl SegmentHeader {
         rest.advance(8);
         let format = rest.get_u32_le();
         rest.advance(4);
-        let identity = Identity {
-            cluster_id: rest.get_u64_le(),
-            member_id: rest.get_u64_le(),
-        };
+        let identity = Identity { cluster_id: rest.get_u64_le(), member_id: rest.get_u64_le() };
         let header = SegmentHeader {
             identity,
             number: rest.get_u64_le(),
@@ -95,11 +92,7 @@ impl SegmentHeader {
             sequence: rest.get_u64_le(),
         };
         if crc32c::crc32c(&bytes[..CRC_OFFSET]) != rest.get_u32_le() || format == 0 {
-            return Err(Error::corrupt(
-                file,
-                0,
-                "the header's checksum does not match",
-            ));
+            return Err(Error::corrupt(file, 0, "the header's checksum does not match"));
         }
         if format > FORMAT {
             return Err(Error::NewerFormat {
@@ -159,12 +152,8 @@ pub(crate) fn segment_name(number: u64) -> String {
 
 /// Returns the number in a segment's file name, or `None` for any other file.
 pub(crate) fn segment_number(name: &str) -> Option<u64> {
-    let number = name
-        .strip_suffix(".wal")
-        .filter(|digits| digits.len() == 16)?;
-    u64::from_str_radix(number, 16)
-        .ok()
-        .filter(|parsed| segment_name(*parsed) == name)
+    let number = name.strip_suffix(".wal").filter(|digits| digits.len() == 16)?;
+    u64::from_str_radix(number, 16).ok().filter(|parsed| segment_name(*parsed) == name)
 }
 
 /// Returns the file name of a spare.
@@ -179,9 +168,7 @@ pub(crate) fn is_spare(name: &str) -> bool {
 
 /// Creates a spare of `bytes` quickly: reserves the space without zeroing or syncing it.
 pub(crate) fn reserve_spare(disk: &dyn Disk, path: PathBuf, bytes: u64) -> Result<Spare> {
-    let file = disk
-        .create(&path)
-        .map_err(|error| Error::io("create a segment", &path, error))?;
+    let file = disk.create(&path).map_err(|error| Error::io("create a segment", &path, error))?;
     if let Err(error) = file.preallocate(bytes) {
         // The file would keep the missing space. If removing it fails, the next start removes it.
         let _ = disk.remove(&path);
@@ -210,10 +197,8 @@ pub(crate) fn activate(
         .file
         .sync_data()
         .map_err(|error| Error::io("sync a segment's header", &spare.path, error))?;
-    disk.rename(&spare.path, &path)
-        .map_err(|error| Error::io("name a segment", &path, error))?;
-    disk.sync_dir(dir)
-        .map_err(|error| Error::io("sync the directory", dir, error))?;
+    disk.rename(&spare.path, &path).map_err(|error| Error::io("name a segment", &path, error))?;
+    disk.sync_dir(dir).map_err(|error| Error::io("sync the directory", dir, error))?;
     Ok(Segment {
         number: header.number,
         sequence: header.sequence,
@@ -237,18 +222,10 @@ pub(crate) fn pad_to_page(bytes: &mut Vec<u8>, offset: u64, capacity: u64) {
 mod tests {
     use super::*;
 
-    const OURS: Identity = Identity {
-        cluster_id: 7,
-        member_id: 8,
-    };
+    const OURS: Identity = Identity { cluster_id: 7, member_id: 8 };
 
     fn header() -> SegmentHeader {
-        SegmentHeader {
-            identity: OURS,
-            number: 3,
-            segment_id: 99,
-            sequence: 12,
-        }
+        SegmentHeader { identity: OURS, number: 3, segment_id: 99, sequence: 12 }
     }
 
     #[test]
@@ -259,32 +236,12 @@ mod tests {
 
     #[test]
     fn another_clusters_or_members_log_is_refused() {
-        let theirs = Identity {
-            cluster_id: 1,
-            ..OURS
-        };
+        let theirs = Identity { cluster_id: 1, ..OURS };
         let error = SegmentHeader::decode(&header().encode(), Path::new("x"), theirs);
-        assert!(matches!(
-            error,
-            Err(Error::WrongCluster {
-                found: 7,
-                expected: 1,
-                ..
-            })
-        ));
-        let theirs = Identity {
-            member_id: 2,
-            ..OURS
-        };
+        assert!(matches!(error, Err(Error::WrongCluster { found: 7, expected: 1, .. })));
+        let theirs = Identity { member_id: 2, ..OURS };
         let error = SegmentHeader::decode(&header().encode(), Path::new("x"), theirs);
-        assert!(matches!(
-            error,
-            Err(Error::WrongMember {
-                found: 8,
-                expected: 2,
-                ..
-            })
-        ));
+        assert!(matches!(error, Err(Error::WrongMember { found: 8, expected: 2, .. })));
     }
 
     #[test]
@@ -294,18 +251,8 @@ mod tests {
         let crc = crc32c::crc32c(&bytes[..CRC_OFFSET]);
         bytes[CRC_OFFSET..CRC_OFFSET + 4].copy_from_slice(&crc.to_le_bytes());
         let error = SegmentHeader::decode(&bytes, Path::new("x"), OURS).expect_err("newer");
-        assert!(matches!(
-            error,
-            Error::NewerFormat {
-                found: 2,
-                supported: 1,
-                ..
-            }
-        ));
-        assert!(
-            error.to_string().contains("start the newer version"),
-            "{error}"
-        );
+        assert!(matches!(error, Error::NewerFormat { found: 2, supported: 1, .. }));
+        assert!(error.to_string().contains("start the newer version"), "{error}");
     }
 
     #[test]
@@ -326,12 +273,7 @@ mod tests {
     #[test]
     fn names_read_back_and_others_are_not_segments() {
         assert_eq!(segment_number(&segment_name(0xabc)), Some(0xabc));
-        for name in [
-            "abc.wal",
-            "000000000000000G.wal",
-            "spare-0000000000000001.tmp",
-            "LOCK",
-        ] {
+        for name in ["abc.wal", "000000000000000G.wal", "spare-0000000000000001.tmp", "LOCK"] {
             assert_eq!(segment_number(name), None, "{name}");
         }
         assert!(is_spare(&spare_name(1)));

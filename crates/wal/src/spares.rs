@@ -80,10 +80,7 @@ impl Surplus {
         let mut newest_segment = 0;
         for name in names {
             // The log may have removed the file since the listing.
-            let bytes = dir
-                .join(&name)
-                .metadata()
-                .map_or(0, |file| file.blocks() * 512);
+            let bytes = dir.join(&name).metadata().map_or(0, |file| file.blocks() * 512);
             if is_spare(&name) {
                 surplus.spares += bytes;
             } else if segment_number(&name).is_some() {
@@ -144,11 +141,7 @@ impl Spares {
             .name("wal-spares".into())
             .spawn(move || worker.run())
             .map_err(|error| Error::io("start a thread for", dir, error))?;
-        Ok(Spares {
-            requests: Some(requests),
-            pool,
-            thread: Some(thread),
-        })
+        Ok(Spares { requests: Some(requests), pool, thread: Some(thread) })
     }
 
     /// Requests a spare, unless one is ready.
@@ -322,10 +315,9 @@ impl Worker {
             let synced = self.pool.disk.sync_dir(dir);
             synced.map_err(|error| Error::io("sync the directory", dir, error))?;
             match (segment, spare) {
-                (Some(segment), Some(path)) => self.pool.ready.lock().push(Spare {
-                    path,
-                    file: segment.file.clone(),
-                }),
+                (Some(segment), Some(path)) => {
+                    self.pool.ready.lock().push(Spare { path, file: segment.file.clone() })
+                }
                 // A segment that a reader holds must stay whole.
                 (Some(segment), None) if Arc::strong_count(&segment) == 1 => self
                     .free_gradually(&segment)

@@ -54,14 +54,7 @@ impl goldenscript::Runner for Runner {
                 let committed = args.lookup_parse("won")?.unwrap_or(false);
                 let (done, outcome) = mpsc::channel();
                 let done = Box::new(move |result| done.send(result).expect("a listener"));
-                self.wal()?.save_vote(
-                    Vote {
-                        term,
-                        node,
-                        committed,
-                    },
-                    done,
-                )?;
+                self.wal()?.save_vote(Vote { term, node, committed }, done)?;
                 outcome.recv()??;
                 String::new()
             }
@@ -120,10 +113,7 @@ fn id(text: &str) -> std::result::Result<Option<LogId>, Box<dyn Error>> {
         return Ok(None);
     }
     let (term, index) = text.split_once('.').ok_or("not term.index")?;
-    Ok(Some(LogId {
-        term: term.parse()?,
-        index: index.parse()?,
-    }))
+    Ok(Some(LogId { term: term.parse()?, index: index.parse()? }))
 }
 
 fn show(id: Option<LogId>) -> String {
@@ -158,11 +148,7 @@ impl Runner {
             let mut data = text.as_bytes().to_vec();
             data.resize(data.len().max(size), b'.');
             let id = id(position)?.ok_or("an id")?;
-            entries.push(Entry {
-                id,
-                kind: 0,
-                data: data.into(),
-            });
+            entries.push(Entry { id, kind: 0, data: data.into() });
         }
         let (done, outcome) = mpsc::channel();
         let done = Box::new(move |result| done.send(result).expect("a listener"));
@@ -187,11 +173,7 @@ impl Runner {
         let mut output = String::new();
         for entry in self.wal()?.read(first..end, bytes)? {
             let data = String::from_utf8_lossy(&entry.data).into_owned();
-            let text = if data.len() > 20 {
-                format!("{} bytes", data.len())
-            } else {
-                data
-            };
+            let text = if data.len() > 20 { format!("{} bytes", data.len()) } else { data };
             writeln!(output, "{} {text}", show(Some(entry.id)))?;
         }
         Ok(output)
@@ -207,9 +189,7 @@ impl Runner {
         let committed = show(wal.committed());
         let purged = show(purged);
         let last = show(last);
-        Ok(format!(
-            "vote={vote} committed={committed} purged={purged} last={last}"
-        ))
+        Ok(format!("vote={vote} committed={committed} purged={purged} last={last}"))
     }
 
     fn edit(&mut self, args: &mut ArgumentConsumer<'_>, edit: fn(&mut [u8], usize)) -> Outcome {
@@ -226,18 +206,12 @@ impl Runner {
     fn dump(&self) -> Outcome {
         let mut output = String::new();
         for (path, content) in self.disk.files() {
-            let name = path
-                .file_name()
-                .and_then(|name| name.to_str())
-                .unwrap_or_default();
+            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let Some(number) = segment_number(name) else {
                 continue;
             };
             let identity = |at: usize| u64::from_le_bytes(content[at..at + 8].try_into().unwrap());
-            let ours = Identity {
-                cluster_id: identity(16),
-                member_id: identity(24),
-            };
+            let ours = Identity { cluster_id: identity(16), member_id: identity(24) };
             let header = SegmentHeader::decode(&content, &path, ours)?;
             writeln!(output, "segment {number}, from frame {}", header.sequence)?;
             let mut at = SEGMENT_HEADER_BYTES as usize;

@@ -66,10 +66,7 @@ impl Doubt {
 
     /// Returns the doubt that remains if no entry above `bound` matters.
     pub(crate) fn limited_to(self, bound: Option<LogId>) -> Option<Doubt> {
-        Some(Doubt {
-            bound: self.bound.min(bound?),
-            synced: self.synced.min(bound),
-        })
+        Some(Doubt { bound: self.bound.min(bound?), synced: self.synced.min(bound) })
     }
 
     /// Returns the doubt that remains if the log ends at `last`.
@@ -82,10 +79,7 @@ impl std::fmt::Display for Doubt {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.bound {
             Doubt::ANY_TERM => write!(f, "its vote and entries of any term"),
-            LogId {
-                term,
-                index: u64::MAX,
-            } => write!(f, "entries up to term {term}"),
+            LogId { term, index: u64::MAX } => write!(f, "entries up to term {term}"),
             LogId { term, index } => write!(f, "entries up to {index} of term {term}"),
         }
     }
@@ -121,25 +115,12 @@ struct Stored {
 
 impl Stored {
     fn encode(&self, identity: Identity) -> Vec<u8> {
-        let VoteRecord {
-            vote,
-            doubt,
-            mark,
-            is_closed,
-        } = self.record;
+        let VoteRecord { vote, doubt, mark, is_closed } = self.record;
         let mut out = MAGIC.to_vec();
-        for number in [
-            identity.cluster_id,
-            identity.member_id,
-            self.generation,
-            mark.sequence,
-        ] {
+        for number in [identity.cluster_id, identity.member_id, self.generation, mark.sequence] {
             out.extend_from_slice(&number.to_le_bytes());
         }
-        let term_and_node = vote.map(|vote| LogId {
-            term: vote.term,
-            index: vote.node,
-        });
+        let term_and_node = vote.map(|vote| LogId { term: vote.term, index: vote.node });
         let bound = doubt.map(|it| it.bound);
         let synced = doubt.and_then(|it| it.synced);
         for id in [mark.last, term_and_node, bound, synced] {
@@ -157,10 +138,7 @@ impl Stored {
         let (content, crc) = bytes.get(..RECORD_BYTES)?.split_last_chunk()?;
         let mut rest = Bytes::copy_from_slice(content.strip_prefix(&MAGIC)?);
         let [cluster_id, member_id, generation, sequence] = [(); 4].map(|()| rest.get_u64_le());
-        let owner = Identity {
-            cluster_id,
-            member_id,
-        };
+        let owner = Identity { cluster_id, member_id };
         if crc32c::crc32c(content) != u32::from_le_bytes(*crc) || owner != identity {
             return None;
         }
@@ -169,23 +147,12 @@ impl Stored {
         let committed = committed?;
         let synced = synced?;
         let record = VoteRecord {
-            vote: term_and_node?.map(|id| Vote {
-                term: id.term,
-                node: id.index,
-                committed,
-            }),
+            vote: term_and_node?.map(|id| Vote { term: id.term, node: id.index, committed }),
             doubt: bound?.map(|bound| Doubt { bound, synced }),
-            mark: Mark {
-                sequence,
-                last: last?,
-            },
+            mark: Mark { sequence, last: last? },
             is_closed: is_closed?,
         };
-        Some(Stored {
-            record,
-            generation,
-            has_copy: has_copy?,
-        })
+        Some(Stored { record, generation, has_copy: has_copy? })
     }
 }
 
@@ -211,9 +178,7 @@ impl SavedVotes {
         let mut files = Vec::new();
         for path in paths(options) {
             let bytes = read_file(options.disk.as_ref(), &path)?;
-            let stored = bytes
-                .as_ref()
-                .and_then(|bytes| Stored::decode(bytes, options.identity()));
+            let stored = bytes.as_ref().and_then(|bytes| Stored::decode(bytes, options.identity()));
             files.push((path, bytes, stored));
         }
         let valid = files.iter().filter_map(|(_, _, stored)| *stored);
@@ -227,18 +192,10 @@ impl SavedVotes {
             };
             saved.findings.push(Finding::new(path, 0, what));
         }
-        let Some(Stored {
-            mut record,
-            generation,
-            has_copy,
-        }) = newest
-        else {
+        let Some(Stored { mut record, generation, has_copy }) = newest else {
             return Ok(saved);
         };
-        let slot = files[0]
-            .1
-            .as_ref()
-            .and_then(|bytes| bytes.get(SYNC_MARK_OFFSET..));
+        let slot = files[0].1.as_ref().and_then(|bytes| bytes.get(SYNC_MARK_OFFSET..));
         if let Some(mark) = slot.and_then(|bytes| Mark::decode(bytes, seed(generation))) {
             record.mark = mark;
             saved.has_sync_mark = true;
@@ -255,9 +212,7 @@ impl SavedVotes {
         {
             match decode_memberships(bytes) {
                 Some(memberships) => saved.memberships = memberships,
-                None => saved
-                    .findings
-                    .push(Finding::new(path, RECORD_BYTES as u64, DAMAGED)),
+                None => saved.findings.push(Finding::new(path, RECORD_BYTES as u64, DAMAGED)),
             }
         }
         saved.has_copy = has_copy;
@@ -352,10 +307,7 @@ impl VoteFiles {
         let (path, file) = self.open_file(self.files.len() - 1);
         let path = path.to_owned();
         let file = file.clone();
-        Ok(move || {
-            file.sync_data()
-                .map_err(|error| Error::io("sync the vote", &path, error))
-        })
+        Ok(move || file.sync_data().map_err(|error| Error::io("sync the vote", &path, error)))
     }
 
     /// Returns the content of the first file for the next generation.
@@ -406,9 +358,7 @@ fn read_file(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>> {
         file => file.map_err(|error| Error::io("open", path, error))?,
     };
     file.drop_cache();
-    let size = file
-        .size()
-        .map_err(|error| Error::io("measure", path, error))?;
+    let size = file.size().map_err(|error| Error::io("measure", path, error))?;
     let mut bytes = vec![0; size.min(FILE_BYTES_MAX) as usize];
     let read = file.read_at(&mut bytes, 0);
     bytes.truncate(read.map_err(|error| Error::io("read", path, error))?);

@@ -62,11 +62,7 @@ struct StallDetector {
 
 impl StallDetector {
     fn new(limits: StallLimits) -> StallDetector {
-        StallDetector {
-            limits,
-            stalled: false,
-            last_slow: None,
-        }
+        StallDetector { limits, stalled: false, last_slow: None }
     }
 
     /// Takes the time spent on the current batch. Returns the verdict if it has changed.
@@ -95,10 +91,7 @@ mod tests {
     #[test]
     fn a_slow_write_stalls_until_all_has_been_quick_for_a_while() {
         let ms = Duration::from_millis;
-        let limits = StallLimits {
-            after: ms(1_000),
-            recovery: ms(5_000),
-        };
+        let limits = StallLimits { after: ms(1_000), recovery: ms(5_000) };
         let mut detector = StallDetector::new(limits);
         let start = Instant::now();
         let mut check = |at, age| detector.check(ms(age), start + ms(at));
@@ -108,11 +101,7 @@ mod tests {
         assert_eq!(check(300, 1_200), None);
         assert_eq!(check(400, 0), None);
         assert_eq!(check(5_200, 20), None);
-        assert_eq!(
-            check(5_250, 1_001),
-            None,
-            "slow again: the recovery time restarts"
-        );
+        assert_eq!(check(5_250, 1_001), None, "slow again: the recovery time restarts");
         assert_eq!(check(10_200, 0), None);
         assert_eq!(check(10_250, 0), Some(false));
         assert_eq!(check(10_300, 2_000), Some(true));

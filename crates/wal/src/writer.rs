@@ -101,10 +101,7 @@ impl Written {
         let vote = self.vote.map(Record::Vote);
         let purged = self.purged.map(Record::Purge);
         let committed = self.committed.map(Record::Committed);
-        vote.into_iter()
-            .chain(purged)
-            .chain(committed)
-            .for_each(|record| record.encode(out));
+        vote.into_iter().chain(purged).chain(committed).for_each(|record| record.encode(out));
     }
 }
 
@@ -156,14 +153,7 @@ impl Writer {
     ) -> Result<Writer> {
         let options = &context.options;
         let spares = Spares::spawn(options)?;
-        let Recovered {
-            log,
-            segments,
-            offset,
-            sequence,
-            votes,
-            lacks_vote,
-        } = recovered;
+        let Recovered { log, segments, offset, sequence, votes, lacks_vote } = recovered;
         let written = Written {
             vote: log.vote,
             committed: log.committed,
@@ -182,11 +172,7 @@ impl Writer {
             }
         };
         let capacity = capacity(&active, options.segment_bytes)?;
-        context
-            .log
-            .lock()
-            .segments
-            .insert(active.number, active.clone());
+        context.log.lock().segments.insert(active.number, active.clone());
         let mut writer = Writer {
             context,
             spares,
@@ -211,21 +197,13 @@ impl Writer {
 
     /// Returns the durable end of the log.
     fn mark(&self) -> Mark {
-        Mark {
-            sequence: self.sequence,
-            last: self.written.last,
-        }
+        Mark { sequence: self.sequence, last: self.written.last }
     }
 
     fn save_votes(&mut self, state: LogState) -> Result<()> {
         let Written { vote, doubt, .. } = self.written;
         let mark = self.mark();
-        self.votes.save(VoteRecord {
-            vote,
-            doubt,
-            mark,
-            is_closed: state == LogState::Closing,
-        })
+        self.votes.save(VoteRecord { vote, doubt, mark, is_closed: state == LogState::Closing })
     }
 
     /// Returns true if the last batch did not take long. Another thread than the log's own may then write.
@@ -259,9 +237,7 @@ impl Writer {
                 Err(why) => Err(Error::Failed { why: why.clone() }.into_io()),
             });
         }
-        self.context
-            .queued_bytes
-            .fetch_sub(bytes, Ordering::Relaxed);
+        self.context.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.context.drained.notify_waiters();
     }
 
@@ -305,9 +281,7 @@ impl Writer {
         if !has_records {
             return sync_copy();
         }
-        let syncing = std::thread::Builder::new()
-            .name("wal-vote".into())
-            .spawn(sync_copy);
+        let syncing = std::thread::Builder::new().name("wal-vote".into()).spawn(sync_copy);
         let dir = &self.context.options.dir;
         let syncing = syncing.map_err(|error| Error::io("start a thread for", dir, error))?;
         let written = self.write_and_sync(draft);
@@ -371,19 +345,12 @@ impl Writer {
             Record::Committed(id).encode(frame);
             written.committed = Some(id);
         }
-        EncodedFrame {
-            written,
-            entries,
-            purges,
-        }
+        EncodedFrame { written, entries, purges }
     }
 
     fn write_and_sync(&mut self, draft: &mut EncodedFrame) -> Result<()> {
         let length = self.frame.len() as u64;
-        let is_fresh = self
-            .segments
-            .back()
-            .is_none_or(|(_, highest)| highest.is_none());
+        let is_fresh = self.segments.back().is_none_or(|(_, highest)| highest.is_none());
         // A frame larger than a segment gets a segment of its own, and extends it.
         let end = self.offset + length + MARK_BYTES as u64;
         if end > self.capacity && !(is_fresh && length > self.capacity / 2) {
@@ -397,12 +364,8 @@ impl Writer {
         let last = draft.written.last.unwrap_or(LogId { term: 0, index: 0 });
         self.frame[FRAME_HEADER_BYTES..HEAD_BYTES].copy_from_slice(&extent::encode(last, owner));
         seal_frame(&mut self.frame, self.sequence, self.active.seed);
-        let end_mark = Mark {
-            sequence: self.sequence + 1,
-            last: draft.written.last,
-        };
-        self.frame
-            .extend_from_slice(&end_mark.encode(self.active.seed));
+        let end_mark = Mark { sequence: self.sequence + 1, last: draft.written.last };
+        self.frame.extend_from_slice(&end_mark.encode(self.active.seed));
         pad_to_page(&mut self.frame, self.offset, self.capacity);
         let file = &self.active.file;
         let path = &self.active.path;
@@ -412,8 +375,7 @@ impl Writer {
         written.map_err(|error| Error::io("append", path, error))?;
         events.wal_write(start.elapsed(), length as usize);
         let start = Instant::now();
-        file.sync_data()
-            .map_err(|error| Error::io("sync", path, error))?;
+        file.sync_data().map_err(|error| Error::io("sync", path, error))?;
         events.wal_fsync(start.elapsed());
         for (_, location) in &mut draft.entries {
             location.segment = self.active.number;
@@ -441,11 +403,7 @@ impl Writer {
         self.offset = offset;
         self.spare_asked = false;
         self.active = segment.clone();
-        self.context
-            .log
-            .lock()
-            .segments
-            .insert(number, segment.clone());
+        self.context.log.lock().segments.insert(number, segment.clone());
         self.segments.push_back((segment, None));
         // The segment before has an end mark, so only the sync mark shows the loss of this one.
         self.votes.write_mark(self.mark(), Durability::Synced)
@@ -465,11 +423,7 @@ impl Writer {
         log.evict(options.cache_entries_max, options.cache_bytes_max);
         let mut retired = Vec::new();
         // Uses the durable purge position, because the log in memory may have purged more.
-        let purged = self
-            .written
-            .purged
-            .filter(|_| draft.purges)
-            .map(|purged| purged.index);
+        let purged = self.written.purged.filter(|_| draft.purges).map(|purged| purged.index);
         while let (Some(purged), Some((oldest, highest))) = (purged, self.segments.front()) {
             if oldest.number == self.active.number || highest.is_some_and(|index| index > purged) {
                 break;
@@ -515,10 +469,7 @@ pub(crate) fn run(writer: &Mutex<Option<Writer>>, inbox: &mpsc::Receiver<Op>) {
 
 /// Number of bytes to write to a segment before the next one is begun.
 fn capacity(segment: &Segment, segment_bytes: u64) -> Result<u64> {
-    let size = segment
-        .file
-        .size()
-        .map_err(|error| Error::io("measure", &segment.path, error))?;
+    let size = segment.file.size().map_err(|error| Error::io("measure", &segment.path, error))?;
     Ok(size.min(segment_bytes))
 }
 
@@ -566,12 +517,7 @@ fn make_segment(
     };
     // Random, so that frames from an earlier use of the file are invalid.
     let segment_id = rand::random();
-    let header = SegmentHeader {
-        identity: options.identity(),
-        number,
-        segment_id,
-        sequence,
-    };
+    let header = SegmentHeader { identity: options.identity(), number, segment_id, sequence };
     let state = state.unwrap_or_default();
     let mut frame = vec![0; FRAME_HEADER_BYTES];
     state.encode(&mut frame);
@@ -581,10 +527,7 @@ fn make_segment(
         frame.clear();
     }
     let offset = SEGMENT_HEADER_BYTES + frame.len() as u64;
-    let end_mark = Mark {
-        sequence: sequence + u64::from(!frame.is_empty()),
-        last: state.last,
-    };
+    let end_mark = Mark { sequence: sequence + u64::from(!frame.is_empty()), last: state.last };
     frame.extend_from_slice(&end_mark.encode(header.seed()));
     let segment = activate(options.disk.as_ref(), &options.dir, spare, header, &frame)?;
     Ok((Arc::new(segment), offset))

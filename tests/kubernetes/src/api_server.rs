@@ -113,10 +113,7 @@ impl ApiServer {
     /// Errors: when it does not count them.
     pub fn repeated_lists(&self) -> Result<Vec<String>> {
         let metrics = http::get(&self.proxy_address, "/metrics")?.body;
-        let counts: Vec<&str> = metrics
-            .lines()
-            .filter(|line| line.starts_with(LISTS))
-            .collect();
+        let counts: Vec<&str> = metrics.lines().filter(|line| line.starts_with(LISTS)).collect();
         ensure!(!counts.is_empty(), "there is no metric {LISTS}");
         let repeated = counts.into_iter().filter(|line| !line.ends_with(" 1"));
         Ok(repeated.map(str::to_owned).collect())
@@ -133,12 +130,7 @@ impl ApiServer {
         let json = "Content-Type: application/json\r\n";
         let reply = http::request_with(&self.proxy_address, method, path, json, &body)?;
         let is_success = (200..300).contains(&reply.status);
-        ensure!(
-            is_success,
-            "{method} {path}: {} {}",
-            reply.status,
-            reply.body
-        );
+        ensure!(is_success, "{method} {path}: {} {}", reply.status, reply.body);
         reply.json()
     }
 
@@ -158,10 +150,7 @@ impl ApiServer {
         let list = self.call("GET", PODS, &Value::Null)?;
         let items = list["items"].as_array().context("a list")?;
         let version = list["metadata"]["resourceVersion"].as_str();
-        Ok((
-            items.iter().filter_map(name).collect(),
-            version.context("a version")?.to_owned(),
-        ))
+        Ok((items.iter().filter_map(name).collect(), version.context("a version")?.to_owned()))
     }
 
     /// Watches the pods after `version` until `last` is created. Returns how often each one was

@@ -38,13 +38,8 @@ impl Checked {
             pause: Duration::from_millis(50),
             patience: workload::SHORT_PATIENCE,
         };
-        let mut checked = Checked {
-            url,
-            options,
-            running: None,
-            earlier: Histories::new(),
-            runtime,
-        };
+        let mut checked =
+            Checked { url, options, running: None, earlier: Histories::new(), runtime };
         checked.resume()?;
         Ok(checked)
     }

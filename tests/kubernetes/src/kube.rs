@@ -114,11 +114,7 @@ impl Members {
             let set = self.object("statefulset/etcd")?;
             let status = &set["status"];
             for field in ["replicas", "readyReplicas", "updatedReplicas"] {
-                ensure!(
-                    status[field] == json!(count),
-                    "{field} is {}",
-                    status[field]
-                );
+                ensure!(status[field] == json!(count), "{field} is {}", status[field]);
             }
             ensure!(
                 status["observedGeneration"] == set["metadata"]["generation"],
@@ -165,11 +161,6 @@ impl Members {
 /// Errors: when there is no answer, or one that is not 200.
 pub fn call(address: &str, path: &str, body: &Value) -> Result<Value> {
     let reply = http::request(address, "POST", path, &body.to_string())?;
-    ensure!(
-        reply.status == 200,
-        "{path}: {} {}",
-        reply.status,
-        reply.body
-    );
+    ensure!(reply.status == 200, "{path}: {} {}", reply.status, reply.body);
     reply.json()
 }

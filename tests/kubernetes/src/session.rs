@@ -38,10 +38,7 @@ pub fn run(name: &str) -> Result<()> {
             attempt(shell, folder.path(), &expected)
         };
         let output = kube::until(DEADLINE, run).with_context(|| format!("{name}: $ {command}"))?;
-        println!(
-            "{name}, {:.1} s: $ {command}\n{output}",
-            began.elapsed().as_secs_f64()
-        );
+        println!("{name}, {:.1} s: $ {command}\n{output}", began.elapsed().as_secs_f64());
     }
     Ok(())
 }

@@ -80,21 +80,10 @@ impl Writers {
             all.longest_pause = all.longest_pause.max(written.longest_pause);
         }
         let stored = kube::until(Duration::from_secs(20), || read(&self.service, &self.name))?;
-        let lost: Vec<&String> = all
-            .acknowledged
-            .iter()
-            .filter(|key| stored.binary_search(key).is_err())
-            .collect();
-        ensure!(
-            lost.is_empty(),
-            "{} acknowledged writes are lost: {lost:?}",
-            lost.len()
-        );
-        ensure!(
-            !all.acknowledged.is_empty(),
-            "no write was acknowledged: {:?}",
-            all.failures
-        );
+        let lost: Vec<&String> =
+            all.acknowledged.iter().filter(|key| stored.binary_search(key).is_err()).collect();
+        ensure!(lost.is_empty(), "{} acknowledged writes are lost: {lost:?}", lost.len());
+        ensure!(!all.acknowledged.is_empty(), "no write was acknowledged: {:?}", all.failures);
         Ok(Report {
             acknowledged: all.acknowledged.len(),
             failures: all.failures,
@@ -122,9 +111,7 @@ fn write_until(stop: &AtomicBool, service: &str, prefix: &str, keeps: bool) -> W
             Err(why) => {
                 connection = None;
                 let took = began.elapsed();
-                written
-                    .failures
-                    .push(format!("{key} after {took:?}: {why:#}"));
+                written.failures.push(format!("{key} after {took:?}: {why:#}"));
             }
         }
         if !keeps {
@@ -152,10 +139,7 @@ fn put(service: &str, connection: &mut Option<BufReader<TcpStream>>, key: &str) 
         "POST /v3/kv/put HTTP/1.1\r\nHost: {service}\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    stream
-        .get_mut()
-        .write_all(request.as_bytes())
-        .context("sending")?;
+    stream.get_mut().write_all(request.as_bytes()).context("sending")?;
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         ensure!(
@@ -164,16 +148,10 @@ fn put(service: &str, connection: &mut Option<BufReader<TcpStream>>, key: &str) 
         );
     }
     let head = head.to_ascii_lowercase();
-    let length = head
-        .lines()
-        .find_map(|line| line.strip_prefix("content-length:"));
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
     let mut answer = vec![0; length.context("a length")?.trim().parse()?];
     stream.read_exact(&mut answer)?;
-    ensure!(
-        head.starts_with("http/1.1 200"),
-        "{}",
-        String::from_utf8_lossy(&answer)
-    );
+    ensure!(head.starts_with("http/1.1 200"), "{}", String::from_utf8_lossy(&answer));
     if !head.contains("connection: close") {
         *connection = Some(stream);
     }
@@ -184,9 +162,7 @@ fn put(service: &str, connection: &mut Option<BufReader<TcpStream>>, key: &str) 
 fn read(service: &str, name: &str) -> Result<Vec<String>> {
     let mut keys: Vec<String> = Vec::new();
     loop {
-        let from = keys
-            .last()
-            .map_or_else(|| format!("{name}/"), |key| format!("{key}\0"));
+        let from = keys.last().map_or_else(|| format!("{name}/"), |key| format!("{key}\0"));
         let question = json!({
             "key": STANDARD.encode(from),
             "range_end": STANDARD.encode(format!("{name}0")),
@@ -194,9 +170,7 @@ fn read(service: &str, name: &str) -> Result<Vec<String>> {
             "keys_only": true,
         });
         let answer = kube::call(service, "/v3/kv/range", &question)?;
-        let pairs = answer["kvs"]
-            .as_array()
-            .map_or(&[] as &[Value], Vec::as_slice);
+        let pairs = answer["kvs"].as_array().map_or(&[] as &[Value], Vec::as_slice);
         for pair in pairs {
             let key = STANDARD.decode(pair["key"].as_str().context("a key")?)?;
             keys.push(String::from_utf8(key)?);

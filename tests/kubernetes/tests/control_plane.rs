@@ -19,10 +19,7 @@ const CALM: Duration = Duration::from_secs(3);
 /// kubeadm sets it, too: a quiet watch then continues behind a compaction.
 const FLAGS: &[&str] = &["--watch-progress-notify-interval=1s"];
 /// Errors that an API server also logs with etcd: a request was on its way to a leader that died.
-const USUAL_ERRORS: [&str; 2] = [
-    "etcdserver: request timed out",
-    "etcdserver: leader changed",
-];
+const USUAL_ERRORS: [&str; 2] = ["etcdserver: request timed out", "etcdserver: leader changed"];
 
 /// The results of a client that creates objects.
 #[derive(Default)]
@@ -109,10 +106,7 @@ fn under_load<T>(
     let watching = apis[apis.len() - 1];
     let (before, version) = watching.list()?;
     // Service accounts have two caches, so they are listed twice at the start.
-    let lists_before = apis
-        .iter()
-        .map(|api| api.repeated_lists())
-        .collect::<Result<Vec<_>>>()?;
+    let lists_before = apis.iter().map(|api| api.repeated_lists()).collect::<Result<Vec<_>>>()?;
     let stop = AtomicBool::new(false);
     let last = format!("{prefix}-last");
     let (created, event_counts, result) = std::thread::scope(|threads| {
@@ -129,29 +123,20 @@ fn under_load<T>(
     .with_context(|| writing.log())?;
     let result = result?;
     let Created { names, failures } = created;
-    println!(
-        "{prefix}: {} pods, failed requests: {failures:#?}",
-        names.len()
-    );
-    let missed: Vec<&String> = names
-        .iter()
-        .filter(|name| event_counts.get(*name) != Some(&1))
-        .collect();
+    println!("{prefix}: {} pods, failed requests: {failures:#?}", names.len());
+    let missed: Vec<&String> =
+        names.iter().filter(|name| event_counts.get(*name) != Some(&1)).collect();
     ensure!(missed.is_empty(), "not seen once: {missed:?}");
     ensure!(watching.list()?.0.len() > before.len() + names.len());
     for (api, before) in apis.iter().zip(lists_before) {
         let lists = api.repeated_lists()?;
-        ensure!(
-            lists == before,
-            "listed again: {lists:#?}, before {before:#?}"
-        );
+        ensure!(lists == before, "listed again: {lists:#?}, before {before:#?}");
         let log = api.log();
         let errors = log
             .lines()
             .filter(|line| line.contains("etcdserver: ") || line.contains("watch chan error"));
-        let unusual: Vec<&str> = errors
-            .filter(|line| !USUAL_ERRORS.iter().any(|usual| line.contains(usual)))
-            .collect();
+        let unusual: Vec<&str> =
+            errors.filter(|line| !USUAL_ERRORS.iter().any(|usual| line.contains(usual))).collect();
         ensure!(unusual.is_empty(), "{unusual:#?}");
     }
     Ok((result, failures))
@@ -179,35 +164,18 @@ fn objects_are_readable(api: &ApiServer, cluster: &Cluster) -> Result<()> {
         let metadata = json!({ "name": "db", "labels": { "app": "shop" } });
         json!({ "metadata": metadata, "stringData": { "password": password } })
     };
-    api.call(
-        "POST",
-        "/api/v1/namespaces/default/secrets",
-        &secret("hunter2"),
-    )?;
-    api.call(
-        "PUT",
-        "/api/v1/namespaces/default/secrets/db",
-        &secret("hunter3"),
-    )?;
+    api.call("POST", "/api/v1/namespaces/default/secrets", &secret("hunter2"))?;
+    api.call("PUT", "/api/v1/namespaces/default/secrets/db", &secret("hunter3"))?;
     for (line, part) in [
         (
             "get /registry/pods/default/faults-last --pretty",
             "kind: Pod\nmetadata:\n  name: faults-last\n",
         ),
-        (
-            "history /registry/secrets/default/db --diff",
-            "+  password: <hidden",
-        ),
-        (
-            "find shop /registry/secrets/",
-            "/registry/secrets/default/db: app: shop",
-        ),
+        ("history /registry/secrets/default/db --diff", "+  password: <hidden"),
+        ("find shop /registry/secrets/", "/registry/secrets/default/db: app: shop"),
     ] {
         let text = kvctl(line)?;
-        ensure!(
-            text.contains(part) && !text.contains("hunter"),
-            "{line}: {text}"
-        );
+        ensure!(text.contains(part) && !text.contains("hunter"), "{line}: {text}");
     }
     let text = kvctl("get /registry/secrets/default/db --pretty --show-secrets")?;
     ensure!(text.contains("password: hunter3"), "{text}");
@@ -265,9 +233,7 @@ fn create_versioned(
         let name = format!("{prefix}-{number}");
         let container = json!({ "name": "app", "image": "app" });
         let pod = json!({ "metadata": { "name": name }, "spec": { "containers": [container] } });
-        let answer = api
-            .call("POST", "/api/v1/namespaces/default/pods", &pod)
-            .ok();
+        let answer = api.call("POST", "/api/v1/namespaces/default/pods", &pod).ok();
         let version =
             answer.and_then(|pod| pod["metadata"]["resourceVersion"].as_str()?.parse().ok());
         pods.extend(version.map(|version| (name, version)));
@@ -310,11 +276,7 @@ async fn an_api_server_moves_to_kvd_and_back_to_an_etcd() -> Result<()> {
         (writer.join(), went_back)
     });
     let went_back = went_back?;
-    ensure!(
-        went_back.status.success(),
-        "{went_back:?}\n{}",
-        running.log()
-    );
+    ensure!(went_back.status.success(), "{went_back:?}\n{}", running.log());
     let mirrored = mirrored.ok().context("the writer panicked")?;
     ensure!(!mirrored.is_empty() && api.create("fenced").is_err());
     pods.extend(mirrored);
@@ -325,15 +287,9 @@ async fn an_api_server_moves_to_kvd_and_back_to_an_etcd() -> Result<()> {
     pods.extend(create_versioned(&api, "back", |count| count == 20));
     let (listed, version) = api.list()?;
     for prefix in ["etcd", "kvd", "back"] {
-        ensure!(
-            pods.iter().any(|(name, _)| name.starts_with(prefix)),
-            "{pods:?}"
-        );
+        ensure!(pods.iter().any(|(name, _)| name.starts_with(prefix)), "{pods:?}");
     }
-    ensure!(
-        pods.iter().all(|(name, _)| listed.contains(name)),
-        "{pods:?}\n{listed:?}"
-    );
+    ensure!(pods.iter().all(|(name, _)| listed.contains(name)), "{pods:?}\n{listed:?}");
     ensure!(pods.is_sorted_by(|one, next| one.1 < next.1), "{pods:?}");
     ensure!(version.parse::<u64>()? > watched_from.parse()?);
     Ok(())
@@ -357,21 +313,14 @@ async fn fill_and_flood(noisy: &ApiServer) -> Result<()> {
     let patience = Duration::from_secs(120);
     let controllers = noisy.start_controller_manager()?;
     let elected = wait::until("a leader", patience, || async { get(LEASE) }).await?;
-    noisy.call(
-        "POST",
-        "/api/v1/namespaces",
-        &json!({ "metadata": { "name": "doomed" } }),
-    )?;
+    noisy.call("POST", "/api/v1/namespaces", &json!({ "metadata": { "name": "doomed" } }))?;
     let container = json!({ "name": "app", "image": "app" });
     let pod = json!({ "metadata": { "name": "pod" }, "spec": { "containers": [container] } });
     noisy.call("POST", &format!("{DOOMED}/pods"), &pod)?;
     for bytes in [100_000, 5_000, 0] {
         let mut results =
             (0..100).map(|it| write_config(noisy, CONFIGS, &format!("c{bytes}-{it}"), bytes));
-        let refusal = results
-            .find_map(Result::err)
-            .context("no refusal")?
-            .to_string();
+        let refusal = results.find_map(Result::err).context("no refusal")?.to_string();
         ensure!(
             refusal.contains("database space exceeded") && refusal.contains("/noisy/"),
             "{refusal}"
@@ -427,13 +376,7 @@ async fn a_control_plane_fills_its_quota_and_floods_beside_another() -> Result<(
     let cluster = Cluster::start(3, FLAGS).await?;
     let quiet = ApiServer::start(&cluster.client_urls()).await?;
     let noisy = ApiServer::start_below(&cluster.client_urls(), "/noisy").await?;
-    let set = [
-        "quota",
-        "set",
-        "/noisy/",
-        "--bytes=2MB",
-        "--history-bytes=3MB",
-    ];
+    let set = ["quota", "set", "/noisy/", "--bytes=2MB", "--history-bytes=3MB"];
     let set = cluster.members[0].kvctl(&set)?;
     ensure!(set.status.success(), "{set:?}");
     let ((), failures) = under_load(&[&quiet], "quiet", fill_and_flood(&noisy))?;

@@ -91,13 +91,9 @@ impl Run {
     pub async fn grow(&mut self) -> Result<()> {
         let operator = self.operator(self.way_to_voter(0));
         for one in self.plan.founders..self.plan.voters {
-            self.until("a new member", async |run| {
-                run.during(operator.add(false)).await
-            })
-            .await?;
+            self.until("a new member", async |run| run.during(operator.add(false)).await).await?;
             let way = self.ways[one].clone();
-            self.until("its start", async |run| run.during(serves(&way)).await)
-                .await?;
+            self.until("its start", async |run| run.during(serves(&way)).await).await?;
         }
         Ok(())
     }
@@ -132,8 +128,7 @@ impl Run {
                 return false;
             }
             lock(&self.unsure).insert(target, action == Action::Promote);
-            self.leaving
-                .extend((action != Action::Promote).then_some(target));
+            self.leaving.extend((action != Action::Promote).then_some(target));
         }
         let operator = self.operator(way);
         eprintln!("{action:?} (m{}) begins", place(target));
@@ -190,11 +185,9 @@ impl Operator {
                     self.add(false).await?;
                 }
             }
-            Action::MoveLeader => drop(
-                maintenance
-                    .move_leader(MoveLeaderRequest { target_id: id })
-                    .await?,
-            ),
+            Action::MoveLeader => {
+                drop(maintenance.move_leader(MoveLeaderRequest { target_id: id }).await?)
+            }
             Action::CompactLastWrite => {
                 let revision = replace_last_key(&mut kv).await?;
                 compact(&mut kv, revision).await?;
@@ -232,10 +225,7 @@ impl Operator {
         let mut cluster = ClusterClient::new(connect(&self.way).await?);
         let machine = lock(&self.spares).pop().context("no machine is left")?;
         lock(&self.unsure).insert(machine, !is_learner);
-        let request = MemberAddRequest {
-            peer_ur_ls: vec![peer_url(place(machine))],
-            is_learner,
-        };
+        let request = MemberAddRequest { peer_ur_ls: vec![peer_url(place(machine))], is_learner };
         cluster.member_add(request).await.inspect_err(|status| {
             self.note_failure(machine, status);
             lock(&self.spares).extend(is_refusal(status).then_some(machine));
@@ -256,47 +246,23 @@ fn is_refusal(status: &Status) -> bool {
 }
 
 pub fn delete(key: &'static str) -> DeleteRangeRequest {
-    DeleteRangeRequest {
-        key: key.into(),
-        ..DeleteRangeRequest::default()
-    }
+    DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() }
 }
 
 pub async fn compact(kv: &mut KvClient<Channel>, revision: i64) -> Result<()> {
-    kv.compact(CompactionRequest {
-        revision,
-        physical: true,
-    })
-    .await?;
+    kv.compact(CompactionRequest { revision, physical: true }).await?;
     Ok(())
 }
 
 /// Makes all `requests` in one transaction, and returns its revision.
 pub async fn commit(kv: &mut KvClient<Channel>, requests: Vec<Request>) -> Result<i64> {
-    let success = requests
-        .into_iter()
-        .map(|it| RequestOp { request: Some(it) })
-        .collect();
-    let answer = kv
-        .txn(TxnRequest {
-            success,
-            ..TxnRequest::default()
-        })
-        .await?;
+    let success = requests.into_iter().map(|it| RequestOp { request: Some(it) }).collect();
+    let answer = kv.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
     Ok(answer.into_inner().header.context("a header")?.revision)
 }
 
 async fn replace_last_key(kv: &mut KvClient<Channel>) -> Result<i64> {
-    let rest = DeleteRangeRequest {
-        range_end: "\0".into(),
-        ..delete(LAST_KEY)
-    };
-    commit(
-        kv,
-        vec![
-            Request::RequestDeleteRange(rest),
-            Request::RequestPut(put(LAST_KEY, "again")),
-        ],
-    )
-    .await
+    let rest = DeleteRangeRequest { range_end: "\0".into(), ..delete(LAST_KEY) };
+    commit(kv, vec![Request::RequestDeleteRange(rest), Request::RequestPut(put(LAST_KEY, "again"))])
+        .await
 }

@@ -57,10 +57,7 @@ async fn start(mut random: StdRng) -> Result<(Run, [usize; 3])> {
 }
 
 fn block_dials(run: &mut Run, to: usize) -> Result<()> {
-    let link = Link {
-        drops_dials: true,
-        ..Link::default()
-    };
+    let link = Link { drops_dials: true, ..Link::default() };
     for from in (0..3).filter(|it| *it != to) {
         Lasting::begin(&mut run.cluster, from, Effect::Link(to, link), FOR_GOOD)?;
     }

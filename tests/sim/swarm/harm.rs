@@ -78,23 +78,12 @@ impl Run {
     pub async fn write_first_values(&mut self) -> Result<()> {
         let mut kv = KvClient::new(connect(&self.ways[0]).await?);
         let puts = (0..MACHINES).map(kept).map(|(key, value)| put(&key, value));
-        commit(
-            &mut kv,
-            puts.chain([put(LAST_KEY, GARBAGE)])
-                .map(Request::RequestPut)
-                .collect(),
-        )
-        .await?;
+        commit(&mut kv, puts.chain([put(LAST_KEY, GARBAGE)]).map(Request::RequestPut).collect())
+            .await?;
         for number in 0..self.plan.ballast / LARGE {
-            kv.put(put(&format!("ballast/{number}"), vec![b'b'; LARGE]))
-                .await?;
+            kv.put(put(&format!("ballast/{number}"), vec![b'b'; LARGE])).await?;
         }
-        let header = kv
-            .put(put(LAST_KEY, ""))
-            .await?
-            .into_inner()
-            .header
-            .context("a header")?;
+        let header = kv.put(put(LAST_KEY, "")).await?.into_inner().header.context("a header")?;
         self.cluster_id = header.cluster_id;
         compact(&mut kv, header.revision).await?;
         if self.plan.has_auth {
@@ -211,10 +200,7 @@ impl Run {
         let mut effect = Effect::Off;
         match harm {
             Harm::DamagedStore => {
-                eprintln!(
-                    "{}",
-                    damage::strike(&machine.store_dir().join("db"), &mut self.random)?
-                );
+                eprintln!("{}", damage::strike(&machine.store_dir().join("db"), &mut self.random)?);
             }
             Harm::Repair(fault) => {
                 std::fs::write(machine.store_dir().join("CURRENT"), "damage")?;

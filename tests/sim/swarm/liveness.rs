@@ -42,10 +42,7 @@ impl Run {
     pub async fn check_liveness(&mut self) -> Result<()> {
         self.actions.abort_all();
         let broken = self.draw_minority();
-        eprintln!(
-            "all but {:?} are healed",
-            Vec::from_iter(broken.iter().copied().map(place))
-        );
+        eprintln!("all but {:?} are healed", Vec::from_iter(broken.iter().copied().map(place)));
         self.heal_all_but(&broken)?;
         let mut bound = BOUND;
         if self.plan.events.contains(&Event::Fault(Kind::SlowLogs)) && self.random.random() {
@@ -67,11 +64,7 @@ impl Run {
         let shared = self.plan.bad_machine;
         let mut healed = self.voters();
         healed.retain(|one| !broken.contains(one));
-        let harms = self
-            .plan
-            .events
-            .iter()
-            .filter(|it| matches!(it, Event::Harm(_)));
+        let harms = self.plan.events.iter().filter(|it| matches!(it, Event::Harm(_)));
         let Some(harm) = harms.copied().choose(&mut self.random) else {
             return Ok(());
         };
@@ -130,9 +123,7 @@ impl Run {
 
     /// Reports whether one of the `healed` members lacks its data or its vote.
     pub fn waits_for_member(&self, healed: &[usize]) -> bool {
-        healed
-            .iter()
-            .any(|one| self.lacks_data(*one, healed) || self.lacks_vote(*one, healed))
+        healed.iter().any(|one| self.lacks_data(*one, healed) || self.lacks_vote(*one, healed))
     }
 
     /// Reports whether the leader accepts writes, although none of the `healed` members can dial it and it
@@ -161,10 +152,7 @@ impl Run {
                 || self.has_flipped_value(one);
         }
         let whole = healed.iter().filter(|it| !self.is_in_doubt(**it));
-        let newest = whole
-            .flat_map(|it| machines[*it].last_entry())
-            .max()
-            .flatten();
+        let newest = whole.flat_map(|it| machines[*it].last_entry()).max().flatten();
         self.is_in_doubt(one) && machines[one].tear > Tear::UpTo(newest)
     }
 
@@ -184,10 +172,7 @@ impl Run {
             return sure;
         }
         let voters = self.voters();
-        let learners = self
-            .members()
-            .into_iter()
-            .filter(|one| !voters.contains(one));
+        let learners = self.members().into_iter().filter(|one| !voters.contains(one));
         sure.extend(learners.filter(|one| !lock(&self.unsure).contains_key(one)));
         sure
     }
@@ -207,9 +192,7 @@ impl Run {
             _ => None,
         }));
         for one in broken {
-            let drawn = kinds
-                .choose(&mut self.random)
-                .filter(|_| self.random.random_ratio(2, 3));
+            let drawn = kinds.choose(&mut self.random).filter(|_| self.random.random_ratio(2, 3));
             self.fault(drawn.copied().unwrap_or(Kind::PowerCut), *one, FOR_GOOD)?;
             self.cluster.refresh_machine(*one)?;
         }

@@ -58,10 +58,7 @@ impl Event {
 
 /// Returns the names of all kinds of events.
 pub fn event_names() -> Vec<String> {
-    Event::all()
-        .chain([Event::Action(Action::Revoke)])
-        .map(Event::name)
-        .collect()
+    Event::all().chain([Event::Action(Action::Revoke)]).map(Event::name).collect()
 }
 
 #[derive(Debug)]
@@ -122,11 +119,7 @@ impl Plan {
             // The last is slightly more than the flags allow.
             latency: ELECTION / pick(random, &[5_000, 1_000, 200, 50, 9]),
             sync_time: Duration::from_millis(pick(random, &[0, 1, 5, 30])),
-            ballast: if fills {
-                0
-            } else {
-                pick(random, &[0, 0, 0, 1 << 18, 3 << 20])
-            },
+            ballast: if fills { 0 } else { pick(random, &[0, 0, 0, 1 << 18, 3 << 20]) },
             gap: Duration::from_secs(pick(random, &[1, 3, 4])),
             bad_machine: random.random_range(0..voters),
             forces_new_cluster: random.random_ratio(1, 5),
@@ -164,10 +157,7 @@ fn draw_settings(random: &mut StdRng) -> Settings {
         wal_segment_bytes: pick(random, &[1 << 16, 1 << 18]),
         corrupt_check_interval: pick(random, &[None, Some(Duration::from_secs(3))]),
         store: kvd_mvcc::Options {
-            engine: pick(
-                random,
-                &[EngineKind::Redb, EngineKind::Redb, EngineKind::Sled],
-            ),
+            engine: pick(random, &[EngineKind::Redb, EngineKind::Redb, EngineKind::Sled]),
             cache_bytes: pick(random, &[0, 1 << 12, 1 << 24]),
             segment_bytes_min: pick(random, &[1 << 10, 1 << 14, 1 << 22]),
             flush_bytes: pick(random, &[1 << 10, 1 << 22]),
@@ -181,19 +171,13 @@ fn draw_settings(random: &mut StdRng) -> Settings {
 
 #[test]
 fn the_fixed_seeds_have_every_size_engine_and_feature() {
-    let plans = Vec::from_iter(
-        SEEDS
-            .iter()
-            .map(|seed| Plan::draw(&mut StdRng::seed_from_u64(*seed))),
-    );
+    let plans =
+        Vec::from_iter(SEEDS.iter().map(|seed| Plan::draw(&mut StdRng::seed_from_u64(*seed))));
     for voters in 1..=5 {
         assert!(plans.iter().any(|it| it.voters == voters), "{voters}");
     }
     for engine in [EngineKind::Redb, EngineKind::Sled] {
-        assert!(
-            plans.iter().any(|it| it.settings.store.engine == engine),
-            "{engine}"
-        );
+        assert!(plans.iter().any(|it| it.settings.store.engine == engine), "{engine}");
     }
     assert!(plans.iter().any(|it| it.settings.store.is_backed_up));
     assert!(plans.iter().any(|it| it.has_learner));

@@ -20,13 +20,8 @@ use crate::paths;
 pub const MOVE_LEADER: Event = Event::Action(Action::MoveLeader);
 
 /// The lasting faults. A firewall is listed twice, because it has the most ways to go wrong.
-const LASTING: [Kind; 5] = [
-    Kind::NoDials,
-    Kind::NoDials,
-    Kind::OneWay,
-    Kind::OneFriend,
-    Kind::Kill,
-];
+const LASTING: [Kind; 5] =
+    [Kind::NoDials, Kind::NoDials, Kind::OneWay, Kind::OneFriend, Kind::Kill];
 
 impl Run {
     /// Gives a healthy cluster two lasting faults and one transient event, and then heals it.

@@ -52,14 +52,8 @@ impl Run {
         };
         let net = self.cluster.world.net.clone();
         let place = place(RESTORED);
-        let store = kvd_mvcc::Options {
-            is_backed_up: false,
-            ..self.plan.settings.store.clone()
-        };
-        let settings = Settings {
-            store,
-            ..Settings::default()
-        };
+        let store = kvd_mvcc::Options { is_backed_up: false, ..self.plan.settings.store.clone() };
+        let settings = Settings { store, ..Settings::default() };
         let mut restored = Cluster::new(&net, place..=place, settings)?;
         let machine = &mut restored.machines[0];
         self.until("a restore", async |_| {

@@ -116,27 +116,15 @@ impl Run {
             kvd_mvcc::open(&dir, plan.settings.store.clone())?.0.close();
             std::fs::remove_dir_all(dir)?;
         }
-        let link = Link {
-            latency: plan.latency,
-            ..Link::default()
-        };
+        let link = Link { latency: plan.latency, ..Link::default() };
         for (from, to) in faults::pairs(MACHINES) {
             Lasting::begin(&mut cluster, from, Effect::Link(to, link), 2 * FOR_GOOD)?;
         }
         for one in 0..MACHINES {
-            Lasting::begin(
-                &mut cluster,
-                one,
-                Effect::SlowLog(plan.sync_time),
-                2 * FOR_GOOD,
-            )?;
+            Lasting::begin(&mut cluster, one, Effect::SlowLog(plan.sync_time), 2 * FOR_GOOD)?;
         }
         let mut run = Run {
-            ways: clients::ways(
-                &net,
-                &Card::start()?,
-                &Vec::from_iter((0..=STANDBY).map(place)),
-            ),
+            ways: clients::ways(&net, &Card::start()?, &Vec::from_iter((0..=STANDBY).map(place))),
             standby: None,
             late_voters: BTreeSet::new(),
             spares: Arc::new(Mutex::new((plan.founders..MACHINES).rev().collect())),
@@ -188,20 +176,10 @@ impl Run {
             let Some(event) = events.pop_front() else {
                 break;
             };
-            let any = *self
-                .members()
-                .choose(&mut self.random)
-                .context("a member")?;
-            let victim = self
-                .cluster
-                .leader()
-                .filter(|_| self.random.random_ratio(1, 3))
-                .unwrap_or(any);
-            let longest = if self.random.random_ratio(1, 4) {
-                12_000
-            } else {
-                3_000
-            };
+            let any = *self.members().choose(&mut self.random).context("a member")?;
+            let victim =
+                self.cluster.leader().filter(|_| self.random.random_ratio(1, 3)).unwrap_or(any);
+            let longest = if self.random.random_ratio(1, 4) { 12_000 } else { 3_000 };
             let time = Duration::from_millis(self.random.random_range(100..longest));
             if !self.begin(event, victim, time).await? {
                 events.push_back(event);
@@ -341,20 +319,13 @@ impl Run {
     }
 
     fn note_late_voters(&mut self) {
-        let Some(leader) = self
-            .cluster
-            .leader()
-            .filter(|it| self.counts_vote(*it, *it))
-        else {
+        let Some(leader) = self.cluster.leader().filter(|it| self.counts_vote(*it, *it)) else {
             return;
         };
         let voters = self.voters();
         let pending = Vec::from_iter(voters.iter().filter(|one| !self.counts_vote(leader, **one)));
         let unsure = lock(&self.unsure);
-        if pending
-            .iter()
-            .any(|one| unsure.keys().any(|other| other != *one))
-        {
+        if pending.iter().any(|one| unsure.keys().any(|other| other != *one)) {
             paths::reach(paths::SECOND_CHANGE);
         }
         let is_removing = self.leaving.iter().any(|one| unsure.contains_key(one));
@@ -364,16 +335,11 @@ impl Run {
     }
 
     fn is_kept_off(&self, one: usize) -> bool {
-        self.cluster
-            .effects
-            .iter()
-            .any(|it| it.machine == one && matches!(it.effect, Effect::Off))
+        self.cluster.effects.iter().any(|it| it.machine == one && matches!(it.effect, Effect::Off))
     }
 
     pub fn is_in_doubt(&self, one: usize) -> bool {
-        self.cluster.machines[one]
-            .status()
-            .is_some_and(|it| it.doubt.is_some())
+        self.cluster.machines[one].status().is_some_and(|it| it.doubt.is_some())
     }
 
     fn note_exit(&mut self, one: usize, reason: &str) -> Result<()> {
@@ -383,16 +349,9 @@ impl Run {
         let is_removed = is_leaving || !self.members().contains(&one);
         let machine = &mut self.cluster.machines[one];
         let is_damage = reason.starts_with("Damaged") || reason.starts_with("the store is damaged");
-        let has_cause = if is_damage {
-            machine.may_find_damage
-        } else {
-            machine.may_end || is_removed
-        };
-        ensure!(
-            has_cause,
-            "m{} has exited without a cause: {reason}",
-            place(one)
-        );
+        let has_cause =
+            if is_damage { machine.may_find_damage } else { machine.may_end || is_removed };
+        ensure!(has_cause, "m{} has exited without a cause: {reason}", place(one));
         machine.kill(&self.cluster.world)?;
         // Data that a failed sync did not write may be lost at once, or stay in the cache.
         if self.random.random() {

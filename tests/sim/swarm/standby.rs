@@ -17,11 +17,8 @@ impl Run {
         if !self.plan.has_standby {
             return Ok(());
         }
-        let settings = Settings {
-            followed: self.cluster.places(),
-            is_standby: true,
-            ..Settings::default()
-        };
+        let settings =
+            Settings { followed: self.cluster.places(), is_standby: true, ..Settings::default() };
         let place = place(STANDBY);
         let mut standby = Cluster::new(&self.cluster.world.net, place..=place, settings)?;
         standby.machines[0].start(&standby.world, &[place])?;

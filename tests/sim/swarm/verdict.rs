@@ -59,11 +59,7 @@ impl Run {
     async fn await_service(&mut self) -> Result<()> {
         self.until("all voters to serve", async |run| {
             // Autopilot must promote the learners.
-            let voters = if run.plan.settings.has_autopilot {
-                run.members()
-            } else {
-                run.voters()
-            };
+            let voters = if run.plan.settings.has_autopilot { run.members() } else { run.voters() };
             for one in voters {
                 let way = run.ways[one].clone();
                 if let Err(error) = run.during(serves(&way)).await? {
@@ -78,24 +74,16 @@ impl Run {
     /// Errors: damage stays, or a condition stays bad without a cause.
     pub async fn check_health(&mut self) -> Result<()> {
         self.until("good health", async |run| {
-            Ok(run
-                .members()
-                .into_iter()
-                .try_for_each(|one| run.expect_health(one)))
+            Ok(run.members().into_iter().try_for_each(|one| run.expect_health(one)))
         })
         .await
     }
 
     fn expect_health(&self, one: usize) -> Result<()> {
         let machine = &self.cluster.machines[one];
-        ensure!(
-            !self.has_flipped_value(one),
-            "m{} keeps a damaged value",
-            place(one)
-        );
-        let conditions = machine
-            .conditions()
-            .with_context(|| format!("m{} does not serve", place(one)))?;
+        ensure!(!self.has_flipped_value(one), "m{} keeps a damaged value", place(one));
+        let conditions =
+            machine.conditions().with_context(|| format!("m{} does not serve", place(one)))?;
         for condition in conditions.iter().filter(|it| it.state() == State::Bad) {
             let has_cause = match condition.name.as_str() {
                 "damage" => machine.may_find_damage,
@@ -104,13 +92,7 @@ impl Run {
                 "network_latency" => true,
                 _ => false,
             };
-            ensure!(
-                has_cause,
-                "m{} reports {}: {}",
-                place(one),
-                condition.name,
-                condition.cause
-            );
+            ensure!(has_cause, "m{} reports {}: {}", place(one), condition.name, condition.cause);
         }
         Ok(())
     }
@@ -122,22 +104,12 @@ impl Run {
         let first = self.voters()[0];
         let (revision, before) = self.read_all(first, 0).await?;
         for (key, value) in (0..MACHINES).map(kept) {
-            ensure!(
-                before.iter().any(|it| it.key == key && it.value == value),
-                "{key} is lost"
-            );
+            ensure!(before.iter().any(|it| it.key == key && it.value == value), "{key} is lost");
         }
-        ensure!(
-            before.last().is_some_and(|it| it.key == LAST_KEY),
-            "the last key is lost"
-        );
+        ensure!(before.last().is_some_and(|it| it.key == LAST_KEY), "the last key is lost");
         self.check_standby(revision, &before).await?;
         for one in self.members() {
-            let kind = if self.random.random() {
-                Kind::Kill
-            } else {
-                Kind::PowerCut
-            };
+            let kind = if self.random.random() { Kind::Kill } else { Kind::PowerCut };
             self.fault(kind, one, Duration::ZERO)?;
         }
         for one in self.members() {
@@ -166,9 +138,7 @@ impl Run {
         if self.plan.has_auth {
             let way = self.ways[one].clone();
             let put = async || users::put_as_guest(way().await?, "guest").await;
-            let is_taken = self
-                .until("a refusal", async |run| run.during(put()).await)
-                .await?;
+            let is_taken = self.until("a refusal", async |run| run.during(put()).await).await?;
             ensure!(!is_taken, "m{} has lost its users", place(one));
         }
         Ok(())
@@ -181,10 +151,8 @@ impl Run {
         before: &[KeyValue],
     ) -> Result<()> {
         let (_, after) = self.read_all(one, revision).await?;
-        let changed = before
-            .iter()
-            .chain(&after)
-            .find(|it| !before.contains(it) || !after.contains(it));
+        let changed =
+            before.iter().chain(&after).find(|it| !before.contains(it) || !after.contains(it));
         ensure!(
             before == after,
             "m{} has started with another {:?}",
@@ -206,18 +174,12 @@ impl Run {
                 serializable: revision > 0,
                 ..RangeRequest::default()
             };
-            let answer = timeout(PROGRESS, KvClient::new(way().await?).range(request))
-                .await??
-                .into_inner();
-            Ok((
-                answer.header.as_ref().context("a header")?.revision,
-                answer.decode_kvs()?,
-            ))
+            let answer =
+                timeout(PROGRESS, KvClient::new(way().await?).range(request)).await??.into_inner();
+            Ok((answer.header.as_ref().context("a header")?.revision, answer.decode_kvs()?))
         };
-        self.until(&format!("the keys of m{}", place(one)), async |run| {
-            run.during(read()).await
-        })
-        .await
+        self.until(&format!("the keys of m{}", place(one)), async |run| run.during(read()).await)
+            .await
     }
 }
 

@@ -23,14 +23,8 @@ fn bytes(text: &str) -> Bytes {
 }
 
 fn put_op(key: &str) -> RequestOp {
-    let put = PutRequest {
-        key: bytes(key),
-        value: bytes("v"),
-        ..PutRequest::default()
-    };
-    RequestOp {
-        request: Some(Op::RequestPut(put)),
-    }
+    let put = PutRequest { key: bytes(key), value: bytes("v"), ..PutRequest::default() };
+    RequestOp { request: Some(Op::RequestPut(put)) }
 }
 
 #[tokio::test]
@@ -38,31 +32,16 @@ async fn wrong_requests_get_etcds_codes_and_texts() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let mut kv = cluster.members[0].kv().await?;
 
-    let status = kv
-        .put(PutRequest::default())
-        .await
-        .err()
-        .context("an empty key")?;
+    let status = kv.put(PutRequest::default()).await.err().context("an empty key")?;
     assert_eq!(status.message(), "etcdserver: key is not provided");
-    let status = kv
-        .range(RangeRequest::default())
-        .await
-        .err()
-        .context("an empty key")?;
+    let status = kv.range(RangeRequest::default()).await.err().context("an empty key")?;
     assert_eq!(status.message(), "etcdserver: key is not provided");
-    let sorted = RangeRequest {
-        key: bytes("k"),
-        sort_order: 17,
-        ..RangeRequest::default()
-    };
+    let sorted = RangeRequest { key: bytes("k"), sort_order: 17, ..RangeRequest::default() };
     let status = kv.range(sorted).await.err().context("an unknown order")?;
     assert_eq!(status.message(), "etcdserver: invalid sort option");
 
-    let inverted = RangeRequest {
-        key: bytes("z"),
-        range_end: bytes("a"),
-        ..RangeRequest::default()
-    };
+    let inverted =
+        RangeRequest { key: bytes("z"), range_end: bytes("a"), ..RangeRequest::default() };
     assert_eq!(kv.range(inverted).await?.into_inner().count, 0);
     let inverted = DeleteRangeRequest {
         key: bytes("z"),
@@ -88,49 +67,23 @@ async fn wrong_requests_get_etcds_codes_and_texts() -> Result<()> {
     };
     let status = kv.put(huge).await.err().context("too large for gRPC")?;
     assert_eq!(status.code(), Code::ResourceExhausted);
-    ensure!(
-        status
-            .message()
-            .starts_with("grpc: received message larger than max ("),
-        "{status}"
-    );
+    ensure!(status.message().starts_with("grpc: received message larger than max ("), "{status}");
 
-    let leased = PutRequest {
-        key: bytes("l"),
-        lease: 7,
-        ..PutRequest::default()
-    };
+    let leased = PutRequest { key: bytes("l"), lease: 7, ..PutRequest::default() };
     let status = kv.put(leased).await.err().context("no such lease")?;
     assert_eq!(
         (status.code(), status.message()),
         (Code::NotFound, "etcdserver: requested lease not found")
     );
-    let future = RangeRequest {
-        key: bytes("k"),
-        revision: 1_000_000,
-        ..RangeRequest::default()
-    };
+    let future = RangeRequest { key: bytes("k"), revision: 1_000_000, ..RangeRequest::default() };
     let status = kv.range(future).await.err().context("a future revision")?;
     assert_eq!(
         (status.code(), status.message()),
-        (
-            Code::OutOfRange,
-            "etcdserver: mvcc: required revision is a future revision"
-        )
+        (Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision")
     );
-    let request = CompactionRequest {
-        revision: 1_000_000,
-        physical: false,
-    };
-    let status = kv
-        .compact(request)
-        .await
-        .err()
-        .context("a future revision")?;
-    assert_eq!(
-        status.message(),
-        "etcdserver: mvcc: required revision is a future revision"
-    );
+    let request = CompactionRequest { revision: 1_000_000, physical: false };
+    let status = kv.compact(request).await.err().context("a future revision")?;
+    assert_eq!(status.message(), "etcdserver: mvcc: required revision is a future revision");
     Ok(())
 }
 
@@ -138,59 +91,28 @@ async fn wrong_requests_get_etcds_codes_and_texts() -> Result<()> {
 async fn transactions_that_are_too_large_too_deep_or_ambiguous_are_refused() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let mut kv = cluster.members[0].kv().await?;
-    let many: Vec<RequestOp> = (0..129)
-        .map(|number| put_op(&format!("k{number}")))
-        .collect();
-    let txn = TxnRequest {
-        success: many,
-        ..TxnRequest::default()
-    };
+    let many: Vec<RequestOp> = (0..129).map(|number| put_op(&format!("k{number}"))).collect();
+    let txn = TxnRequest { success: many, ..TxnRequest::default() };
     let status = kv.txn(txn).await.err().context("129 operations")?;
-    assert_eq!(
-        status.message(),
-        "etcdserver: too many operations in txn request"
-    );
-    let twice = TxnRequest {
-        success: vec![put_op("a"), put_op("a")],
-        ..TxnRequest::default()
-    };
+    assert_eq!(status.message(), "etcdserver: too many operations in txn request");
+    let twice = TxnRequest { success: vec![put_op("a"), put_op("a")], ..TxnRequest::default() };
     let status = kv.txn(twice).await.err().context("a key twice")?;
-    assert_eq!(
-        status.message(),
-        "etcdserver: duplicate key given in txn request"
-    );
-    let mut deep = TxnRequest {
-        success: vec![put_op("deep")],
-        ..TxnRequest::default()
-    };
+    assert_eq!(status.message(), "etcdserver: duplicate key given in txn request");
+    let mut deep = TxnRequest { success: vec![put_op("deep")], ..TxnRequest::default() };
     for _ in 0..60 {
-        let nested = RequestOp {
-            request: Some(Op::RequestTxn(deep)),
-        };
-        deep = TxnRequest {
-            success: vec![nested],
-            ..TxnRequest::default()
-        };
+        let nested = RequestOp { request: Some(Op::RequestTxn(deep)) };
+        deep = TxnRequest { success: vec![nested], ..TxnRequest::default() };
     }
     let status = kv.txn(deep).await.err().context("60 levels")?;
-    ensure!(
-        status.code() != Code::Unavailable,
-        "the member must not fall over: {status:?}"
-    );
-    let empty = TxnRequest {
-        success: vec![RequestOp { request: None }],
-        ..TxnRequest::default()
-    };
+    ensure!(status.code() != Code::Unavailable, "the member must not fall over: {status:?}");
+    let empty = TxnRequest { success: vec![RequestOp { request: None }], ..TxnRequest::default() };
     let status = kv.txn(empty).await.err().context("an empty operation")?;
     assert_eq!(status.message(), "etcdserver: key not found");
     assert_eq!(
-        kv.range(RangeRequest {
-            key: bytes("deep"),
-            ..RangeRequest::default()
-        })
-        .await?
-        .into_inner()
-        .count,
+        kv.range(RangeRequest { key: bytes("deep"), ..RangeRequest::default() })
+            .await?
+            .into_inner()
+            .count,
         0
     );
     Ok(())
@@ -221,11 +143,7 @@ async fn garbage_on_either_port_harms_nobody() -> Result<()> {
             }
         }
     }
-    let put = PutRequest {
-        key: bytes("still"),
-        value: bytes("here"),
-        ..PutRequest::default()
-    };
+    let put = PutRequest { key: bytes("still"), value: bytes("here"), ..PutRequest::default() };
     kv.put(put).await?;
     Ok(())
 }
@@ -272,18 +190,8 @@ fn wrong_flags_are_named_and_end_with_etcds_codes() -> Result<()> {
     /// Arguments, environment, exit code and expected text.
     type Case<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)], i32, &'a str);
     let cases: [Case<'_>; 8] = [
-        (
-            &["--no-such-flag"],
-            &[],
-            2,
-            "flag provided but not defined: -no-such-flag",
-        ),
-        (
-            &["--heartbeat-interval", "abc"],
-            &[],
-            2,
-            "heartbeat-interval",
-        ),
+        (&["--no-such-flag"], &[], 2, "flag provided but not defined: -no-such-flag"),
+        (&["--heartbeat-interval", "abc"], &[], 2, "heartbeat-interval"),
         (&["surplus"], &[], 1, "surplus"),
         (&["--name", "a"], &[("ETCD_NAME", "b")], 1, "ETCD_NAME"),
         (
@@ -292,33 +200,15 @@ fn wrong_flags_are_named_and_end_with_etcds_codes() -> Result<()> {
             1,
             "--advertise-client-urls is required when --listen-client-urls is set explicitly",
         ),
-        (
-            &["--election-timeout", "100", "--heartbeat-interval", "100"],
-            &[],
-            1,
-            "election-timeout",
-        ),
-        (
-            &["--discovery-srv", "example.test"],
-            &[],
-            1,
-            "discovery-srv",
-        ),
-        (
-            &["--initial-cluster", "other=http://127.0.0.1:2380"],
-            &[],
-            1,
-            "initial",
-        ),
+        (&["--election-timeout", "100", "--heartbeat-interval", "100"], &[], 1, "election-timeout"),
+        (&["--discovery-srv", "example.test"], &[], 1, "discovery-srv"),
+        (&["--initial-cluster", "other=http://127.0.0.1:2380"], &[], 1, "initial"),
     ];
     for (arguments, environment, code, text) in cases {
         let output = run(arguments, environment, folder.path())?;
         let message = output_text(&output);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {message}");
-        ensure!(
-            message.contains(text),
-            "{arguments:?} should say {text:?}: {message}"
-        );
+        ensure!(message.contains(text), "{arguments:?} should say {text:?}: {message}");
         ensure!(!message.contains("panicked"), "{message}");
     }
     Ok(())
@@ -334,15 +224,8 @@ async fn a_data_directory_in_use_is_refused() -> Result<()> {
     let output = run(&arguments, &[], cluster.folder())?;
     let message = output_text(&output);
     assert_eq!(output.status.code(), Some(1), "{message}");
-    ensure!(
-        message.contains("lock") || message.contains("in use"),
-        "{message}"
-    );
-    let put = PutRequest {
-        key: bytes("a"),
-        value: bytes("b"),
-        ..PutRequest::default()
-    };
+    ensure!(message.contains("lock") || message.contains("in use"), "{message}");
+    let put = PutRequest { key: bytes("a"), value: bytes("b"), ..PutRequest::default() };
     member.kv().await?.put(put).await?;
     Ok(())
 }
@@ -362,17 +245,10 @@ async fn a_data_directory_of_a_newer_format_is_refused() -> Result<()> {
     ];
     let format = data.join("member/store/FORMAT");
     let text = fs::read_to_string(&format)?;
-    let newer: String = text
-        .chars()
-        .map(|c| if c.is_ascii_digit() { '9' } else { c })
-        .collect();
+    let newer: String = text.chars().map(|c| if c.is_ascii_digit() { '9' } else { c }).collect();
     fs::write(&format, newer)?;
     let output = run(&base, &[], cluster.folder())?;
-    ensure!(
-        output_text(&output).contains("has format 9"),
-        "{}",
-        output_text(&output)
-    );
+    ensure!(output_text(&output).contains("has format 9"), "{}", output_text(&output));
     assert_eq!(output.status.code(), Some(1));
     fs::write(&format, text)?;
     cluster.restart(0).await?;
@@ -393,11 +269,7 @@ fn the_data_of_an_etcd_is_refused_and_left_alone() -> Result<()> {
         "this is etcd data",
         "kvutl migrate --from=d --data-dir=OTHER --name=default ",
     ] {
-        ensure!(
-            output_text(&output).contains(part),
-            "{}",
-            output_text(&output)
-        );
+        ensure!(output_text(&output).contains(part), "{}", output_text(&output));
     }
     let made = fs::read_dir(folder.path().join("d/member"))?.count();
     assert_eq!(made, 1, "nothing was added");
@@ -411,11 +283,7 @@ fn a_directory_that_cannot_be_written_is_named() -> Result<()> {
     let arguments = [&["--data-dir", "/proc/kvd-test"][..], &FREE_PORTS].concat();
     let output = run(&arguments, &[], folder.path())?;
     assert_eq!(output.status.code(), Some(1), "{}", output_text(&output));
-    ensure!(
-        output_text(&output).contains("/proc/kvd-test"),
-        "{}",
-        output_text(&output)
-    );
+    ensure!(output_text(&output).contains("/proc/kvd-test"), "{}", output_text(&output));
     Ok(())
 }
 
@@ -425,47 +293,30 @@ async fn a_flipped_bit_in_the_middle_of_the_log_is_refused_by_file_and_offset() 
     let mut kv = cluster.members[0].kv().await?;
     for number in 0..200 {
         let key = bytes(&format!("k{number}"));
-        kv.put(PutRequest {
-            key,
-            value: bytes("v"),
-            ..PutRequest::default()
-        })
-        .await?;
+        kv.put(PutRequest { key, value: bytes("v"), ..PutRequest::default() }).await?;
     }
     cluster.members[0].kill()?;
     // Damage to entries that the store has would do no harm.
     fs::remove_dir_all(cluster.members[0].data_dir().join("member/store"))?;
     let wal = cluster.members[0].data_dir().join("member/wal");
-    let mut segments: Vec<_> = fs::read_dir(&wal)?
-        .filter_map(|entry| entry.ok().map(|entry| entry.path()))
-        .collect();
+    let mut segments: Vec<_> =
+        fs::read_dir(&wal)?.filter_map(|entry| entry.ok().map(|entry| entry.path())).collect();
     segments.sort();
     let segment = segments
         .iter()
         .find(|path| fs::read(path).is_ok_and(|bytes| bytes.windows(4).any(|w| w == b"k100")))
         .context("the log holds the keys")?;
     let good = fs::read(segment)?;
-    let at = good
-        .windows(4)
-        .position(|window| window == b"k100")
-        .context("the entry of k100")?;
+    let at = good.windows(4).position(|window| window == b"k100").context("the entry of k100")?;
     let mut bad = good.clone();
     bad[at] ^= 1;
     fs::write(segment, &bad)?;
     cluster.spawn(0)?;
-    let status = cluster.members[0]
-        .wait_exit(Duration::from_secs(20))
-        .await?;
+    let status = cluster.members[0].wait_exit(Duration::from_secs(20)).await?;
     let log = cluster.members[0].log();
     ensure!(!status.success(), "it must not start on a damaged log");
-    let name = segment
-        .file_name()
-        .and_then(|name| name.to_str())
-        .context("a name")?;
-    ensure!(
-        log.contains(name) && log.contains("at byte "),
-        "file and offset: {log}"
-    );
+    let name = segment.file_name().and_then(|name| name.to_str()).context("a name")?;
+    ensure!(log.contains(name) && log.contains("at byte "), "file and offset: {log}");
     ensure!(!log.contains("panicked"), "{log}");
     fs::write(segment, &good)?;
     cluster.restart(0).await?;
@@ -474,15 +325,6 @@ async fn a_flipped_bit_in_the_middle_of_the_log_is_refused_by_file_and_offset() 
         range_end: Bytes::from_static(b"\0"),
         ..RangeRequest::default()
     };
-    assert_eq!(
-        cluster.members[0]
-            .kv()
-            .await?
-            .range(all)
-            .await?
-            .into_inner()
-            .count,
-        200
-    );
+    assert_eq!(cluster.members[0].kv().await?.range(all).await?.into_inner().count, 200);
     Ok(())
 }

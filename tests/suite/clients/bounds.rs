@@ -34,30 +34,19 @@ const MANY_OPS: &str = "--max-txn-ops=5000";
 
 /// Lists the keys that begin with `many/`.
 pub(super) fn list() -> RangeRequest {
-    RangeRequest {
-        key: "many/".into(),
-        range_end: "many0".into(),
-        ..RangeRequest::default()
-    }
+    RangeRequest { key: "many/".into(), range_end: "many0".into(), ..RangeRequest::default() }
 }
 
 pub(super) fn delete(
     RangeRequest { key, range_end, .. }: RangeRequest,
     prev_kv: bool,
 ) -> DeleteRangeRequest {
-    DeleteRangeRequest {
-        key,
-        range_end,
-        prev_kv,
-    }
+    DeleteRangeRequest { key, range_end, prev_kv }
 }
 
 pub(super) fn txn(ops: impl IntoIterator<Item = Op>) -> TxnRequest {
     let ops = ops.into_iter().map(|op| RequestOp { request: Some(op) });
-    TxnRequest {
-        success: ops.collect(),
-        ..TxnRequest::default()
-    }
+    TxnRequest { success: ops.collect(), ..TxnRequest::default() }
 }
 
 pub(super) async fn client(member: &Member) -> Result<KvClient<Channel>> {
@@ -84,27 +73,11 @@ pub(super) fn random_op(random: &mut StdRng, revision: i64, may_nest: bool) -> O
     let end = Bytes::from(vec![random.random_range(b'a'..b'j')]);
     let range = RangeRequest {
         key: key.clone(),
-        range_end: if random.random_bool(0.8) {
-            end
-        } else {
-            Bytes::new()
-        },
+        range_end: if random.random_bool(0.8) { end } else { Bytes::new() },
         limit: random.random_range(0..3),
-        revision: if random.random_bool(0.2) {
-            random.random_range(1..=revision)
-        } else {
-            0
-        },
-        sort_order: if random.random_bool(0.3) {
-            random.random_range(0..3)
-        } else {
-            0
-        },
-        sort_target: if random.random_bool(0.3) {
-            random.random_range(0..5)
-        } else {
-            0
-        },
+        revision: if random.random_bool(0.2) { random.random_range(1..=revision) } else { 0 },
+        sort_order: if random.random_bool(0.3) { random.random_range(0..3) } else { 0 },
+        sort_target: if random.random_bool(0.3) { random.random_range(0..5) } else { 0 },
         keys_only: random.random_bool(0.2),
         count_only: random.random_bool(0.1),
         ..RangeRequest::default()
@@ -136,15 +109,10 @@ async fn deferred_reads_return_what_immediate_ones_do() -> Result<()> {
     for _ in 0..150 {
         let count = random.random_range(1..6);
         let short = txn((0..count).map(|_| random_op(&mut random, revision, true)));
-        let long = TxnRequest {
-            failure: txn([Op::RequestRange(list())]).success,
-            ..short.clone()
-        };
+        let long = TxnRequest { failure: txn([Op::RequestRange(list())]).success, ..short.clone() };
         let (wanted, deferred) = tokio::join!(now.txn(short.clone()), later.txn(long));
         let [wanted, deferred] = [wanted, deferred].map(|answer| {
-            let answer = answer
-                .map_err(|status| status.message().to_owned())?
-                .into_inner();
+            let answer = answer.map_err(|status| status.message().to_owned())?.into_inner();
             Ok::<_, String>((answer.header.map_or(0, |it| it.revision), answer.responses))
         });
         assert_eq!(deferred, wanted, "seed {SEED}: {short:?}");
@@ -193,10 +161,7 @@ async fn large_requests_leave_the_thread_of_consensus() -> Result<()> {
         let answer = kv.txn(TxnRequest { compare, ..again }).await?;
         assert_eq!(answer.get_ref().succeeded, succeeds);
     }
-    let last = RangeRequest {
-        key: "many/z".into(),
-        ..list()
-    };
+    let last = RangeRequest { key: "many/z".into(), ..list() };
     kv.delete_range(delete(last, false)).await?;
 
     let watchers = try_join_all([false, true].map(|cut| watch_previous(member, cut))).await?;
@@ -207,12 +172,7 @@ async fn large_requests_leave_the_thread_of_consensus() -> Result<()> {
         let mut is_whole = false;
         while !is_whole {
             let response = responses.message().await?.context("events")?;
-            previous.extend(
-                response
-                    .decode_events()?
-                    .into_iter()
-                    .filter_map(|it| it.prev_kv),
-            );
+            previous.extend(response.decode_events()?.into_iter().filter_map(|it| it.prev_kv));
             is_whole = !response.fragment;
         }
         ensure!(previous == stored, "the watcher got other pairs");
@@ -224,10 +184,7 @@ async fn large_requests_leave_the_thread_of_consensus() -> Result<()> {
     let empty_ops = format!("{{\"success\": [{}{{}}]}}", "{},".repeat(200_000));
     let post = move || request_within(PATIENCE, &address, "POST", "/v3/kv/txn", "", &empty_ops);
     let refusal = tokio::task::spawn_blocking(post).await??.body;
-    ensure!(
-        refusal.contains(WireError::TooManyOps.message()),
-        "{refusal}"
-    );
+    ensure!(refusal.contains(WireError::TooManyOps.message()), "{refusal}");
     member.check_longest_turn()
 }
 
@@ -241,10 +198,7 @@ async fn a_write_whose_lists_do_not_fit_has_no_effect() -> Result<()> {
     ops.push(Op::RequestPut(put("many/new", "")));
     let refusal = kv.txn(txn(ops)).await.err().context("there is no room")?;
     assert_eq!(WireError::of(&refusal), Some(WireError::AnswerTooLong));
-    let count = RangeRequest {
-        count_only: true,
-        ..list()
-    };
+    let count = RangeRequest { count_only: true, ..list() };
     assert_eq!(kv.range(count).await?.get_ref().count, 20);
     Ok(())
 }
@@ -262,33 +216,17 @@ async fn untaken_branches_and_filtered_pairs_need_no_memory() -> Result<()> {
     let new = Op::RequestPut(put("many/new", ""));
     for (taken, untaken) in [(txn([new]), nested), (txn([]), lists)] {
         let failure = untaken.success;
-        ensure!(
-            kv.txn(TxnRequest { failure, ..taken })
-                .await?
-                .get_ref()
-                .succeeded
-        );
+        ensure!(kv.txn(TxnRequest { failure, ..taken }).await?.get_ref().succeeded);
     }
-    let newest = RangeRequest {
-        min_create_revision: 22,
-        ..list()
-    };
+    let newest = RangeRequest { min_create_revision: 22, ..list() };
     let answer = kv.range(newest.clone()).await?.into_inner();
     let keys: Vec<_> = answer.decode_kvs()?.into_iter().map(|it| it.key).collect();
     ensure!(keys == ["many/new"] && answer.count == 21, "{keys:?}");
-    kv.txn(txn([
-        Op::RequestPut(put("other", "")),
-        Op::RequestRange(newest),
-    ]))
-    .await?;
+    kv.txn(txn([Op::RequestPut(put("other", "")), Op::RequestRange(newest)])).await?;
     let address = member.client_address();
     let get = move || request_within(PATIENCE, &address, "GET", "/v1/folders", "", "");
     let folders = tokio::task::spawn_blocking(get).await??;
-    ensure!(
-        folders.json()?["folders"][0]["keys"] == 21,
-        "{}",
-        folders.body
-    );
+    ensure!(folders.json()?["folders"][0]["keys"] == 21, "{}", folders.body);
     member.check_longest_turn()
 }
 
@@ -334,11 +272,7 @@ async fn a_compaction_passes_a_paused_watcher_which_keeps_its_previous_pairs() -
     kv.put(put("many/queued", "old")).await?;
     let header = kv.put(put("many/queued", "new")).await?.into_inner().header;
     let revision = header.context("a header")?.revision;
-    kv.compact(CompactionRequest {
-        revision,
-        physical: true,
-    })
-    .await?;
+    kv.compact(CompactionRequest { revision, physical: true }).await?;
     let events = paused.message().await?.context("events")?.decode_events()?;
     let previous = events.into_iter().filter_map(|it| it.prev_kv);
     ensure!(previous.eq(stored), "the watcher got other pairs");
@@ -378,21 +312,12 @@ async fn a_quiet_put_passes_a_flood_and_the_flood_is_only_slowed() -> Result<()>
     });
     let floods: Vec<_> = floods.collect();
     let mut revisions = Vec::new();
-    while revisions
-        .iter()
-        .filter(|revision| **revision > IN_FLIGHT)
-        .count()
-        < 10
-    {
+    while revisions.iter().filter(|revision| **revision > IN_FLIGHT).count() < 10 {
         let header = quiet.put(put("quiet", "")).await?.into_inner().header;
         revisions.push(header.context("a header")?.revision);
     }
     is_over.store(true, Ordering::Relaxed);
-    let gaps = revisions
-        .windows(2)
-        .rev()
-        .take(9)
-        .map(|pair| pair[1] - pair[0]);
+    let gaps = revisions.windows(2).rev().take(9).map(|pair| pair[1] - pair[0]);
     ensure!(gaps.min() < Some(IN_FLIGHT / 2), "{revisions:?}");
     for flood in floods {
         flood.await??;

@@ -60,14 +60,9 @@ async fn fill(member: &Member) -> Result<()> {
                 value: format!("{number}").into(),
                 ..PutRequest::default()
             };
-            RequestOp {
-                request: Some(Op::RequestPut(put)),
-            }
+            RequestOp { request: Some(Op::RequestPut(put)) }
         });
-        let txn = TxnRequest {
-            success: puts.collect(),
-            ..TxnRequest::default()
-        };
+        let txn = TxnRequest { success: puts.collect(), ..TxnRequest::default() };
         kv.txn(txn).await?;
     }
     Ok(())
@@ -120,10 +115,7 @@ async fn long_lists_come_whole() -> Result<()> {
     ensure!(backwards == pairs, "the same backwards");
 
     let range = Some(Op::RequestRange(everything()));
-    let txn = TxnRequest {
-        success: vec![RequestOp { request: range }],
-        ..TxnRequest::default()
-    };
+    let txn = TxnRequest { success: vec![RequestOp { request: range }], ..TxnRequest::default() };
     let answer = kv.txn(txn).await?.into_inner().responses.pop();
     let Some(Answer::ResponseRange(range)) = answer.and_then(|answer| answer.response) else {
         anyhow::bail!("a transaction answers with its range");
@@ -138,11 +130,7 @@ async fn long_lists_come_whole() -> Result<()> {
     })
     .await??;
     let json_pairs = json["kvs"].as_array().context("pairs")?;
-    ensure!(
-        json_pairs.len() == pairs.len(),
-        "{} pairs",
-        json_pairs.len()
-    );
+    ensure!(json_pairs.len() == pairs.len(), "{} pairs", json_pairs.len());
     for (json_pair, pair) in json_pairs.iter().zip(&pairs) {
         let pair = KeyValue::decode(pair.clone())?;
         let value = base64::engine::general_purpose::STANDARD.encode(&pair.value);
@@ -197,9 +185,7 @@ async fn one_client_asks_for_thousands_of_watchers_at_once() -> Result<()> {
             key: format!("key/{number}").into(),
             ..WatchCreateRequest::default()
         };
-        WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        }
+        WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
     });
     let requests = one_by_one(creates).chain(stream::pending());
     let mut watches = WatchClient::new(member.channel().await?);
@@ -256,11 +242,7 @@ async fn an_unread_list_gives_way_to_the_next_and_everything_else_goes_on() -> R
 /// Makes short requests until one fails, and counts the puts.
 async fn put_and_get(kv: &mut KvClient<Channel>, puts: &mut usize) -> Result<()> {
     loop {
-        kv.put(PutRequest {
-            key: "small/00000".into(),
-            ..PutRequest::default()
-        })
-        .await?;
+        kv.put(PutRequest { key: "small/00000".into(), ..PutRequest::default() }).await?;
         // A long value alone would take a share of the memory.
         let mut short = everything();
         short.key = "small/".into();

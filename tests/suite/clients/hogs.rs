@@ -96,13 +96,7 @@ fn some_grpc_calls(streams: u32, rpc: &str, message: &impl Message, missing: usi
         ("content-type", "application/grpc"),
     ];
     let literals = headers.map(|(name, value)| {
-        [
-            &[0, name.len() as u8],
-            name.as_bytes(),
-            &[value.len() as u8],
-            value.as_bytes(),
-        ]
-        .concat()
+        [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
     });
     let length = (message.encoded_len() as u32).to_be_bytes();
     let mut body = [&[0], &length[..], &message.encode_to_vec()].concat();
@@ -111,12 +105,7 @@ fn some_grpc_calls(streams: u32, rpc: &str, message: &impl Message, missing: usi
     bytes.extend(frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 1]));
     for stream in (0..streams).map(|number| 2 * number + 1) {
         bytes.extend(frame(HEADERS, END_HEADERS, stream, &literals.concat()));
-        bytes.extend(frame(
-            DATA,
-            if missing == 0 { END_STREAM } else { 0 },
-            stream,
-            &body,
-        ));
+        bytes.extend(frame(DATA, if missing == 0 { END_STREAM } else { 0 }, stream, &body));
     }
     bytes
 }
@@ -135,10 +124,7 @@ fn json_watch() -> Vec<u8> {
 }
 
 fn get(key: &'static str) -> RangeRequest {
-    RangeRequest {
-        key: key.into(),
-        ..RangeRequest::default()
-    }
+    RangeRequest { key: key.into(), ..RangeRequest::default() }
 }
 
 impl Hog {
@@ -220,10 +206,7 @@ impl Hog {
 fn private_peak(member: &Member) -> Result<u64> {
     let status = format!("/proc/{}/status", member.pid().context("the member runs")?);
     let status = std::fs::read_to_string(status)?;
-    let files = status
-        .split_whitespace()
-        .skip_while(|word| *word != "RssFile:")
-        .nth(1);
+    let files = status.split_whitespace().skip_while(|word| *word != "RssFile:").nth(1);
     let kibibytes: u64 = files.context("the member has exited")?.parse()?;
     Ok(member.peak_memory()? - kibibytes * 1024)
 }
@@ -279,13 +262,7 @@ async fn peak_beside(hogs: &[Hog]) -> Result<u64> {
 async fn no_hog_and_no_mix_of_them_passes_the_cap() -> Result<()> {
     // The usual soft limit is below the number of connections.
     let limit = getrlimit(Resource::Nofile);
-    setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: limit.maximum,
-            ..limit
-        },
-    )?;
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
     let mut highest = peak_beside(&HOGS).await?;
     for hog in HOGS {
         highest = peak_beside(&[hog]).await?.max(highest);
@@ -386,10 +363,7 @@ async fn crowd(member: &Member, calls: &[u8]) -> Result<Vec<TcpStream>> {
         socket.write_all(&bytes).await?;
         let mut frames = Vec::new();
         while !frames.windows(8).any(|it| it == b"all read") {
-            ensure!(
-                socket.read_buf(&mut frames).await? > 0,
-                "no answer to a ping"
-            );
+            ensure!(socket.read_buf(&mut frames).await? > 0, "no answer to a ping");
         }
         sockets.push(socket);
     }

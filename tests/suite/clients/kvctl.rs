@@ -17,9 +17,7 @@ const LONG: Duration = Duration::from_secs(30);
 /// Runs `kvctl` against one member in the background.
 fn start(member: &Member, folder: &std::path::Path, name: &str, args: &[&str]) -> Result<Process> {
     let mut command = Command::new(binary("kvctl")?);
-    command
-        .args(["--endpoints", &member.client_url()])
-        .args(args);
+    command.args(["--endpoints", &member.client_url()]).args(args);
     Process::start(command, folder, name)
 }
 
@@ -44,12 +42,8 @@ async fn a_watch_prints_runs_its_command_and_survives_its_member() -> Result<()>
     let folder = tempfile::tempdir()?;
     let mut cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
-    let mut plain = start(
-        member,
-        folder.path(),
-        "plain",
-        &["watch", "k", "--prefix", "--prev-kv"],
-    )?;
+    let mut plain =
+        start(member, folder.path(), "plain", &["watch", "k", "--prefix", "--prev-kv"])?;
     until_watched(member, &plain).await?;
     let script = "echo got $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE";
     let args = ["watch", "k0", "k9", "--", "sh", "-c", script];
@@ -57,15 +51,9 @@ async fn a_watch_prints_runs_its_command_and_survives_its_member() -> Result<()>
     until_watched(member, &command).await?;
     output(member, &["put", "k1", "a b"])?;
     output(member, &["del", "k1"])?;
-    plain
-        .wait_log("PUT\nk1\na b\nDELETE\nk1\na b\nk1\n\n", LONG)
-        .await?;
-    command
-        .wait_log("got \"PUT\" \"k1\" \"a b\"\n", LONG)
-        .await?;
-    command
-        .wait_log("got \"DELETE\" \"k1\" \"\"\n", LONG)
-        .await?;
+    plain.wait_log("PUT\nk1\na b\nDELETE\nk1\na b\nk1\n\n", LONG).await?;
+    command.wait_log("got \"PUT\" \"k1\" \"a b\"\n", LONG).await?;
+    command.wait_log("got \"DELETE\" \"k1\" \"\"\n", LONG).await?;
 
     cluster.members[0].kill()?;
     cluster.restart(0).await?;
@@ -99,19 +87,10 @@ async fn a_watch_and_a_mirror_go_on_after_a_time_without_a_leader() -> Result<()
     let mut cluster = Cluster::start(3, &arguments).await?;
     let target = Cluster::start(1, &[]).await?;
     let url = target.members[0].client_url();
-    let mut watch = start(
-        &cluster.members[0],
-        folder.path(),
-        "watch",
-        &["watch", "k", "--prefix"],
-    )?;
+    let mut watch =
+        start(&cluster.members[0], folder.path(), "watch", &["watch", "k", "--prefix"])?;
     until_watched(&cluster.members[0], &watch).await?;
-    let mirror = start(
-        &cluster.members[0],
-        folder.path(),
-        "mirror",
-        &["make-mirror", &url],
-    )?;
+    let mirror = start(&cluster.members[0], folder.path(), "mirror", &["make-mirror", &url])?;
     let mirrored = |value: &'static str| {
         let target = &target.members[0];
         wait::until("a copy", LONG, move || async move {
@@ -125,17 +104,10 @@ async fn a_watch_and_a_mirror_go_on_after_a_time_without_a_leader() -> Result<()
         member.kill()?;
     }
     // Longer than a member keeps a watch without a leader.
-    watch
-        .wait_log("Waiting for a server: etcdserver: no leader", LONG)
-        .await?;
+    watch.wait_log("Waiting for a server: etcdserver: no leader", LONG).await?;
     cluster.restart(1).await?;
-    output(
-        &cluster.members[1],
-        &["put", "k0", "after", "--command-timeout=30s"],
-    )?;
-    watch
-        .wait_log("Connected: no change was missed.", LONG)
-        .await?;
+    output(&cluster.members[1], &["put", "k0", "after", "--command-timeout=30s"])?;
+    watch.wait_log("Connected: no change was missed.", LONG).await?;
     watch.wait_log("PUT\nk0\nafter\n", LONG).await?;
     mirrored("after").await?;
     drop(mirror);
@@ -149,13 +121,9 @@ async fn a_mirror_says_that_its_destination_does_not_answer() -> Result<()> {
     output(&source.members[0], &["put", "k", "v"])?;
     let words = ["make-mirror", &target.members[0].client_url()];
     let mut mirror = start(&source.members[0], source.folder(), "mirror", &words)?;
-    mirror
-        .wait_log("the destination does not answer", LONG)
-        .await?;
+    mirror.wait_log("the destination does not answer", LONG).await?;
     target.start_all().await?;
-    mirror
-        .wait_log("Connected: no change was missed.", LONG)
-        .await?;
+    mirror.wait_log("Connected: no change was missed.", LONG).await?;
     ensure!(output(&target.members[0], &["get", "k"])? == "k\nv\n");
     Ok(())
 }
@@ -200,11 +168,7 @@ async fn a_lock_is_held_by_one_and_released_on_a_signal() -> Result<()> {
     let status = second.wait_exit(LONG).await?;
     assert_eq!(status.code(), Some(7), "{}", second.log());
     ensure!(second.log().starts_with("held name/"), "{}", second.log());
-    ensure!(
-        second.log().ends_with("Error: exit status 7\n"),
-        "{}",
-        second.log()
-    );
+    ensure!(second.log().ends_with("Error: exit status 7\n"), "{}", second.log());
     assert_eq!(output(member, &["get", "name/", "--prefix"])?, "");
     assert_eq!(output(member, &["lease", "list"])?, "found 0 leases\n");
     Ok(())
@@ -242,22 +206,13 @@ async fn member_changes_print_what_a_new_member_needs() -> Result<()> {
     let member = &cluster.members[0];
     // Nothing listens at this address. That is fine, because a learner does not count for the
     // quorum.
-    let args = [
-        "member",
-        "add",
-        "new",
-        "--learner",
-        "--peer-urls=http://127.0.0.1:1",
-    ];
+    let args = ["member", "add", "new", "--learner", "--peer-urls=http://127.0.0.1:1"];
     let added = output(member, &args)?;
     let mut lines = added.lines();
     let first = lines.next().context("a first line")?;
     // The ID is padded to 16 digits with spaces, as etcdctl does.
     let id = first.split_whitespace().nth(1).context("an ID")?;
-    ensure!(
-        first.starts_with(&format!("Member {id:>16} added as learner to cluster ")),
-        "{added}"
-    );
+    ensure!(first.starts_with(&format!("Member {id:>16} added as learner to cluster ")), "{added}");
     let rest: Vec<&str> = lines.collect();
     assert_eq!(rest.first(), Some(&""));
     // The members are sorted by ID, and IDs differ from run to run.
@@ -278,25 +233,13 @@ async fn member_changes_print_what_a_new_member_needs() -> Result<()> {
     ] {
         ensure!(rest.contains(&line), "{line} is not in {added}");
     }
-    let updated = output(
-        member,
-        &["member", "update", id, "--peer-urls=http://127.0.0.1:2"],
-    )?;
-    ensure!(
-        updated.starts_with(&format!("Member {id:>16} updated in cluster ")),
-        "{updated}"
-    );
+    let updated = output(member, &["member", "update", id, "--peer-urls=http://127.0.0.1:2"])?;
+    ensure!(updated.starts_with(&format!("Member {id:>16} updated in cluster ")), "{updated}");
     let removed = output(member, &["member", "remove", id])?;
-    ensure!(
-        removed.starts_with(&format!("Member {id:>16} removed from cluster ")),
-        "{removed}"
-    );
+    ensure!(removed.starts_with(&format!("Member {id:>16} removed from cluster ")), "{removed}");
     let again = member.kvctl(&["member", "remove", id])?;
     assert_eq!(again.status.code(), Some(1));
-    assert_eq!(
-        String::from_utf8(again.stderr)?,
-        "Error: etcdserver: member not found\n"
-    );
+    assert_eq!(String::from_utf8(again.stderr)?, "Error: etcdserver: member not found\n");
     Ok(())
 }
 
@@ -310,22 +253,15 @@ async fn a_snapshot_is_saved_whole_and_a_damaged_one_is_refused() -> Result<()> 
     }
     output(member, &["del", "a"])?;
     // A new cluster raises its protocol level by itself, which would change the later snapshots.
-    kvd_tests::wait::until(
-        "the protocol level",
-        std::time::Duration::from_secs(30),
-        || async {
-            ensure!(member.metric("kvd_protocol_level")? > 0.0);
-            Ok(())
-        },
-    )
+    kvd_tests::wait::until("the protocol level", std::time::Duration::from_secs(30), || async {
+        ensure!(member.metric("kvd_protocol_level")? > 0.0);
+        Ok(())
+    })
     .await?;
     let file = folder.path().join("saved");
     let path = file.to_str().context("a path in UTF-8")?;
     let saved = output(member, &["snapshot", "save", path])?;
-    ensure!(
-        saved.starts_with(&format!("Snapshot saved at {path}\n")),
-        "{saved}"
-    );
+    ensure!(saved.starts_with(&format!("Snapshot saved at {path}\n")), "{saved}");
     ensure!(!folder.path().join("saved.part").exists());
     let status = output(member, &["snapshot", "status", path])?;
     let columns: Vec<&str> = status.trim_end().split(", ").collect();
@@ -354,17 +290,10 @@ async fn a_snapshot_is_saved_whole_and_a_damaged_one_is_refused() -> Result<()> 
         command.args(["-ec", script]).arg(binary("kvctl")?);
         command.arg(member.client_url()).arg(folder.path());
         let piped = kvd_tests::process::run_with(&mut command, "")?;
-        ensure!(
-            piped.status.success() && piped.stdout.is_empty(),
-            "{piped:?}"
-        );
+        ensure!(piped.status.success() && piped.stdout.is_empty(), "{piped:?}");
         let file = folder.path().join(name);
         let copy = file.to_str().context("a path in UTF-8")?;
-        assert_eq!(
-            output(member, &["snapshot", "status", copy])?,
-            status,
-            "{name}"
-        );
+        assert_eq!(output(member, &["snapshot", "status", copy])?, status, "{name}");
     }
     ensure!(std::fs::symlink_metadata(&pipe)?.file_type().is_fifo());
     ensure!(folder.path().join("stdout").is_symlink());

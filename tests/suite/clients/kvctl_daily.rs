@@ -33,10 +33,7 @@ impl Shell {
             Some(0) => String::new(),
             code => format!("exit {code:?}\n"),
         };
-        Ok(format!(
-            "$ kvctl {line}\n{}{code}",
-            String::from_utf8(bytes)?
-        ))
+        Ok(format!("$ kvctl {line}\n{}{code}", String::from_utf8(bytes)?))
     }
 }
 
@@ -45,10 +42,7 @@ async fn keys_are_compared_reverted_listed_and_edited() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     cluster.members[2].kill()?;
     let urls: Vec<String> = cluster.members.iter().map(|m| m.client_url()).collect();
-    let shell = Shell {
-        endpoints: urls.join(","),
-        editor: "sed -i s/1/2/".to_owned(),
-    };
+    let shell = Shell { endpoints: urls.join(","), editor: "sed -i s/1/2/".to_owned() };
     for (key, value) in [
         ("app/color", "blue"),
         ("app/color", "green"),
@@ -178,10 +172,8 @@ async fn a_watch_shows_a_line_an_event_with_the_old_value() -> Result<()> {
 #[tokio::test]
 async fn keys_are_found_copied_and_moved_and_an_emptied_file_is_no_value() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
-    let shell = Shell {
-        endpoints: cluster.members[0].client_url(),
-        editor: "truncate -s 0".to_owned(),
-    };
+    let shell =
+        Shell { endpoints: cluster.members[0].client_url(), editor: "truncate -s 0".to_owned() };
     for line in ["put app/color blue", "put app/size 3", "put app/color red"] {
         shell.run(line, "")?;
     }
@@ -239,10 +231,7 @@ exit Some(1)
     let member = &cluster.members[0];
     printed::at(member, printed::command(&transcript, "kvctl put")?)?;
     assert_eq!(printed::at(member, "kvctl get old/color")?, "old/color\n\n");
-    assert_eq!(
-        printed::at(member, printed::command(&transcript, "kvctl del")?)?,
-        "1\n"
-    );
+    assert_eq!(printed::at(member, printed::command(&transcript, "kvctl del")?)?, "1\n");
     follow_hints_about_leases(member)
 }
 
@@ -264,16 +253,10 @@ fn follow_hints_about_leases(member: &Member) -> Result<()> {
     let hint = run(&format!("! {} 2>&1", import(&of_etcdctl)))?;
     assert_eq!(printed::command(&hint, "kvctl")?, "kvctl export");
     let mut without_lease: serde_json::Value = serde_json::from_str(&of_etcdctl)?;
-    without_lease["kvs"][0]
-        .as_object_mut()
-        .context("a pair")?
-        .remove("lease");
+    without_lease["kvs"][0].as_object_mut().context("a pair")?.remove("lease");
     for (input, has_lease) in [(exported, true), (without_lease.to_string(), false)] {
         run(&import(&input))?;
-        assert_eq!(
-            run("kvctl get held -w json")?.contains("\"lease\""),
-            has_lease
-        );
+        assert_eq!(run("kvctl get held -w json")?.contains("\"lease\""), has_lease);
         assert_eq!(run("kvctl del held")?, "1\n");
     }
     Ok(())
@@ -283,18 +266,11 @@ fn follow_hints_about_leases(member: &Member) -> Result<()> {
 async fn members_agree_on_times_after_their_leader_was_killed() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     let urls: Vec<String> = cluster.members.iter().map(|m| m.client_url()).collect();
-    let shell = Shell {
-        endpoints: urls.join(","),
-        editor: String::new(),
-    };
+    let shell = Shell { endpoints: urls.join(","), editor: String::new() };
     shell.run("put a 1", "")?;
     let leader = cluster.leader().await?;
     cluster.members[leader].kill()?;
-    ensure!(
-        shell
-            .run("put a 2 --command-timeout=30s", "")?
-            .ends_with("OK\n")
-    );
+    ensure!(shell.run("put a 2 --command-timeout=30s", "")?.ends_with("OK\n"));
     cluster.restart(leader).await?;
     cluster.equal_hashes(LONG).await?;
     let times = cluster
@@ -308,20 +284,12 @@ async fn members_agree_on_times_after_their_leader_was_killed() -> Result<()> {
         .collect::<Result<Vec<String>>>()?;
     ensure!(times[0].starts_with("2 "), "{times:?}");
     ensure!(times.iter().all(|one| *one == times[0]), "{times:?}");
-    assert_eq!(
-        shell.run("get a --at=0s", "")?,
-        "$ kvctl get a --at=0s\na\n2\n"
-    );
+    assert_eq!(shell.run("get a --at=0s", "")?, "$ kvctl get a --at=0s\na\n2\n");
     // The store was empty an hour ago.
     assert_eq!(shell.run("get a --at=1h", "")?, "$ kvctl get a --at=1h\n");
     let undone = shell.run("diff --from=1h", "")?;
     ensure!(undone.contains("+ a = 2\n1 key added"), "{undone}");
-    for line in [
-        "diff --from=0",
-        "revert --to=0 --yes",
-        "diff --from=-1",
-        "diff --from=-1h",
-    ] {
+    for line in ["diff --from=0", "revert --to=0 --yes", "diff --from=-1", "diff --from=-1h"] {
         let refused = shell.run(line, "")?;
         ensure!(refused.ends_with("exit Some(128)\n"), "{refused}");
     }
@@ -330,11 +298,7 @@ async fn members_agree_on_times_after_their_leader_was_killed() -> Result<()> {
     ensure!(before.contains("with revision 3 of"), "{before}");
 
     // Also with users, and while the first endpoint is down.
-    for line in [
-        "user add root:secret",
-        "user grant-role root root",
-        "auth enable",
-    ] {
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
         let done = shell.run(line, "")?;
         ensure!(!done.contains("exit"), "{done}");
     }
@@ -347,44 +311,24 @@ async fn members_agree_on_times_after_their_leader_was_killed() -> Result<()> {
 #[tokio::test]
 async fn an_import_can_run_again_and_asks_before_it_replaces() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
-    let shell = Shell {
-        endpoints: cluster.members[0].client_url(),
-        editor: String::new(),
-    };
+    let shell = Shell { endpoints: cluster.members[0].client_url(), editor: String::new() };
     // As an editor on another system saves it.
     let lines = "\u{feff}{\"key\": \"a\", \"value\": \"1\", \"lease\": \"7b\", \"ttl\": 600}\r\n\r\n\
                  {\"key\": {\"base64\": \"/w==\"}, \"value\": \"2\"}\r\n";
     let first = shell.run("import", lines)?;
-    ensure!(
-        first.contains("2 written, 0 replaced, 0 already there"),
-        "{first}"
-    );
+    ensure!(first.contains("2 written, 0 replaced, 0 already there"), "{first}");
     let file = cluster.folder().join("utf-16.jsonl");
     let utf16: Vec<u8> = lines.encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(&file, utf16)?;
     let again = shell.run(&format!("import {}", file.display()), "")?;
-    ensure!(
-        again.contains("0 written, 0 replaced, 2 already there"),
-        "{again}"
-    );
-    ensure!(
-        shell
-            .run("lease timetolive 7b --keys", "")?
-            .contains("keys([a])")
-    );
+    ensure!(again.contains("0 written, 0 replaced, 2 already there"), "{again}");
+    ensure!(shell.run("lease timetolive 7b --keys", "")?.contains("keys([a])"));
     shell.run("put a", "mine")?;
     let refused = shell.run("import", lines)?;
     ensure!(refused.contains("--overwrite replaces them"), "{refused}");
     ensure!(shell.run("get a", "")?.contains("mine"));
-    ensure!(
-        shell
-            .run("import --overwrite", lines)?
-            .contains("1 replaced")
-    );
-    let wrong = shell.run(
-        "import",
-        "{\"key\": \"a\", \"value\": \"1\"}\n{\"key\": 1}\n",
-    )?;
+    ensure!(shell.run("import --overwrite", lines)?.contains("1 replaced"));
+    let wrong = shell.run("import", "{\"key\": \"a\", \"value\": \"1\"}\n{\"key\": 1}\n")?;
     ensure!(wrong.contains("line 2: expected a string or"), "{wrong}");
     Ok(())
 }
@@ -396,33 +340,16 @@ async fn a_profile_has_the_endpoints_unless_a_flag_says_otherwise() -> Result<()
     let home = tempfile::tempdir()?;
     let run = |line: &str| -> Result<std::process::Output> {
         let mut command = Command::new(binary("kvctl")?);
-        command
-            .env("XDG_CONFIG_HOME", home.path())
-            .args(line.split(' '));
+        command.env("XDG_CONFIG_HOME", home.path()).args(line.split(' '));
         Ok(command.output()?)
     };
-    ensure!(
-        run(&format!("profile add here --endpoints={url}"))?
-            .status
-            .success()
-    );
-    ensure!(
-        run("profile add away --endpoints=127.0.0.1:1 --user=me:secret")?
-            .status
-            .success()
-    );
-    ensure!(
-        run("put a 1")?.status.success(),
-        "the first profile is in use"
-    );
+    ensure!(run(&format!("profile add here --endpoints={url}"))?.status.success());
+    ensure!(run("profile add away --endpoints=127.0.0.1:1 --user=me:secret")?.status.success());
+    ensure!(run("put a 1")?.status.success(), "the first profile is in use");
     ensure!(!run("--profile=away get a")?.status.success());
     ensure!(run("profile use away")?.status.success());
     ensure!(!run("get a")?.status.success());
-    ensure!(
-        run(&format!("get a --profile=here --endpoints={url}"))?
-            .status
-            .success()
-    );
+    ensure!(run(&format!("get a --profile=here --endpoints={url}"))?.status.success());
     let listed = String::from_utf8(run("profile list")?.stdout)?;
     assert_eq!(listed, format!("* away  127.0.0.1:1\n  here  {url}\n"));
     let unknown = run("--profile=nowhere get a")?;
@@ -434,10 +361,7 @@ async fn a_profile_has_the_endpoints_unless_a_flag_says_otherwise() -> Result<()
 async fn the_doctor_finds_what_is_wrong() -> Result<()> {
     let mut cluster = Cluster::start(3, &["--quota-backend-bytes=1000000"]).await?;
     let urls: Vec<String> = cluster.members.iter().map(|m| m.client_url()).collect();
-    let shell = Shell {
-        endpoints: urls.join(","),
-        editor: String::new(),
-    };
+    let shell = Shell { endpoints: urls.join(","), editor: String::new() };
     wait::until("a healthy cluster", LONG, || async {
         let findings = shell.run("doctor", "")?;
         ensure!(
@@ -454,16 +378,10 @@ async fn the_doctor_finds_what_is_wrong() -> Result<()> {
         .map(|number| shell.run(&format!("put big/{number}"), &value))
         .collect::<Result<Vec<_>>>()?
         .concat();
-    ensure!(
-        filled.contains("database space exceeded"),
-        "the quota is not reached"
-    );
+    ensure!(filled.contains("database space exceeded"), "the quota is not reached");
     // Members are added only to a cluster that has been whole for some seconds.
     wait::until("a member that is added", LONG, || async {
-        let added = shell.run(
-            "member add m3 --peer-urls=http://no-such-host.invalid:2380",
-            "",
-        )?;
+        let added = shell.run("member add m3 --peer-urls=http://no-such-host.invalid:2380", "")?;
         ensure!(added.contains("added to cluster"), "{added}");
         Ok(())
     })
@@ -479,10 +397,7 @@ async fn the_doctor_finds_what_is_wrong() -> Result<()> {
         "4 voting members tolerate no more failures than 3",
         "2 of 3 voting members reachable: one more failure",
     ] {
-        ensure!(
-            findings.contains(problem),
-            "{problem:?} is missing in\n{findings}"
-        );
+        ensure!(findings.contains(problem), "{problem:?} is missing in\n{findings}");
     }
     ensure!(findings.ends_with("exit Some(1)\n"), "{findings}");
     Ok(())
@@ -498,27 +413,16 @@ async fn the_doctor_finds_old_certificates_corruption_and_a_lost_majority() -> R
     let mut cluster = Cluster::prepare_with_tls(3, &line, (true, false))?;
     cluster.start_all().await?;
     let urls: Vec<String> = cluster.members.iter().map(|m| m.client_url()).collect();
-    let shell = Shell {
-        endpoints: urls.join(","),
-        editor: String::new(),
-    };
+    let shell = Shell { endpoints: urls.join(","), editor: String::new() };
     let mut curl = Command::new("curl");
-    curl.args([
-        "-sSf",
-        "--cacert",
-        &ca,
-        "-d",
-        "{\"action\":1,\"memberID\":1,\"alarm\":2}",
-    ]);
+    curl.args(["-sSf", "--cacert", &ca, "-d", "{\"action\":1,\"memberID\":1,\"alarm\":2}"]);
     curl.arg(format!("{}/v3/maintenance/alarm", urls[0]));
     let raised = kvd_tests::process::run_with(&mut curl, "")?;
     ensure!(raised.status.success(), "{raised:?}");
     let doctor = format!("doctor --cacert={ca}");
     let find = |problems: &[&str]| {
         let findings = shell.run(&doctor, "")?;
-        let missing = problems
-            .iter()
-            .find(|problem| !findings.contains(**problem));
+        let missing = problems.iter().find(|problem| !findings.contains(**problem));
         ensure!(missing.is_none(), "{missing:?} is missing in\n{findings}");
         Ok(())
     };
@@ -544,21 +448,13 @@ async fn top_shows_members_and_for_whom_they_work() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     cluster.members[2].kill()?;
     let urls: Vec<String> = cluster.members.iter().map(|m| m.client_url()).collect();
-    let shell = Shell {
-        endpoints: urls.join(","),
-        editor: String::new(),
-    };
+    let shell = Shell { endpoints: urls.join(","), editor: String::new() };
     wait::until("a busy prefix", LONG, || async {
         for number in 0..5 {
             shell.run(&format!("put app/config/{number} v"), "")?;
         }
         let picture = shell.run("top --once", "")?;
-        for part in [
-            "2 of 3 members answer",
-            "no answer",
-            "app/config/",
-            "127.0.0.1",
-        ] {
+        for part in ["2 of 3 members answer", "no answer", "app/config/", "127.0.0.1"] {
             ensure!(picture.contains(part), "{part:?} is missing in\n{picture}");
         }
         Ok(())
@@ -576,10 +472,7 @@ async fn top_shows_members_and_for_whom_they_work() -> Result<()> {
 async fn folders_are_counted_by_those_who_may_read_them() -> Result<()> {
     let cluster = Cluster::start(1, &["--bcrypt-cost=4"]).await?;
     let member = &cluster.members[0];
-    let shell = Shell {
-        endpoints: member.client_url(),
-        editor: String::new(),
-    };
+    let shell = Shell { endpoints: member.client_url(), editor: String::new() };
     shell.run("put big/1", &"v".repeat(2000))?;
     for _ in 0..3 {
         shell.run("put often/1", &"v".repeat(1000))?;
@@ -609,10 +502,7 @@ async fn folders_are_counted_by_those_who_may_read_them() -> Result<()> {
     ensure!(all.contains("permission denied"), "{all}");
     for path in ["/v1/folders", "/v1/busiest", "/v1/snapshot"] {
         let page = kvd_tests::http::get(&member.client_address(), path)?;
-        ensure!(
-            page.status == 400 && page.body.contains("user name is empty"),
-            "{page:?}"
-        );
+        ensure!(page.status == 400 && page.body.contains("user name is empty"), "{page:?}");
     }
     Ok(())
 }
@@ -623,10 +513,7 @@ async fn folders_are_counted_by_those_who_may_read_them() -> Result<()> {
 async fn a_snapshot_is_fetched_over_http() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
-    let shell = Shell {
-        endpoints: member.client_url(),
-        editor: String::new(),
-    };
+    let shell = Shell { endpoints: member.client_url(), editor: String::new() };
     shell.run("put a", &"v".repeat(100_000))?;
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("snapshot.db");
@@ -641,15 +528,9 @@ async fn a_snapshot_is_fetched_over_http() -> Result<()> {
     let restored = kvd_tests::process::run_with(&mut restore, "")?;
     ensure!(restored.status.success(), "{restored:?}");
     let mut hash = Command::new(binary("kvutl")?);
-    let hash = hash
-        .arg("hashkv")
-        .arg(folder.path().join("restored"))
-        .output()?;
+    let hash = hash.arg("hashkv").arg(folder.path().join("restored")).output()?;
     let served = member.hash_kv(0).await?.hash;
-    assert_eq!(
-        String::from_utf8(hash.stdout)?,
-        format!("{served}, 2, -1\n")
-    );
+    assert_eq!(String::from_utf8(hash.stdout)?, format!("{served}, 2, -1\n"));
     Ok(())
 }
 
@@ -666,16 +547,10 @@ async fn a_playground_is_gone_with_its_signal() -> Result<()> {
             let line = log.lines().find_map(|line| line.strip_prefix(name));
             line.map(str::to_owned).context("not yet")
         };
-        Ok((
-            exported("export KVCTL_ENDPOINTS=")?,
-            exported("export KVCTL_CACERT=")?,
-        ))
+        Ok((exported("export KVCTL_ENDPOINTS=")?, exported("export KVCTL_CACERT=")?))
     });
     let (endpoints, authorities) = exported.await?;
-    let shell = Shell {
-        endpoints,
-        editor: String::new(),
-    };
+    let shell = Shell { endpoints, editor: String::new() };
     let put = shell.run(&format!("put a --cacert={authorities}"), "1")?;
     ensure!(put.ends_with("OK\n"), "{put}");
     playground.wait_log("Ctrl-C", LONG).await?;
@@ -695,24 +570,15 @@ async fn a_playground_is_gone_with_its_signal() -> Result<()> {
 #[tokio::test]
 async fn commands_work_on_a_port_without_http() -> Result<()> {
     let port = Port::reserve()?;
-    let flag = format!(
-        "--listen-client-http-urls=http://127.0.0.1:{}",
-        port.number()
-    );
+    let flag = format!("--listen-client-http-urls=http://127.0.0.1:{}", port.number());
     let cluster = Cluster::start(1, &[&flag]).await?;
-    let shell = Shell {
-        endpoints: cluster.members[0].client_url(),
-        editor: String::new(),
-    };
+    let shell = Shell { endpoints: cluster.members[0].client_url(), editor: String::new() };
     for (line, part) in [
         ("put app/color blue", "OK"),
         ("tree", "1 key at revision 2"),
         ("diff --from=10m", "+ app/color = blue"),
         ("diff --from=0s", "from revision 2 to 2"),
-        (
-            "top --once",
-            "1 of 1 members answer, leader m0, revision 2, 1 key",
-        ),
+        ("top --once", "1 of 1 members answer, leader m0, revision 2, 1 key"),
         ("follow status", "follows no other one"),
     ] {
         let output = shell.run(line, "")?;

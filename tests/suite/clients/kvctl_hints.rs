@@ -27,10 +27,7 @@ fn a_refused_connection_is_reported_at_once() -> Result<()> {
     let refused = kvctl(&endpoint, &["get", "a"])?;
     let took = started.elapsed();
     assert_eq!(refused.status.code(), Some(1));
-    ensure!(
-        error_text(&refused).contains("Connection refused"),
-        "{refused:?}"
-    );
+    ensure!(error_text(&refused).contains("Connection refused"), "{refused:?}");
     ensure!(took < Duration::from_secs(4), "{took:?}");
     // Whoever names a time limit waits for the server.
     let started = Instant::now();
@@ -48,10 +45,7 @@ async fn a_lost_majority_is_named_and_so_are_two_clusters() -> Result<()> {
     let both = format!("{url},{}", other.members[0].client_url());
     let mixed = kvctl(&both, &["put", "a", "1"])?;
     let text = error_text(&mixed);
-    ensure!(
-        text.contains("the endpoints belong to different clusters"),
-        "{text}"
-    );
+    ensure!(text.contains("the endpoints belong to different clusters"), "{text}");
     assert_eq!(text.matches(": cluster ").count(), 2, "{text}");
     // Each endpoint can still be asked by itself.
     ensure!(kvctl(&both, &["endpoint", "status"])?.status.success());
@@ -110,19 +104,12 @@ async fn shells_get_commands_flags_and_what_the_server_has() -> Result<()> {
     ensure!(get < help && get.is_some(), "commands first: {commands:?}");
     assert_eq!(suggested(&["get", "a"])?, ["app/"]);
     assert_eq!(suggested(&["get", "app/"])?, ["app/color", "app/size"]);
-    assert_eq!(
-        suggested(&["get", "a", "--order", ""])?,
-        ["ASCEND", "DESCEND"]
-    );
+    assert_eq!(suggested(&["get", "a", "--order", ""])?, ["ASCEND", "DESCEND"]);
     let members = suggested(&["member", "remove", ""])?;
     let id = format!("{:x}", cluster.members[0].status().await?.leader);
     ensure!(members.contains(&id), "{members:?}");
     ensure!(!suggested(&["profile", "remove", ""])?.contains(&id));
-    ensure!(
-        kvctl(&url, &["user", "add", "ann", "--no-password"])?
-            .status
-            .success()
-    );
+    ensure!(kvctl(&url, &["user", "add", "ann", "--no-password"])?.status.success());
     ensure!(kvctl(&url, &["role", "add", "admin"])?.status.success());
     assert_eq!(suggested(&["user", "get", "a"])?, ["ann"]);
     assert_eq!(suggested(&["role", "get", "a"])?, ["admin"]);
@@ -138,14 +125,9 @@ fn snapshot_restore_points_to_kvutl() -> Result<()> {
         "--data-dir new snapshot restore db",
         "snapshot --data-dir=new restore db",
     ] {
-        let output = Command::new(binary("kvctl")?)
-            .args(line.split(' '))
-            .output()?;
+        let output = Command::new(binary("kvctl")?).args(line.split(' ')).output()?;
         assert_eq!(output.status.code(), Some(1), "{line}");
-        ensure!(
-            error_text(&output).contains("kvutl snapshot restore FILE"),
-            "{line}: {output:?}"
-        );
+        ensure!(error_text(&output).contains("kvutl snapshot restore FILE"), "{line}: {output:?}");
     }
     Ok(())
 }

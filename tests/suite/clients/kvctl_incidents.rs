@@ -22,10 +22,7 @@ const RUNBOOKS: &str = include_str!("../../../docs/runbooks.md");
 
 /// Prepares a production cluster whose members advertise `unused`, a port on which nothing listens.
 fn forwarded(unused: &Port, arguments: &[&str]) -> Result<Production> {
-    let advertised = format!(
-        "--advertise-client-urls=https://127.0.0.1:{}",
-        unused.number()
-    );
+    let advertised = format!("--advertise-client-urls=https://127.0.0.1:{}", unused.number());
     Production::prepare(&[arguments, &[&advertised]].concat())
 }
 
@@ -33,9 +30,7 @@ fn forwarded(unused: &Port, arguments: &[&str]) -> Result<Production> {
 pub(super) fn run(member: &Member, line: &str) -> Result<(bool, String)> {
     let mut command = Command::new("sh");
     member.direct_kvctl(&mut command);
-    command
-        .args(["-c", &format!("exec \"$0\" {line}")])
-        .arg(binary("kvctl")?);
+    command.args(["-c", &format!("exec \"$0\" {line}")]).arg(binary("kvctl")?);
     let output = process::run_with(&mut command, "")?;
     let text = String::from_utf8([output.stdout, output.stderr].concat())?;
     Ok((output.status.success(), text))
@@ -76,9 +71,8 @@ fn apply(member: &Member, remedy: &str) -> Result<String> {
 fn runbook<const N: usize>(heading: &str) -> Result<[&'static str; N]> {
     let section = RUNBOOK.split("\n## ").find(|it| it.starts_with(heading));
     let lines = section.context("the section")?.lines();
-    let commands: Vec<_> = lines
-        .filter_map(|line| line.trim_start().strip_prefix("kvctl "))
-        .collect();
+    let commands: Vec<_> =
+        lines.filter_map(|line| line.trim_start().strip_prefix("kvctl ")).collect();
     <[_; N]>::try_from(commands).map_err(|commands| anyhow!("{heading} has {commands:?}"))
 }
 
@@ -103,10 +97,7 @@ fn client(member: &Member) -> Result<Client> {
 async fn fill(member: &Member) -> Result<()> {
     let client = client(member)?;
     for _ in 0..100 {
-        if let Err(error) = client
-            .put("big", vec![b'x'; 500_000], PutOptions::new())
-            .await
-        {
+        if let Err(error) = client.put("big", vec![b'x'; 500_000], PutOptions::new()).await {
             ensure!(error.to_string().contains("space exceeded"), "{error}");
             return Ok(());
         }
@@ -119,9 +110,7 @@ async fn all_take_writes(cluster: &Cluster) -> Result<()> {
         let client = client(member)?;
         // The read waits until this member has applied what the remedy did.
         client.get("small", GetOptions::new()).await?;
-        client
-            .put("small", vec![b'x'; 100_000], PutOptions::new())
-            .await?;
+        client.put("small", vec![b'x'; 100_000], PutOptions::new()).await?;
     }
     Ok(())
 }
@@ -185,10 +174,8 @@ async fn deleted_keys_come_back_and_the_remedies_of_other_errors_work() -> Resul
     for line in ["del app/a", "put other 1", "compaction now"] {
         succeed(member, line)?;
     }
-    wait::until("the backup has the deletion", LONG, || async {
-        undo(old_history, old_revert)
-    })
-    .await?;
+    wait::until("the backup has the deletion", LONG, || async { undo(old_history, old_revert) })
+        .await?;
 
     let (_, text) = run(member, "revert app/")?;
     apply(member, &text.replace("KEY", "app/a"))?;
@@ -289,14 +276,8 @@ async fn the_doctor_tells_what_a_member_that_has_not_joined_waits_for() -> Resul
 
 /// Runs the remedies of the conditions whose causes would take long to bring about.
 fn remedies_of_conditions(member: &Member) -> Result<()> {
-    let status = StatusResponse {
-        db_size: 1 << 30,
-        ..StatusResponse::default()
-    };
-    let of_removed_member = AlarmMember {
-        member_id: 1,
-        alarm: AlarmType::Corrupt.into(),
-    };
+    let status = StatusResponse { db_size: 1 << 30, ..StatusResponse::default() };
+    let of_removed_member = AlarmMember { member_id: 1, alarm: AlarmType::Corrupt.into() };
     let figures = Figures {
         name: "m0",
         status: &status,
@@ -320,10 +301,7 @@ fn remedies_of_conditions(member: &Member) -> Result<()> {
 async fn the_doctor_keeps_the_history_and_the_alarm_of_a_store_without_room() -> Result<()> {
     let mut cluster = Cluster::start(1, &[]).await?;
     succeed(&cluster.members[0], "put a old")?;
-    succeed(
-        &cluster.members[0],
-        &format!("put a {}", "x".repeat(50_000)),
-    )?;
+    succeed(&cluster.members[0], &format!("put a {}", "x".repeat(50_000)))?;
     cluster.members[0].terminate(LONG).await?;
     cluster.members[0].add_arguments(&["--quota-backend-bytes=10000"]);
     cluster.restart(0).await?;
@@ -361,9 +339,7 @@ async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<(
     }
 
     let client = client(&cluster.members[1])?;
-    client
-        .put("flood/key", vec![b'x'; 1 << 20], PutOptions::new())
-        .await?;
+    client.put("flood/key", vec![b'x'; 1 << 20], PutOptions::new()).await?;
     let flood = tokio::spawn(async move {
         loop {
             match client.get("flood/key", GetOptions::new()).await {
@@ -372,27 +348,17 @@ async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<(
             }
         }
     });
-    let text = diagnosis(
-        member,
-        "the user root at 127.0.0.1 causes 100 % of the load",
-    )
-    .await?;
+    let text = diagnosis(member, "the user root at 127.0.0.1 causes 100 % of the load").await?;
     ensure!(!text.contains("limit set"), "the only client: {text}");
     ensure!(text.contains("mostly for flood/"), "{text}");
     let overview: serde_json::Value =
         serde_json::from_str(&succeed(member, "top -w json --interval=100ms")?)?;
-    ensure!(
-        overview["addresses"][0]["latency_ms"].as_f64() > Some(0.0),
-        "{overview}"
-    );
+    ensure!(overview["addresses"][0]["latency_ms"].as_f64() > Some(0.0), "{overview}");
 
     let [doctor, shut_out, let_in] = runbook("A client floods")?;
     ensure!(doctor.starts_with("doctor "), "{doctor}");
     let warning = succeed(member, &shut_out.replace("10.0.0.7", "127.0.0.1"))?;
-    ensure!(
-        warning.contains("`kvctl limit delete --address=127.0.0.1`"),
-        "{warning}"
-    );
+    ensure!(warning.contains("`kvctl limit delete --address=127.0.0.1`"), "{warning}");
     diagnosis(member, "`kvctl limit list`").await?;
     tokio::time::timeout(LONG, flood).await??;
     succeed(member, &let_in.replace("10.0.0.7", "127.0.0.1"))?;
@@ -417,18 +383,12 @@ async fn a_damaged_member_is_replaced_and_a_lost_quorum_recovered() -> Result<()
     cluster.members[2].kill()?;
     let text = diagnosis(&cluster.members[0], "one more failure stops all writes").await?;
     ensure!(!text.contains("--force-new-cluster"), "{text}");
-    ensure!(
-        text.matches("`kvctl member replace m2`").count() == 2,
-        "{text}"
-    );
+    ensure!(text.matches("`kvctl member replace m2`").count() == 2, "{text}");
     let [doctor, replace] = runbook("A member is damaged")?;
     ensure!(run(&cluster.members[0], doctor)?.1.contains("m2"));
     ensure!(replace.starts_with("member replace m2 "), "{replace}");
     let printed = succeed(&cluster.members[0], replace)?;
-    ensure!(
-        printed.contains("\ninitial-cluster-state: \"existing\"\n"),
-        "{printed}"
-    );
+    ensure!(printed.contains("\ninitial-cluster-state: \"existing\"\n"), "{printed}");
     let (is_ok, text) = run(&cluster.members[0], replace)?;
     ensure!(!is_ok && text.contains("prints its flags again"), "{text}");
     let unstarted = format!("NAME={}", cluster.members[2].peer_url());
@@ -458,10 +418,7 @@ async fn recover_quorum(cluster: &mut Cluster) -> Result<()> {
 
     // A member that was added by mistake is removed as `doctor` says.
     let unused = Port::reserve()?;
-    let mistake = format!(
-        "member add m9 --peer-urls=https://127.0.0.1:{}",
-        unused.number()
-    );
+    let mistake = format!("member add m9 --peer-urls=https://127.0.0.1:{}", unused.number());
     succeed(&cluster.members[0], &mistake)?;
     let text = diagnosis(&cluster.members[0], "If you no longer need it").await?;
     follow(&cluster.members[0], &text, "never started")?;
@@ -488,17 +445,10 @@ async fn recover_quorum(cluster: &mut Cluster) -> Result<()> {
 #[tokio::test]
 async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explained() -> Result<()> {
     let unused = Port::reserve()?;
-    let advertised = format!(
-        "--advertise-client-urls=http://127.0.0.1:{}",
-        unused.number()
-    );
+    let advertised = format!("--advertise-client-urls=http://127.0.0.1:{}", unused.number());
     let mut cluster = Cluster::prepare(3, &["--bcrypt-cost=4", &advertised])?;
     cluster.start_all().await?;
-    let lost = cluster.members[1]
-        .status()
-        .await?
-        .header
-        .context("a header")?;
+    let lost = cluster.members[1].status().await?.header.context("a header")?;
     // This keeps the variable from acting, as in a cluster that is not new.
     succeed(&cluster.members[0], "role add app")?;
     cluster.members[0].kill()?;
@@ -506,24 +456,16 @@ async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explain
     cluster.restart(0).await?;
     let warning = wait::until("the warning", LONG, || async {
         let log = cluster.members[0].log();
-        let line = log
-            .lines()
-            .find(|line| line.contains("To turn authentication on"));
+        let line = log.lines().find(|line| line.contains("To turn authentication on"));
         line.map(str::to_owned).context("no warning")
     })
     .await?;
     // A user would type the password.
-    apply(
-        &cluster.members[0],
-        &warning.replace("add root`", "add root:pw`"),
-    )?;
+    apply(&cluster.members[0], &warning.replace("add root`", "add root:pw`"))?;
     cluster.members[1].kill()?;
     cluster.members[2].kill()?;
     wait::until("the advice", LONG, || async {
-        let (_, text) = run(
-            &cluster.members[0],
-            "doctor --user=root:pw --command-timeout=500ms",
-        )?;
+        let (_, text) = run(&cluster.members[0], "doctor --user=root:pw --command-timeout=500ms")?;
         ensure!(text.contains("1 of 3 members are running"), "{text}");
         ensure!(text.contains(&format!("{:x}", lost.member_id)), "{text}");
         ensure!(text.contains("--force-new-cluster"), "{text}");

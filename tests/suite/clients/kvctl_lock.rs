@@ -33,10 +33,7 @@ fn start(cluster: &Cluster, arguments: &[&str]) -> Result<Process> {
 
 /// Runs `script` under the lock `jobs`, and waits until it prints `started`.
 async fn hold(cluster: &Cluster, ttl: &str, script: &str) -> Result<Process> {
-    let mut holder = start(
-        cluster,
-        &["lock", "--ttl", ttl, "jobs", "--", "sh", "-c", script],
-    )?;
+    let mut holder = start(cluster, &["lock", "--ttl", ttl, "jobs", "--", "sh", "-c", script])?;
     holder.wait_log("started", PATIENCE).await?;
     Ok(holder)
 }
@@ -44,10 +41,7 @@ async fn hold(cluster: &Cluster, ttl: &str, script: &str) -> Result<Process> {
 async fn expect_failure(process: &mut Process, message: &str) -> Result<()> {
     let status = process.wait_exit(PATIENCE).await?;
     let log = process.log();
-    ensure!(
-        status.code() == Some(1) && log.contains(message),
-        "{status}: {log}"
-    );
+    ensure!(status.code() == Some(1) && log.contains(message), "{status}: {log}");
     Ok(())
 }
 
@@ -61,10 +55,7 @@ async fn a_lost_lock_terminates_and_then_kills_the_children_of_the_command() -> 
     expect_failure(&mut holder, LOST).await?;
     ensure!(deleted_at.elapsed() >= Duration::from_secs(10));
     let log = holder.log();
-    ensure!(
-        log.contains("got TERM") && !log.contains("next line"),
-        "{log}"
-    );
+    ensure!(log.contains("got TERM") && !log.contains("next line"), "{log}");
     let child: u32 = log.lines().next().context("a process ID")?.parse()?;
     ensure!(fs::read_link(format!("/proc/{child}/exe")).is_err());
     Ok(())
@@ -105,11 +96,7 @@ async fn a_failover_does_not_stop_the_command() -> Result<()> {
     })
     .await?;
     fs::write(cluster.folder().join("done"), "")?;
-    ensure!(
-        holder.wait_exit(PATIENCE).await?.success(),
-        "{}",
-        holder.log()
-    );
+    ensure!(holder.wait_exit(PATIENCE).await?.success(), "{}", holder.log());
     Ok(())
 }
 
@@ -121,14 +108,8 @@ async fn no_wait_gives_up_at_once_and_a_waiter_gets_its_fencing_token() -> Resul
     assert_eq!(member.kvctl(&attempt)?.stdout, b"ran\n");
     printed::at(member, "kvctl put jobs/holder x")?;
     let refusal = member.kvctl(&attempt)?;
-    ensure!(
-        refusal.status.code() == Some(75) && refusal.stdout.is_empty(),
-        "{refusal:?}"
-    );
-    assert_eq!(
-        printed::at(member, "kvctl lease list")?.trim(),
-        "found 0 leases"
-    );
+    ensure!(refusal.status.code() == Some(75) && refusal.stdout.is_empty(), "{refusal:?}");
+    assert_eq!(printed::at(member, "kvctl lease list")?.trim(), "found 0 leases");
 
     let revision = async || anyhow::Ok(member.status().await?.header.context("a header")?.revision);
     let token = revision().await? + 1;
@@ -204,10 +185,7 @@ async fn a_signal_reaches_the_programs_of_a_script_and_the_lock_outlasts_them() 
         fs::write(&done, "")?;
         let status = holder.wait_exit(PATIENCE).await?;
         let log = holder.log();
-        ensure!(
-            status.code() == Some(255) && !log.contains("next line"),
-            "{status}: {log}"
-        );
+        ensure!(status.code() == Some(255) && !log.contains("next line"), "{status}: {log}");
         ensure!(!is_locked(&cluster)?);
         fs::remove_file(&done)?;
     }

@@ -45,18 +45,10 @@ impl Terminal {
         let kvctl = binary("kvctl")?;
         let programs = kvctl.parent().context("the folder of kvctl")?.display();
         let script = Command::new("script")
-            .args([
-                "-qfc",
-                &format!("stty cols 200 rows 50; exec {shell}"),
-                "/dev/null",
-            ])
+            .args(["-qfc", &format!("stty cols 200 rows 50; exec {shell}"), "/dev/null"])
             .env_clear()
             .env("PATH", format!("{programs}:{}", std::env::var("PATH")?))
-            .envs([
-                ("TERM", "xterm"),
-                ("LANG", "C.UTF-8"),
-                ("KVCTL_ENDPOINTS", endpoint),
-            ])
+            .envs([("TERM", "xterm"), ("LANG", "C.UTF-8"), ("KVCTL_ENDPOINTS", endpoint)])
             .env("HOME", home.path())
             .current_dir(home.path())
             .stdin(Stdio::piped())
@@ -107,13 +99,7 @@ async fn completes_keys_as_one_word(shell: &str, setup: &str) -> Result<()> {
         ensure!(output.status.success(), "{output:?}");
         Ok(())
     };
-    for key in [
-        "l/a\ntouch marker",
-        "l/b\u{202e}",
-        "l/c\tx",
-        "n/a b",
-        "--prefix",
-    ] {
+    for key in ["l/a\ntouch marker", "l/b\u{202e}", "l/c\tx", "n/a b", "--prefix"] {
         put(key, "other")?;
     }
     let terminal = Terminal::open(shell, &member.client_url())?;
@@ -126,11 +112,7 @@ async fn completes_keys_as_one_word(shell: &str, setup: &str) -> Result<()> {
     })
     .await?;
     // Of `a\ b` and `a\;b`, zsh inserts the backslash too, as it does for files.
-    let ambiguous = if shell.starts_with("zsh") {
-        "n/\t;"
-    } else {
-        "n/\t\\;"
-    };
+    let ambiguous = if shell.starts_with("zsh") { "n/\t;" } else { "n/\t\\;" };
     let folders = [(ambiguous, "n/a;b"), ("o\t", "o p:1/q r")];
     for (number, (typed, key)) in KEYS.into_iter().chain(folders).enumerate() {
         let value = format!("value-{number}-end");
@@ -141,9 +123,7 @@ async fn completes_keys_as_one_word(shell: &str, setup: &str) -> Result<()> {
     let home = terminal.home.path();
     fs::write(home.join("my keys;.jsonl"), r#"{"key":"z","value":"1"}"#)?;
     terminal.enter("kvctl import my\t", "1 written").await?;
-    terminal
-        .enter("kvctl import ~/my\t", "1 already there")
-        .await?;
+    terminal.enter("kvctl import ~/my\t", "1 already there").await?;
     ensure!(!home.join("marker").exists(), "{}", terminal.screen()?);
     Ok(())
 }
@@ -179,12 +159,7 @@ async fn a_printed_command_deletes_exactly_its_key() -> Result<()> {
     let long = "long".repeat(30);
     member.kvctl(&["put", "kept", "1"])?;
     for shell in ["bash", "zsh", "fish"] {
-        let mut keys = vec![
-            "a z",
-            "--prefix",
-            r"b';touch marker;\'$(touch marker)\",
-            &long,
-        ];
+        let mut keys = vec!["a z", "--prefix", r"b';touch marker;\'$(touch marker)\", &long];
         keys.extend((shell != "fish").then_some("c\u{202e}'\n"));
         for key in keys {
             member.kvctl(&["put", "--", key, "1"])?;
@@ -193,16 +168,11 @@ async fn a_printed_command_deletes_exactly_its_key() -> Result<()> {
             let advice = String::from_utf8(edited.stderr)?;
             let printed = advice.split('`').nth(3).context(advice.clone())?;
             let line = printed.replacen("kvctl", &binary("kvctl")?.to_string_lossy(), 1);
-            let pasted = run(Command::new(shell)
-                .args(["-c", &line])
-                .env("HOME", cluster.folder()))?;
+            let pasted =
+                run(Command::new(shell).args(["-c", &line]).env("HOME", cluster.folder()))?;
             ensure!(pasted.stdout == b"1\n", "{shell}: {line}: {pasted:?}");
             let left = member.kvctl(&["get", "", "--prefix", "--keys-only"])?;
-            assert_eq!(
-                String::from_utf8(left.stdout)?.trim(),
-                "kept",
-                "{shell}: {line}"
-            );
+            assert_eq!(String::from_utf8(left.stdout)?.trim(), "kept", "{shell}: {line}");
         }
     }
     ensure!(!cluster.folder().join("marker").exists());

@@ -11,14 +11,7 @@ use kvd_tests::member::{Member, binary};
 use kvd_tests::{process, wait};
 use serde_json::{Value, json};
 
-const SPECIAL: [char; 6] = [
-    '\u{202e}',
-    '\u{9b}',
-    '\u{2028}',
-    '\u{200b}',
-    '\u{7f}',
-    '\u{e0041}',
-];
+const SPECIAL: [char; 6] = ['\u{202e}', '\u{9b}', '\u{2028}', '\u{200b}', '\u{7f}', '\u{e0041}'];
 
 /// Runs kvctl, and returns its exit code and both outputs.
 fn kvctl(member: &Member, arguments: &[&str], input: &str) -> Result<(Option<i32>, String)> {
@@ -40,22 +33,13 @@ async fn own_commands_escape_special_characters() -> Result<()> {
         }
     }
     let history = "history k\u{202e}/x --diff";
-    for line in [
-        "export",
-        "tree",
-        "find k",
-        "diff --from=1",
-        "diff --from=2",
-        history,
-        "revert --to=2",
-    ] {
+    for line in
+        ["export", "tree", "find k", "diff --from=1", "diff --from=2", history, "revert --to=2"]
+    {
         for format in ["simple", "json"] {
             let arguments: Vec<&str> = line.split(' ').chain(["-w", format]).collect();
             let (_, text) = kvctl(member, &arguments, "")?;
-            ensure!(
-                text.contains(r"\u202e") && !text.contains(SPECIAL),
-                "{line}: {text:?}"
-            );
+            ensure!(text.contains(r"\u202e") && !text.contains(SPECIAL), "{line}: {text:?}");
         }
     }
     let exported = String::from_utf8(member.kvctl(&["export"])?.stdout)?;
@@ -75,10 +59,7 @@ async fn logs_escape_special_characters() -> Result<()> {
         let member = &cluster.members[0];
         kvctl(member, &["put", &name, "1"], "")?;
         wait::until("escaped lines", Duration::from_secs(30), || async {
-            for log in [
-                member.log(),
-                fs::read_to_string(member.data_dir().join("audit.log"))?,
-            ] {
+            for log in [member.log(), fs::read_to_string(member.data_dir().join("audit.log"))?] {
                 ensure!(log.contains("202e") && !log.contains(SPECIAL), "{log:?}");
             }
             Ok(())
@@ -98,19 +79,13 @@ async fn import_reads_the_json_of_etcdctl() -> Result<()> {
     let (_, printed) = kvctl(member, &["get", "", "--prefix", "-w", "json"], "")?;
     let document: Value = serde_json::from_str(&printed)?;
     let kvs = document["kvs"].as_array().into_iter().flatten();
-    let bare = kvs
-        .clone()
-        .map(|kv| json!({ "key": kv["key"], "value": kv["value"] }).to_string());
+    let bare = kvs.clone().map(|kv| json!({ "key": kv["key"], "value": kv["value"] }).to_string());
     for (input, encoding) in [
         (printed.clone(), None),
         (format!("\u{feff}{document:#}").replace('\n', "\r\n"), None),
         (format!("{:#}", document["kvs"]), None),
         (kvs.clone().map(|kv| format!("{kv}\n")).collect(), None),
-        (
-            kvs.map(|kv| json!({ "header": {}, "kvs": [kv] }).to_string())
-                .collect(),
-            None,
-        ),
+        (kvs.map(|kv| json!({ "header": {}, "kvs": [kv] }).to_string()).collect(), None),
         (bare.collect(), Some("--encoding=base64")),
     ] {
         kvctl(member, &["del", "", "--prefix"], "")?;
@@ -142,22 +117,12 @@ async fn import_decodes_the_values_of_a_consul_export() -> Result<()> {
         member.kvctl(&["get", "", "--prefix"])?.stdout,
         b"Zm9v\nbar\napp/\n\napp/binary\n\xff\0\napp/null\n\n"
     );
-    let (code, text) = kvctl(
-        member,
-        &["import", "--overwrite"],
-        r#"[{"key":"Zm9v","flags":0}]"#,
-    )?;
+    let (code, text) = kvctl(member, &["import", "--overwrite"], r#"[{"key":"Zm9v","flags":0}]"#)?;
     ensure!(code == Some(3) && text.contains("have no value"), "{text}");
     let decoded = r#"{"key":"b","flags":0,"value":"plain text"}"#;
     let (code, text) = kvctl(member, &["import"], decoded)?;
-    ensure!(
-        code == Some(3) && text.contains("--encoding=text"),
-        "{text}"
-    );
-    assert_eq!(
-        kvctl(member, &["import", "--encoding=text"], decoded)?.0,
-        Some(0)
-    );
+    ensure!(code == Some(3) && text.contains("--encoding=text"), "{text}");
+    assert_eq!(kvctl(member, &["import", "--encoding=text"], decoded)?.0, Some(0));
     Ok(())
 }
 
@@ -167,29 +132,17 @@ async fn import_refuses_what_is_ambiguous_before_it_writes() -> Result<()> {
     let member = &cluster.members[0];
     let bare = r#"{"key":"Zm9v","value":"YmFy"}"#;
     let good = r#"{"key":"Zm9v","value":"YmFy","mod_revision":2}"#;
-    let leased = format!(
-        "{good}\n{}",
-        r#"{"key":"YQ==","mod_revision":3,"lease":255}"#
-    );
+    let leased = format!("{good}\n{}", r#"{"key":"YQ==","mod_revision":3,"lease":255}"#);
     for (input, reason) in [
         (bare, "--encoding=base64"),
-        (
-            r#"{"header":{},"kvs":[{"key":"Zm9v"}],"count":1}"#,
-            "--keys-only",
-        ),
+        (r#"{"header":{},"kvs":[{"key":"Zm9v"}],"count":1}"#, "--keys-only"),
         (
             r#"{"kvs":[{"key":"YQ==","value":"MQ=="}]} {"kvs":[{"key":"Yg=="},{"key":"Yw=="}]}"#,
             "without --keys-only",
         ),
-        (
-            r#"{"kvs":[{"key":"YQ==","value":"MQ=="}],"more":true}"#,
-            "without --limit",
-        ),
+        (r#"{"kvs":[{"key":"YQ==","value":"MQ=="}],"more":true}"#, "without --limit"),
         (r#"{"header":{},"count":7}"#, "missing field `key`"),
-        (
-            r#"{"key":"a b","value":"1","mod_revision":2}"#,
-            "--encoding=text",
-        ),
+        (r#"{"key":"a b","value":"1","mod_revision":2}"#, "--encoding=text"),
         (&leased, "line 2: the key a has the lease ff"),
         (&format!("{good}\n\n{{\"key\":"), "line 3: EOF"),
     ] {
@@ -210,18 +163,9 @@ fn a_profile_with_an_unknown_key_is_refused() -> Result<()> {
     // A flag of its own keeps a kvctl that ignores the fault away from the default endpoint.
     let endpoints = format!("--endpoints=unix://{}/none", home.path().display());
     for (content, reason) in [
-        (
-            r#"{"Current":"a","profiles":{"a":{"user":"u:p"}}}"#,
-            "`Current`",
-        ),
-        (
-            r#"{"default":"a","profiles":{"a":{"user":"u:p"}}}"#,
-            "`default`",
-        ),
-        (
-            r#"{"current":"a","profiles":{"a":{"Endpoints":"b:1"}}}"#,
-            "\"Endpoints\"",
-        ),
+        (r#"{"Current":"a","profiles":{"a":{"user":"u:p"}}}"#, "`Current`"),
+        (r#"{"default":"a","profiles":{"a":{"user":"u:p"}}}"#, "`default`"),
+        (r#"{"current":"a","profiles":{"a":{"Endpoints":"b:1"}}}"#, "\"Endpoints\""),
         (r#"{"current":"a","profiles":{"a":{}}}"#, "is empty"),
     ] {
         fs::write(&file, content)?;
@@ -231,10 +175,7 @@ fn a_profile_with_an_unknown_key_is_refused() -> Result<()> {
         let output = command.args(["get", "a", &endpoints]).output()?;
         let error = String::from_utf8(output.stderr)?;
         ensure!(!output.status.success(), "{content}");
-        ensure!(
-            error.contains("profiles.json") && error.contains(reason),
-            "{content}: {error}"
-        );
+        ensure!(error.contains("profiles.json") && error.contains(reason), "{content}: {error}");
     }
     Ok(())
 }

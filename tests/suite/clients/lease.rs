@@ -47,11 +47,7 @@ async fn keys(member: &Member) -> Result<(i64, i64)> {
 
 async fn keep_alive(member: &Member, id: i64) -> Result<i64> {
     let requests = tokio_stream_of(LeaseKeepAliveRequest { id });
-    let mut replies = leases(member)
-        .await?
-        .lease_keep_alive(requests)
-        .await?
-        .into_inner();
+    let mut replies = leases(member).await?.lease_keep_alive(requests).await?.into_inner();
     Ok(replies.message().await?.context("a reply")?.ttl)
 }
 
@@ -113,9 +109,7 @@ async fn a_revoke_tells_the_revision_at_which_its_keys_went() -> Result<()> {
     let mut client = leases(member).await?;
     let mut kv = member.kv().await?;
     for id in 1..=50 {
-        client
-            .lease_grant(LeaseGrantRequest { ttl: 60, id })
-            .await?;
+        client.lease_grant(LeaseGrantRequest { ttl: 60, id }).await?;
         member.put_with_lease("k", "", id).await?;
         let revoked = client
             .lease_revoke(LeaseRevokeRequest { id })
@@ -125,11 +119,8 @@ async fn a_revoke_tells_the_revision_at_which_its_keys_went() -> Result<()> {
             .context("a header")?
             .revision;
         for (revision, there) in [(revoked - 1, 1), (revoked, 0)] {
-            let request = RangeRequest {
-                key: Bytes::from_static(b"k"),
-                revision,
-                ..RangeRequest::default()
-            };
+            let request =
+                RangeRequest { key: Bytes::from_static(b"k"), revision, ..RangeRequest::default() };
             let count = kv.range(request).await?.into_inner().count;
             assert_eq!(count, there, "at {revision}, revoked at {revoked}");
         }
@@ -208,10 +199,7 @@ async fn a_lease_expires_on_time_and_lives_while_a_follower_renews_it() -> Resul
         assert_eq!(keep_alive(follower, 1).await?, 3);
         let (count, _) = keys(follower).await?;
         // `granted` is taken after the leader began the lease, so the check comes after the read.
-        ensure!(
-            count == 2 || granted.elapsed() >= Duration::from_millis(2_900),
-            "early"
-        );
+        ensure!(count == 2 || granted.elapsed() >= Duration::from_millis(2_900), "early");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     assert_eq!(keys(follower).await?.0, 1, "one has expired, one is kept");
@@ -247,16 +235,9 @@ async fn a_leaders_death_neither_shortens_a_lease_nor_makes_it_last() -> Result<
         ensure!(killed.elapsed() < 30 * SECOND, "it never expired");
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
-    ensure!(
-        expired_at - granted >= ttl,
-        "expired after {:?}",
-        expired_at - granted
-    );
+    ensure!(expired_at - granted >= ttl, "expired after {:?}", expired_at - granted);
     let late = expired_at - elected;
-    ensure!(
-        late <= ttl + ELECTION + 2 * SECOND,
-        "expired {late:?} after the election"
-    );
+    ensure!(late <= ttl + ELECTION + 2 * SECOND, "expired {late:?} after the election");
     cluster.restart(leader).await?;
     cluster.equal_hashes(20 * SECOND).await?;
     Ok(())
@@ -334,14 +315,8 @@ async fn leases_and_their_keys_survive_a_restart_of_all() -> Result<()> {
         let lease = time_to_live(member, 7).await?;
         // After an election a lease may have its whole TTL again, plus one election timeout.
         ensure!((90..=101).contains(&lease.ttl), "{lease:?}");
-        assert_eq!(
-            (lease.granted_ttl, lease.keys),
-            (100, vec![Bytes::from_static(b"a")])
-        );
-        let listed = leases(member)
-            .await?
-            .lease_leases(LeaseLeasesRequest {})
-            .await?;
+        assert_eq!((lease.granted_ttl, lease.keys), (100, vec![Bytes::from_static(b"a")]));
+        let listed = leases(member).await?.lease_leases(LeaseLeasesRequest {}).await?;
         assert_eq!(listed.into_inner().leases.len(), 1);
     }
     Ok(())
@@ -359,9 +334,7 @@ async fn a_leader_that_slept_ends_no_lease_that_was_renewed_meanwhile() -> Resul
     let leader = cluster.leader().await?;
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     grant(&cluster.members[others[0]], 3, 1).await?;
-    cluster.members[others[0]]
-        .put_with_lease("a", "", 1)
-        .await?;
+    cluster.members[others[0]].put_with_lease("a", "", 1).await?;
     cluster.members[leader].signal(Signal::STOP)?;
     let stopped = Instant::now();
     let mut renewed = Instant::now();
@@ -371,11 +344,7 @@ async fn a_leader_that_slept_ends_no_lease_that_was_renewed_meanwhile() -> Resul
             let before = Instant::now();
             match try_keep_alive(&cluster.members[other], 1).await {
                 Some(ttl) => {
-                    ensure!(
-                        ttl == 3,
-                        "TTL {ttl}, {:?} after the renewal",
-                        renewed.elapsed()
-                    );
+                    ensure!(ttl == 3, "TTL {ttl}, {:?} after the renewal", renewed.elapsed());
                     renewed = before;
                 }
                 None => println!("no answer {:?} after the stop", stopped.elapsed()),
@@ -383,21 +352,14 @@ async fn a_leader_that_slept_ends_no_lease_that_was_renewed_meanwhile() -> Resul
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    ensure!(
-        renewed > stopped + 2 * SECOND,
-        "no renewal without the old leader"
-    );
+    ensure!(renewed > stopped + 2 * SECOND, "no renewal without the old leader");
     cluster.members[leader].signal(Signal::CONT)?;
     let woken = Instant::now();
     while woken.elapsed() < 3 * SECOND {
         for member in &cluster.members {
             let before = Instant::now();
             if let Some(ttl) = try_keep_alive(member, 1).await {
-                ensure!(
-                    ttl == 3,
-                    "TTL {ttl}, {:?} after the renewal",
-                    renewed.elapsed()
-                );
+                ensure!(ttl == 3, "TTL {ttl}, {:?} after the renewal", renewed.elapsed());
                 renewed = before;
             }
         }
@@ -411,10 +373,7 @@ async fn a_leader_that_slept_ends_no_lease_that_was_renewed_meanwhile() -> Resul
     let lived = renewed.elapsed();
     // The last renewal was answered at most one second after `renewed`.
     ensure!(lived >= 3 * SECOND, "expired {lived:?} after a renewal");
-    ensure!(
-        lived <= 3 * SECOND + ELECTION + 3 * SECOND,
-        "expired only {lived:?} after it"
-    );
+    ensure!(lived <= 3 * SECOND + ELECTION + 3 * SECOND, "expired only {lived:?} after it");
     cluster.equal_hashes(20 * SECOND).await?;
     Ok(())
 }
@@ -429,11 +388,8 @@ async fn a_leader_killed_while_leases_run_out_leaves_none_and_ends_none_twice() 
     let mut kv = other.kv().await?;
     for id in 1..=LEASES {
         client.lease_grant(LeaseGrantRequest { ttl: 2, id }).await?;
-        let request = PutRequest {
-            key: Bytes::from(format!("k/{id}")),
-            lease: id,
-            ..PutRequest::default()
-        };
+        let request =
+            PutRequest { key: Bytes::from(format!("k/{id}")), lease: id, ..PutRequest::default() };
         kv.put(request).await?;
     }
     let (_, after_puts) = keys(other).await?;
@@ -457,10 +413,7 @@ async fn a_leader_killed_while_leases_run_out_leaves_none_and_ends_none_twice() 
     .await?;
     // This allows the TTL, one election timeout, and time for so many revokes.
     let late = elected.elapsed();
-    ensure!(
-        late <= 2 * SECOND + ELECTION + 4 * SECOND,
-        "{late:?} after the election"
-    );
+    ensure!(late <= 2 * SECOND + ELECTION + 4 * SECOND, "{late:?} after the election");
     let (_, revision) = keys(at).await?;
     // An empty store has revision 1. Each lease adds one for its put and one for its end.
     assert_eq!(revision, 1 + 2 * LEASES);

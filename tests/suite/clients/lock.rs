@@ -45,17 +45,11 @@ async fn revoke(member: &Member, id: i64) -> Result<()> {
 }
 
 fn lock_request(name: &'static str, lease: i64) -> LockRequest {
-    LockRequest {
-        name: Bytes::from_static(name.as_bytes()),
-        lease,
-    }
+    LockRequest { name: Bytes::from_static(name.as_bytes()), lease }
 }
 
 async fn lock(member: &Member, request: Request<LockRequest>) -> Result<LockResponse, Status> {
-    let channel = member
-        .channel()
-        .await
-        .map_err(|error| Status::unavailable(error.to_string()))?;
+    let channel = member.channel().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let answer = LockClient::new(channel).lock(request).await?;
     Ok(answer.into_inner())
 }
@@ -76,9 +70,7 @@ async fn keys(member: &Member, prefix: &str) -> Result<Vec<String>> {
     };
     let answer = member.kv().await?.range(request).await?.into_inner();
     let keys = answer.decode_kvs()?.into_iter();
-    Ok(keys
-        .map(|kv| String::from_utf8_lossy(&kv.key).into_owned())
-        .collect())
+    Ok(keys.map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect())
 }
 
 /// Waits until there are `count` keys below `prefix`.
@@ -130,12 +122,10 @@ async fn a_call_that_is_cancelled_at_once_leaves_nothing_in_the_queue() -> Resul
             ..CampaignRequest::default()
         };
         let cut = match id % 2 {
-            0 => tokio::time::timeout(patience, waiting.0.lock(lock_request("l", id)))
-                .await
-                .is_err(),
-            _ => tokio::time::timeout(patience, waiting.1.campaign(campaign))
-                .await
-                .is_err(),
+            0 => {
+                tokio::time::timeout(patience, waiting.0.lock(lock_request("l", id))).await.is_err()
+            }
+            _ => tokio::time::timeout(patience, waiting.1.campaign(campaign)).await.is_err(),
         };
         ensure!(cut, "{id} did not wait");
     }
@@ -155,10 +145,7 @@ async fn a_lock_goes_from_holder_to_holder_with_growing_tokens() -> Result<()> {
     let header = first.header.context("a header")?;
     assert_eq!(header.revision, first.fencing_token);
     let again = lock(&members[1], Request::new(lock_request("l", 1))).await?;
-    assert_eq!(
-        (again.key, again.fencing_token),
-        (first.key.clone(), first.fencing_token)
-    );
+    assert_eq!((again.key, again.fencing_token), (first.key.clone(), first.fencing_token));
 
     // The others join the queue one after the other, each at another member.
     let mut waiting = Vec::new();
@@ -174,22 +161,14 @@ async fn a_lock_goes_from_holder_to_holder_with_growing_tokens() -> Result<()> {
     for (end, (id, waiter)) in ends.into_iter().zip((2_i64..).zip(waiting)) {
         ensure!(!waiter.is_finished(), "{id} did not wait");
         let mut kv = members[2].kv().await?;
-        ensure!(
-            kv.txn(fenced_put("out", &holder))
-                .await?
-                .into_inner()
-                .succeeded
-        );
+        ensure!(kv.txn(fenced_put("out", &holder)).await?.into_inner().succeeded);
         match end {
             "unlock" => unlock(&members[1], holder.key.clone()).await?,
             _ => revoke(&members[1], id - 1).await?,
         }
         let next = tokio::time::timeout(DEADLINE, waiter).await???.into_inner();
         assert_eq!(next.key, format!("l/{id}"));
-        ensure!(
-            next.fencing_token > holder.fencing_token,
-            "{next:?} after {holder:?}"
-        );
+        ensure!(next.fencing_token > holder.fencing_token, "{next:?} after {holder:?}");
         ensure!(next.header.context("a header")?.revision > next.fencing_token);
         let late = kv.txn(fenced_put("out", &holder)).await?.into_inner();
         ensure!(!late.succeeded, "the former holder wrote");
@@ -213,10 +192,7 @@ async fn the_time_of_a_lock_call_is_no_latency() -> Result<()> {
         Ok(overview)
     })
     .await?;
-    ensure!(
-        overview["addresses"][0]["latency_ms"].is_null(),
-        "{overview}"
-    );
+    ensure!(overview["addresses"][0]["latency_ms"].is_null(), "{overview}");
     Ok(())
 }
 
@@ -229,24 +205,16 @@ async fn who_gives_up_leaves_the_queue() -> Result<()> {
     let name = String::from_utf8(holder.key.to_vec())?;
     let id = i64::from_str_radix(name.strip_prefix("l/").context("a prefix")?, 16)?;
     let mut leases = LeaseClient::new(members[1].channel().await?);
-    let lease = leases
-        .lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true })
-        .await?
-        .into_inner();
-    assert_eq!(
-        (lease.granted_ttl, lease.keys),
-        (60, vec![holder.key.clone()])
-    );
+    let lease =
+        leases.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await?.into_inner();
+    assert_eq!((lease.granted_ttl, lease.keys), (60, vec![holder.key.clone()]));
 
     // The deadline of one waiter passes, and another one disconnects.
     let mut impatient = Request::new(lock_request("l", 0));
     impatient.set_timeout(SECOND);
     let answer = lock(&members[1], impatient).await;
     let code = answer.err().context("it waited")?.code();
-    ensure!(
-        matches!(code, Code::DeadlineExceeded | Code::Cancelled),
-        "{code:?}"
-    );
+    ensure!(matches!(code, Code::DeadlineExceeded | Code::Cancelled), "{code:?}");
     wait_keys(&members[0], "l/", 1).await?;
     let channel = members[2].channel().await?;
     let waiter =
@@ -285,30 +253,16 @@ async fn who_loses_its_place_is_told_at_once() -> Result<()> {
         tokio::spawn(async move { LockClient::new(channel).lock(lock_request("l", 2)).await });
     let channel = members[1].channel().await?;
     let candidate = tokio::spawn(async move {
-        ElectionClient::new(channel)
-            .campaign(campaign_request(4, "four"))
-            .await
+        ElectionClient::new(channel).campaign(campaign_request(4, "four")).await
     });
     wait_keys(&members[0], "l/", 2).await?;
     wait_keys(&members[0], "e/", 2).await?;
     revoke(&members[2], 2).await?;
     revoke(&members[2], 4).await?;
-    let lost = tokio::time::timeout(DEADLINE, waiter)
-        .await??
-        .err()
-        .context("it got the lock")?;
-    assert_eq!(
-        (lost.code(), lost.message()),
-        (Code::Unknown, "mutex: session is expired")
-    );
-    let lost = tokio::time::timeout(DEADLINE, candidate)
-        .await??
-        .err()
-        .context("it leads")?;
-    assert_eq!(
-        (lost.code(), lost.message()),
-        (Code::Unknown, "election: not leader")
-    );
+    let lost = tokio::time::timeout(DEADLINE, waiter).await??.err().context("it got the lock")?;
+    assert_eq!((lost.code(), lost.message()), (Code::Unknown, "mutex: session is expired"));
+    let lost = tokio::time::timeout(DEADLINE, candidate).await??.err().context("it leads")?;
+    assert_eq!((lost.code(), lost.message()), (Code::Unknown, "election: not leader"));
     Ok(())
 }
 
@@ -327,9 +281,7 @@ async fn campaign(member: &Member, lease: i64, value: &'static str) -> Result<Ca
 }
 
 fn election() -> LeaderRequest {
-    LeaderRequest {
-        name: Bytes::from_static(b"e"),
-    }
+    LeaderRequest { name: Bytes::from_static(b"e") }
 }
 
 /// Returns the key and value of the next leader that an observer gets.
@@ -352,15 +304,8 @@ async fn an_election_tells_every_leader_and_what_it_says() -> Result<()> {
         grant(&members[0], 60, id).await?;
     }
     let mut elections = ElectionClient::new(members[2].channel().await?);
-    let nobody = elections
-        .leader(election())
-        .await
-        .err()
-        .context("nobody leads")?;
-    assert_eq!(
-        (nobody.code(), nobody.message()),
-        (Code::Unknown, "election: no leader")
-    );
+    let nobody = elections.leader(election()).await.err().context("nobody leads")?;
+    assert_eq!((nobody.code(), nobody.message()), (Code::Unknown, "election: no leader"));
     // The observer starts before there is a leader. Its headers arrive with the first leader.
     let channel = members[1].channel().await?;
     let observer =
@@ -368,13 +313,8 @@ async fn an_election_tells_every_leader_and_what_it_says() -> Result<()> {
     let won = campaign(&members[0], 1, "one").await?;
     let first = won.leader.context("a leader")?;
     let revision = won.header.context("a header")?.revision;
-    assert_eq!(
-        (&first.key[..], first.rev, first.lease),
-        (&b"e/1"[..], revision, 1)
-    );
-    let mut observed = tokio::time::timeout(DEADLINE, observer)
-        .await???
-        .into_inner();
+    assert_eq!((&first.key[..], first.rev, first.lease), (&b"e/1"[..], revision, 1));
+    let mut observed = tokio::time::timeout(DEADLINE, observer).await???.into_inner();
     assert_eq!(next_leader(&mut observed).await?, pair("e/1", "one"));
     let proclaim = |value: &'static str| ProclaimRequest {
         leader: Some(first.clone()),
@@ -388,14 +328,10 @@ async fn an_election_tells_every_leader_and_what_it_says() -> Result<()> {
 
     let channel = members[1].channel().await?;
     let next = tokio::spawn(async move {
-        ElectionClient::new(channel)
-            .campaign(campaign_request(2, "two"))
-            .await
+        ElectionClient::new(channel).campaign(campaign_request(2, "two")).await
     });
     wait_keys(&members[0], "e/", 2).await?;
-    let resign = ResignRequest {
-        leader: Some(first.clone()),
-    };
+    let resign = ResignRequest { leader: Some(first.clone()) };
     elections.resign(resign.clone()).await?;
     let won = tokio::time::timeout(DEADLINE, next).await???.into_inner();
     let second = won.leader.context("a leader")?;
@@ -403,15 +339,8 @@ async fn an_election_tells_every_leader_and_what_it_says() -> Result<()> {
     assert_eq!(next_leader(&mut observed).await?, pair("e/2", "two"));
     let leader = elections.leader(election()).await?.into_inner();
     assert_eq!(leader.kv.context("a pair")?.create_revision, second.rev);
-    let late = elections
-        .proclaim(proclaim("late"))
-        .await
-        .err()
-        .context("it was not led")?;
-    assert_eq!(
-        (late.code(), late.message()),
-        (Code::Unknown, "election: not leader")
-    );
+    let late = elections.proclaim(proclaim("late")).await.err().context("it was not led")?;
+    assert_eq!((late.code(), late.message()), (Code::Unknown, "election: not leader"));
     // A second resignation changes nothing.
     elections.resign(resign).await?;
     assert_eq!(wait_keys(&members[0], "e/", 1).await?, ["e/2"]);
@@ -496,18 +425,11 @@ async fn streams_that_want_a_leader_end_without_one() -> Result<()> {
         ("observe", end_of(observing).await?),
     ] {
         let error = (end.code(), end.message());
-        assert_eq!(
-            error,
-            (Code::Unavailable, "etcdserver: no leader"),
-            "{stream}"
-        );
+        assert_eq!(error, (Code::Unavailable, "etcdserver: no leader"), "{stream}");
     }
     // From now on, such a call is refused at once, because an election would be over.
     let refused = elections.leader(wants_leader(election())).await.err();
-    assert_eq!(
-        refused.context("it was answered")?.message(),
-        "etcdserver: no leader"
-    );
+    assert_eq!(refused.context("it was answered")?.message(), "etcdserver: no leader");
     Ok(())
 }
 
@@ -527,10 +449,7 @@ async fn calls_that_want_a_leader_wait_for_an_election() -> Result<()> {
         Ok(())
     })
     .await?;
-    let put = PutRequest {
-        key: Bytes::from_static(b"k"),
-        ..PutRequest::default()
-    };
+    let put = PutRequest { key: Bytes::from_static(b"k"), ..PutRequest::default() };
     let mut writer = KvClient::new(channel.clone());
     let written = tokio::spawn(async move { writer.put(wants_leader(put)).await });
     let create = WatchRequest {
@@ -550,10 +469,7 @@ async fn calls_that_want_a_leader_wait_for_an_election() -> Result<()> {
         ..RangeRequest::default()
     };
     tokio::time::timeout(SECOND, KvClient::new(channel).range(local)).await??;
-    ensure!(
-        !written.is_finished() && !watched.is_finished(),
-        "refused at once"
-    );
+    ensure!(!written.is_finished() && !watched.is_finished(), "refused at once");
     for other in paused {
         other.signal(Signal::CONT)?;
     }
@@ -582,46 +498,18 @@ async fn mistakes_are_answered_in_etcds_words() -> Result<()> {
             r#"{"name":"bDE=","lease":-1}"#.to_owned(),
             "etcdserver: requested lease not found",
         ),
-        (
-            "lock/unlock",
-            "{}".to_owned(),
-            "etcdserver: key is not provided",
-        ),
-        (
-            "election/leader",
-            r#"{"name":"bDE="}"#.to_owned(),
-            "election: no leader",
-        ),
+        ("lock/unlock", "{}".to_owned(), "etcdserver: key is not provided"),
+        ("election/leader", r#"{"name":"bDE="}"#.to_owned(), "election: no leader"),
         (
             "election/campaign",
             r#"{"name":"bDE=","lease":77}"#.to_owned(),
             "etcdserver: requested lease not found",
         ),
-        (
-            "election/proclaim",
-            "{}".to_owned(),
-            r#"\"leader\" field must be provided"#,
-        ),
-        (
-            "election/resign",
-            "{}".to_owned(),
-            r#"\"leader\" field must be provided"#,
-        ),
-        (
-            "election/proclaim",
-            r#"{"leader":{}}"#.to_owned(),
-            "etcdserver: key is not provided",
-        ),
-        (
-            "election/resign",
-            r#"{"leader":{}}"#.to_owned(),
-            "etcdserver: key is not provided",
-        ),
-        (
-            "election/proclaim",
-            format!(r#"{{"leader":{leader}}}"#),
-            "election: not leader",
-        ),
+        ("election/proclaim", "{}".to_owned(), r#"\"leader\" field must be provided"#),
+        ("election/resign", "{}".to_owned(), r#"\"leader\" field must be provided"#),
+        ("election/proclaim", r#"{"leader":{}}"#.to_owned(), "etcdserver: key is not provided"),
+        ("election/resign", r#"{"leader":{}}"#.to_owned(), "etcdserver: key is not provided"),
+        ("election/proclaim", format!(r#"{{"leader":{leader}}}"#), "election: not leader"),
         (
             "election/proclaim",
             format!(r#"{{"leader":{unborn}}}"#),
@@ -631,18 +519,11 @@ async fn mistakes_are_answered_in_etcds_words() -> Result<()> {
     for (path, body, message) in rows {
         let reply = http::post(&address, &format!("/v3/{path}"), &body)?;
         assert_eq!(reply.status, 500, "{path} {body}");
-        assert_eq!(
-            reply.body,
-            format!(r#"{{"code":2,"message":"{message}"}}"#),
-            "{path} {body}"
-        );
+        assert_eq!(reply.body, format!(r#"{{"code":2,"message":"{message}"}}"#), "{path} {body}");
     }
     let reply = http::post(&address, "/v3/lock/unlock", r#"{"key":"bm9wZQ=="}"#)?;
     assert_eq!(reply.status, 200, "{reply:?}");
     let resign = format!(r#"{{"leader":{leader}}}"#);
-    assert_eq!(
-        http::post(&address, "/v3/election/resign", &resign)?.status,
-        200
-    );
+    assert_eq!(http::post(&address, "/v3/election/resign", &resign)?.status, 200);
     Ok(())
 }

@@ -21,11 +21,8 @@ use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
 /// RPCs that do not end by themselves. Their own suites test them.
-const WAITING: [&str; 3] = [
-    "etcdserverpb.Watch/Watch",
-    "v3lockpb.Lock/Lock",
-    "v3electionpb.Election/Observe",
-];
+const WAITING: [&str; 3] =
+    ["etcdserverpb.Watch/Watch", "v3lockpb.Lock/Lock", "v3electionpb.Election/Observe"];
 
 /// Returns every RPC of the descriptors, as `package.Service/Method`.
 fn all_rpcs() -> Result<BTreeSet<String>> {
@@ -34,12 +31,7 @@ fn all_rpcs() -> Result<BTreeSet<String>> {
     for file in &files.file {
         for service in &file.service {
             for method in &service.method {
-                rpcs.insert(format!(
-                    "{}.{}/{}",
-                    file.package(),
-                    service.name(),
-                    method.name()
-                ));
+                rpcs.insert(format!("{}.{}/{}", file.package(), service.name(), method.name()));
             }
         }
     }
@@ -92,20 +84,12 @@ async fn health_and_reflection_answer() -> Result<()> {
     assert_eq!(status.context("an unknown service")?.code(), Code::NotFound);
 
     let mut reflection = ServerReflectionClient::new(channel);
-    let ask = |what| ServerReflectionRequest {
-        host: String::new(),
-        message_request: Some(what),
-    };
+    let ask = |what| ServerReflectionRequest { host: String::new(), message_request: Some(what) };
     let requests = tokio_stream::iter([
         ask(MessageRequest::ListServices(String::new())),
-        ask(MessageRequest::FileContainingSymbol(
-            "etcdserverpb.KV".to_owned(),
-        )),
+        ask(MessageRequest::FileContainingSymbol("etcdserverpb.KV".to_owned())),
     ]);
-    let mut answers = reflection
-        .server_reflection_info(requests)
-        .await?
-        .into_inner();
+    let mut answers = reflection.server_reflection_info(requests).await?.into_inner();
     let listed = answers.message().await?.context("the services")?;
     let Some(MessageResponse::ListServicesResponse(listed)) = listed.message_response else {
         anyhow::bail!("not a list of services: {listed:?}");
@@ -126,10 +110,7 @@ async fn health_and_reflection_answer() -> Result<()> {
     };
     let bytes = file.file_descriptor_proto.first().context("its bytes")?;
     let file = prost_types::FileDescriptorProto::decode(bytes.as_slice())?;
-    ensure!(
-        file.service.iter().any(|one| one.name() == "KV"),
-        "{file:?}"
-    );
+    ensure!(file.service.iter().any(|one| one.name() == "KV"), "{file:?}");
     Ok(())
 }
 
@@ -139,10 +120,7 @@ async fn alarms_are_obeyed_and_told_as_etcd_does() -> Result<()> {
     let member = &cluster.members[0];
     let mut kv = member.kv().await?;
     let mut maintenance = member.maintenance().await?;
-    let put = |key: &'static str| PutRequest {
-        key: key.into(),
-        ..PutRequest::default()
-    };
+    let put = |key: &'static str| PutRequest { key: key.into(), ..PutRequest::default() };
     let change = |action: AlarmAction, alarm: i32, member_id| AlarmRequest {
         action: action as i32,
         alarm,
@@ -167,12 +145,8 @@ async fn alarms_are_obeyed_and_told_as_etcd_does() -> Result<()> {
     }
     let mut errors = member.status().await?.errors;
     errors.sort();
-    let expected = [
-        "alarm:9",
-        "alarm:NOSPACE",
-        "memberID:5 alarm:CORRUPT",
-        "memberID:5 alarm:NOSPACE",
-    ];
+    let expected =
+        ["alarm:9", "alarm:NOSPACE", "memberID:5 alarm:CORRUPT", "memberID:5 alarm:NOSPACE"];
     assert_eq!(errors, expected);
     for (alarm, member_id) in [(corrupt, 5), (nospace, 5), (nospace, 0)] {
         let request = change(AlarmAction::Deactivate, alarm, member_id);
@@ -204,16 +178,11 @@ async fn kvctl_passes_over_a_member_that_is_down() -> Result<()> {
     let order = order.join(",");
 
     // kvctl does not repeat a put whose outcome is unknown, so this waits for the new leader.
-    cluster.members[(down + 1) % 3]
-        .wait_leader(std::time::Duration::from_secs(10))
-        .await?;
+    cluster.members[(down + 1) % 3].wait_leader(std::time::Duration::from_secs(10)).await?;
     assert_eq!(ctl(&order, &["put", "foo", "bar"], "")?, "OK\n");
     assert_eq!(ctl(&order, &["get", "foo"], "")?, "foo\nbar\n");
     let script = "value(\"foo\") = \"bar\"\n\nput foo baz\nget foo\n\nget foo\n\n";
-    assert_eq!(
-        ctl(&order, &["txn"], script)?,
-        "SUCCESS\n\nOK\n\nfoo\nbaz\n"
-    );
+    assert_eq!(ctl(&order, &["txn"], script)?, "SUCCESS\n\nOK\n\nfoo\nbaz\n");
     let compacted = ctl(&order, &["compaction", "3", "--physical"], "")?;
     assert_eq!(compacted, "compacted revision 3\n");
     assert_eq!(ctl(&order, &["alarm", "list"], "")?, "");
@@ -224,13 +193,7 @@ async fn kvctl_passes_over_a_member_that_is_down() -> Result<()> {
     // Commands that ask each endpoint print the answers of the running ones, and fail for the
     // stopped one.
     for command in ["status", "health", "hashkv"] {
-        let arguments = [
-            "--endpoints",
-            &all,
-            "--command-timeout=2s",
-            "endpoint",
-            command,
-        ];
+        let arguments = ["--endpoints", &all, "--command-timeout=2s", "endpoint", command];
         let output = kvctl(&arguments, "")?;
         assert_eq!(output.status.code(), Some(1), "{command}: {output:?}");
         let text = String::from_utf8(output.stdout)? + &String::from_utf8(output.stderr)?;
@@ -240,11 +203,7 @@ async fn kvctl_passes_over_a_member_that_is_down() -> Result<()> {
     }
     cluster.restart(down).await?;
     for command in ["status", "health", "hashkv"] {
-        let json = ctl(
-            &order,
-            &["endpoint", command, "--cluster", "-w", "json"],
-            "",
-        )?;
+        let json = ctl(&order, &["endpoint", command, "--cluster", "-w", "json"], "")?;
         let answers: serde_json::Value = serde_json::from_str(&json)?;
         let count = answers.as_array().map(Vec::len);
         assert_eq!(count, Some(3), "{command}: {answers}");
@@ -256,22 +215,11 @@ async fn kvctl_passes_over_a_member_that_is_down() -> Result<()> {
 fn kvctl_says_what_to_do_when_nothing_listens() -> Result<()> {
     let port = kvd_tests::ports::Port::reserve()?;
     let address = format!("127.0.0.1:{}", port.number());
-    let arguments = [
-        "--endpoints",
-        &address,
-        "--command-timeout=1s",
-        "get",
-        "foo",
-    ];
+    let arguments = ["--endpoints", &address, "--command-timeout=1s", "get", "foo"];
     let output = kvctl(&arguments, "")?;
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     let message = String::from_utf8(output.stderr)?;
-    for text in [
-        &address,
-        "Connection refused",
-        "Is a server running there?",
-        "--endpoints",
-    ] {
+    for text in [&address, "Connection refused", "Is a server running there?", "--endpoints"] {
         ensure!(message.contains(text), "{text:?} is not in {message:?}");
     }
     Ok(())

@@ -15,13 +15,7 @@ use kvd_tests::wait;
 /// Method, path below `/v2/keys`, form, status and body. The answers are those of etcd 3.4.23 to
 /// the same requests on an empty store, except that its indexes began with 4 and not with 2.
 const EXCHANGES: &[(&str, &str, &str, u16, &str)] = &[
-    (
-        "GET",
-        "",
-        "",
-        200,
-        r#"{"action":"get","node":{"dir":true}}"#,
-    ),
+    ("GET", "", "", 200, r#"{"action":"get","node":{"dir":true}}"#),
     (
         "PUT",
         "/foo",
@@ -71,13 +65,7 @@ const EXCHANGES: &[(&str, &str, &str, u16, &str)] = &[
         200,
         r#"{"action":"compareAndSwap","node":{"key":"/foo","value":"y","modifiedIndex":5,"createdIndex":3},"prevNode":{"key":"/foo","value":"x","modifiedIndex":4,"createdIndex":3}}"#,
     ),
-    (
-        "PUT",
-        "/foo?noValueOnSuccess=true",
-        "value=z",
-        200,
-        r#"{"action":"set"}"#,
-    ),
+    ("PUT", "/foo?noValueOnSuccess=true", "value=z", 200, r#"{"action":"set"}"#),
     (
         "PUT",
         "/foo/bar",
@@ -120,13 +108,7 @@ const EXCHANGES: &[(&str, &str, &str, u16, &str)] = &[
         200,
         r#"{"action":"get","node":{"dir":true,"nodes":[{"key":"/d","dir":true,"nodes":[{"key":"/d/00000000000000000008","value":"1","modifiedIndex":8,"createdIndex":8}],"modifiedIndex":7,"createdIndex":7},{"key":"/foo","value":"z","modifiedIndex":6,"createdIndex":6}]}}"#,
     ),
-    (
-        "DELETE",
-        "/d",
-        "",
-        403,
-        r#"{"errorCode":102,"message":"Not a file","cause":"/d","index":9}"#,
-    ),
+    ("DELETE", "/d", "", 403, r#"{"errorCode":102,"message":"Not a file","cause":"/d","index":9}"#),
     (
         "DELETE",
         "/d?dir=true",
@@ -186,10 +168,7 @@ const EXCHANGES: &[(&str, &str, &str, u16, &str)] = &[
 ];
 
 fn header<'a>(reply: &'a http::Reply, name: &str) -> Option<&'a str> {
-    let lines = reply
-        .headers
-        .lines()
-        .filter_map(|line| line.split_once(": "));
+    let lines = reply.headers.lines().filter_map(|line| line.split_once(": "));
     let mut values = lines.filter(|(key, _)| key.eq_ignore_ascii_case(name));
     values.next().map(|(_, value)| value)
 }
@@ -211,36 +190,19 @@ async fn keys_answer_as_those_of_etcd_34() -> Result<()> {
         assert_eq!(header(&reply, "content-type"), Some("application/json"));
         ensure!(header(&reply, "x-etcd-cluster-id").is_some(), "{request}");
         let is_error = *status >= 400;
-        assert_eq!(
-            header(&reply, "x-raft-term").is_none(),
-            is_error,
-            "{request}"
-        );
-        assert_eq!(
-            header(&reply, "x-raft-index").is_none(),
-            is_error,
-            "{request}"
-        );
+        assert_eq!(header(&reply, "x-raft-term").is_none(), is_error, "{request}");
+        assert_eq!(header(&reply, "x-raft-index").is_none(), is_error, "{request}");
         let json = reply.json()?;
         let index = match json.get("index") {
             Some(index) => index.as_u64(),
-            None => json["node"]["modifiedIndex"]
-                .as_u64()
-                .filter(|_| *method != "GET"),
+            None => json["node"]["modifiedIndex"].as_u64().filter(|_| *method != "GET"),
         };
         if let Some(index) = index {
-            assert_eq!(
-                header(&reply, "x-etcd-index"),
-                Some(&index.to_string()[..]),
-                "{request}"
-            );
+            assert_eq!(header(&reply, "x-etcd-index"), Some(&index.to_string()[..]), "{request}");
         }
     }
     let reply = http::request(&address, "PATCH", "/v2/keys/foo", "")?;
-    assert_eq!(
-        (reply.status, &reply.body[..]),
-        (405, "Method Not Allowed\n")
-    );
+    assert_eq!((reply.status, &reply.body[..]), (405, "Method Not Allowed\n"));
     assert_eq!(header(&reply, "allow"), Some("HEAD,GET,PUT,POST,DELETE"));
     http::form(&address, "PUT", "/v2/keys/h", "value=1")?;
     let reply = http::request(&address, "HEAD", "/v2/keys/h", "")?;
@@ -264,26 +226,14 @@ async fn members_stats_and_auth_answer() -> Result<()> {
     let reply = http::request(&address, "DELETE", "/v2/members/xyz", "")?;
     assert_eq!(reply.body, "{\"message\":\"No such member: xyz\"}");
     let stats = http::get(&address, "/v2/stats/self")?.json()?;
-    assert_eq!(
-        (&stats["state"], &stats["id"]),
-        (&"StateLeader".into(), &leader["id"])
-    );
+    assert_eq!((&stats["state"], &stats["id"]), (&"StateLeader".into(), &leader["id"]));
     let stats = http::get(&address, "/v2/stats/leader")?.json()?;
     assert_eq!(stats["leader"], leader["id"]);
     http::form(&address, "PUT", "/v2/keys/a", "value=1")?;
     let stats = http::get(&address, "/v2/stats/store")?.json()?;
-    assert_eq!(
-        (&stats["setsSuccess"], &stats["watchers"]),
-        (&1.into(), &0.into())
-    );
-    assert_eq!(
-        http::get(&address, "/v2/auth/enable")?.body,
-        "{\"enabled\":false}\n"
-    );
-    assert_eq!(
-        http::request(&address, "PUT", "/v2/auth/enable", "")?.status,
-        501
-    );
+    assert_eq!((&stats["setsSuccess"], &stats["watchers"]), (&1.into(), &0.into()));
+    assert_eq!(http::get(&address, "/v2/auth/enable")?.body, "{\"enabled\":false}\n");
+    assert_eq!(http::request(&address, "PUT", "/v2/auth/enable", "")?.status, 501);
     Ok(())
 }
 
@@ -303,36 +253,18 @@ async fn v3_neither_sees_nor_writes_the_v2_tree() -> Result<()> {
     http::form(&address, "PUT", "/v2/keys/a/b", "value=1&ttl=100")?;
     assert_eq!(range(&cluster).await?, 0);
     let reserved = Bytes::from([&[0xff; 16][..], b"kvd-v2/n"].concat());
-    let put = PutRequest {
-        key: reserved,
-        ..PutRequest::default()
-    };
-    let refused = cluster.members[0]
-        .kv()
-        .await?
-        .put(put)
-        .await
-        .err()
-        .context("it is refused")?;
-    ensure!(
-        refused.message().contains("reserved for the v2 API"),
-        "{refused}"
-    );
+    let put = PutRequest { key: reserved, ..PutRequest::default() };
+    let refused = cluster.members[0].kv().await?.put(put).await.err().context("it is refused")?;
+    ensure!(refused.message().contains("reserved for the v2 API"), "{refused}");
     let mut leases = LeaseClient::new(cluster.members[0].channel().await?);
-    let listed = leases
-        .lease_leases(LeaseLeasesRequest {})
-        .await?
-        .into_inner();
+    let listed = leases.lease_leases(LeaseLeasesRequest {}).await?.into_inner();
     ensure!(listed.leases.is_empty(), "{listed:?}");
     let (visible, address) = single(&["--v2-keys-visible-in-v3"]).await?;
     http::form(&address, "PUT", "/v2/keys/a", "value=1")?;
     ensure!(range(&visible).await? > 0, "a flag shows them");
     let (_off, address) = single(&["--enable-v2=false"]).await?;
     let reply = http::get(&address, "/v2/keys/a")?;
-    assert_eq!(
-        (reply.status, &reply.body[..]),
-        (404, "404 page not found\n")
-    );
+    assert_eq!((reply.status, &reply.body[..]), (404, "404 page not found\n"));
     Ok(())
 }
 
@@ -347,10 +279,7 @@ impl Watch {
     fn start(address: &str, path: &str) -> Result<Watch> {
         let mut stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(Duration::from_secs(30)))?;
-        write!(
-            stream,
-            "GET /v2/keys{path} HTTP/1.1\r\nHost: {address}\r\n\r\n"
-        )?;
+        write!(stream, "GET /v2/keys{path} HTTP/1.1\r\nHost: {address}\r\n\r\n")?;
         let mut reader = BufReader::new(stream);
         let mut status = 0;
         let mut index = 0;
@@ -367,11 +296,7 @@ impl Watch {
                 index = value.trim().parse()?;
             }
         }
-        Ok(Watch {
-            reader,
-            index,
-            status,
-        })
+        Ok(Watch { reader, index, status })
     }
 
     /// Returns the next event. Each event is a chunk of its own.
@@ -459,10 +384,7 @@ async fn the_history_has_a_thousand_events() -> Result<()> {
         "{\"errorCode\":401,\"message\":\"The event in requested index is outdated and cleared\",\
          \"cause\":\"the requested history has been cleared [10/9]\",\"index\":1009}\n"
     );
-    assert_eq!(
-        (reply.status, header(&reply, "x-etcd-index")),
-        (400, Some("1009"))
-    );
+    assert_eq!((reply.status, header(&reply, "x-etcd-index")), (400, Some("1009")));
     let mut kept = Watch::start(&address, "/a?wait=true&waitIndex=10")?;
     assert_eq!(kept.next()?["node"]["modifiedIndex"], 10);
     Ok(())
@@ -476,19 +398,11 @@ async fn a_ttl_ends_a_directory_and_all_below_it() -> Result<()> {
     ensure!(reply["node"]["expiration"].is_string(), "{reply}");
     assert_eq!(reply["node"]["ttl"], 1000);
     http::form(&address, "PUT", "/v2/keys/kept", "value=1&ttl=2")?;
-    http::form(
-        &address,
-        "PUT",
-        "/v2/keys/kept?prevExist=true",
-        "value=1&ttl=",
-    )?;
+    http::form(&address, "PUT", "/v2/keys/kept?prevExist=true", "value=1&ttl=")?;
     let mut watch = Watch::start(&address, "/d/x?wait=true")?;
     let event = watch.next()?;
     assert_eq!(action_and_key(&event), pair("expire", "/d"));
-    assert_eq!(
-        (&event["node"]["dir"], &event["prevNode"]["dir"]),
-        (&true.into(), &true.into())
-    );
+    assert_eq!((&event["node"]["dir"], &event["prevNode"]["dir"]), (&true.into(), &true.into()));
     assert_eq!(http::get(&address, "/v2/keys/d/x")?.status, 404);
     assert_eq!(http::get(&address, "/v2/keys/kept")?.status, 200);
     wait::until("the count", Duration::from_secs(5), || async {

@@ -37,10 +37,8 @@ async fn a_command_runs_for_each_change_until_it_is_interrupted() -> Result<()> 
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     let first = stdout(run(member, &["-o", "extended", "set", "d/k", "zero"], "")?)?;
-    let index = first
-        .lines()
-        .find_map(|line| line.strip_prefix("Modified-Index: "))
-        .context("an index")?;
+    let index =
+        first.lines().find_map(|line| line.strip_prefix("Modified-Index: ")).context("an index")?;
     let script = "echo $ETCD_WATCH_ACTION $ETCD_WATCH_KEY=$ETCD_WATCH_VALUE \
                   $ETCD_WATCH_MODIFIED_INDEX >>events";
     let url = member.client_url();
@@ -53,10 +51,7 @@ async fn a_command_runs_for_each_change_until_it_is_interrupted() -> Result<()> 
     stdout(run(member, &["rm", "d/k"], "")?)?;
     // Each command is a process of its own, so they may end in any order.
     let index: u64 = index.parse()?;
-    let expected = [
-        format!("delete /d/k= {}", index + 3),
-        format!("set /d/k=one {}", index + 1),
-    ];
+    let expected = [format!("delete /d/k= {}", index + 3), format!("set /d/k=one {}", index + 1)];
     wait::until("both commands", LONG, || async {
         let text = std::fs::read_to_string(folder.path().join("events"))?;
         let mut lines: Vec<&str> = text.lines().collect();
@@ -85,12 +80,9 @@ async fn certificates_and_a_password_that_is_asked_for() -> Result<()> {
     std::fs::write(&cert, &leaf.cert)?;
     std::fs::write(&key, &leaf.key)?;
     let files = ["--cert-file", &cert, "--key-file", &key];
-    let server = [
-        &files[..],
-        &["--trusted-ca-file", &ca, "--client-cert-auth"],
-        &["--bcrypt-cost", "4"],
-    ]
-    .concat();
+    let server =
+        [&files[..], &["--trusted-ca-file", &ca, "--client-cert-auth"], &["--bcrypt-cost", "4"]]
+            .concat();
     let mut cluster = Cluster::prepare_with_tls(1, &server, (true, false))?;
     cluster.start_all().await?;
     let member = &cluster.members[0];
@@ -106,11 +98,7 @@ async fn certificates_and_a_password_that_is_asked_for() -> Result<()> {
         // The cases are: no certificate, no trusted authority, a certificate without its key.
         (&["--ca-file", &ca, "get", "k"][..], 2, "ertificate"),
         (&[&files[..], &["get", "k"]].concat()[..], 2, "ertificate"),
-        (
-            &["--cert-file", &cert, "get", "k"][..],
-            1,
-            "KeyFile and CertFile must both be present",
-        ),
+        (&["--cert-file", &cert, "get", "k"][..], 1, "KeyFile and CertFile must both be present"),
     ] {
         let output = run(member, arguments, "")?;
         let text_of = String::from_utf8_lossy(&output.stderr);

@@ -59,13 +59,7 @@ fn kvctl(members: &[&Member], arguments: &[&str], input: &str) -> Result<Output>
         .stderr(Stdio::piped())
         .spawn()?;
     // This fails if a command that reads no input has ended already.
-    drop(
-        child
-            .stdin
-            .take()
-            .context("its input")?
-            .write_all(input.as_bytes()),
-    );
+    drop(child.stdin.take().context("its input")?.write_all(input.as_bytes()));
     Ok(child.wait_with_output()?)
 }
 
@@ -87,12 +81,7 @@ const COMMANDS: &[(&[&str], i32, &str, &str)] = &[
     ),
     (&["rm", "foo"], 0, "PrevNode.Value: baz\n", ""),
     (&["mk", "foo", "1"], 0, "1\n", ""),
-    (
-        &["mk", "foo", "2"],
-        4,
-        "",
-        "Error:  105: Key already exists (/foo) [5]\n",
-    ),
+    (&["mk", "foo", "2"], 4, "", "Error:  105: Key already exists (/foo) [5]\n"),
     (&["mkdir", "dir"], 0, "", ""),
     (
         &["-o", "json", "mkdir", "dir2"],
@@ -102,33 +91,13 @@ const COMMANDS: &[(&[&str], i32, &str, &str)] = &[
     ),
     (&["ls", "--sort", "-p"], 0, "/dir/\n/dir2/\n/foo\n", ""),
     (&["get", "dir"], 1, "", "/dir: is a directory\n"),
-    (
-        &["setdir", "dir"],
-        4,
-        "",
-        "Error:  102: Not a file (/dir) [7]\n",
-    ),
+    (&["setdir", "dir"], 4, "", "Error:  102: Not a file (/dir) [7]\n"),
     (&["update", "foo", "2"], 0, "2\n", ""),
-    (
-        &["update", "nope", "2"],
-        4,
-        "",
-        "Error:  100: Key not found (/nope) [8]\n",
-    ),
+    (&["update", "nope", "2"], 4, "", "Error:  100: Key not found (/nope) [8]\n"),
     (&["updatedir", "dir", "--ttl", "100"], 0, "", ""),
-    (
-        &["rm", "dir"],
-        4,
-        "",
-        "Error:  102: Not a file (/dir) [9]\n",
-    ),
+    (&["rm", "dir"], 4, "", "Error:  102: Not a file (/dir) [9]\n"),
     (&["rmdir", "dir"], 0, "", ""),
-    (
-        &["rm", "--with-value", "x", "foo"],
-        4,
-        "",
-        "Error:  101: Compare failed ([x != 2]) [10]\n",
-    ),
+    (&["rm", "--with-value", "x", "foo"], 4, "", "Error:  101: Compare failed ([x != 2]) [10]\n"),
     (&["rm", "--with-value", "2", "foo"], 0, "\n", ""),
     (&["mk", "--in-order", "q", "a"], 0, "a\n", ""),
     (&["ls", "-r", "q"], 0, "/q/00000000000000000012\n", ""),
@@ -139,48 +108,18 @@ const COMMANDS: &[(&[&str], i32, &str, &str)] = &[
         "Error:  100: Key not found (/q/1) [12]\n",
     ),
     (&["set", "--", "k", "-v"], 0, "-v\n", ""),
-    (
-        &["-o", "bogus", "get", "k"],
-        0,
-        "",
-        "Unsupported output format: bogus\n",
-    ),
+    (&["-o", "bogus", "get", "k"], 0, "", "Unsupported output format: bogus\n"),
     (&["rm", "-r", "--dir", "q"], 0, "", ""),
     (&["get"], 1, "", "Error:  key required\n"),
     (&["set", "k"], 1, "", "Error:  value required\n"),
-    (
-        &["exec-watch", "a"],
-        1,
-        "",
-        "Error:  key and command to exec required\n",
-    ),
+    (&["exec-watch", "a"], 1, "", "Error:  key and command to exec required\n"),
     (&["member", "list", "a"], 1, "", "No arguments accepted\n"),
-    (
-        &["member", "add"],
-        1,
-        "",
-        "Provide a name and a single member peerURL\n",
-    ),
-    (
-        &["member", "add", "a", "b"],
-        1,
-        "",
-        "URL scheme must be http, https, unix, or unixs: b\n",
-    ),
-    (
-        &["member", "remove", "1"],
-        1,
-        "",
-        "Couldn't find a member in the cluster with an ID of 1.\n",
-    ),
+    (&["member", "add"], 1, "", "Provide a name and a single member peerURL\n"),
+    (&["member", "add", "a", "b"], 1, "", "URL scheme must be http, https, unix, or unixs: b\n"),
+    (&["member", "remove", "1"], 1, "", "Couldn't find a member in the cluster with an ID of 1.\n"),
     (&["bogus"], 3, "", "No help topic for 'bogus'\n"),
     (&["watch", "--after-index", "4", "foo"], 0, "1\n", ""),
-    (
-        &["--version"],
-        0,
-        "kvctl version: 3.7.4\nAPI version: 2\n",
-        "",
-    ),
+    (&["--version"], 0, "kvctl version: 3.7.4\nAPI version: 2\n", ""),
 ];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -190,11 +129,7 @@ async fn kvctl_of_api_2_speaks_as_etcdctl() -> Result<()> {
     for (arguments, code, stdout, stderr) in COMMANDS {
         let output = kvctl(&[member], arguments, "")?;
         let line = arguments.join(" ");
-        assert_eq!(
-            String::from_utf8_lossy(&output.stdout),
-            *stdout,
-            "{line}: {output:?}"
-        );
+        assert_eq!(String::from_utf8_lossy(&output.stdout), *stdout, "{line}: {output:?}");
         assert_eq!(String::from_utf8_lossy(&output.stderr), *stderr, "{line}");
         assert_eq!(output.status.code(), Some(*code), "{line}");
     }
@@ -207,11 +142,7 @@ async fn kvctl_of_api_2_speaks_as_etcdctl() -> Result<()> {
     let peer = member.peer_url();
     let want = format!("{id}: name=m0 peerURLs={peer} clientURLs={url} isLeader=true\n");
     assert_eq!(String::from_utf8_lossy(&output.stdout), want);
-    let nobody = kvctl(
-        &[member],
-        &["--endpoints", "http://127.0.0.1:1", "get", "k"],
-        "",
-    )?;
+    let nobody = kvctl(&[member], &["--endpoints", "http://127.0.0.1:1", "get", "k"], "")?;
     assert_eq!(nobody.status.code(), Some(2));
     assert_eq!(
         String::from_utf8_lossy(&nobody.stderr),
@@ -228,18 +159,8 @@ async fn the_leader_dies_and_the_tree_is_there() -> Result<()> {
     let addresses: Vec<String> = cluster.members.iter().map(Member::client_address).collect();
     let leader = cluster.leader().await?;
     let follower = (leader + 1) % 3;
-    http::form(
-        &addresses[follower],
-        "PUT",
-        "/v2/keys/message",
-        "value=Hello world",
-    )?;
-    http::form(
-        &addresses[follower],
-        "PUT",
-        "/v2/keys/short",
-        "value=1&ttl=4",
-    )?;
+    http::form(&addresses[follower], "PUT", "/v2/keys/message", "value=Hello world")?;
+    http::form(&addresses[follower], "PUT", "/v2/keys/short", "value=1&ttl=4")?;
     for address in &addresses {
         let reply = http::get(address, "/v2/keys/message?quorum=true")?.json()?;
         assert_eq!(reply["node"]["value"], "Hello world");
@@ -248,11 +169,7 @@ async fn the_leader_dies_and_the_tree_is_there() -> Result<()> {
     let health = kvctl(&members, &["cluster-health"], "")?;
     let text = String::from_utf8_lossy(&health.stdout).into_owned();
     assert_eq!(health.status.code(), Some(0), "{text}");
-    assert_eq!(
-        text.matches(" is healthy: got healthy result from http")
-            .count(),
-        3
-    );
+    assert_eq!(text.matches(" is healthy: got healthy result from http").count(), 3);
     ensure!(text.ends_with("cluster is healthy\n"), "{text}");
 
     let dead_url = cluster.members[leader].client_url();
@@ -286,17 +203,13 @@ async fn the_leader_dies_and_the_tree_is_there() -> Result<()> {
     })
     .await?;
     cluster.restart(leader).await?;
-    wait::until(
-        "the value on every member",
-        Duration::from_secs(20),
-        || async {
-            for address in &addresses {
-                let reply = http::get(address, "/v2/keys/message")?.json()?;
-                ensure!(reply["node"]["value"] == "after", "{reply}");
-            }
-            Ok(())
-        },
-    )
+    wait::until("the value on every member", Duration::from_secs(20), || async {
+        for address in &addresses {
+            let reply = http::get(address, "/v2/keys/message")?.json()?;
+            ensure!(reply["node"]["value"] == "after", "{reply}");
+        }
+        Ok(())
+    })
     .await?;
     cluster.equal_hashes(Duration::from_secs(20)).await?;
     Ok(())

@@ -28,9 +28,7 @@ const SETTLE: Duration = Duration::from_secs(60);
 type Events = Vec<(i64, Bytes)>;
 
 fn request(union: RequestUnion) -> WatchRequest {
-    WatchRequest {
-        request_union: Some(union),
-    }
+    WatchRequest { request_union: Some(union) }
 }
 
 fn all_from(revision: i64) -> WatchRequest {
@@ -154,10 +152,7 @@ async fn put(cluster: &Cluster, numbers: std::ops::Range<usize>, avoid: usize) -
                     ..PutRequest::default()
                 })),
             });
-            let txn = TxnRequest {
-                success: success.collect(),
-                ..TxnRequest::default()
-            };
+            let txn = TxnRequest { success: success.collect(), ..TxnRequest::default() };
             if kv.txn(txn).await.is_err() {
                 break;
             }
@@ -173,12 +168,7 @@ async fn history(cluster: &Cluster) -> Result<(i64, Events)> {
         range_end: Bytes::from_static(b"k0"),
         ..RangeRequest::default()
     };
-    let answer = cluster.members[0]
-        .kv()
-        .await?
-        .range(request)
-        .await?
-        .into_inner();
+    let answer = cluster.members[0].kv().await?.range(request).await?.into_inner();
     let mut events = Events::new();
     for kv in &answer.kvs {
         let kv = KeyValue::decode(kv.clone())?;
@@ -197,12 +187,8 @@ async fn watchers_miss_nothing_while_leaders_die_and_members_restart() -> Result
         .members
         .iter()
         .map(|member| {
-            let follower = Follower {
-                url: member.client_url(),
-                events: Events::new(),
-                floor: 0,
-                resumed: 0,
-            };
+            let follower =
+                Follower { url: member.client_url(), events: Events::new(), floor: 0, resumed: 0 };
             tokio::spawn(follower.follow(Arc::clone(&goal), Arc::clone(&over)))
         })
         .collect();

@@ -39,11 +39,7 @@ impl Watcher {
         let (requests, receiver) = mpsc::channel(8);
         let mut client = WatchClient::new(member.channel().await?);
         let responses = client.watch(ReceiverStream::new(receiver)).await?;
-        Ok(Watcher {
-            requests,
-            responses: responses.into_inner(),
-            events: Events::new(),
-        })
+        Ok(Watcher { requests, responses: responses.into_inner(), events: Events::new() })
     }
 
     async fn next(&mut self) -> Result<WatchResponse> {
@@ -59,9 +55,7 @@ impl Watcher {
             start_revision,
             ..WatchCreateRequest::default()
         };
-        let request = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         self.requests.send(request).await?;
         self.next().await
     }
@@ -174,11 +168,7 @@ async fn defragmentation_takes_nothing_from_watchers() -> Result<()> {
         // Another watcher reads everything from the defragmented files.
         let mut again = Watcher::from(member, 1).await?;
         again.listen_until(last(&events)?).await?;
-        ensure!(
-            again.events == events,
-            "{} tells it otherwise now",
-            member.name()
-        );
+        ensure!(again.events == events, "{} tells it otherwise now", member.name());
     }
     Ok(())
 }
@@ -200,14 +190,8 @@ async fn watchers_of_a_member_that_gets_a_snapshot_miss_nothing() -> Result<()> 
     put(at, "after", 30, &mut events).await?;
     past.listen_until(last(&events)?).await?;
     live.listen_until(last(&events)?).await?;
-    ensure!(
-        past.events == events,
-        "the one from the beginning was told otherwise"
-    );
-    ensure!(
-        live.events == events[count..],
-        "the live one was told otherwise"
-    );
+    ensure!(past.events == events, "the one from the beginning was told otherwise");
+    ensure!(live.events == events[count..], "the live one was told otherwise");
     let received = follower.metric("etcd_network_snapshot_receive_success{")?;
     ensure!(received >= 1.0, "it caught up by log");
     Ok(())
@@ -229,10 +213,7 @@ async fn watchers_that_a_snapshot_leaves_behind_are_told_so() -> Result<()> {
     leave_behind(at, follower, async {
         put(at, "compacted", 1_000, &mut events).await?;
         (compacted, at_compacted) = (last(&events)?, events.len() - 1);
-        let compact = CompactionRequest {
-            revision: compacted,
-            physical: true,
-        };
+        let compact = CompactionRequest { revision: compacted, physical: true };
         at.kv().await?.compact(compact).await?;
         put(at, "more", 200, &mut events).await
     })
@@ -243,10 +224,7 @@ async fn watchers_that_a_snapshot_leaves_behind_are_told_so() -> Result<()> {
     ensure!(end.compact_revision == compacted, "{end:?}");
     let mut resumed = Watcher::from(follower, compacted).await?;
     resumed.listen_until(last(&events)?).await?;
-    ensure!(
-        resumed.events == events[at_compacted..],
-        "a watcher that resumes"
-    );
+    ensure!(resumed.events == events[at_compacted..], "a watcher that resumes");
     Ok(())
 }
 
@@ -258,10 +236,7 @@ fn is_without_gap(events: &Events, watcher: &Watcher) -> Result<()> {
         .position(|one| one == first)
         .context("the first event is one that was put")?;
     let part = events.get(from..from + watcher.events.len());
-    ensure!(
-        part == Some(&watcher.events[..]),
-        "a gap in what it was told"
-    );
+    ensure!(part == Some(&watcher.events[..]), "a gap in what it was told");
     Ok(())
 }
 
@@ -273,10 +248,7 @@ async fn a_learner_refuses_watches_and_tells_everything_once_promoted() -> Resul
     let mut late = Member::new("late", &cluster.folder().join("late"))?;
     late.add_arguments(&SHORT_LOG);
     let first = &cluster.members[0];
-    let request = MemberAddRequest {
-        peer_ur_ls: vec![late.peer_url()],
-        is_learner: true,
-    };
+    let request = MemberAddRequest { peer_ur_ls: vec![late.peer_url()], is_learner: true };
     let added = first.cluster().await?.member_add(request).await?;
     let id = added.into_inner().member.context("the member")?.id;
     late.add_arguments(&["--initial-cluster-state", "existing"]);
@@ -287,15 +259,9 @@ async fn a_learner_refuses_watches_and_tells_everything_once_promoted() -> Resul
     // As in etcd, the only stream that a learner serves is the snapshot.
     let (_requests, receiver) = mpsc::channel::<WatchRequest>(1);
     let mut client = WatchClient::new(late.channel().await?);
-    let refused = client
-        .watch(ReceiverStream::new(receiver))
-        .await
-        .err()
-        .context("a learner lets watch")?;
-    ensure!(
-        refused.message() == "etcdserver: rpc not supported for learner",
-        "{refused}"
-    );
+    let refused =
+        client.watch(ReceiverStream::new(receiver)).await.err().context("a learner lets watch")?;
+    ensure!(refused.message() == "etcdserver: rpc not supported for learner", "{refused}");
     put(first, "meanwhile", 100, &mut events).await?;
     wait::until("the promotion", PATIENCE, || async {
         let promote = MemberPromoteRequest { id };
@@ -319,10 +285,7 @@ async fn a_stream_has_so_many_watchers_and_no_more() -> Result<()> {
     let mut watcher = Watcher::open(member).await?;
     for number in 0..50 {
         let created = watcher.create(0).await?;
-        ensure!(
-            created.created && !created.canceled,
-            "{number}: {created:?}"
-        );
+        ensure!(created.created && !created.canceled, "{number}: {created:?}");
     }
     for _ in 0..3 {
         let refused = watcher.create(0).await?;
@@ -341,17 +304,12 @@ async fn a_stream_has_so_many_watchers_and_no_more() -> Result<()> {
         ensure!(watcher.next().await?.events.len() == 1, "an event for each");
     }
     let request = RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 7 });
-    let cancel = WatchRequest {
-        request_union: Some(request),
-    };
+    let cancel = WatchRequest { request_union: Some(request) };
     watcher.requests.send(cancel).await?;
     ensure!(watcher.next().await?.canceled, "the cancelled one");
     ensure!(!watcher.create(0).await?.canceled, "there is room again");
     ensure!(watcher.create(0).await?.canceled, "and no more");
-    Watcher::from(member, 1)
-        .await?
-        .listen_until(last(&events)?)
-        .await
+    Watcher::from(member, 1).await?.listen_until(last(&events)?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,10 +28,7 @@ use tonic::{Code, Request, Response, Status};
 const PATIENCE: Duration = Duration::from_secs(20);
 
 fn get(key: &'static str) -> RangeRequest {
-    RangeRequest {
-        key: Bytes::from_static(key.as_bytes()),
-        ..RangeRequest::default()
-    }
+    RangeRequest { key: Bytes::from_static(key.as_bytes()), ..RangeRequest::default() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,19 +49,12 @@ async fn answers_are_compressed_as_requests_are(member: &Member) -> Result<()> {
     for (client, encoding) in [(&mut reading, None), (&mut both, Some("gzip"))] {
         let answer = client.range(get("zip")).await?;
         let header = answer.metadata().get("grpc-encoding");
-        assert_eq!(
-            header.map(|value| value.as_bytes()),
-            encoding.map(str::as_bytes)
-        );
+        assert_eq!(header.map(|value| value.as_bytes()), encoding.map(str::as_bytes));
         let pairs = answer.into_inner().decode_kvs()?;
         assert_eq!(pairs[0].value, vec![b'z'; 100_000]);
     }
     // The request is small on the wire, but its content is larger than any request may be.
-    let refused = both
-        .put(put("bomb", vec![0; 40 << 20]))
-        .await
-        .err()
-        .context("too large")?;
+    let refused = both.put(put("bomb", vec![0; 40 << 20])).await.err().context("too large")?;
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
     ensure!(refused.message().contains("larger than max"), "{refused}");
     Ok(())
@@ -73,22 +63,13 @@ async fn answers_are_compressed_as_requests_are(member: &Member) -> Result<()> {
 async fn keys_come_with_their_lease(member: &Member) -> Result<()> {
     let mut kv = member.kv().await?;
     let mut leases = LeaseClient::new(member.channel().await?);
-    leases
-        .lease_grant(LeaseGrantRequest { ttl: 60, id: 5 })
-        .await?;
-    let leased = PutRequest {
-        lease: 5,
-        ..put("leased", "1")
-    };
+    leases.lease_grant(LeaseGrantRequest { ttl: 60, id: 5 }).await?;
+    let leased = PutRequest { lease: 5, ..put("leased", "1") };
     let first = kv.put(leased).await?.into_inner();
     kv.put(put("leased", "2")).await?;
     let revision = first.header.context("a header")?.revision;
     for (revision, lease) in [(revision, 5), (0, 0)] {
-        let request = RangeRequest {
-            revision,
-            keys_only: true,
-            ..get("leased")
-        };
+        let request = RangeRequest { revision, keys_only: true, ..get("leased") };
         let pairs = kv.range(request).await?.into_inner().decode_kvs()?;
         assert_eq!((pairs[0].lease, pairs[0].value.len()), (lease, 0));
     }
@@ -119,10 +100,7 @@ async fn health_follows_the_protocol(member: &Member) -> Result<()> {
     let mut health = HealthClient::new(member.channel().await?);
     for (service, status) in [("", "SERVING"), ("no.such.Service", "SERVICE_UNKNOWN")] {
         let service = service.to_owned();
-        let mut statuses = health
-            .watch(HealthCheckRequest { service })
-            .await?
-            .into_inner();
+        let mut statuses = health.watch(HealthCheckRequest { service }).await?.into_inner();
         let first = statuses.message().await?.context("a status")?;
         assert_eq!(first.status().as_str_name(), status);
     }
@@ -183,13 +161,8 @@ async fn the_gateway_speaks_websocket() -> Result<()> {
     ensure!(matches!(end, None | Some(Ok(Message::Close(_)))), "{end:?}");
 
     let event = next_line(&mut watch).await?;
-    assert_eq!(
-        event["result"]["events"][0]["kv"]["value"], "MQ==",
-        "{event}"
-    );
-    watch
-        .send(Message::text(r#"{"cancel_request":{"watch_id":"7"}}"#))
-        .await?;
+    assert_eq!(event["result"]["events"][0]["kv"]["value"], "MQ==", "{event}");
+    watch.send(Message::text(r#"{"cancel_request":{"watch_id":"7"}}"#)).await?;
     let cancelled = next_line(&mut watch).await?;
     assert_eq!(cancelled["result"]["canceled"], true, "{cancelled}");
     watch.close(None).await?;
@@ -203,22 +176,15 @@ async fn a_request_that_is_too_large_gets_the_same_answer_with_an_audit_log() ->
         let cluster = Cluster::start(1, &arguments).await?;
         let mut kv = cluster.members[0].kv().await?;
         for (bytes, code, text) in [
-            (
-                2_000,
-                Code::InvalidArgument,
-                "etcdserver: request is too large",
-            ),
+            (2_000, Code::InvalidArgument, "etcdserver: request is too large"),
             (
                 600_000,
                 Code::ResourceExhausted,
                 "grpc: received message larger than max (600007 vs. 525288)",
             ),
         ] {
-            let refused = kv
-                .put(put("a", vec![0; bytes]))
-                .await
-                .err()
-                .context("it was accepted")?;
+            let refused =
+                kv.put(put("a", vec![0; bytes])).await.err().context("it was accepted")?;
             assert_eq!((refused.code(), refused.message()), (code, text), "{level}");
         }
     }
@@ -280,8 +246,7 @@ type Socket =
     tokio_tungstenite::WebSocketStream<tokio_tungstenite::MaybeTlsStream<tokio::net::TcpStream>>;
 
 async fn next_line(socket: &mut Socket) -> Result<serde_json::Value> {
-    let message = tokio::time::timeout(PATIENCE, socket.next())
-        .await?
-        .context("the socket is closed")??;
+    let message =
+        tokio::time::timeout(PATIENCE, socket.next()).await?.context("the socket is closed")??;
     Ok(serde_json::from_str(message.to_text()?)?)
 }

@@ -16,17 +16,12 @@ use super::follow::client;
 fn condition(member: &Member, name: &str) -> Result<Value> {
     let page = http::get(&member.client_address(), "/v1/conditions")?.json()?;
     let mut conditions = page["conditions"].as_array().context("a list")?.iter();
-    let condition = conditions
-        .find(|it| it["name"] == name)
-        .with_context(|| format!("{name} in {page}"))?;
+    let condition =
+        conditions.find(|it| it["name"] == name).with_context(|| format!("{name} in {page}"))?;
     for state in ["good", "bad", "unknown"] {
-        let gauge = member.metric(&format!(
-            "kvd_health_condition{{condition=\"{name}\",state=\"{state}\"}}"
-        ))?;
-        ensure!(
-            (gauge == 1.0) == (condition["state"] == state),
-            "{state}: {condition}"
-        );
+        let gauge = member
+            .metric(&format!("kvd_health_condition{{condition=\"{name}\",state=\"{state}\"}}"))?;
+        ensure!((gauge == 1.0) == (condition["state"] == state), "{state}: {condition}");
     }
     Ok(condition.clone())
 }
@@ -48,9 +43,7 @@ async fn page_metrics_and_doctor_show_one_list() -> Result<()> {
     let alarms = condition(member, "alarms")?;
     ensure!(alarms["state"] == "bad", "{alarms}");
     let members = http::get(&member.client_address(), "/v1/members")?.json()?;
-    let listed = members["members"][0]["conditions"]
-        .as_array()
-        .context("conditions")?;
+    let listed = members["members"][0]["conditions"].as_array().context("conditions")?;
     ensure!(listed.contains(&alarms), "{members}");
     let doctor = member.kvctl(&["doctor", "--all"])?;
     let text = String::from_utf8(doctor.stdout)?;
@@ -89,10 +82,7 @@ async fn two_followers_without_a_link_are_one_finding() -> Result<()> {
     let shown = wait::until("the finding", READY_DEADLINE, || async {
         let shown = problems(leader).await?;
         let text = shown.first().and_then(Value::as_str).unwrap_or_default();
-        ensure!(
-            text.contains(&link) && text.contains("m2 cannot"),
-            "{shown:?}"
-        );
+        ensure!(text.contains(&link) && text.contains("m2 cannot"), "{shown:?}");
         Ok(shown)
     })
     .await?;

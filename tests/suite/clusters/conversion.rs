@@ -30,17 +30,8 @@ async fn a_conversion_survives_kills_and_keeps_long_values() -> Result<()> {
     member.terminate(SOON).await?;
     member.set_program(None);
     let mut hashkv = Command::new(binary("kvutl")?);
-    ensure!(
-        hashkv
-            .arg("hashkv")
-            .arg(member.data_dir())
-            .output()?
-            .status
-            .success()
-    );
-    ensure!(kvd_mvcc::needs_conversion(
-        &member.data_dir().join("member/store")
-    )?);
+    ensure!(hashkv.arg("hashkv").arg(member.data_dir()).output()?.status.success());
+    ensure!(kvd_mvcc::needs_conversion(&member.data_dir().join("member/store"))?);
     let generations = member.data_dir().join("member/store/db");
     // Each start is killed when it has got to one of these files, or further.
     for name in ["2", "2/segments/00000002.seg", "2/segments/00000005.seg"] {

@@ -25,12 +25,7 @@ fn members(registry: &Cluster, folder: &Path, count: usize) -> Result<Vec<Member
     for number in 0..count {
         let name = format!("d{number}");
         let mut member = Member::new(&name, &folder.join(&name))?;
-        member.add_arguments(&[
-            "--discovery-token",
-            TOKEN,
-            "--discovery-endpoints",
-            &endpoint,
-        ]);
+        member.add_arguments(&["--discovery-token", TOKEN, "--discovery-endpoints", &endpoint]);
         members.push(member);
     }
     Ok(members)
@@ -51,10 +46,7 @@ async fn members_register_and_wait_for_one_another() -> Result<()> {
     members[0].start("")?;
     ensure!(!members[0].wait_exit(SOON).await?.success());
     refused(&members[0], "discovery: size key not found")?;
-    kvctl(
-        at,
-        &["put", "/_etcd/registry/the-token/_config/size", "three"],
-    )?;
+    kvctl(at, &["put", "/_etcd/registry/the-token/_config/size", "three"])?;
     members[0].start("")?;
     ensure!(!members[0].wait_exit(SOON).await?.success());
     refused(&members[0], "discovery: size key is bad")?;

@@ -36,19 +36,14 @@ fn services(name: &str) -> Result<BTreeMap<String, Settings>> {
     let with_settings = services
         .into_iter()
         .filter_map(|(name, service)| Some((name, service.get("environment")?.clone())));
-    with_settings
-        .map(|(name, settings)| Ok((name, serde_yaml_ng::from_value(settings)?)))
-        .collect()
+    with_settings.map(|(name, settings)| Ok((name, serde_yaml_ng::from_value(settings)?))).collect()
 }
 
 /// Starts a container's member on a host. Its data lies in the folder `volume`.
 fn run(hosts: &Hosts, ip: Ipv4Addr, settings: &Settings, volume: &str) -> Result<Process> {
     let mut command = hosts.command(ip, &binary("kvd")?);
     let data = hosts.folder.path().join(volume);
-    command
-        .envs(settings)
-        .env("KVD_DATA_DIR", data)
-        .env_remove("KVD_BIN");
+    command.envs(settings).env("KVD_DATA_DIR", data).env_remove("KVD_BIN");
     Process::start(command, hosts.folder.path(), &format!("{ip}.log"))
 }
 
@@ -80,11 +75,7 @@ async fn members_of_a_compose_file_and_of_a_swarm_find_one_another() -> Result<(
         }
         ensure!(members.len() == 3, "{file}");
         let first = members[0].0;
-        assert_eq!(
-            ctl(first, &["put", "message", "Hello world"])?,
-            "OK\n",
-            "{file}"
-        );
+        assert_eq!(ctl(first, &["put", "message", "Hello world"])?, "OK\n", "{file}");
 
         // The first container is lost, and comes back with another address.
         hosts.cut(first)?;
@@ -149,24 +140,12 @@ impl Swarm {
         nginx.arg("-c").arg(folder.join("nginx.conf"));
         nginx.args(["-g", "daemon off;"]);
         let proxy = Process::start(nginx, folder, "nginx.log")?;
-        hosts
-            .names
-            .publish("docker-api", Record::Addresses(vec![BRIDGE]));
-        let mut settings = services("swarm-scale.yaml")?
-            .remove("etcd")
-            .context("the service etcd")?;
+        hosts.names.publish("docker-api", Record::Addresses(vec![BRIDGE]));
+        let mut settings =
+            services("swarm-scale.yaml")?.remove("etcd").context("the service etcd")?;
         // This only shortens the test.
-        settings.insert(
-            "KVD_AUTOPILOT_STABILIZATION_TIME".to_owned(),
-            "1s".to_owned(),
-        );
-        let mut swarm = Swarm {
-            hosts,
-            settings,
-            replicas,
-            tasks: Vec::new(),
-            _proxy: proxy,
-        };
+        settings.insert("KVD_AUTOPILOT_STABILIZATION_TIME".to_owned(), "1s".to_owned());
+        let mut swarm = Swarm { hosts, settings, replicas, tasks: Vec::new(), _proxy: proxy };
         swarm.scale(3).await?;
         Ok(swarm)
     }
@@ -175,19 +154,14 @@ impl Swarm {
     fn run(&mut self, node: usize) -> Result<(Ipv4Addr, Process)> {
         let hostname = format!("worker-{}", node + 1);
         let place = |value: &String| value.replace("{{.Node.Hostname}}", &hostname);
-        let settings = self
-            .settings
-            .iter()
-            .map(|(name, value)| (name.clone(), place(value)));
+        let settings = self.settings.iter().map(|(name, value)| (name.clone(), place(value)));
         let ip = self.hosts.add()?;
         Ok((ip, run(&self.hosts, ip, &settings.collect(), &hostname)?))
     }
 
     fn publish(&self) {
         let addresses = self.tasks.iter().map(|(ip, _)| *ip).collect();
-        self.hosts
-            .names
-            .publish("tasks.etcd", Record::Addresses(addresses));
+        self.hosts.names.publish("tasks.etcd", Record::Addresses(addresses));
     }
 
     /// `docker service scale`. Waits until exactly the tasks are members, all healthy and with a vote.
@@ -210,19 +184,14 @@ impl Swarm {
 
     async fn whole(&mut self) -> Result<()> {
         let count = self.tasks.len();
-        let expected: Vec<String> = (1..=count)
-            .map(|node| format!("worker-{node}.etcd"))
-            .collect();
+        let expected: Vec<String> = (1..=count).map(|node| format!("worker-{node}.etcd")).collect();
         let end = std::time::Instant::now() + SOON;
         loop {
             let members = self.members();
             if members.as_ref().is_ok_and(|names| *names == expected) {
                 return Ok(());
             }
-            ensure!(
-                std::time::Instant::now() < end,
-                "{members:?}, not {expected:?}"
-            );
+            ensure!(std::time::Instant::now() < end, "{members:?}, not {expected:?}");
             // The swarm restarts what ends, such as a member that learns that it was removed.
             for node in 0..count {
                 if self.tasks[node].1.wait_exit(Duration::ZERO).await.is_ok() {
@@ -240,11 +209,8 @@ impl Swarm {
         let members = status["members"].as_array().context("members")?;
         let is_whole = status["healthy"] == true && status["voters"] == members.len();
         ensure!(is_whole, "{status:#}");
-        let mut names: Vec<String> = members
-            .iter()
-            .filter_map(|one| one["name"].as_str())
-            .map(str::to_owned)
-            .collect();
+        let mut names: Vec<String> =
+            members.iter().filter_map(|one| one["name"].as_str()).map(str::to_owned).collect();
         names.sort_unstable();
         Ok(names)
     }

@@ -92,10 +92,7 @@ pub(super) async fn compare(old: &Client, cluster: &Cluster, revision: i64) -> R
         let expected = old.hash_kv(&endpoint, revision).await?;
         for member in &cluster.members {
             let hash = member.hash_kv(revision).await?;
-            ensure!(
-                hash.compact_revision == expected.compact_revision,
-                "{hash:?} {expected:?}"
-            );
+            ensure!(hash.compact_revision == expected.compact_revision, "{hash:?} {expected:?}");
             ensure!(hash.hash == expected.hash, "{hash:?} {expected:?}");
         }
         Ok(())
@@ -135,9 +132,7 @@ pub(super) type Watching = tokio::task::JoinHandle<Result<BTreeMap<i64, usize>>>
 /// Checks that a watch missed nothing from `from` to `to`.
 pub(super) async fn check_watch(watching: Watching, from: i64, to: i64) -> Result<()> {
     let seen = watching.await??;
-    let missing: Vec<i64> = (from..=to)
-        .filter(|revision| !seen.contains_key(revision))
-        .collect();
+    let missing: Vec<i64> = (from..=to).filter(|revision| !seen.contains_key(revision)).collect();
     ensure!(missing.is_empty(), "revisions {missing:?} were not seen");
     Ok(())
 }
@@ -246,11 +241,9 @@ async fn a_cluster_can_be_given_back_until_it_has_changed_something() -> Result<
         said(kvctl(&cluster, &["follow", "give-back"])?)?;
         wait_phase(&cluster, "following").await?;
         let value = round.to_string();
-        new.put("through the new", &value, PutOptions::new())
-            .await?;
+        new.put("through the new", &value, PutOptions::new()).await?;
         ensure!(old.value("through the new").await?.as_deref() == Some(value.as_bytes()));
-        old.put("through the old", &value, PutOptions::new())
-            .await?;
+        old.put("through the old", &value, PutOptions::new()).await?;
         ensure!(new.value("through the old").await?.as_deref() == Some(value.as_bytes()));
     }
     said(kvctl(&cluster, TAKE_OVER)?)?;
@@ -288,10 +281,7 @@ async fn an_interrupted_take_over_leaves_one_cluster_that_takes_writes() -> Resu
         let status = wait::until("an outcome", SOON, || async {
             let status = said(kvctl(&cluster, &["follow", "status", "-w", "json"])?)?;
             let status: Value = serde_json::from_str(&status)?;
-            ensure!(
-                status["phase"] == "following" || status["phase"] == "open",
-                "{status}"
-            );
+            ensure!(status["phase"] == "following" || status["phase"] == "open", "{status}");
             Ok(status)
         });
         let status = status.await?;
@@ -299,9 +289,7 @@ async fn an_interrupted_take_over_leaves_one_cluster_that_takes_writes() -> Resu
         println!("killed after {wait} ms: {status}");
         let old_write = old.put("old", wait.to_string(), PutOptions::new()).await;
         ensure!(old_write.is_ok() != is_open, "{old_write:?} {status}");
-        patient
-            .put("new", wait.to_string(), PutOptions::new())
-            .await?;
+        patient.put("new", wait.to_string(), PutOptions::new()).await?;
         if is_open {
             break;
         }
@@ -430,10 +418,7 @@ async fn a_cluster_with_data_of_its_own_follows_nobody() -> Result<()> {
     cluster.spawn(0)?;
     let status = cluster.members[0].wait_exit(SOON).await?;
     let log = cluster.members[0].log();
-    ensure!(
-        !status.success() && log.contains("new data directories"),
-        "{log}"
-    );
+    ensure!(!status.success() && log.contains("new data directories"), "{log}");
     Ok(())
 }
 
@@ -488,9 +473,7 @@ async fn deletions_that_were_compacted_before_they_were_copied_keep_their_place(
         cluster.start_all().await?;
         let new = client(&cluster)?.with_timeout(SOON);
         ensure!(new.value(deleted).await?.is_none());
-        let mut watch = new
-            .watch("", WatchOptions::new().from_key().revision(compacted))
-            .await?;
+        let mut watch = new.watch("", WatchOptions::new().from_key().revision(compacted)).await?;
         let events = watch.next().await?.events.into_iter();
         let keys: Vec<_> = events.filter_map(|event| Some(event.kv?.key)).collect();
         ensure!(keys == [put.unwrap_or(deleted)], "{keys:?}");

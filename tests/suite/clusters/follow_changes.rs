@@ -56,10 +56,7 @@ async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed(
     source.members[0].add_arguments(&["--initial-cluster-token=another"]);
     source.restart(0).await?;
     until_refused(&cluster, "another cluster").await?;
-    ensure!(
-        revision(&client(&source)?).await? == 1,
-        "a write went astray"
-    );
+    ensure!(revision(&client(&source)?).await? == 1, "a write went astray");
     source.members[0].kill()?;
     fs::remove_dir_all(&data)?;
     fs::rename(&saved, &data)?;
@@ -69,10 +66,7 @@ async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed(
 
     let old = client(&source)?;
     let mut watch = old.watch("slipped", WatchOptions::new()).await?;
-    wait::until("the cutover", SOON, || async {
-        said(kvctl(&cluster, TAKE_OVER)?)
-    })
-    .await?;
+    wait::until("the cutover", SOON, || async { said(kvctl(&cluster, TAKE_OVER)?) }).await?;
     wait::until("a write that slips through", SOON, || async {
         disarm(&old).await?;
         Ok(old.set("slipped", "").await?)
@@ -128,10 +122,7 @@ async fn one_history_outlasts_a_changed_password() -> Result<()> {
     admin.user_add("worker", "secret").await?;
     admin.user_grant_role("worker", "root").await?;
     let log_in = async || {
-        let login = AuthenticateRequest {
-            name: "worker".into(),
-            password: "secret".into(),
-        };
+        let login = AuthenticateRequest { name: "worker".into(), password: "secret".into() };
         let mut auth = AuthClient::new(cluster.members[0].channel().await?);
         anyhow::Ok(auth.authenticate(login).await?.into_inner().token.parse()?)
     };
@@ -166,10 +157,7 @@ async fn a_nested_transaction_within_equal_limits_does_not_block_the_cutover() -
     let nested = (0..3).map(|outer| Op::txn(Txn::new().and_then(puts(outer))));
     client(&source)?.txn(Txn::new().and_then(nested)).await?;
     let cluster = follower(&source.members[0].client_url(), &[]).await?;
-    wait::until("the cutover", SOON, || async {
-        said(kvctl(&cluster, TAKE_OVER)?).map(drop)
-    })
-    .await
+    wait::until("the cutover", SOON, || async { said(kvctl(&cluster, TAKE_OVER)?).map(drop) }).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -58,12 +58,8 @@ async fn clients_that_stay_behind_are_named_until_they_have_moved(
     let cluster = follower(&source.members[0].client_url(), &[]).await?;
     let old = client(&source)?;
     let new = client(&cluster)?;
-    let slow = Options {
-        clients: 2,
-        pause: Duration::from_millis(20),
-        patience: SOON,
-        ..options(5)
-    };
+    let slow =
+        Options { clients: 2, pause: Duration::from_millis(20), patience: SOON, ..options(5) };
     let running = Workload::start(&cluster.client_urls(), &slow)?;
     old.lease_grant(60, 7).await?;
     old.put("jobs/lock", "", PutOptions::new().lease(7)).await?;
@@ -83,10 +79,7 @@ async fn clients_that_stay_behind_are_named_until_they_have_moved(
     }
     drop(writer);
     let reason = refusal(kvctl(&cluster, TAKE_OVER)?)?;
-    ensure!(
-        reason.contains("is renewed at the source cluster"),
-        "{reason}"
-    );
+    ensure!(reason.contains("is renewed at the source cluster"), "{reason}");
 
     drop(holder);
     let _moved = repeat(&new, Duration::from_secs(1), renew);
@@ -94,10 +87,7 @@ async fn clients_that_stay_behind_are_named_until_they_have_moved(
     old.set("last/key", "").await?;
     revision(&new).await?;
     let output = kvctl(&cluster, &["follow", "take-over", "--quiet-for=8s"])?;
-    ensure!(
-        written.elapsed() >= Duration::from_secs(8) && output.status.success(),
-        "{output:?}"
-    );
+    ensure!(written.elapsed() >= Duration::from_secs(8) && output.status.success(), "{output:?}");
     ensure!(String::from_utf8(output.stderr)?.contains("8s"));
     let mut histories = running.finish(&Histories::new()).await?;
     workload::read_back(&mut histories, &cluster.client_urls()[0]).await?;
@@ -162,20 +152,12 @@ async fn no_request_follows_a_load_balancer_to_another_cluster_or_into_a_loop() 
     tokio::spawn(balance(listener, target.subscribe()));
     let cluster = follower(&format!("http://127.0.0.1:{}", port.number()), &[]).await?;
     let new = client(&cluster)?.with_timeout(SOON);
-    for (other, cause) in [
-        (&foreign, "belongs to another cluster"),
-        (&cluster, "in a loop"),
-    ] {
+    for (other, cause) in [(&foreign, "belongs to another cluster"), (&cluster, "in a loop")] {
         wait::until("a write", SOON, || async { Ok(new.set("key", "1").await?) }).await?;
         target.send_replace(address(other)?);
         wait::until(cause, SOON, || async {
             let answer = new.set("key", "2").await;
-            ensure!(
-                answer
-                    .as_ref()
-                    .is_err_and(|it| it.to_string().contains(cause)),
-                "{answer:?}"
-            );
+            ensure!(answer.as_ref().is_err_and(|it| it.to_string().contains(cause)), "{answer:?}");
             Ok(())
         })
         .await?;
@@ -187,30 +169,20 @@ async fn no_request_follows_a_load_balancer_to_another_cluster_or_into_a_loop() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_foreign_endpoint_is_skipped_and_reported_without_a_login_there() -> Result<()> {
-    let (source, foreign) = tokio::try_join!(
-        Cluster::start(1, &[]),
-        Cluster::start(1, &["--bcrypt-cost=4"])
-    )?;
+    let (source, foreign) =
+        tokio::try_join!(Cluster::start(1, &[]), Cluster::start(1, &["--bcrypt-cost=4"]))?;
     let other = client(&foreign)?;
     other.user_add("root", "secret").await?;
     other.user_grant_role("root", "root").await?;
     other.auth_enable().await?;
-    let cluster = follower(
-        &[foreign.client_urls(), source.client_urls()]
-            .concat()
-            .join(","),
-        &[],
-    )
-    .await?;
+    let cluster =
+        follower(&[foreign.client_urls(), source.client_urls()].concat().join(","), &[]).await?;
     let new = client(&cluster)?.with_timeout(SOON);
     for _ in 0..20 {
         new.set("key", "value").await?;
     }
     ensure!(revision(&client(&source)?).await? == 21);
-    let report = format!(
-        "{} belongs to another cluster",
-        foreign.members[0].client_url()
-    );
+    let report = format!("{} belongs to another cluster", foreign.members[0].client_url());
     let status = said(kvctl(&cluster, &["follow", "status"])?)?;
     ensure!(status.contains(&report), "{status}");
     ensure!(cluster.members[0].metric("kvd_follow_trouble")? == 1.0);
@@ -226,10 +198,7 @@ async fn a_standby_of_a_fenced_cluster_is_not_ready(program: Option<&Path>) -> R
     let new = client(&cluster)?.with_timeout(SOON);
     let copy = client(&standby)?;
     let ready = || http::get(&standby.members[0].client_address(), "/readyz");
-    wait::until("a cutover", SOON, || async {
-        Ok(new.take_over(true, false).await?)
-    })
-    .await?;
+    wait::until("a cutover", SOON, || async { Ok(new.take_over(true, false).await?) }).await?;
     let read = copy.with_timeout(SOON).value("key").await;
     ensure!(read.is_err_and(|error| error.to_string().contains("is fenced")));
     wait::until("the cause", SOON, || async {

@@ -12,9 +12,7 @@ use kvd_tests::{http, wait};
 use super::follow::{SOON, client, follow, kvctl, said, wait_phase};
 
 pub(super) fn root(cluster: &Cluster) -> Result<Client> {
-    Ok(Client::builder(cluster.client_urls())
-        .user("root", "secret")
-        .build()?)
+    Ok(Client::builder(cluster.client_urls()).user("root", "secret").build()?)
 }
 
 pub(super) async fn turn_authentication_on(source: &Cluster) -> Result<()> {
@@ -29,10 +27,7 @@ pub(super) async fn turn_authentication_on(source: &Cluster) -> Result<()> {
 fn account(source: &Cluster) -> Result<[String; 2]> {
     let password = source.folder().join("password");
     std::fs::write(&password, "secret")?;
-    Ok([
-        "--follow-user=root".to_owned(),
-        format!("--follow-password-file={}", password.display()),
-    ])
+    Ok(["--follow-user=root".to_owned(), format!("--follow-password-file={}", password.display())])
 }
 
 /// Waits until no member shows the key `secret` to a caller without a login.
@@ -53,12 +48,7 @@ async fn wait_closed(cluster: &Cluster) -> Result<()> {
 async fn only_probes_and_the_status_answer_during_the_first_copy() -> Result<()> {
     let source = Cluster::start(1, &["--enable-v2", "--bcrypt-cost=4"]).await?;
     // A key of API version 2 cannot be copied, so the first copy never ends.
-    let written = http::form(
-        &source.members[0].client_address(),
-        "PUT",
-        "/v2/keys/a",
-        "value=1",
-    )?;
+    let written = http::form(&source.members[0].client_address(), "PUT", "/v2/keys/a", "value=1")?;
     ensure!(written.status == 201, "{written:?}");
     client(&source)?.lease_grant(600, 7).await?;
     turn_authentication_on(&source).await?;
@@ -68,10 +58,7 @@ async fn only_probes_and_the_status_answer_during_the_first_copy() -> Result<()>
     wait_phase(&cluster, "copying").await?;
 
     let anybody = client(&cluster)?;
-    let alarm = AlarmMember {
-        member_id: 1,
-        alarm: AlarmType::Nospace.into(),
-    };
+    let alarm = AlarmMember { member_id: 1, alarm: AlarmType::Nospace.into() };
     let refusals = tokio::join!(
         async { anybody.set("a", "1").await.err() },
         async { anybody.leases().await.err() },
@@ -84,25 +71,16 @@ async fn only_probes_and_the_status_answer_during_the_first_copy() -> Result<()>
     );
     for (number, refusal) in <[_; 8]>::from(refusals).into_iter().enumerate() {
         let wire = refusal.as_ref().and_then(kvd_client::Error::wire);
-        ensure!(
-            wire == Some(WireError::StillCopying),
-            "call {number}: {refusal:?}"
-        );
+        ensure!(wire == Some(WireError::StillCopying), "call {number}: {refusal:?}");
     }
     let address = cluster.members[0].client_address();
-    for (path, status) in [
-        ("/livez", 200),
-        ("/readyz", 503),
-        ("/v1/members", 503),
-        ("/v2/keys/a", 401),
-    ] {
+    for (path, status) in
+        [("/livez", 200), ("/readyz", 503), ("/v1/members", 503), ("/v2/keys/a", 401)]
+    {
         let reply = http::get(&address, path)?;
         ensure!(reply.status == status, "{path}: {reply:?}");
     }
-    let status = said(kvctl(
-        &cluster,
-        &["follow", "status", "--user=root:secret"],
-    )?)?;
+    let status = said(kvctl(&cluster, &["follow", "status", "--user=root:secret"])?)?;
     ensure!(status.starts_with("copying"), "{status}");
     cluster.members[0].terminate(SOON).await?;
     let refusal = format!("{:?}", super::follow_last_copy::save_offline(&cluster));
@@ -115,9 +93,7 @@ async fn a_copy_closes_until_it_gets_an_account(program: Option<&Path>) -> Resul
     let mut source = Cluster::start_program(program, 1, &["--bcrypt-cost=4"]).await?;
     client(&source)?.set("secret", "1").await?;
     let mut cluster = follow(&source.members[0].client_url(), &[]).await?;
-    let mut watch = client(&cluster)?
-        .watch("secret", WatchOptions::new())
-        .await?;
+    let mut watch = client(&cluster)?.watch("secret", WatchOptions::new()).await?;
     turn_authentication_on(&source).await?;
     wait_closed(&cluster).await?;
     ensure!(tokio::time::timeout(SOON, watch.next()).await?.is_err());
@@ -131,17 +107,12 @@ async fn a_copy_closes_until_it_gets_an_account(program: Option<&Path>) -> Resul
         member.add_arguments(&account(&source)?.each_ref().map(String::as_str));
     }
     cluster.start_all().await?;
-    let answer = client(&cluster)?
-        .get("secret", GetOptions::new().serializable())
-        .await;
+    let answer = client(&cluster)?.get("secret", GetOptions::new().serializable()).await;
     ensure!(answer.is_err_and(|error| error.to_string().contains("its users are not copied")));
 
     source.restart(0).await?;
     let root = root(&cluster)?;
-    wait::until("the users", SOON, || async {
-        Ok(root.value("secret").await?)
-    })
-    .await?;
+    wait::until("the users", SOON, || async { Ok(root.value("secret").await?) }).await?;
     wait_closed(&cluster).await
 }
 
@@ -157,10 +128,7 @@ async fn a_copy_with_an_account_learns_that_authentication_was_turned_on(
     turn_authentication_on(&source).await?;
     wait_closed(&cluster).await?;
     let root = root(&cluster)?;
-    wait::until("the users", SOON, || async {
-        Ok(root.value("secret").await?)
-    })
-    .await?;
+    wait::until("the users", SOON, || async { Ok(root.value("secret").await?) }).await?;
     wait_closed(&cluster).await
 }
 
@@ -172,9 +140,7 @@ pub(super) async fn with_users(program: Option<&Path>) -> Result<(Cluster, Clust
     let admin = root(&source)?;
     admin.user_add("alice", "first").await?;
     admin.role_add("reader").await?;
-    admin
-        .role_grant_permission("reader", PermissionType::Read, "secret".into(), "".into())
-        .await?;
+    admin.role_grant_permission("reader", PermissionType::Read, "secret".into(), "".into()).await?;
     admin.user_grant_role("alice", "reader").await?;
     let [user, password] = account(&source)?;
     let from = format!("--follow={}", source.members[0].client_url());
@@ -185,9 +151,7 @@ pub(super) async fn with_users(program: Option<&Path>) -> Result<(Cluster, Clust
 
 /// Waits until the copy alone permits or refuses her read.
 pub(super) async fn wait_for_alice(cluster: &Cluster, may_read: bool) -> Result<()> {
-    let alice = Client::builder(cluster.client_urls())
-        .user("alice", "first")
-        .build()?;
+    let alice = Client::builder(cluster.client_urls()).user("alice", "first").build()?;
     wait::until("her rights", SOON, || async {
         let answer = alice.get("secret", GetOptions::new().serializable()).await;
         ensure!(answer.is_ok() == may_read, "{answer:?}");
@@ -199,9 +163,7 @@ pub(super) async fn wait_for_alice(cluster: &Cluster, may_read: bool) -> Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_whose_account_is_refused_closes_until_the_password_file_is_right() -> Result<()> {
     let (source, cluster) = with_users(None).await?;
-    root(&source)?
-        .user_change_password("root", "rotated")
-        .await?;
+    root(&source)?.user_change_password("root", "rotated").await?;
     wait_for_alice(&cluster, false).await?;
     let status = said(kvctl(&cluster, &["follow", "status"])?)?;
     ensure!(status.contains("clients are refused"), "{status}");
@@ -221,13 +183,8 @@ async fn the_password_of_the_account_changes_through_the_copy_once_the_file_has_
     ensure!(refused.is_err_and(|error| error.to_string().contains("--follow-password-file")));
     std::fs::write(source.folder().join("password"), "rotated")?;
     admin.user_change_password("root", "rotated").await?;
-    let rotated = Client::builder(cluster.client_urls())
-        .user("root", "rotated")
-        .build()?;
-    wait::until("a write", SOON, || async {
-        Ok(rotated.set("secret", "2").await?)
-    })
-    .await?;
+    let rotated = Client::builder(cluster.client_urls()).user("root", "rotated").build()?;
+    wait::until("a write", SOON, || async { Ok(rotated.set("secret", "2").await?) }).await?;
     wait_for_alice(&cluster, true).await
 }
 
@@ -237,9 +194,7 @@ async fn a_right_that_is_revoked_at_the_source_ends_in_the_copy(
     program: Option<&Path>,
 ) -> Result<()> {
     let (source, cluster) = with_users(program).await?;
-    root(&source)?
-        .role_revoke_permission("reader", "secret".into(), "".into())
-        .await?;
+    root(&source)?.role_revoke_permission("reader", "secret".into(), "".into()).await?;
     wait_for_alice(&cluster, false).await?;
     root(&cluster)?.value("secret").await?;
     Ok(())

@@ -37,27 +37,20 @@ struct Gate {
 
 impl Gate {
     async fn to(cluster: &Cluster) -> Result<Gate> {
-        let mut gate = Gate {
-            ports: Vec::new(),
-            is_open: watch::Sender::new(true),
-            tasks: JoinSet::new(),
-        };
+        let mut gate =
+            Gate { ports: Vec::new(), is_open: watch::Sender::new(true), tasks: JoinSet::new() };
         for member in &cluster.members {
             let port = Port::reserve()?;
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port.number())).await?;
             let to = member.client_address().parse()?;
-            gate.tasks
-                .spawn(carry(listener, to, gate.is_open.subscribe()));
+            gate.tasks.spawn(carry(listener, to, gate.is_open.subscribe()));
             gate.ports.push(port);
         }
         Ok(gate)
     }
 
     fn urls(&self) -> String {
-        let urls = self
-            .ports
-            .iter()
-            .map(|port| format!("http://127.0.0.1:{}", port.number()));
+        let urls = self.ports.iter().map(|port| format!("http://127.0.0.1:{}", port.number()));
         urls.collect::<Vec<_>>().join(",")
     }
 }
@@ -102,10 +95,7 @@ impl Lockers {
                 let session = Session::new(&client, 10).await?;
                 while !stop.load(Ordering::Relaxed) {
                     let lock = session.lock("lock").await?;
-                    ensure!(
-                        !is_held.swap(true, Ordering::AcqRel),
-                        "two clients have the lock"
-                    );
+                    ensure!(!is_held.swap(true, Ordering::AcqRel), "two clients have the lock");
                     tokio::time::sleep(Duration::from_millis(3)).await;
                     is_held.store(false, Ordering::Release);
                     lock.unlock().await?;
@@ -115,11 +105,7 @@ impl Lockers {
                 Ok(())
             }));
         }
-        Ok(Lockers {
-            stop,
-            rounds,
-            tasks,
-        })
+        Ok(Lockers { stop, rounds, tasks })
     }
 
     /// Waits until the lock was taken some more times.
@@ -147,10 +133,7 @@ async fn follow_through_faults(
     old: &mut Cluster,
     gate: &Gate,
 ) -> Result<Histories> {
-    let impatient = workload::Options {
-        patience: workload::SHORT_PATIENCE,
-        ..options(3)
-    };
+    let impatient = workload::Options { patience: workload::SHORT_PATIENCE, ..options(3) };
     let running = Workload::start(&cluster.client_urls(), &impatient)?;
     for index in 0..cluster.members.len() {
         running.progress(100).await?;
@@ -228,10 +211,7 @@ async fn clients_notice_no_take_over_after_faults_and_interruptions(
     lockers.go_on().await?;
     // One waits for a lock inside of kvd, which is released after the take-over.
     let mut locks = LockClient::new(cluster.members[0].channel().await?);
-    let lock = |lease| LockRequest {
-        name: "served".into(),
-        lease,
-    };
+    let lock = |lease| LockRequest { name: "served".into(), lease };
     let holder = new.lease_grant(60, 0).await?;
     let waiter = new.lease_grant(60, 0).await?;
     let held = locks.lock(lock(holder.id)).await?.into_inner();

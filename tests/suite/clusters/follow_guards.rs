@@ -80,11 +80,7 @@ async fn a_lifted_fence_is_raised_again_until_the_migration_is_finished() -> Res
     })
     .await?;
     let findings = wait::until("the fence and a finding", SOON, || async {
-        let refusal = old
-            .set("lost", "2")
-            .await
-            .err()
-            .and_then(|error| error.wire());
+        let refusal = old.set("lost", "2").await.err().and_then(|error| error.wire());
         ensure!(refusal == Some(WireError::CorruptCluster));
         let findings = String::from_utf8(kvctl(&cluster, &["doctor"])?.stdout)?;
         ensure!(findings.contains("the two differ"), "{findings}");
@@ -135,10 +131,8 @@ async fn a_lease_that_is_renewed_at_the_source_cluster_outlives_one_that_is_not(
     };
     let waiting = async {
         let patient = new.with_timeout(SOON);
-        wait::until("a cutover", SOON, || async {
-            Ok(patient.take_over(true, false).await?)
-        })
-        .await?;
+        wait::until("a cutover", SOON, || async { Ok(patient.take_over(true, false).await?) })
+            .await?;
         wait::until("an expiry", SOON, || is_gone("abandoned")).await?;
         // The lease has a deadline here, so an unanswered question does not end it.
         ensure!(patient.lease_time_to_live(10, false).await?.ttl > 0);
@@ -173,28 +167,18 @@ async fn a_give_back_ends_no_lease_and_needs_the_source_cluster() -> Result<()> 
     let new = client(&cluster)?.with_timeout(SOON);
     new.lease_grant(3600, 7).await?;
     let is_done = AtomicBool::new(false);
-    let renewing = cluster
-        .client_urls()
-        .into_iter()
-        .cycle()
-        .take(9)
-        .map(async |url| {
-            let member = new.only(&url)?;
-            while !is_done.load(Ordering::Relaxed) {
-                let answer = member.lease_renew(7).await;
-                ensure!(
-                    !answer.is_ok_and(|answer| answer.ttl <= 0),
-                    "the lease is said to be gone"
-                );
-            }
-            Ok(())
-        });
+    let renewing = cluster.client_urls().into_iter().cycle().take(9).map(async |url| {
+        let member = new.only(&url)?;
+        while !is_done.load(Ordering::Relaxed) {
+            let answer = member.lease_renew(7).await;
+            ensure!(!answer.is_ok_and(|answer| answer.ttl <= 0), "the lease is said to be gone");
+        }
+        Ok(())
+    });
     let switching = async {
         for _ in 0..5 {
-            wait::until("a cutover", SOON, || async {
-                Ok(new.take_over(true, false).await?)
-            })
-            .await?;
+            wait::until("a cutover", SOON, || async { Ok(new.take_over(true, false).await?) })
+                .await?;
             new.give_back().await?;
         }
         is_done.store(true, Ordering::Relaxed);
@@ -202,15 +186,10 @@ async fn a_give_back_ends_no_lease_and_needs_the_source_cluster() -> Result<()> 
     };
     tokio::try_join!(futures_util::future::try_join_all(renewing), switching)?;
 
-    wait::until("a cutover", SOON, || async {
-        Ok(new.take_over(true, false).await?)
-    })
-    .await?;
+    wait::until("a cutover", SOON, || async { Ok(new.take_over(true, false).await?) }).await?;
     source.members[0].kill()?;
     ensure!(
-        new.give_back()
-            .await
-            .is_err_and(|error| error.to_string().contains("does not answer"))
+        new.give_back().await.is_err_and(|error| error.to_string().contains("does not answer"))
     );
     Ok(new.set("key", "served").await?)
 }

@@ -14,10 +14,7 @@ const OPEN: &str = "kvctl follow take-over --old-cluster-lost --force";
 
 /// Runs `line` in the cluster's folder, with its first member as the endpoint.
 fn run(cluster: &Cluster, line: &str) -> Result<String> {
-    printed::at(
-        &cluster.members[0],
-        &format!("cd '{}'; {line} 2>&1", cluster.folder().display()),
-    )
+    printed::at(&cluster.members[0], &format!("cd '{}'; {line} 2>&1", cluster.folder().display()))
 }
 
 async fn wait_for(cluster: &Cluster, line: &str, text: &str) -> Result<String> {
@@ -32,13 +29,8 @@ async fn wait_for(cluster: &Cluster, line: &str, text: &str) -> Result<String> {
 /// Waits until the lock refuses the last known root. kvctl would repeat the login until its deadline.
 async fn wait_refused(copy: &Cluster) -> Result<()> {
     wait::until("a refused login", SOON, || async {
-        let request = AuthenticateRequest {
-            name: "root".into(),
-            password: "secret".into(),
-        };
-        let answer = AuthClient::new(copy.members[0].channel().await?)
-            .authenticate(request)
-            .await;
+        let request = AuthenticateRequest { name: "root".into(), password: "secret".into() };
+        let answer = AuthClient::new(copy.members[0].channel().await?).authenticate(request).await;
         let refusal = format!("{:?}", answer.err());
         ensure!(refusal.contains("its users are not copied"), "{refusal}");
         Ok(())
@@ -47,24 +39,15 @@ async fn wait_refused(copy: &Cluster) -> Result<()> {
 }
 
 async fn copy_of(source: &Cluster) -> Result<Cluster> {
-    let copy = Cluster::start(
-        1,
-        &[&format!("--follow={}", source.members[0].client_url())],
-    )
-    .await?;
+    let copy =
+        Cluster::start(1, &[&format!("--follow={}", source.members[0].client_url())]).await?;
     wait_phase(&copy, "following").await?;
     Ok(copy)
 }
 
 pub(super) fn save_offline(cluster: &Cluster) -> Result<String> {
     let data_dir = cluster.members[0].data_dir();
-    run(
-        cluster,
-        &format!(
-            "kvutl snapshot save saved.db --data-dir='{}'",
-            data_dir.display()
-        ),
-    )
+    run(cluster, &format!("kvutl snapshot save saved.db --data-dir='{}'", data_dir.display()))
 }
 
 /// Restores the only member from `saved.db`, and starts it. Returns the output of kvutl.
@@ -86,25 +69,16 @@ async fn restore(cluster: &mut Cluster, flags: &str) -> Result<String> {
 async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_silent() -> Result<()>
 {
     let (mut source, mut copy) = with_users(None).await?;
-    run(
-        &source,
-        "echo rotated | kvctl user passwd root --interactive=false --user=root:secret",
-    )?;
+    run(&source, "echo rotated | kvctl user passwd root --interactive=false --user=root:secret")?;
     wait_refused(&copy).await?;
-    run(
-        &copy,
-        "{ kvctl doctor || true; } | grep 'may be the last copy'",
-    )?;
+    run(&copy, "{ kvctl doctor || true; } | grep 'may be the last copy'")?;
     let save = "kvctl snapshot save saved.db";
     source.members[0].kill()?;
     for user in ["", "--user=alice:first", "--user=root:rotated"] {
         run(&copy, &format!("! {save} {user}"))?;
     }
     run(&copy, &format!("! {OPEN}"))?;
-    run(
-        &copy,
-        "! kvctl get secret --consistency=s --user=root:secret",
-    )?;
+    run(&copy, "! kvctl get secret --consistency=s --user=root:secret")?;
     run(
         &copy,
         &format!("export KVCTL_USER=root:secret KVCTL_COMMAND_TIMEOUT=60s; {save}; {OPEN}"),
@@ -113,10 +87,7 @@ async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_si
         &copy,
         "export KVCTL_USER=root:secret; kvctl follow finish; kvctl doctor 2>&1 || true",
     )?;
-    ensure!(
-        findings.contains("1 member") && !findings.contains("#migration"),
-        "{findings}"
-    );
+    ensure!(findings.contains("1 member") && !findings.contains("#migration"), "{findings}");
     wait_for_alice(&copy, true).await?;
     copy.members[0].kill()?;
     restore(&mut copy, "").await?;
@@ -139,10 +110,7 @@ async fn a_member_of_the_last_release_keeps_the_lock() -> Result<()> {
     copy.members[0].set_program(None);
     copy.restart(0).await?;
     wait_for_alice(&copy, true).await?;
-    run(
-        &source,
-        "echo rotated | kvctl user passwd root --interactive=false --user=root:secret",
-    )?;
+    run(&source, "echo rotated | kvctl user passwd root --interactive=false --user=root:secret")?;
     wait_for(&copy, "kvctl follow status", "clients are refused").await?;
     source.members[0].kill()?;
     copy.members[0].kill()?;
@@ -167,11 +135,7 @@ async fn a_locked_copy_without_a_root_opens_from_its_data_directory() -> Result<
     run(&copy, &format!("! {OPEN} --command-timeout=3s"))?;
     copy.members[0].terminate(SOON).await?;
     save_offline(&copy)?;
-    ensure!(
-        restore(&mut copy, "")
-            .await?
-            .contains("authentication is off")
-    );
+    ensure!(restore(&mut copy, "").await?.contains("authentication is off"));
     wait_for(&copy, "kvctl get color", "red").await.map(drop)
 }
 
@@ -190,10 +154,7 @@ async fn a_restore_with_a_bump_is_a_divergence_if_it_has_lost_a_change() -> Resu
             run(&copy, "! kvctl follow take-over --old-cluster-lost")?;
             run(&copy, OPEN)?;
         }
-        ensure!(
-            wait_for(&copy, "kvctl get '' --prefix", "").await? == keys,
-            "{change}"
-        );
+        ensure!(wait_for(&copy, "kvctl get '' --prefix", "").await? == keys, "{change}");
     }
     Ok(())
 }
@@ -202,10 +163,7 @@ async fn a_restore_with_a_bump_is_a_divergence_if_it_has_lost_a_change() -> Resu
 async fn doctor_reports_a_full_source_and_recognises_its_fence() -> Result<()> {
     let source = Cluster::start(1, &[]).await?;
     let copy = copy_of(&source).await?;
-    let alarm = AlarmMember {
-        member_id: 1,
-        alarm: AlarmType::Nospace.into(),
-    };
+    let alarm = AlarmMember { member_id: 1, alarm: AlarmType::Nospace.into() };
     client(&source)?.alarm_raise(&alarm).await?;
     wait_for(&copy, "! kvctl doctor", &source.members[0].client_address()).await?;
     wait_for(&copy, "kvctl follow status", "NOSPACE").await?;
@@ -228,7 +186,5 @@ async fn the_backup_goes_on_at_once_after_the_source_is_lost() -> Result<()> {
     wait_for(&copy, "kvctl backup verify", ", equal").await?;
     source.members[0].kill()?;
     run(&copy, OPEN)?;
-    wait_for(&copy, "kvctl backup verify", "revision 1000000000002")
-        .await
-        .map(drop)
+    wait_for(&copy, "kvctl backup verify", "revision 1000000000002").await.map(drop)
 }

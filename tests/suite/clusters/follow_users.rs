@@ -20,9 +20,7 @@ struct Pair {
 }
 
 fn user(cluster: &Cluster, name: &str, password: &str) -> Result<Client> {
-    Ok(Client::builder(cluster.client_urls())
-        .user(name, password)
-        .build()?)
+    Ok(Client::builder(cluster.client_urls()).user(name, password).build()?)
 }
 
 fn is_denied<T>(answer: kvd_client::Result<T>) -> bool {
@@ -37,13 +35,8 @@ impl Pair {
         root.user_grant_role("root", "root").await?;
         root.user_add("alice", "first").await?;
         root.role_add("app").await?;
-        root.role_grant_permission(
-            "app",
-            PermissionType::Readwrite,
-            "app/".into(),
-            "app0".into(),
-        )
-        .await?;
+        root.role_grant_permission("app", PermissionType::Readwrite, "app/".into(), "app0".into())
+            .await?;
         root.user_grant_role("alice", "app").await?;
         root.auth_enable().await?;
         root.lease_grant(600, 7).await?;
@@ -60,10 +53,7 @@ impl Pair {
         let new = Cluster::start(3, &arguments.each_ref().map(String::as_str)).await?;
         for url in new.client_urls() {
             let member = user(&new, "root", "secret")?.only(&url)?;
-            wait::until("the copy", SOON, || async {
-                Ok(member.value("secret").await?)
-            })
-            .await?;
+            wait::until("the copy", SOON, || async { Ok(member.value("secret").await?) }).await?;
         }
         Ok(Pair { old, new, root })
     }
@@ -77,15 +67,7 @@ impl Pair {
     }
 
     fn take_over(&mut self) -> Result<()> {
-        said(kvctl(
-            &self.new,
-            &[
-                "follow",
-                "take-over",
-                "--quiet-for=0s",
-                "--user=root:secret",
-            ],
-        )?)?;
+        said(kvctl(&self.new, &["follow", "take-over", "--quiet-for=0s", "--user=root:secret"])?)?;
         self.old.members[0].kill()
     }
 }
@@ -97,9 +79,7 @@ async fn users_keep_their_passwords_and_rights() -> Result<()> {
     alice.set("app/1", "1").await?;
     ensure!(pair.root.value("app/1").await?.as_deref() == Some(&b"1"[..]));
     ensure!(is_denied(alice.set("secret", "2").await));
-    ensure!(is_denied(
-        alice.put("app/2", "2", PutOptions::new().lease(7)).await
-    ));
+    ensure!(is_denied(alice.put("app/2", "2", PutOptions::new().lease(7)).await));
     ensure!(is_denied(alice.value("secret").await));
     ensure!(is_denied(alice.lease_revoke(7).await));
     ensure!(is_denied(alice.lease_renew(7).await));
@@ -109,10 +89,7 @@ async fn users_keep_their_passwords_and_rights() -> Result<()> {
     ensure!(alice.set("app/1", "2").await.is_err());
     ensure!(alice.value("app/1").await.is_err());
     let alice = user(&pair.new, "alice", "second")?;
-    wait::until("the new password", SOON, || async {
-        Ok(alice.set("app/1", "2").await?)
-    })
-    .await?;
+    wait::until("the new password", SOON, || async { Ok(alice.set("app/1", "2").await?) }).await?;
     pair.take_over()?;
     alice.set("app/1", "3").await?;
     ensure!(is_denied(alice.set("secret", "2").await));
@@ -151,32 +128,19 @@ async fn users_and_roles_are_changed_through_the_new_cluster(program: Option<&Pa
     root.user_add("bob", "first").await?;
     root.user_change_password("bob", "second").await?;
     root.role_add("reader").await?;
-    root.role_grant_permission("reader", PermissionType::Read, "secret".into(), "".into())
-        .await?;
+    root.role_grant_permission("reader", PermissionType::Read, "secret".into(), "".into()).await?;
     root.user_grant_role("bob", "reader").await?;
     for cluster in [&pair.old, &pair.new] {
-        ensure!(
-            user(cluster, "bob", "second")?
-                .value("secret")
-                .await?
-                .is_some()
-        );
+        ensure!(user(cluster, "bob", "second")?.value("secret").await?.is_some());
     }
     let bob = user(&pair.new, "bob", "second")?;
     ensure!(is_denied(bob.user_grant_role("bob", "root").await));
     let twice = root.role_add("reader").await.expect_err("it exists");
-    ensure!(
-        twice.wire() == Some(WireError::RoleNameAlreadyExists),
-        "{twice}"
-    );
+    ensure!(twice.wire() == Some(WireError::RoleNameAlreadyExists), "{twice}");
     let refused = root.auth_disable().await.expect_err("not through it");
-    ensure!(
-        refused.wire() == Some(WireError::NotWhileFollowing),
-        "{refused}"
-    );
+    ensure!(refused.wire() == Some(WireError::NotWhileFollowing), "{refused}");
 
-    root.role_revoke_permission("reader", "secret".into(), "".into())
-        .await?;
+    root.role_revoke_permission("reader", "secret".into(), "".into()).await?;
     ensure!(is_denied(bob.value("secret").await));
     root.user_revoke_role("bob", "reader").await?;
     root.role_delete("reader").await?;
@@ -204,10 +168,8 @@ async fn no_change_of_roles_is_lost_in_a_take_over(program: Option<&Path>) -> Re
     };
     // An attempt is given up if it finds a change that is not copied yet.
     let taking_over = async {
-        wait::until("the take-over", SOON, || async {
-            Ok(root.take_over(true, false).await?)
-        })
-        .await?;
+        wait::until("the take-over", SOON, || async { Ok(root.take_over(true, false).await?) })
+            .await?;
         has_taken_over.store(true, Ordering::Relaxed);
         anyhow::Ok(())
     };
@@ -220,10 +182,8 @@ async fn no_change_of_roles_is_lost_in_a_take_over(program: Option<&Path>) -> Re
 async fn a_web_token_of_the_old_cluster_is_valid_until_it_expires() -> Result<()> {
     let key = tempfile::NamedTempFile::new()?;
     std::fs::write(&key, "a secret that only the old cluster has")?;
-    let flag = format!(
-        "--auth-token=jwt,sign-method=HS256,ttl=6s,priv-key={}",
-        key.path().display()
-    );
+    let flag =
+        format!("--auth-token=jwt,sign-method=HS256,ttl=6s,priv-key={}", key.path().display());
     let pair = Pair::start(None, &flag).await?;
     let (_, at_new) = pair.with_one_token().await?;
     at_new.set("app/1", "1").await?;

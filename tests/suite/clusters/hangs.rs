@@ -34,10 +34,7 @@ async fn write(member: &Member, mebibytes: usize) -> Result<()> {
     for _ in 0..mebibytes {
         let put = || member.put("key", vec![7; 1 << 20]);
         let revision = wait::until("a write", SOON, put).await?;
-        let request = CompactionRequest {
-            revision,
-            physical: false,
-        };
+        let request = CompactionRequest { revision, physical: false };
         member.kv().await?.compact(request).await?;
     }
     ensure!(!member.log().contains("NOSPACE"), "{}", member.log());
@@ -57,10 +54,7 @@ async fn until_first_file_is_purged(member: &Member) -> Result<()> {
 async fn until_readiness_is(member: &Member, status: u16, text: &str) -> Result<()> {
     wait::until("the readiness", SOON, || async {
         let reply = http::get(&member.client_address(), "/readyz")?;
-        ensure!(
-            reply.status == status && reply.body.contains(text),
-            "{reply:?}"
-        );
+        ensure!(reply.status == status && reply.body.contains(text), "{reply:?}");
         Ok(())
     })
     .await

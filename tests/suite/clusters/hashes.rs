@@ -18,17 +18,10 @@ async fn empty_and_compact(cluster: &Cluster, kept: i64) -> Result<()> {
     client.set("key", "1").await?;
     client.set("key", "2").await?;
     let mut kv = cluster.members[0].kv().await?;
-    let delete = DeleteRangeRequest {
-        key: "key".into(),
-        ..DeleteRangeRequest::default()
-    };
+    let delete = DeleteRangeRequest { key: "key".into(), ..DeleteRangeRequest::default() };
     let header = kv.delete_range(delete).await?.into_inner().header;
     let revision = header.unwrap_or_default().revision - kept;
-    kv.compact(CompactionRequest {
-        revision,
-        physical: false,
-    })
-    .await?;
+    kv.compact(CompactionRequest { revision, physical: false }).await?;
     Ok(())
 }
 
@@ -88,10 +81,7 @@ async fn an_older_leader_gets_a_hash_only_while_there_are_keys() -> Result<()> {
         wait::until("a check", SOON, || async {
             let log = cluster.members[1].log();
             let line = log.lines().rfind(|line| line.contains(CHECKED));
-            ensure!(
-                line.is_some_and(|it| it.contains(&format!("checked\":{peers}"))),
-                "{line:?}"
-            );
+            ensure!(line.is_some_and(|it| it.contains(&format!("checked\":{peers}"))), "{line:?}");
             Ok(())
         })
         .await?;

@@ -30,15 +30,10 @@ impl Members {
         for (service, port) in [("server", 2380), ("client", 2379)] {
             let offers = NAMES.map(|name| (format!("{name}.{DOMAIN}"), port));
             let service = format!("_etcd-{service}-one._tcp.{DOMAIN}");
-            hosts
-                .names
-                .publish(&service, Record::Service(offers.to_vec()));
+            hosts.names.publish(&service, Record::Service(offers.to_vec()));
         }
         let addresses = [hosts.add()?, hosts.add()?, hosts.add()?];
-        let members = Members {
-            hosts,
-            running: Vec::new(),
-        };
+        let members = Members { hosts, running: Vec::new() };
         for (place, ip) in addresses.into_iter().enumerate() {
             members.publish(place, ip);
         }
@@ -70,12 +65,8 @@ impl Members {
             .args(["--discovery-srv", DOMAIN, "--discovery-srv-name", "one"])
             .args(["--listen-peer-urls", "http://0.0.0.0:2380"])
             .args(["--listen-client-urls", "http://0.0.0.0:2379"])
-            .arg(format!(
-                "--initial-advertise-peer-urls=http://{name}.{DOMAIN}:2380"
-            ))
-            .arg(format!(
-                "--advertise-client-urls=http://{name}.{DOMAIN}:2379"
-            ))
+            .arg(format!("--initial-advertise-peer-urls=http://{name}.{DOMAIN}:2380"))
+            .arg(format!("--advertise-client-urls=http://{name}.{DOMAIN}:2379"))
             .env_remove("KVD_BIN");
         Process::start(command, self.hosts.folder.path(), &format!("{ip}.log"))
     }

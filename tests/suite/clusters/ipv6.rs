@@ -82,12 +82,7 @@ async fn a_wildcard_takes_one_family_if_the_other_is_listed_or_missing() -> Resu
     let command = kvd(&["--listen-metrics-urls", urls])?;
     let mut member = Process::start(command, folder.path(), "both.log")?;
     member.wait_log(READY, SOON).await?;
-    for address in [
-        "127.0.0.1:2381",
-        "[::1]:2381",
-        "127.0.0.1:2382",
-        "[::1]:2382",
-    ] {
+    for address in ["127.0.0.1:2381", "[::1]:2381", "127.0.0.1:2382", "[::1]:2382"] {
         ensure!(http::get(address, "/livez")?.status == 200, "{address}");
     }
     drop(member);

@@ -24,10 +24,7 @@ use tonic::Code;
 const DEADLINE: Duration = Duration::from_secs(30);
 
 async fn compact(member: &Member, revision: i64) -> Result<()> {
-    let request = CompactionRequest {
-        revision,
-        physical: true,
-    };
+    let request = CompactionRequest { revision, physical: true };
     member.kv().await?.compact(request).await?;
     Ok(())
 }
@@ -46,15 +43,9 @@ async fn save(member: &Member, path: &Path) -> Result<u64> {
         bytes += message.blob.len() as u64;
         let all = *total.get_or_insert(bytes + message.remaining_bytes);
         let is_hash = bytes == all + 32 && message.blob.len() == 32;
-        ensure!(
-            is_hash || bytes + message.remaining_bytes == all,
-            "remaining_bytes is wrong"
-        );
+        ensure!(is_hash || bytes + message.remaining_bytes == all, "remaining_bytes is wrong");
     }
-    ensure!(
-        Some(bytes) == total.map(|total| total + 32),
-        "no hash at the end"
-    );
+    ensure!(Some(bytes) == total.map(|total| total + 32), "no hash at the end");
     Ok(bytes)
 }
 
@@ -96,9 +87,8 @@ async fn a_snapshot_starts_a_new_cluster_of_three() -> Result<()> {
     let mut revision = 0;
     for number in 0..200 {
         let lease = if number % 10 == 0 { 77 } else { 0 };
-        revision = member
-            .put_with_lease(&format!("k{}", number % 60), vec![b'v'; number], lease)
-            .await?;
+        revision =
+            member.put_with_lease(&format!("k{}", number % 60), vec![b'v'; number], lease).await?;
     }
     compact(member, revision - 50).await?;
     let file = old.folder().join("snapshot.db");
@@ -176,9 +166,7 @@ async fn a_defragmentation_that_nobody_waits_for_is_counted_to_its_end() -> Resu
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     for number in 0..200 {
-        member
-            .put(&format!("k{number}"), vec![b'v'; 100_000])
-            .await?;
+        member.put(&format!("k{number}"), vec![b'v'; 100_000]).await?;
     }
     let has = |line: &str| {
         let metrics = http::get(&member.client_address(), "/metrics")?.body;
@@ -202,10 +190,7 @@ async fn a_defragmentation_that_nobody_waits_for_is_counted_to_its_end() -> Resu
 }
 
 async fn corrupt_alarms(member: &Member) -> Result<Vec<AlarmMember>> {
-    let request = AlarmRequest {
-        alarm: AlarmType::Corrupt as i32,
-        ..AlarmRequest::default()
-    };
+    let request = AlarmRequest { alarm: AlarmType::Corrupt as i32, ..AlarmRequest::default() };
     let answer = member.maintenance().await?.alarm(request).await?;
     Ok(answer.into_inner().alarms)
 }
@@ -216,9 +201,7 @@ async fn with_a_corrupt_member(arguments: &[&str]) -> Result<(Cluster, usize, u6
     // Otherwise the member would repair itself.
     let mut cluster = Cluster::start(3, &[arguments, &["--scrub-interval=0"]].concat()).await?;
     for number in 0..20 {
-        cluster.members[0]
-            .put(&format!("k{number}"), "value")
-            .await?;
+        cluster.members[0].put(&format!("k{number}"), "value").await?;
     }
     cluster.equal_hashes(DEADLINE).await?;
     let victim = (cluster.leader().await? + 1) % 3;
@@ -252,27 +235,18 @@ async fn a_member_with_other_data_does_not_start_and_is_alarmed_if_it_does() -> 
     ensure!(alarms.len() == 1 && alarms[0].member_id == id, "{alarms:?}");
     let mut kv = member.kv().await?;
     let refused = kv
-        .put(PutRequest {
-            key: "k".into(),
-            ..PutRequest::default()
-        })
+        .put(PutRequest { key: "k".into(), ..PutRequest::default() })
         .await
         .err()
         .context("a corrupt cluster takes no writes")?;
     ensure!(refused.code() == Code::DataLoss, "{refused}");
-    ensure!(
-        refused.message() == "etcdserver: corrupt cluster",
-        "{refused}"
-    );
+    ensure!(refused.message() == "etcdserver: corrupt cluster", "{refused}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_compaction_finds_the_member_that_differs() -> Result<()> {
-    let arguments = [
-        "--feature-gates=CompactHashCheck=true",
-        "--compact-hash-check-time=1s",
-    ];
+    let arguments = ["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s"];
     let (mut cluster, victim, id) = with_a_corrupt_member(&arguments).await?;
     cluster.restart(victim).await?;
     let member = &cluster.members[(victim + 1) % 3];

@@ -33,37 +33,22 @@ async fn list(member: &Member) -> Result<Vec<Record>> {
 }
 
 async fn add(at: &Member, url: &str, is_learner: bool) -> Result<Record, Status> {
-    let mut cluster = at
-        .cluster()
-        .await
-        .map_err(|e| Status::aborted(e.to_string()))?;
-    let request = MemberAddRequest {
-        peer_ur_ls: vec![url.to_owned()],
-        is_learner,
-    };
+    let mut cluster = at.cluster().await.map_err(|e| Status::aborted(e.to_string()))?;
+    let request = MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner };
     let reply = cluster.member_add(request).await?.into_inner();
     let header = reply.header.unwrap_or_default();
-    assert_eq!(
-        header.revision, 0,
-        "this service has no revision in its headers"
-    );
+    assert_eq!(header.revision, 0, "this service has no revision in its headers");
     Ok(reply.member.unwrap_or_default())
 }
 
 async fn remove(at: &Member, id: u64) -> Result<Vec<Record>, Status> {
-    let mut cluster = at
-        .cluster()
-        .await
-        .map_err(|e| Status::aborted(e.to_string()))?;
+    let mut cluster = at.cluster().await.map_err(|e| Status::aborted(e.to_string()))?;
     let reply = cluster.member_remove(MemberRemoveRequest { id }).await?;
     Ok(reply.into_inner().members)
 }
 
 async fn promote(at: &Member, id: u64) -> Result<(), Status> {
-    let mut cluster = at
-        .cluster()
-        .await
-        .map_err(|e| Status::aborted(e.to_string()))?;
+    let mut cluster = at.cluster().await.map_err(|e| Status::aborted(e.to_string()))?;
     cluster.member_promote(MemberPromoteRequest { id }).await?;
     Ok(())
 }
@@ -94,10 +79,7 @@ async fn start_first_three(cluster: &mut Cluster) -> Result<String> {
 async fn grow(cluster: &mut Cluster, at: usize, place: usize) -> Result<()> {
     let url = cluster.members[place].peer_url();
     add(&cluster.members[at], &url, false).await?;
-    let running = cluster
-        .members
-        .iter()
-        .filter(|member| member.pid().is_some());
+    let running = cluster.members.iter().filter(|member| member.pid().is_some());
     let mut initial = names(running);
     initial += &format!(",{}", names([&cluster.members[place]]));
     let member = &mut cluster.members[place];
@@ -125,11 +107,7 @@ async fn shrink(cluster: &mut Cluster, at: usize, place: usize) -> Result<()> {
     let member = &mut cluster.members[place];
     let status = member.wait_exit(AGREE).await?;
     ensure!(status.success(), "it ended with {status}: {}", member.log());
-    ensure!(
-        member
-            .log()
-            .contains("permanently removed from the cluster")
-    );
+    ensure!(member.log().contains("permanently removed from the cluster"));
     Ok(())
 }
 
@@ -161,13 +139,7 @@ async fn a_cluster_grows_to_five_and_shrinks_to_one_under_load_without_a_failed_
     ensure!(members.len() == 5, "{members:?}");
     ensure!(members.iter().all(|member| !member.client_ur_ls.is_empty()));
     // Each round removes the current leader.
-    while cluster
-        .members
-        .iter()
-        .filter(|member| member.pid().is_some())
-        .count()
-        > 1
-    {
+    while cluster.members.iter().filter(|member| member.pid().is_some()).count() > 1 {
         let leader = cluster.leader().await?;
         let running = (0..5).filter(|place| cluster.members[*place].pid().is_some());
         let places: Vec<usize> = running.filter(|place| *place != leader).collect();
@@ -185,10 +157,7 @@ async fn a_cluster_grows_to_five_and_shrinks_to_one_under_load_without_a_failed_
         };
         let kvs = kv.range(request).await?.into_inner().decode_kvs()?;
         let pair = kvs.first().context("the key is there")?;
-        ensure!(
-            *pair.value == *value.to_string().as_bytes(),
-            "{pair:?}, not {value}"
-        );
+        ensure!(*pair.value == *value.to_string().as_bytes(), "{pair:?}, not {value}");
     }
     read_back(&mut histories, &member.client_url()).await?;
     verify(&histories)?;
@@ -208,17 +177,12 @@ async fn a_learner_is_added_serves_what_it_may_and_is_promoted() -> Result<()> {
     cluster.members[0].kv().await?.put(put("a", "1")).await?;
     let learner = add(&cluster.members[0], &url, true).await?;
     ensure!(learner.is_learner && learner.name.is_empty(), "{learner:?}");
-    let early = promote(&cluster.members[0], learner.id)
-        .await
-        .expect_err("it has nothing yet");
+    let early = promote(&cluster.members[0], learner.id).await.expect_err("it has nothing yet");
     ensure!(early.message().contains("in sync with leader"), "{early}");
     let second = add(&cluster.members[0], "http://127.0.0.1:1", true)
         .await
         .expect_err("one learner is enough");
-    ensure!(
-        second.message() == "etcdserver: too many learner members in cluster",
-        "{second}"
-    );
+    ensure!(second.message() == "etcdserver: too many learner members in cluster", "{second}");
 
     let initial = names(&cluster.members);
     cluster.members[1].add_arguments(&["--initial-cluster-state", "existing"]);
@@ -233,14 +197,8 @@ async fn a_learner_is_added_serves_what_it_may_and_is_promoted() -> Result<()> {
     let mut kv = cluster.members[1].kv().await?;
     let reply = kv.range(request(true)).await?.into_inner();
     ensure!(reply.count == 1, "{reply:?}");
-    let refused = kv
-        .range(request(false))
-        .await
-        .expect_err("a learner does not");
-    ensure!(
-        refused.message() == "etcdserver: rpc not supported for learner",
-        "{refused}"
-    );
+    let refused = kv.range(request(false)).await.expect_err("a learner does not");
+    ensure!(refused.message() == "etcdserver: rpc not supported for learner", "{refused}");
     ensure!(cluster.members[1].status().await?.is_learner);
 
     wait::until("it is promoted", AGREE, || async {
@@ -256,18 +214,10 @@ async fn a_learner_is_added_serves_what_it_may_and_is_promoted() -> Result<()> {
         .await?;
     }
     kv.range(request(false)).await?;
-    let again = promote(&cluster.members[1], learner.id)
-        .await
-        .expect_err("it is none any more");
-    ensure!(
-        again.message() == "etcdserver: can only promote a learner member",
-        "{again}"
-    );
+    let again = promote(&cluster.members[1], learner.id).await.expect_err("it is none any more");
+    ensure!(again.message() == "etcdserver: can only promote a learner member", "{again}");
     let members = list(&cluster.members[1]).await?;
-    ensure!(
-        members.iter().all(|member| !member.is_learner),
-        "{members:?}"
-    );
+    ensure!(members.iter().all(|member| !member.is_learner), "{members:?}");
     Ok(())
 }
 
@@ -275,35 +225,22 @@ async fn a_learner_is_added_serves_what_it_may_and_is_promoted() -> Result<()> {
 async fn the_second_member_does_not_stop_the_first_while_it_is_not_started() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
-    let twin = add(member, &member.peer_url(), true)
-        .await
-        .expect_err("the URL is in use");
-    ensure!(
-        twin.message() == "etcdserver: Peer URLs already exists",
-        "{twin}"
-    );
+    let twin = add(member, &member.peer_url(), true).await.expect_err("the URL is in use");
+    ensure!(twin.message() == "etcdserver: Peer URLs already exists", "{twin}");
     let added = add(member, "http://127.0.0.1:1", false).await?;
     member.kv().await?.put(put("a", "1")).await?;
     let third = add(member, "http://127.0.0.1:2", false)
         .await
         .expect_err("the second has not been started");
     ensure!(third.code() == Code::Unknown, "{third}");
-    ensure!(
-        third.message().contains("not enough started members"),
-        "{third}"
-    );
+    ensure!(third.message().contains("not enough started members"), "{third}");
     let malformed = add(member, "foo", false).await.expect_err("it is no URL");
     ensure!(malformed.code() == Code::InvalidArgument, "{malformed}");
     remove(member, added.id).await?;
     let again = remove(member, added.id).await.expect_err("it is gone");
     ensure!(again.code() == Code::NotFound, "{again}");
-    let only = remove(member, id_of(member).await?)
-        .await
-        .expect_err("somebody must stay");
-    ensure!(
-        only.message().contains("not enough started members"),
-        "{only}"
-    );
+    let only = remove(member, id_of(member).await?).await.expect_err("somebody must stay");
+    ensure!(only.message().contains("not enough started members"), "{only}");
     Ok(())
 }
 
@@ -360,19 +297,11 @@ async fn a_member_that_was_down_when_it_was_removed_learns_of_it_and_does_not_co
     member.start(&initial)?;
     let status = member.wait_exit(AGREE).await?;
     ensure!(status.success(), "it ended with {status}");
-    ensure!(
-        member
-            .log()
-            .contains("permanently removed from the cluster")
-    );
+    ensure!(member.log().contains("permanently removed from the cluster"));
     member.start(&initial)?;
     let status = member.wait_exit(AGREE).await?;
     ensure!(!status.success(), "its data is refused");
-    ensure!(
-        member.log().contains("IDs are never reused"),
-        "{}",
-        member.log()
-    );
+    ensure!(member.log().contains("IDs are never reused"), "{}", member.log());
     let log = member.log();
     ensure!(list(&cluster.members[leader]).await?.len() == 2);
 
@@ -393,11 +322,7 @@ async fn who_joins_with_what_does_not_fit_is_told_which_entry() -> Result<()> {
         member.start(initial)?;
         let status = member.wait_exit(AGREE).await?;
         ensure!(!status.success(), "it must not start: {}", member.log());
-        ensure!(
-            member.log().contains(text),
-            "no {text:?} in {}",
-            member.log()
-        );
+        ensure!(member.log().contains(text), "no {text:?} in {}", member.log());
         Ok(())
     };
     let all = names(&cluster.members);
@@ -405,19 +330,10 @@ async fn who_joins_with_what_does_not_fit_is_told_which_entry() -> Result<()> {
     newcomer.add_arguments(&["--initial-cluster-state", "existing"]);
     refused(newcomer, &all, "member count is unequal").await?;
     let url = newcomer.peer_url();
-    ensure!(
-        newcomer.log().contains(&url),
-        "it names the entry: {}",
-        newcomer.log()
-    );
+    ensure!(newcomer.log().contains(&url), "it names the entry: {}", newcomer.log());
     add(&cluster.members[0], &url, false).await?;
     let stale = names(&cluster.members[1..]);
-    refused(
-        &mut cluster.members[3],
-        &stale,
-        "is missing from --initial-cluster",
-    )
-    .await?;
+    refused(&mut cluster.members[3], &stale, "is missing from --initial-cluster").await?;
     let wrong = format!("{stale},m0=http://127.0.0.1:9");
     refused(&mut cluster.members[3], &wrong, "m0=http://127.0.0.1:9").await?;
     cluster.members[3].start(&all)?;
@@ -428,12 +344,7 @@ async fn who_joins_with_what_does_not_fit_is_told_which_entry() -> Result<()> {
     let id = id_of(&cluster.members[lost]).await?;
     cluster.members[lost].kill()?;
     std::fs::remove_dir_all(cluster.members[lost].data_dir())?;
-    refused(
-        &mut cluster.members[lost],
-        &initial,
-        "has already been bootstrapped",
-    )
-    .await?;
+    refused(&mut cluster.members[lost], &initial, "has already been bootstrapped").await?;
     let log = cluster.members[lost].log();
     let by_id = printed::command(&log, "kvctl member replace")?;
     assert_eq!(by_id, format!("kvctl member replace {id:x}"));
@@ -458,12 +369,7 @@ async fn who_joins_with_what_does_not_fit_is_told_which_entry() -> Result<()> {
     let aside = first.with_extension("aside");
     std::fs::rename(&first, &aside)?;
     std::fs::rename(&second, &first)?;
-    refused(
-        &mut cluster.members[0],
-        &initial,
-        "this is the data of member",
-    )
-    .await?;
+    refused(&mut cluster.members[0], &initial, "this is the data of member").await?;
     std::fs::rename(&first, &second)?;
     std::fs::rename(&aside, &first)?;
     cluster.restart(0).await?;
@@ -551,10 +457,7 @@ async fn a_leader_killed_while_members_change_leaves_one_story() -> Result<()> {
         let url = format!("http://127.0.0.1:{}", 1 + round);
         let mut client = at.cluster().await?;
         let changing = tokio::spawn(async move {
-            let request = MemberAddRequest {
-                peer_ur_ls: vec![url],
-                is_learner: false,
-            };
+            let request = MemberAddRequest { peer_ur_ls: vec![url], is_learner: false };
             client.member_add(request).await
         });
         tokio::time::sleep(Duration::from_millis(u64::from(round) * 3)).await;
@@ -619,13 +522,7 @@ async fn a_member_removed_before_it_heard_from_anybody_learns_of_it() -> Result<
     let member = &mut cluster.members[1];
     let status = member.wait_exit(AGREE).await?;
     ensure!(status.success(), "it ended with {status}: {}", member.log());
-    ensure!(
-        member
-            .log()
-            .contains("permanently removed from the cluster"),
-        "{}",
-        member.log()
-    );
+    ensure!(member.log().contains("permanently removed from the cluster"), "{}", member.log());
     // Another start must fail instead of ignoring the removal.
     cluster.members[1].start(&alone)?;
     let member = &mut cluster.members[1];
@@ -646,15 +543,8 @@ async fn another_token_at_a_restart_is_ignored_and_said() -> Result<()> {
     cluster.members[0].add_arguments(&["--initial-cluster-token", "another"]);
     cluster.restart(0).await?;
     let member = &cluster.members[0];
-    ensure!(
-        member.log().contains("--initial-cluster-token is ignored"),
-        "{}",
-        member.log()
-    );
-    let request = RangeRequest {
-        key: Bytes::from_static(b"a"),
-        ..RangeRequest::default()
-    };
+    ensure!(member.log().contains("--initial-cluster-token is ignored"), "{}", member.log());
+    let request = RangeRequest { key: Bytes::from_static(b"a"), ..RangeRequest::default() };
     let reply = member.kv().await?.range(request).await?.into_inner();
     ensure!(reply.count == 1, "{reply:?}");
     Ok(())
@@ -669,22 +559,13 @@ async fn the_peer_port_answers_tools_as_etcds_does() -> Result<()> {
     let hash = ask("/members/hashkv", "{\"revision\":2}")?;
     let expected = member.hash_kv(2).await?;
     let answer = hash.json()?;
-    ensure!(
-        answer["hash"] == expected.hash,
-        "{answer}, not {expected:?}"
-    );
+    ensure!(answer["hash"] == expected.hash, "{answer}, not {expected:?}");
     ensure!(answer["hash_revision"] == 2, "{answer}");
     ensure!(hash.headers.contains("x-etcd-cluster-id: "), "{hash:?}");
     let future = ask("/members/hashkv", "{\"revision\":9}")?;
-    ensure!(
-        future.status == 400 && future.body.contains("future"),
-        "{future:?}"
-    );
+    ensure!(future.status == 400 && future.body.contains("future"), "{future:?}");
     let downgrade = ask("/downgrade/enabled", "")?;
-    ensure!(
-        (downgrade.status, &*downgrade.body) == (200, "false"),
-        "{downgrade:?}"
-    );
+    ensure!((downgrade.status, &*downgrade.body) == (200, "false"), "{downgrade:?}");
     Ok(())
 }
 
@@ -692,9 +573,7 @@ async fn the_peer_port_answers_tools_as_etcds_does() -> Result<()> {
 #[tokio::test]
 async fn force_new_cluster_from_before_the_upgrade_expels_no_running_member() -> Result<()> {
     let mut cluster = Cluster::start(3, &LENIENT).await?;
-    cluster.members[0]
-        .terminate(Duration::from_secs(30))
-        .await?;
+    cluster.members[0].terminate(Duration::from_secs(30)).await?;
     std::fs::remove_file(cluster.members[0].data_dir().join("member/armed"))?;
     cluster.members[0].add_arguments(&["--force-new-cluster"]);
     cluster.restart(0).await?;

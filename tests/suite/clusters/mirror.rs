@@ -187,10 +187,7 @@ async fn etcd_stays_equal_while_the_mirror_and_both_leaders_are_killed() -> Resu
         wait::until("equal hashes", SOON, || async {
             let hash = member.hash_kv(0).await?;
             ensure!(hash.header.unwrap_or_default().revision == last, "{hash:?}");
-            ensure!(
-                hash.compact_revision == expected.compact_revision,
-                "{hash:?}"
-            );
+            ensure!(hash.compact_revision == expected.compact_revision, "{hash:?}");
             ensure!(hash.hash == expected.hash, "{hash:?} {expected:?}");
             Ok(())
         })
@@ -209,9 +206,7 @@ async fn an_outage_that_outlasts_a_lease_is_reported() -> Result<()> {
     let (etcd, running) = start_mirrored(&kvd, &[]).await?;
     let lease = source.lease_grant(5, 0).await?.id;
     let _renewals = source.lease_keep_alive(lease);
-    source
-        .put("lock", "", PutOptions::new().lease(lease))
-        .await?;
+    source.put("lock", "", PutOptions::new().lease(lease)).await?;
     caught_up(&kvd, &etcd, &running).await?;
     drop(running);
     let copy = client(&etcd)?;
@@ -263,10 +258,7 @@ async fn going_back_leaves_exactly_one_cluster_writable() -> Result<()> {
     source.user_change_password("ann", "new").await?;
     source.role_add("late").await?;
     let refused = mirror::start(&kvd, &etcd, &["go-back"])?;
-    let differences = [
-        r#"password of user "ann" differs"#,
-        r#"role "late" is missing"#,
-    ];
+    let differences = [r#"password of user "ann" differs"#, r#"role "late" is missing"#];
     fails_with(refused, &differences).await?;
     copy.role_add("late").await?;
 
@@ -282,9 +274,7 @@ async fn going_back_leaves_exactly_one_cluster_writable() -> Result<()> {
 
     let held = source.lease_grant(5, 0).await?.id;
     let renewals = source.lease_keep_alive(held);
-    source
-        .put("held", "", PutOptions::new().lease(held))
-        .await?;
+    source.put("held", "", PutOptions::new().lease(held)).await?;
     succeeds(mirror::start(&kvd, &etcd, &go_back)?).await?;
     let fenced = source.set("late", "write").await.err();
     ensure!(fenced.and_then(|error| error.wire()) == Some(WireError::CorruptCluster));
@@ -292,8 +282,7 @@ async fn going_back_leaves_exactly_one_cluster_writable() -> Result<()> {
 
     // The holder that stays at kvd outlasts a lease of a client that has moved.
     let moved = copy.lease_grant(7, 0).await?.id;
-    copy.put("moved", "", PutOptions::new().lease(moved))
-        .await?;
+    copy.put("moved", "", PutOptions::new().lease(moved)).await?;
     running.wait_log("etcd has taken over", SOON).await?;
     source.alarm_disarm_all().await?;
     running.wait_log("raised it again", SOON).await?;

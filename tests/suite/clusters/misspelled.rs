@@ -24,10 +24,7 @@ async fn expect_refusal(cluster: &mut Cluster, reason: &str) -> Result<()> {
         assert_eq!(member.wait_exit(SOON).await?.code(), Some(1));
         let log = member.log();
         let last = log.lines().last().context("a log line")?;
-        ensure!(
-            last.contains("new, empty cluster") && last.contains(reason),
-            "{log}"
-        );
+        ensure!(last.contains("new, empty cluster") && last.contains(reason), "{log}");
     }
     Ok(())
 }
@@ -91,10 +88,7 @@ async fn late_and_added_members_join_with_a_warning() -> Result<()> {
 
     let mut added = Member::new("added", &cluster.folder().join("added"))?;
     let add = format!("kvctl member add added --peer-urls={}", added.peer_url());
-    wait::until("the addition", SOON, || async {
-        printed::at(&cluster.members[0], &add)
-    })
-    .await?;
+    wait::until("the addition", SOON, || async { printed::at(&cluster.members[0], &add) }).await?;
     added.add_arguments(&[FLAG, "--initial-cluster-state=existing"]);
     added.start(&format!("{initial_cluster},added={}", added.peer_url()))?;
     added.wait_ready(SOON).await?;
@@ -150,12 +144,7 @@ async fn a_new_cluster_refuses_a_restore_that_the_config_file_overrides() -> Res
 async fn a_typo_in_a_variable_stops_the_first_start_but_not_a_restart() -> Result<()> {
     let mut cluster = Cluster::prepare(1, &[])?;
     // Bitnami's image, Kubernetes and etcd 3.3 define these.
-    for name in [
-        "ETCD_CONF_FILE",
-        "ETCD_PORT",
-        "KVD_PORT",
-        "ETCD_PEER_CA_FILE",
-    ] {
+    for name in ["ETCD_CONF_FILE", "ETCD_PORT", "KVD_PORT", "ETCD_PEER_CA_FILE"] {
         cluster.members[0].set_variable(name, "x");
     }
     cluster.members[0].set_variable("KVD_BACKUP_KEY_FLIE", "key");
@@ -172,9 +161,7 @@ async fn a_typo_in_a_variable_stops_the_first_start_but_not_a_restart() -> Resul
 fn check_config(folder: &Path, settings: &str) -> Result<(bool, String)> {
     fs::write(folder.join("check.yaml"), settings)?;
     let mut command = Command::new(binary("kvd")?);
-    command
-        .current_dir(folder)
-        .args(["--check-config", "--config-file=check.yaml"]);
+    command.current_dir(folder).args(["--check-config", "--config-file=check.yaml"]);
     let output = process::run_with(&mut command, "")?;
     let text = String::from_utf8([output.stderr, output.stdout].concat())?;
     Ok((output.status.success(), text))
@@ -200,11 +187,7 @@ async fn check_config_judges_a_file_as_a_start_would_and_changes_nothing() -> Re
     for (settings, is_valid, expected) in [
         (&running[..], true, "valid for a restart"),
         (generated, true, "valid for a first start"),
-        (
-            &format!("{running}backup-key-flie: key"),
-            true,
-            "write backup-key-file",
-        ),
+        (&format!("{running}backup-key-flie: key"), true, "write backup-key-file"),
         ("backup-key-flie: key", false, "new, empty cluster"),
         (&copied, false, "did you mean client-cert-auth?"),
         (
@@ -212,32 +195,13 @@ async fn check_config_judges_a_file_as_a_start_would_and_changes_nothing() -> Re
             true,
             "ignoring an unknown key",
         ),
-        (
-            &format!("{copied}  trusted-ca-file: missing.crt"),
-            false,
-            "missing.crt",
-        ),
-        (
-            "auth-token: jwt,priv-key=missing.key,sign-method=RS256",
-            false,
-            "missing.key",
-        ),
-        (
-            "log-outputs: [missing/kvd.log]",
-            false,
-            "check --log-outputs",
-        ),
-        (
-            "initial-cluster: other=http://127.0.0.1:1",
-            false,
-            "couldn't find local name",
-        ),
+        (&format!("{copied}  trusted-ca-file: missing.crt"), false, "missing.crt"),
+        ("auth-token: jwt,priv-key=missing.key,sign-method=RS256", false, "missing.key"),
+        ("log-outputs: [missing/kvd.log]", false, "check --log-outputs"),
+        ("initial-cluster: other=http://127.0.0.1:1", false, "couldn't find local name"),
     ] {
         let (has_passed, text) = check_config(folder.path(), settings)?;
-        ensure!(
-            has_passed == is_valid && text.contains(expected),
-            "{settings}\n{text}"
-        );
+        ensure!(has_passed == is_valid && text.contains(expected), "{settings}\n{text}");
         assert_eq!(fs::read_dir(folder.path())?.count(), 1, "{settings}");
     }
     Ok(())

@@ -42,25 +42,16 @@ async fn members_that_were_restored_without_their_names_are_separate_clusters() 
     printed::at(&source.members[0], &format!("kvctl snapshot save {file}"))?;
     // The clusters have the same IDs, and their members advertise the same URL.
     let unused = Port::reserve()?;
-    let advertised = format!(
-        "--advertise-client-urls=http://127.0.0.1:{}",
-        unused.number()
-    );
+    let advertised = format!("--advertise-client-urls=http://127.0.0.1:{}", unused.number());
     let mut cluster = Cluster::prepare(2, &[&advertised])?;
     for member in &cluster.members {
         let data_dir = member.data_dir().display().to_string();
-        printed::at(
-            member,
-            &format!("kvutl --data-dir {data_dir} snapshot restore {file}"),
-        )?;
+        printed::at(member, &format!("kvutl --data-dir {data_dir} snapshot restore {file}"))?;
     }
     cluster.start_all().await?;
     let member = &cluster.members[0];
     let text = wait_for(member, &doctor_at(&cluster.client_urls()), SEPARATE).await?;
-    ensure!(
-        text.contains("save a snapshot of each") && text.ends_with("failed\n"),
-        "{text}"
-    );
+    ensure!(text.contains("save a snapshot of each") && text.ends_with("failed\n"), "{text}");
     wait_for(member, "kvctl doctor --production", "also lists m1").await?;
     wait_for_log(member, ALONE).await.map(drop)
 }
@@ -70,21 +61,13 @@ async fn each_endpoint_must_answer_but_a_member_may_have_several() -> Result<()>
     let mut cluster = Cluster::start(3, &[]).await?;
     let mut endpoints = cluster.client_urls();
     endpoints.push(cluster.members[0].client_address());
-    wait_for(
-        &cluster.members[0],
-        &doctor_at(&endpoints),
-        "nothing was found",
-    )
-    .await?;
+    wait_for(&cluster.members[0], &doctor_at(&endpoints), "nothing was found").await?;
 
     let unused = Port::reserve()?;
     endpoints.push(format!("127.0.0.1:{}", unused.number()));
     let problem = format!("the endpoint 127.0.0.1:{} is unreachable", unused.number());
     let text = wait_for(&cluster.members[0], &doctor_at(&endpoints), &problem).await?;
-    ensure!(
-        !text.contains(SEPARATE) && text.ends_with("failed\n"),
-        "{text}"
-    );
+    ensure!(!text.contains(SEPARATE) && text.ends_with("failed\n"), "{text}");
 
     // A cluster that has shrunk to one member has known the others.
     cluster.members[0].add_arguments(&["--force-new-cluster"]);
@@ -94,10 +77,7 @@ async fn each_endpoint_must_answer_but_a_member_may_have_several() -> Result<()>
     cluster.restart(0).await?;
     let member = &cluster.members[0];
     let text = wait_for(member, "kvctl doctor --production", "1 voting member").await?;
-    ensure!(
-        !text.contains(ALONE) && !member.log().contains(ALONE),
-        "{text}"
-    );
+    ensure!(!text.contains(ALONE) && !member.log().contains(ALONE), "{text}");
     Ok(())
 }
 
@@ -107,12 +87,7 @@ async fn restore_one_member(mut cluster: Cluster, login: &str) -> Result<()> {
     let save = format!("kvctl {login} snapshot save {file}");
     wait_for(&cluster.members[0], &save, "Snapshot saved").await?;
     cluster.members[2].kill()?;
-    wait_for(
-        &cluster.members[0],
-        &format!("kvctl {login} put a newer"),
-        "OK",
-    )
-    .await?;
+    wait_for(&cluster.members[0], &format!("kvctl {login} put a newer"), "OK").await?;
     let restored = &cluster.members[2];
     std::fs::remove_dir_all(restored.data_dir())?;
     let restore = format!(
@@ -128,34 +103,18 @@ async fn restore_one_member(mut cluster: Cluster, login: &str) -> Result<()> {
     let [healthy, _, restored] = &cluster.members[..] else {
         anyhow::bail!("the cluster has three members");
     };
-    let log = wait_for_log(
-        restored,
-        "if the others are still serving, replace this member",
-    )
-    .await?;
+    let log =
+        wait_for_log(restored, "if the others are still serving, replace this member").await?;
     wait_for_log(healthy, "so replace the peer").await?;
     let at_restored = format!("kvctl {login} doctor");
     let at_restored = wait_for(restored, &at_restored, "If the others are still serving").await?;
-    ensure!(
-        at_restored.contains("restored from a different state"),
-        "{at_restored}"
-    );
+    ensure!(at_restored.contains("restored from a different state"), "{at_restored}");
     let mut endpoints = cluster.client_urls();
     endpoints.reverse();
     let at_all = format!("{} {login}", doctor_at(&endpoints));
-    let at_all = wait_for(
-        healthy,
-        &at_all,
-        "is running, but refuses the other members",
-    )
-    .await?;
+    let at_all = wait_for(healthy, &at_all, "is running, but refuses the other members").await?;
     for text in [&log, &at_restored, &at_all] {
-        for harm in [
-            "restore all",
-            "never started",
-            "newest copy",
-            "force-new-cluster",
-        ] {
+        for harm in ["restore all", "never started", "newest copy", "force-new-cluster"] {
             ensure!(!text.contains(harm), "{text}");
         }
     }
@@ -167,12 +126,7 @@ async fn restore_one_member(mut cluster: Cluster, login: &str) -> Result<()> {
     std::fs::remove_dir_all(restored.data_dir())?;
     printed::add_settings(restored, &flags);
     cluster.restart(2).await?;
-    wait_for(
-        &cluster.members[2],
-        &format!("kvctl {login} get a"),
-        "newer",
-    )
-    .await?;
+    wait_for(&cluster.members[2], &format!("kvctl {login} get a"), "newer").await?;
     Ok(())
 }
 
@@ -187,12 +141,7 @@ async fn without_a_login_neither_doctor_nor_endpoint_health_guesses() -> Result<
     let cluster = Cluster::start(3, &["--bcrypt-cost=4"]).await?;
     let member = &cluster.members[0];
     printed::at(member, "kvctl user add root:secret; kvctl auth enable")?;
-    let text = wait_for(
-        member,
-        "kvctl endpoint health",
-        "Authentication is required",
-    )
-    .await?;
+    let text = wait_for(member, "kvctl endpoint health", "Authentication is required").await?;
     ensure!(!text.contains("majority"), "{text}");
     restore_one_member(cluster, "--user=root:secret").await
 }
@@ -205,10 +154,7 @@ async fn every_member_shows_why_the_backup_failed() -> Result<()> {
     let flag = format!("--backup-to=file://{}", backup.display());
     let cluster = Cluster::start(3, &[&flag, "--backup-interval=1h"]).await?;
     let first = &cluster.members[0];
-    wait::until("a backup", SOON, || async {
-        printed::at(first, "kvctl backup now")
-    })
-    .await?;
+    wait::until("a backup", SOON, || async { printed::at(first, "kvctl backup now") }).await?;
     let moved = folder.path().join("moved");
     std::fs::rename(&backup, &moved)?;
     printed::at(first, "! kvctl backup now")?;

@@ -45,28 +45,18 @@ async fn empty(member: &Member) -> Result<()> {
         ..DeleteRangeRequest::default()
     };
     let header = kv.delete_range(all).await?.into_inner().header;
-    let compaction = CompactionRequest {
-        revision: header.context("a header")?.revision,
-        physical: true,
-    };
+    let compaction =
+        CompactionRequest { revision: header.context("a header")?.revision, physical: true };
     kv.compact(compaction).await?;
     Ok(())
 }
 
 /// Returns the IDs in the alarms that the request lists or changes.
 async fn alarm(member: &Member, action: AlarmAction, member_id: u64) -> Result<Vec<u64>> {
-    let request = AlarmRequest {
-        action: action.into(),
-        member_id,
-        alarm: AlarmType::Nospace.into(),
-    };
+    let request =
+        AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() };
     let reply = member.maintenance().await?.alarm(request).await?;
-    Ok(reply
-        .get_ref()
-        .alarms
-        .iter()
-        .map(|it| it.member_id)
-        .collect())
+    Ok(reply.get_ref().alarms.iter().map(|it| it.member_id).collect())
 }
 
 async fn until_writable(member: &Member) -> Result<()> {
@@ -122,12 +112,7 @@ async fn an_index_that_fills_the_memory_raises_the_alarm_until_it_shrinks() -> R
         Ok(())
     })
     .await?;
-    expect_advice(
-        member,
-        "the memory of m0 is nearly full",
-        "Give the member more memory",
-    )
-    .await?;
+    expect_advice(member, "the memory of m0 is nearly full", "Give the member more memory").await?;
     empty(member).await?;
     until_writable(member).await
 }
@@ -136,14 +121,9 @@ async fn an_index_that_fills_the_memory_raises_the_alarm_until_it_shrinks() -> R
 async fn expect_advice(member: &Member, limit: &str, remedy: &str) -> Result<()> {
     wait::until(limit, SOON, || async {
         let text = String::from_utf8(member.kvctl(&["doctor"])?.stdout)?;
-        let mut lines = text
-            .lines()
-            .skip_while(|line| !line.contains("out of space"));
+        let mut lines = text.lines().skip_while(|line| !line.contains("out of space"));
         ensure!(lines.next().is_some_and(|it| it.contains(limit)), "{text}");
-        ensure!(
-            lines.next().is_some_and(|it| it.trim().starts_with(remedy)),
-            "{text}"
-        );
+        ensure!(lines.next().is_some_and(|it| it.trim().starts_with(remedy)), "{text}");
         Ok(())
     })
     .await
@@ -181,11 +161,7 @@ async fn a_follower_that_replays_a_compacted_history_raises_no_alarm() -> Result
     cluster.restart(2).await?;
     let follower = &cluster.members[2];
     until_writable(follower).await?;
-    ensure!(
-        !follower.log().contains("raising NOSPACE"),
-        "{}",
-        follower.log()
-    );
+    ensure!(!follower.log().contains("raising NOSPACE"), "{}", follower.log());
     // Its quota holds for data that stays.
     fill(follower, 1, 1_000_000).await
 }
@@ -195,11 +171,9 @@ async fn a_follower_that_replays_a_compacted_history_raises_no_alarm() -> Result
 async fn the_automatic_quota_follows_the_disk_and_the_memory() -> Result<()> {
     let mut cluster = Cluster::prepare(1, &["--quota-backend-bytes=auto"])?;
     let _disk = Tmpfs::mount(&cluster.members[0].data_dir(), 1024)?;
-    for (memory_limit, mebibytes) in [
-        (1 << 30, 255..=256),
-        (1 << 30, 255..=256),
-        (32 << 20, 128..=128),
-    ] {
+    for (memory_limit, mebibytes) in
+        [(1 << 30, 255..=256), (1 << 30, 255..=256), (32 << 20, 128..=128)]
+    {
         cluster.members[0].add_arguments(&[&format!("--memory-limit={memory_limit}")]);
         cluster.start_all().await?;
         let quota = cluster.members[0].status().await?.db_size_quota >> 20;
@@ -215,11 +189,8 @@ async fn the_automatic_quota_follows_the_disk_and_the_memory() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs tmpfs"]
 async fn a_file_system_without_a_size_is_not_full() -> Result<()> {
-    let flags = [
-        "--quota-backend-bytes=auto",
-        "--snapshot-count=10",
-        "--snapshot-catchup-entries=5",
-    ];
+    let flags =
+        ["--quota-backend-bytes=auto", "--snapshot-count=10", "--snapshot-catchup-entries=5"];
     let mut cluster = Cluster::prepare(3, &flags)?;
     let _disk = Tmpfs::mount(&cluster.members[2].data_dir(), 0)?;
     cluster.start_all().await?;

@@ -18,9 +18,7 @@ pub(super) const SOON: Duration = Duration::from_secs(60);
 const FULL: &str = "etcdserver: mvcc: database space exceeded: ";
 
 pub(super) fn client(member: &Member) -> Result<Client> {
-    Ok(Client::builder([member.client_url()])
-        .request_timeout(SOON)
-        .build()?)
+    Ok(Client::builder([member.client_url()]).request_timeout(SOON).build()?)
 }
 
 fn run(member: &Member, line: &str) -> Result<std::process::Output> {
@@ -49,16 +47,10 @@ pub(super) fn enable_users(member: &Member, user: &str, prefix: &str) -> Result<
         kvctl(member, &format!("role add {name}"))?;
         kvctl(member, &format!("user grant-role {name} {name}"))?;
     }
-    kvctl(
-        member,
-        &format!("role grant-permission {user} --prefix readwrite {prefix}"),
-    )?;
+    kvctl(member, &format!("role grant-permission {user} --prefix readwrite {prefix}"))?;
     kvctl(member, "auth enable")?;
     let login = |name| {
-        Client::builder([member.client_url()])
-            .request_timeout(SOON)
-            .user(name, "pw")
-            .build()
+        Client::builder([member.client_url()]).request_timeout(SOON).user(name, "pw").build()
     };
     Ok((login("root")?, login(user)?))
 }
@@ -88,49 +80,30 @@ async fn a_full_prefix_refuses_only_net_growth() -> Result<()> {
     let txn = |ops: Vec<Op>| client.txn(Txn::new().and_then(ops));
     client.run(put("a/1", 600)).await?;
     let usage = kvctl(member, "quota set a/ --bytes=1kB --keys=3")?;
-    ensure!(
-        usage.starts_with("a/  600 B of 1.0 kB, 1 of 3 keys, "),
-        "{usage}"
-    );
+    ensure!(usage.starts_with("a/  600 B of 1.0 kB, 1 of 3 keys, "), "{usage}");
     client.run(put("a/2", 400)).await?;
     ensure!(refusal(client.run(put("a/3", 3)).await)? == r#""a/" has 1.0 kB of 1.0 kB"#);
-    refusal(
-        txn(vec![
-            put("b", 9),
-            Op::txn(Txn::new().and_then([put("a/3", 3)])),
-        ])
-        .await,
-    )?;
+    refusal(txn(vec![put("b", 9), Op::txn(Txn::new().and_then([put("a/3", 3)]))]).await)?;
     ensure!(client.value("b").await?.is_none());
 
     client.run(put("a/2", 500)).await?;
     refusal(client.run(put("a/2", 501)).await)?;
     client.run(put("a/2", 500)).await?;
-    client
-        .put("a/2", "", PutOptions::new().ignore_value())
-        .await?;
+    client.put("a/2", "", PutOptions::new().ignore_value()).await?;
     txn(vec![put("a/3", 500), delete("a/2"), delete("a/2")]).await?;
     refusal(txn(vec![delete("a/3"), delete("a/3"), put("a/4", 501)]).await)?;
     txn(vec![put("a/1", 3), put("a/b/1", 10)]).await?;
     ensure!(refusal(client.run(put("a/5", 3)).await)? == r#""a/" has 3 of 3 keys"#);
 
     let doctor = String::from_utf8(run(member, "doctor")?.stdout)?;
-    ensure!(
-        doctor.contains("the quota of a/ has 3 of 3 keys"),
-        "{doctor}"
-    );
+    ensure!(doctor.contains("the quota of a/ has 3 of 3 keys"), "{doctor}");
     let raise = "quota set --bytes=1000 --keys=6 --history-bytes=1000000 -- a/";
-    ensure!(
-        doctor.contains(raise) && kvctl(member, raise)?.contains("3 of 6 keys"),
-        "{doctor}"
-    );
+    ensure!(doctor.contains(raise) && kvctl(member, raise)?.contains("3 of 6 keys"), "{doctor}");
     kvctl(member, "quota set a/ --bytes=1kB --keys=3")?;
 
     // The end of a lease frees its keys.
     let lease = client.lease_grant(600, 0).await?.id;
-    client
-        .put("a/3", "", PutOptions::new().lease(lease))
-        .await?;
+    client.put("a/3", "", PutOptions::new().lease(lease)).await?;
     client.lease_revoke(lease).await?;
     kvctl(member, "quota set a/b/ --keys=1")?;
     ensure!(refusal(client.run(put("a/b/2", 5)).await)? == r#""a/b/" has 1 of 1 keys"#);
@@ -147,12 +120,7 @@ async fn a_full_prefix_refuses_only_net_growth() -> Result<()> {
     let hidden = refusal(tenant.run(put("a/b/3", 5)).await)?;
     ensure!(hidden == "a quota is full, on a prefix that this user may not read");
     ensure!(kvctl(member, "--user=tenant:pw quota list")? == "a/b/  2 of 1 keys (warn only)\n");
-    ensure!(
-        tenant
-            .quota_delete("a/b/")
-            .await
-            .is_err_and(|it| it.is_permission_denied())
-    );
+    ensure!(tenant.quota_delete("a/b/").await.is_err_and(|it| it.is_permission_denied()));
     ensure!(root.quota_delete("a/").await? && !root.quota_delete("a/").await?);
     tenant.run(put("a/b/3", 5000)).await?;
     Ok(())
@@ -191,11 +159,7 @@ async fn full_history_stops_a_flood_but_not_a_leader_until_a_compaction() -> Res
 async fn churn(client: &Client, random: &mut StdRng) -> Result<usize> {
     let mut refusals = 0;
     for _ in 0..60 {
-        let key = format!(
-            "t/{}/{}",
-            random.random_range(0..2),
-            random.random_range(0..15)
-        );
+        let key = format!("t/{}/{}", random.random_range(0..2), random.random_range(0..15));
         let size = random.random_range(10..3000);
         let result = match random.random_range(0..20) {
             0 => client.run(delete(&key)).await.map(drop),
@@ -208,16 +172,12 @@ async fn churn(client: &Client, random: &mut StdRng) -> Result<usize> {
                     .revision;
                 client.compact(revision, false).await.map(drop)
             }
-            2..=4 => client
-                .txn(Txn::new().and_then([delete("t/2/"), put(&key, size)]))
-                .await
-                .map(drop),
+            2..=4 => {
+                client.txn(Txn::new().and_then([delete("t/2/"), put(&key, size)])).await.map(drop)
+            }
             5 => {
                 let lease = client.lease_grant(1, 0).await?.id;
-                client
-                    .put("t/2/", "x", PutOptions::new().lease(lease))
-                    .await
-                    .map(drop)
+                client.put("t/2/", "x", PutOptions::new().lease(lease)).await.map(drop)
             }
             _ => client.run(put(&key, size)).await.map(drop),
         };
@@ -236,18 +196,11 @@ async fn equal_usage(cluster: &Cluster) -> Result<Vec<QuotaUsage>> {
             let options = kvd_client::GetOptions::new().prefix();
             let pairs = first.get(quota.prefix(), options).await?.kvs;
             let bytes: usize = pairs.iter().map(|it| it.key.len() + it.value.len()).sum();
-            ensure!(
-                (quota.keys, quota.bytes) == (pairs.len() as u64, bytes as u64),
-                "{quota:?}"
-            );
+            ensure!((quota.keys, quota.bytes) == (pairs.len() as u64, bytes as u64), "{quota:?}");
         }
         for member in &cluster.members {
             let usage = client(member)?.quota_list(false).await?;
-            ensure!(
-                usage == expected,
-                "{} has {usage:?}, not {expected:?}",
-                member.name()
-            );
+            ensure!(usage == expected, "{} has {usage:?}, not {expected:?}", member.name());
             ensure!(client(member)?.rate_limit_list(false).await?.len() == 1);
         }
         Ok(expected)
@@ -266,11 +219,7 @@ async fn members_agree_on_usage_after_crashes_and_a_transfer_of_the_store() -> R
     let mut random = StdRng::seed_from_u64(seed);
     let short_log = ["--snapshot-count=10", "--snapshot-catchup-entries=5"];
     let mut cluster = Cluster::start(3, &short_log).await?;
-    eventually(
-        &cluster.members[0],
-        "quota set t/0/ --keys=8 --history-bytes=9kB",
-    )
-    .await?;
+    eventually(&cluster.members[0], "quota set t/0/ --keys=8 --history-bytes=9kB").await?;
     let mut refusals = 0;
     for round in 0..2 {
         let leader = cluster.leader().await?;
@@ -282,11 +231,7 @@ async fn members_agree_on_usage_after_crashes_and_a_transfer_of_the_store() -> R
         cluster.members[victim].kill()?;
         cluster.leader().await?;
         let writer = &cluster.members[writer];
-        eventually(
-            writer,
-            &format!("quota set t/ --bytes={}kB", 20 - 5 * round),
-        )
-        .await?;
+        eventually(writer, &format!("quota set t/ --bytes={}kB", 20 - 5 * round)).await?;
         eventually(writer, "limit set --user=batch --requests=1").await?;
         refusals += churn(&writing, &mut random).await?;
         if round == 0 {
@@ -305,24 +250,12 @@ async fn restored(mut restore: Command, program: Option<&std::path::Path>) -> Re
     let source = Cluster::start(1, &[]).await?;
     let file = source.folder().join("snapshot.db");
     let save = format!("snapshot save {}", file.display());
-    for line in [
-        "put a/1 x",
-        "quota set a/ --keys=1",
-        "limit set --user=b --requests=0",
-        &save,
-    ] {
+    for line in ["put a/1 x", "quota set a/ --keys=1", "limit set --user=b --requests=0", &save] {
         kvctl(&source.members[0], line)?;
     }
     let mut cluster = Cluster::prepare(1, &[])?;
     let member = &cluster.members[0];
-    restore
-        .args([
-            "snapshot",
-            "restore",
-            "--name=m0",
-            "--initial-cluster-token=test",
-        ])
-        .arg(file);
+    restore.args(["snapshot", "restore", "--name=m0", "--initial-cluster-token=test"]).arg(file);
     restore.args(["--initial-cluster", cluster.initial_cluster()]);
     restore.args(["--initial-advertise-peer-urls", &member.peer_url()]);
     let output = restore.arg("--data-dir").arg(member.data_dir()).output()?;
@@ -348,26 +281,15 @@ async fn a_snapshot_keeps_the_limits() -> Result<()> {
 async fn etcd_restores_a_snapshot_with_limits() -> Result<()> {
     let etcd = programs::etcd()?;
     let beside = ["etcdutl", "etcdctl"].map(|name| etcd.with_file_name(name));
-    let tool = beside
-        .iter()
-        .find(|it| it.exists())
-        .context("etcdutl or etcdctl")?;
+    let tool = beside.iter().find(|it| it.exists()).context("etcdutl or etcdctl")?;
     let mut cluster = restored(Command::new(tool), Some(&etcd)).await?;
     kvctl(&cluster.members[0], "put a/2 x")?;
     // The put is only in etcd's log, and the quota that etcd has ignored must not refuse it there.
     cluster.members[0].kill()?;
     let mut migrate = Command::new(binary("kvutl")?);
-    migrate
-        .args(["migrate", "--from"])
-        .arg(cluster.members[0].data_dir());
-    let output = migrate
-        .arg("--data-dir")
-        .arg(cluster.folder().join("back"))
-        .output()?;
-    ensure!(
-        String::from_utf8_lossy(&output.stdout).contains(", 2 keys,"),
-        "{output:?}"
-    );
+    migrate.args(["migrate", "--from"]).arg(cluster.members[0].data_dir());
+    let output = migrate.arg("--data-dir").arg(cluster.folder().join("back")).output()?;
+    ensure!(String::from_utf8_lossy(&output.stdout).contains(", 2 keys,"), "{output:?}");
     Ok(())
 }
 
@@ -408,10 +330,7 @@ async fn fill_with_leases_and_revoke(engine: &str) -> Result<()> {
         let requests = ids.iter().map(|id| LeaseRevokeRequest { id: *id });
         try_join_all(requests.map(async |it| leases.clone().lease_revoke(it).await)).await?;
     }
-    wait::until("a put", SOON, || async {
-        kvctl(member, "put a 1").map(drop)
-    })
-    .await
+    wait::until("a put", SOON, || async { kvctl(member, "put a 1").map(drop) }).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -19,10 +19,7 @@ const TOO_MANY: &str = "etcdserver: too many requests";
 fn is_refused<T>(result: kvd_client::Result<T>) -> Result<()> {
     let error = result.err().context("the request has passed")?;
     let is_exact = error.wire().is_some_and(|it| it.message() == TOO_MANY);
-    ensure!(
-        is_exact && error.code() == Some(Code::ResourceExhausted),
-        "{error:?}"
-    );
+    ensure!(is_exact && error.code() == Some(Code::ResourceExhausted), "{error:?}");
     Ok(())
 }
 
@@ -102,17 +99,11 @@ async fn a_streamed_range_and_a_snapshot_keep_to_the_rate_of_bytes() -> Result<(
     let mut kv = member.kv().await?;
     // The first chunk has 10 keys.
     for key in 'a'..='k' {
-        client(member)?
-            .set(key.to_string(), vec![0; 10_000])
-            .await?;
+        client(member)?.set(key.to_string(), vec![0; 10_000]).await?;
     }
     let key = "a".into();
     let range_end = "z".into();
-    let range = RangeRequest {
-        key,
-        range_end,
-        ..RangeRequest::default()
-    };
+    let range = RangeRequest { key, range_end, ..RangeRequest::default() };
     let pause = Duration::from_millis(200);
 
     limit("set --bytes=10")?;
@@ -150,10 +141,7 @@ async fn reads_of_the_v2_api_gain_nothing_by_running_at_once() -> Result<()> {
         statuses.push(reply??.status);
     }
     statuses.sort_unstable();
-    ensure!(
-        statuses[0] == 200 && statuses[1..] == [429; 9],
-        "{statuses:?}"
-    );
+    ensure!(statuses[0] == 200 && statuses[1..] == [429; 9], "{statuses:?}");
     Ok(())
 }
 
@@ -194,10 +182,7 @@ async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> 
         ("set --address=10.0.0.0/8 --requests=1", "not an IP address"),
         ("set --address=10.0.0.7", "give a rate"),
         ("set --requests=1", "either --user or --address"),
-        (
-            "set --user=a --address=10.0.0.7 --requests=1",
-            "either --user or --address",
-        ),
+        ("set --user=a --address=10.0.0.7 --requests=1", "either --user or --address"),
         ("set --user=a --bytes=5XB", "give a size"),
         ("delete --user=a", "user a has no rate limit"),
     ] {
@@ -219,11 +204,7 @@ async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> 
         http::request(&address, "POST", "/v3/kv/range", r#"{"key":"YQ=="}"#)?,
         http::form(&address, "PUT", "/v2/keys/a", "value=1")?,
     ] {
-        ensure!(
-            reply.status == 429 && reply.body.contains(TOO_MANY),
-            "{}",
-            reply.body
-        );
+        ensure!(reply.status == 429 && reply.body.contains(TOO_MANY), "{}", reply.body);
     }
     kvctl(member, "limit delete --address=127.0.0.1")?;
     Ok(client(member)?.set("a", "1").await?)
@@ -240,18 +221,11 @@ async fn limits_wait_for_the_upgrade_of_all_members() -> Result<()> {
     ensure!(fails(old, "limit list")?.contains("needs a newer kvd"));
     wait::until("the name of the old member", SOON, || async {
         let refusal = fails(new, "quota set a/ --keys=0")?;
-        ensure!(
-            refusal.contains("member \"m2\" supports level"),
-            "{refusal}"
-        );
+        ensure!(refusal.contains("member \"m2\" supports level"), "{refusal}");
         Ok(())
     })
     .await?;
-    Ok(Client::builder([old.client_url()])
-        .request_timeout(SOON)
-        .build()?
-        .set("a/1", "")
-        .await?)
+    Ok(Client::builder([old.client_url()]).request_timeout(SOON).build()?.set("a/1", "").await?)
 }
 
 #[tokio::test(flavor = "multi_thread")]

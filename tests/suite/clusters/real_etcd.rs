@@ -45,11 +45,7 @@ const ONE: [&str; 6] = [
 /// Returns the tool beside `etcd` that works on snapshots: etcdutl, or before etcd 3.5 etcdctl.
 fn snapshot_tool(etcd: &Path) -> Command {
     let etcdutl = etcd.with_file_name("etcdutl");
-    Command::new(if etcdutl.exists() {
-        etcdutl
-    } else {
-        etcd.with_file_name("etcdctl")
-    })
+    Command::new(if etcdutl.exists() { etcdutl } else { etcd.with_file_name("etcdctl") })
 }
 
 /// A kvd or etcd server that is the only member of its cluster.
@@ -77,11 +73,7 @@ impl Server {
             command.args([flag, &value]);
         }
         let process = Process::start(command, folder, &format!("{data}.log"))?;
-        let server = Server {
-            process,
-            client,
-            _peer: peer,
-        };
+        let server = Server { process, client, _peer: peer };
         let address = format!("127.0.0.1:{}", server.client.number());
         let ready = wait::until("it serves", SOON, || async {
             let version = http::get(&address, "/version")?;
@@ -158,12 +150,8 @@ async fn fill(server: &Server, seed: u64) -> Result<()> {
             client.put(key, value, options).await?;
         }
         if operation == OPERATIONS / 2 {
-            let revision = client
-                .get("key", GetOptions::new())
-                .await?
-                .header
-                .unwrap_or_default()
-                .revision;
+            let revision =
+                client.get("key", GetOptions::new()).await?.header.unwrap_or_default().revision;
             client.compact(revision - 20, true).await?;
         }
     }
@@ -174,9 +162,7 @@ async fn fill(server: &Server, seed: u64) -> Result<()> {
     }
     let key = "key/".into();
     let end = "key0".into();
-    client
-        .role_grant_permission("some", PermissionType::Readwrite, key, end)
-        .await?;
+    client.role_grant_permission("some", PermissionType::Readwrite, key, end).await?;
     client.auth_enable().await?;
     Ok(())
 }
@@ -185,10 +171,7 @@ async fn fill(server: &Server, seed: u64) -> Result<()> {
 async fn hashes(server: &Server, revision: i64) -> Result<Vec<(i64, u32)>> {
     let channel = Endpoint::from_shared(server.url())?.connect().await?;
     // One login serves all requests, because checking a password is slow by design.
-    let login = AuthenticateRequest {
-        name: "root".to_owned(),
-        password: "secret".to_owned(),
-    };
+    let login = AuthenticateRequest { name: "root".to_owned(), password: "secret".to_owned() };
     let login = AuthClient::new(channel.clone()).authenticate(login).await?;
     let token: MetadataValue<_> = login.into_inner().token.parse()?;
     let mut maintenance =
@@ -196,17 +179,11 @@ async fn hashes(server: &Server, revision: i64) -> Result<Vec<(i64, u32)>> {
             request.metadata_mut().insert("token", token.clone());
             Ok(request)
         });
-    let newest = maintenance
-        .hash_kv(HashKvRequest { revision: 0 })
-        .await?
-        .into_inner();
+    let newest = maintenance.hash_kv(HashKvRequest { revision: 0 }).await?.into_inner();
     let mut hashes = Vec::new();
     // etcd may refuse the hash of the compacted revision itself.
     for at in newest.compact_revision.max(0) + 1..=revision {
-        let hash = maintenance
-            .hash_kv(HashKvRequest { revision: at })
-            .await?
-            .into_inner();
+        let hash = maintenance.hash_kv(HashKvRequest { revision: at }).await?.into_inner();
         ensure!(hash.compact_revision == newest.compact_revision, "{hash:?}");
         hashes.push((at, hash.hash));
     }
@@ -238,14 +215,7 @@ async fn content(server: &Server) -> Result<Content> {
         let permissions = client.role_get(&role).await?.perm;
         roles.push((role, format!("{permissions:?}")));
     }
-    Ok(Content {
-        revision,
-        hashes,
-        pairs: all.kvs,
-        leases,
-        users,
-        roles,
-    })
+    Ok(Content { revision, hashes, pairs: all.kvs, leases, users, roles })
 }
 
 /// Compares two stores.
@@ -254,42 +224,12 @@ async fn content(server: &Server) -> Result<Content> {
 fn same(actual: &Content, expected: &Content) -> Result<()> {
     let left = actual;
     let right = expected;
-    ensure!(
-        left.revision == right.revision,
-        "{} {}",
-        left.revision,
-        right.revision
-    );
-    ensure!(
-        left.hashes == right.hashes,
-        "{:?}\n{:?}",
-        left.hashes,
-        right.hashes
-    );
-    ensure!(
-        left.leases == right.leases,
-        "{:?}\n{:?}",
-        left.leases,
-        right.leases
-    );
-    ensure!(
-        left.users == right.users,
-        "{:?}\n{:?}",
-        left.users,
-        right.users
-    );
-    ensure!(
-        left.roles == right.roles,
-        "{:?}\n{:?}",
-        left.roles,
-        right.roles
-    );
-    ensure!(
-        left.pairs == right.pairs,
-        "{:?}\n{:?}",
-        left.pairs,
-        right.pairs
-    );
+    ensure!(left.revision == right.revision, "{} {}", left.revision, right.revision);
+    ensure!(left.hashes == right.hashes, "{:?}\n{:?}", left.hashes, right.hashes);
+    ensure!(left.leases == right.leases, "{:?}\n{:?}", left.leases, right.leases);
+    ensure!(left.users == right.users, "{:?}\n{:?}", left.users, right.users);
+    ensure!(left.roles == right.roles, "{:?}\n{:?}", left.roles, right.roles);
+    ensure!(left.pairs == right.pairs, "{:?}\n{:?}", left.pairs, right.pairs);
     Ok(())
 }
 
@@ -382,21 +322,13 @@ async fn the_data_of_a_killed_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
     let ports = [Port::reserve()?, Port::reserve()?];
     let listen = |port: &Port| format!("http://127.0.0.1:{}", port.number());
     let mut command = kvd(&ONE)?;
-    command.args([
-        "--data-dir",
-        "killed",
-        "--listen-peer-urls",
-        &listen(&ports[0]),
-    ]);
+    command.args(["--data-dir", "killed", "--listen-peer-urls", &listen(&ports[0])]);
     for flag in ["--listen-client-urls", "--advertise-client-urls"] {
         command.args([flag, &listen(&ports[1])]);
     }
     let refusal = String::from_utf8(command.current_dir(folder.path()).output()?.stderr)?;
     let line = printed::command(&refusal, "kvutl migrate")?.replace("OTHER", "ours");
-    ensure!(
-        line.contains(" --initial-cluster='one=http://127.0.0.1:2' "),
-        "{line}"
-    );
+    ensure!(line.contains(" --initial-cluster='one=http://127.0.0.1:2' "), "{line}");
     let said = printed::succeed(printed::shell(&line)?.current_dir(folder.path()))?;
     println!("{said}");
     let taken = said.split_once("entries taken from it: ");
@@ -404,9 +336,7 @@ async fn the_data_of_a_killed_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
     let taken: usize = taken.context("how many entries were taken")?.parse()?;
     ensure!(taken > 100, "{said}");
     let mut diff = Command::new("diff");
-    diff.arg("-r")
-        .arg(&source)
-        .arg(folder.path().join("theirs"));
+    diff.arg("-r").arg(&source).arg(folder.path().join("theirs"));
     succeed(diff.output()).context("the source was changed")?;
 
     let theirs = Server::of_etcd(etcd, folder.path(), "theirs").await?;
@@ -434,10 +364,8 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
     ensure!(expected.hashes.len() > 100, "{}", expected.hashes.len());
     // The manual's way back: etcd 3.6 refuses a newer storage version.
     if succeed(Command::new(&etcd).arg("--version").output())?.contains("Version: 3.6.") {
-        let line = format!(
-            "kvctl downgrade enable 3.6 --user=root:secret --endpoints={}",
-            ours.url()
-        );
+        let line =
+            format!("kvctl downgrade enable 3.6 --user=root:secret --endpoints={}", ours.url());
         printed::succeed(&mut printed::shell(&line)?)?;
     }
     // etcdctl and kvctl save snapshots of the same kvd server. Both files must have the same

@@ -42,13 +42,7 @@ fn answer(member: &Member, question: &str) -> Result<String> {
             hash.to_owned()
         }
         "users" => root(&["user", "list"])?.replace('\n', " "),
-        "alice reads" => ctl(&[
-            "--user",
-            "alice:wonder",
-            "get",
-            "key/120",
-            "--print-value-only",
-        ])?,
+        "alice reads" => ctl(&["--user", "alice:wonder", "get", "key/120", "--print-value-only"])?,
         "alice is refused" => ctl(&["--user", "alice:wonder", "get", "first"])?,
         "lease" => {
             let all = root(&["lease", "list"])?;
@@ -72,17 +66,11 @@ async fn data_of_every_release_opens_whole() -> Result<()> {
     for archive in archives()? {
         let name = archive.display().to_string();
         let folder = tempfile::tempdir()?;
-        let unpacked = Command::new("tar")
-            .args(["-xzf", &name, "-C"])
-            .arg(folder.path())
-            .status()?;
+        let unpacked =
+            Command::new("tar").args(["-xzf", &name, "-C"]).arg(folder.path()).status()?;
         ensure!(unpacked.success(), "{name}");
         let mut member = Member::new("m1", folder.path())?;
-        let engine = if name.contains("/sled-") {
-            "sled"
-        } else {
-            "redb"
-        };
+        let engine = if name.contains("/sled-") { "sled" } else { "redb" };
         member.add_arguments(&["--storage-engine", engine]);
         member.add_arguments(&["--initial-cluster-token", "released"]);
         let facts = fs::read_to_string(name.replace(".tar.gz", ".txt"))?;

@@ -45,9 +45,7 @@ async fn has(member: &Member, number: u64) -> Result<()> {
     };
     let reply = member.kv().await?.range(request).await?.into_inner();
     let pairs = reply.decode_kvs()?;
-    let pair = pairs
-        .first()
-        .with_context(|| format!("k{number} is gone"))?;
+    let pair = pairs.first().with_context(|| format!("k{number} is gone"))?;
     ensure!(pair.value == value(number), "k{number} is another");
     Ok(())
 }
@@ -81,18 +79,11 @@ async fn a_sender_that_dies_in_the_middle_is_replaced_and_leaves_nothing_behind(
     let sender = loop {
         // Pause the receiver as soon as it has received some data.
         let some = parts(&cluster.members[away]);
-        if some
-            .iter()
-            .any(|part| part.metadata().is_ok_and(|part| part.len() > 0))
-        {
+        if some.iter().any(|part| part.metadata().is_ok_and(|part| part.len() > 0)) {
             cluster.members[away].signal(Signal::STOP)?;
             break cluster.leader().await?;
         }
-        ensure!(
-            Instant::now() < end,
-            "no snapshot: {}",
-            cluster.members[away].log()
-        );
+        ensure!(Instant::now() < end, "no snapshot: {}", cluster.members[away].log());
         tokio::time::sleep(Duration::from_millis(1)).await;
     };
     cluster.members[sender].kill()?;
@@ -170,10 +161,7 @@ async fn a_stalled_transfer_gives_way_before_the_store_is_full() -> Result<()> {
     for _ in 0..24 {
         put(sender, 0).await?;
         let header = sender.status().await?.header.context("a header")?;
-        let request = CompactionRequest {
-            revision: header.revision,
-            physical: false,
-        };
+        let request = CompactionRequest { revision: header.revision, physical: false };
         sender.kv().await?.compact(request).await?;
     }
     wait::until("the space returns", AGREE, || async {
@@ -218,21 +206,14 @@ async fn a_receiver_whose_disk_is_full_says_so_and_gets_it_when_there_is_room() 
         wait::until("doctor finds the disk", AGREE, || async {
             let doctor = cluster.members[asked].kvctl(&["doctor"])?;
             let findings = String::from_utf8(doctor.stdout)?;
-            ensure!(
-                !doctor.status.success() && findings.contains(cause),
-                "{findings}"
-            );
+            ensure!(!doctor.status.success() && findings.contains(cause), "{findings}");
             Ok(())
         })
         .await?;
     }
     // The other members continue.
     put(&cluster.members[leader], 100).await?;
-    ensure!(
-        cluster.members[0].pid().is_some(),
-        "{}",
-        cluster.members[0].log()
-    );
+    ensure!(cluster.members[0].pid().is_some(), "{}", cluster.members[0].log());
     disk.resize(400)?;
     cluster.members[0].wait_ready(AGREE).await?;
     cluster.equal_hashes(AGREE).await?;
@@ -254,15 +235,9 @@ async fn a_learner_begins_with_a_snapshot_and_its_progress_is_told() -> Result<(
     cluster.members[0].start(&first)?;
     cluster.members[0].wait_ready(READY_DEADLINE).await?;
     fall_behind(&cluster, 0, 20).await?;
-    let request = MemberAddRequest {
-        peer_ur_ls: vec![cluster.members[1].peer_url()],
-        is_learner: true,
-    };
-    cluster.members[0]
-        .cluster()
-        .await?
-        .member_add(request)
-        .await?;
+    let request =
+        MemberAddRequest { peer_ur_ls: vec![cluster.members[1].peer_url()], is_learner: true };
+    cluster.members[0].cluster().await?.member_add(request).await?;
     cluster.members[1].add_arguments(&["--initial-cluster-state", "existing"]);
     cluster.spawn(1)?;
     cluster.members[1].wait_ready(AGREE).await?;
@@ -311,10 +286,7 @@ async fn load(member: &Member, keys: u64, value_bytes: usize) -> Result<()> {
                     }
                 };
                 let success = some.iter().map(put).collect();
-                let request = TxnRequest {
-                    success,
-                    ..TxnRequest::default()
-                };
+                let request = TxnRequest { success, ..TxnRequest::default() };
                 kv.txn(request).await?;
             }
             Ok::<_, anyhow::Error>(())
@@ -346,30 +318,18 @@ async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
     cluster.members[0].wait_ready(READY_DEADLINE).await?;
     let started = Instant::now();
     load(&cluster.members[0], keys, usize::try_from(value_bytes)?).await?;
-    println!(
-        "{keys} keys with values of {value_bytes} bytes: loaded in {:?}",
-        started.elapsed()
-    );
+    println!("{keys} keys with values of {value_bytes} bytes: loaded in {:?}", started.elapsed());
     fall_behind(&cluster, 0, 0).await?;
     println!(
         "peak of the member that has it, loading: {} MiB",
         cluster.members[0].peak_memory()? >> 20
     );
     forget_peak(&cluster.members[0])?;
-    println!(
-        "before sending: {} MiB",
-        cluster.members[0].peak_memory()? >> 20
-    );
+    println!("before sending: {} MiB", cluster.members[0].peak_memory()? >> 20);
 
-    let request = MemberAddRequest {
-        peer_ur_ls: vec![cluster.members[1].peer_url()],
-        is_learner: true,
-    };
-    let reply = cluster.members[0]
-        .cluster()
-        .await?
-        .member_add(request)
-        .await?;
+    let request =
+        MemberAddRequest { peer_ur_ls: vec![cluster.members[1].peer_url()], is_learner: true };
+    let reply = cluster.members[0].cluster().await?.member_add(request).await?;
     let id = reply.into_inner().member.context("a member")?.id;
     cluster.members[1].add_arguments(&["--initial-cluster-state", "existing"]);
     let started = Instant::now();
@@ -378,11 +338,7 @@ async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
     let mut writes = 0_u64;
     let mut kv = cluster.members[0].kv().await?;
     while !cluster.members[1].log().contains("installed a snapshot") {
-        ensure!(
-            started.elapsed() < Duration::from_secs(1_800),
-            "{}",
-            cluster.members[1].log()
-        );
+        ensure!(started.elapsed() < Duration::from_secs(1_800), "{}", cluster.members[1].log());
         let sent_at = Instant::now();
         let request = PutRequest {
             key: Bytes::from_static(b"meanwhile"),
@@ -395,9 +351,7 @@ async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     println!("installed after {:?}", started.elapsed());
-    cluster.members[1]
-        .wait_ready(Duration::from_secs(600))
-        .await?;
+    cluster.members[1].wait_ready(Duration::from_secs(600)).await?;
     println!("ready after {:?}", started.elapsed());
     println!("{writes} writes meanwhile, the slowest took {longest:?}");
     // Old releases lack this metric, but they can be measured, too.
@@ -409,10 +363,7 @@ async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
     }
     for line in cluster.members.iter().flat_map(|member| {
         let log = member.log();
-        let lines = log
-            .lines()
-            .filter(|line| line.contains("snapshot"))
-            .map(str::to_owned);
+        let lines = log.lines().filter(|line| line.contains("snapshot")).map(str::to_owned);
         lines.collect::<Vec<_>>()
     }) {
         println!("{line}");
@@ -420,11 +371,7 @@ async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
     // A learner does not return a hash.
     wait::until("it is promoted", AGREE, || async {
         let request = MemberPromoteRequest { id };
-        Ok(cluster.members[0]
-            .cluster()
-            .await?
-            .member_promote(request)
-            .await?)
+        Ok(cluster.members[0].cluster().await?.member_promote(request).await?)
     })
     .await?;
     cluster.equal_hashes(Duration::from_secs(600)).await?;

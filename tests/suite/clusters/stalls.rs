@@ -51,11 +51,7 @@ async fn writes_resume_elsewhere_when_the_leaders_disk_stalls() -> Result<()> {
     let others: Vec<usize> = (0..3).filter(|place| *place != leader).collect();
     let url = cluster.members[others[0]].client_url();
     let writers = Writers::start(vec![url], 2, Duration::from_secs(10));
-    cluster.members[others[0]]
-        .kv()
-        .await?
-        .put(put("before", "1"))
-        .await?;
+    cluster.members[others[0]].kv().await?.put(put("before", "1")).await?;
     std::fs::write(switch, "")?;
     let stalled = Instant::now();
     let new = wait::until("another leads", AGREE, || async {
@@ -64,33 +60,19 @@ async fn writes_resume_elsewhere_when_the_leaders_disk_stalls() -> Result<()> {
         Ok(status.leader)
     })
     .await?;
-    cluster.members[others[1]]
-        .kv()
-        .await?
-        .put(put("after", "1"))
-        .await?;
+    cluster.members[others[1]].kv().await?.put(put("after", "1")).await?;
     let took = stalled.elapsed();
     println!("writes resumed {took:?} after the disk began to stall");
     // The limit is three seconds. Machines that build and test at the same time get more.
-    ensure!(
-        took < Duration::from_secs(6),
-        "writes resumed only after {took:?}"
-    );
+    ensure!(took < Duration::from_secs(6), "writes resumed only after {took:?}");
     let log = cluster.members[leader].log();
-    ensure!(
-        log.contains("will be leader only if no other member can"),
-        "{log}"
-    );
+    ensure!(log.contains("will be leader only if no other member can"), "{log}");
     let kept = cluster.members[others[0]].status().await?.leader;
     ensure!(kept == new, "the member whose disk stalls asks for nothing");
     std::fs::remove_file(switch)?;
     writers.finish().await?;
     wait::until("it is trusted again", AGREE, || async {
-        ensure!(
-            cluster.members[leader]
-                .log()
-                .contains("log's disk has recovered")
-        );
+        ensure!(cluster.members[leader].log().contains("log's disk has recovered"));
         Ok(())
     })
     .await?;

@@ -106,10 +106,7 @@ async fn a_peer_whose_name_does_not_resolve_is_retried_until_sigterm() -> Result
     let log = member.log();
     let lines = log.lines().count();
     ensure!(lines < 60, "{lines} lines in 4 s:\n{log}");
-    ensure!(
-        !log.contains(READY),
-        "it cannot lead without the other:\n{log}"
-    );
+    ensure!(!log.contains(READY), "it cannot lead without the other:\n{log}");
     stop(member).await
 }
 
@@ -173,10 +170,7 @@ async fn the_command_line_of_the_stateful_set_brings_a_cluster_up_and_back() -> 
         member.wait_log(READY, SOON).await?;
     }
     let endpoint = |index: usize| format!("localhost:{}", ports[index].0.number());
-    assert_eq!(
-        ctl(&endpoint(0), &["put", "message", "Hello world"])?,
-        "OK\n"
-    );
+    assert_eq!(ctl(&endpoint(0), &["put", "message", "Hello world"])?, "OK\n");
     for index in 0..3 {
         let output = ctl(&endpoint(index), &["get", "message"])?;
         assert_eq!(output, "message\nHello world\n");
@@ -185,10 +179,7 @@ async fn the_command_line_of_the_stateful_set_brings_a_cluster_up_and_back() -> 
     stop(last).await?;
     let mut last = start(2, 2)?;
     last.wait_log(READY, SOON).await?;
-    assert_eq!(
-        ctl(&endpoint(2), &["get", "message", "--print-value-only"])?,
-        "Hello world\n"
-    );
+    assert_eq!(ctl(&endpoint(2), &["get", "message", "--print-value-only"])?, "Hello world\n");
     Ok(())
 }
 
@@ -218,10 +209,7 @@ async fn several_urls_a_unix_socket_metrics_and_a_log_elsewhere_survive_a_restar
         second.number(),
         socket.display()
     ));
-    arguments.push(format!(
-        "--listen-metrics-urls=http://127.0.0.1:{}",
-        metrics.number()
-    ));
+    arguments.push(format!("--listen-metrics-urls=http://127.0.0.1:{}", metrics.number()));
     arguments.push(format!("--wal-dir={}", wal.display()));
     // If a flag is given twice, the last one counts, as in etcd.
     arguments.extend(["--name=not-this", "--name=m0", "--data-dir=data"].map(str::to_owned));
@@ -235,10 +223,7 @@ async fn several_urls_a_unix_socket_metrics_and_a_log_elsewhere_survive_a_restar
             assert_eq!(ctl(&first, &["put", "a", "b"])?, "OK\n");
         }
         assert_eq!(ctl(&second, &["get", "a"])?, "a\nb\n");
-        ensure!(
-            ctl(&first, &["member", "list"])?.contains(", m0, "),
-            "the last name counts"
-        );
+        ensure!(ctl(&first, &["member", "list"])?.contains(", m0, "), "the last name counts");
 
         let request = "GET /version HTTP/1.1\r\nHost: kvd\r\nConnection: close\r\n\r\n";
         let answer = ask_unix(&socket, request)?;
@@ -250,14 +235,8 @@ async fn several_urls_a_unix_socket_metrics_and_a_log_elsewhere_survive_a_restar
         assert_eq!(http::get(&metrics, "/health")?.status, 200);
         assert_eq!(http::post(&metrics, "/v3/kv/range", "{}")?.status, 404);
 
-        ensure!(
-            fs::read_dir(&wal)?.count() > 0,
-            "the log is where it was told"
-        );
-        ensure!(
-            !folder.path().join("data/member/wal").exists(),
-            "and not in the data directory"
-        );
+        ensure!(fs::read_dir(&wal)?.count() > 0, "the log is where it was told");
+        ensure!(!folder.path().join("data/member/wal").exists(), "and not in the data directory");
         stop(member).await?;
         ensure!(!socket.exists(), "the socket is removed at the end");
     }
@@ -285,10 +264,7 @@ async fn a_config_file_stands_alone() -> Result<()> {
     let mut member = Process::start(command, folder.path(), "log")?;
     member.wait_log(READY, SOON).await?;
     let endpoint = format!("127.0.0.1:{}", client.number());
-    ensure!(
-        ctl(&endpoint, &["member", "list"])?.contains(", filed, "),
-        "the file's name counts"
-    );
+    ensure!(ctl(&endpoint, &["member", "list"])?.contains(", filed, "), "the file's name counts");
     let metrics = http::get(&endpoint, "/metrics")?.body;
     ensure!(
         metrics.contains("etcd_server_quota_backend_bytes 1.23456789e+08")
@@ -314,14 +290,8 @@ async fn our_variables_win_over_etcds_and_both_over_defaults() -> Result<()> {
     let mut member = Process::start(command, folder.path(), "log")?;
     member.wait_log(READY, SOON).await?;
     let endpoint = format!("127.0.0.1:{}", client.number());
-    ensure!(
-        ctl(&endpoint, &["member", "list"])?.contains(", ours, "),
-        "KVD_NAME wins"
-    );
-    ensure!(
-        folder.path().join("by-etcds-variable/member").is_dir(),
-        "ETCD_DATA_DIR counts"
-    );
+    ensure!(ctl(&endpoint, &["member", "list"])?.contains(", ours, "), "KVD_NAME wins");
+    ensure!(folder.path().join("by-etcds-variable/member").is_dir(), "ETCD_DATA_DIR counts");
     stop(member).await
 }
 
@@ -335,11 +305,7 @@ struct LocalCluster {
 impl LocalCluster {
     fn new() -> Result<Self> {
         let ports = || (0..3).map(|_| Port::reserve()).collect::<Result<Vec<_>>>();
-        Ok(Self {
-            folder: tempfile::tempdir()?,
-            clients: ports()?,
-            peers: ports()?,
-        })
+        Ok(Self { folder: tempfile::tempdir()?, clients: ports()?, peers: ports()? })
     }
 
     /// Runs the script. Its output goes to the file `log`.

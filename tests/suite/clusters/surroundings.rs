@@ -48,18 +48,12 @@ async fn a_member_without_a_quorum_answers_probes_then_what_needs_no_leader() ->
         ensure!(health.status == 503, "{port}: {health:?}");
         ensure!(health.body.contains("RAFT NO LEADER"), "{health:?}");
         let metrics = http::get(port, "/metrics")?.body;
-        ensure!(
-            metrics.contains("\netcd_server_has_leader 0\n"),
-            "{metrics}"
-        );
+        ensure!(metrics.contains("\netcd_server_has_leader 0\n"), "{metrics}");
     }
     let ready = http::get(&monitored, "/readyz")?;
     ensure!(ready.status == 503, "{ready:?}");
     ensure!(ready.body.contains("[+]serializable_read ok"), "{ready:?}");
-    ensure!(
-        ready.body.contains("[-]linearizable_read failed"),
-        "{ready:?}"
-    );
+    ensure!(ready.body.contains("[-]linearizable_read failed"), "{ready:?}");
     let arguments = ["get", "a", "--consistency", "s", "--print-value-only"];
     let read = cluster.members[0].kvctl(&arguments)?;
     assert_eq!(String::from_utf8(read.stdout)?, "b\n");
@@ -82,15 +76,9 @@ async fn a_founder_without_its_peer_logs_the_cause_and_refuses_http_requests() -
     let member = &cluster.members[0];
     wait::until("the refusal and its cause", SOON, || async {
         let reply = http::get(&member.client_address(), "/v1/kv/a")?;
-        ensure!(
-            reply.status == 503 && reply.body.contains("see /readyz"),
-            "{reply:?}"
-        );
+        ensure!(reply.status == 503 && reply.body.contains("see /readyz"), "{reply:?}");
         let log = member.log();
-        ensure!(
-            log.contains(&format!("cannot connect: {url}: Connection refused")),
-            "{log}"
-        );
+        ensure!(log.contains(&format!("cannot connect: {url}: Connection refused")), "{log}");
         Ok(())
     })
     .await
@@ -158,9 +146,7 @@ async fn the_readmes_trial_runs_on_the_machine_of_its_source() -> Result<()> {
         return Ok(());
     }
     let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md");
-    let readme = fs::read_to_string(readme)?
-        .replace("\\\n", "")
-        .replace("YOUR-ETCD", "127.0.0.1");
+    let readme = fs::read_to_string(readme)?.replace("\\\n", "").replace("YOUR-ETCD", "127.0.0.1");
     let (_, trial) = readme.split_once("## Try it beside").context("the trial")?;
     let (trial, _) = trial.split_once("\n## ").context("the next section")?;
     let lines = |program| trial.lines().filter(move |line| line.starts_with(program));
@@ -251,10 +237,7 @@ async fn members_find_each_other_behind_a_silent_name_server() -> Result<()> {
             &format!("--name=m{}", index + 1),
             &format!("--listen-client-urls={client}"),
             &format!("--advertise-client-urls={client}"),
-            &format!(
-                "--listen-peer-urls=http://127.0.0.1:{}",
-                ports[index].number()
-            ),
+            &format!("--listen-peer-urls=http://127.0.0.1:{}", ports[index].number()),
             &format!("--initial-advertise-peer-urls={url}"),
             &format!("--initial-cluster=m1={},m2={}", urls[0], urls[1]),
         ])?;
@@ -284,10 +267,7 @@ async fn members_whose_log_is_not_mounted_lose_nothing_and_come_back() -> Result
         cluster.spawn(0)?;
         let status = cluster.members[0].wait_exit(SOON).await?;
         let log = cluster.members[0].log();
-        ensure!(
-            !status.success() && log.contains("Is its disk mounted?"),
-            "{log}"
-        );
+        ensure!(!status.success() && log.contains("Is its disk mounted?"), "{log}");
         ensure!(fs::read_dir(&wal)?.count() == 0, "nothing is written");
         fs::remove_dir(&wal)?;
         fs::rename(&unmounted, &wal)?;
@@ -305,18 +285,8 @@ async fn signals_that_etcd_ignores_do_not_end_a_member() -> Result<()> {
     let peer = Port::reserve()?;
     let mut member = Process::start(kvd(&words(&alone(&client, &peer)))?, folder.path(), "log")?;
     member.wait_log(READY, SOON).await?;
-    ensure!(
-        member.log().contains(" elected leader "),
-        "{}",
-        member.log()
-    );
-    for signal in [
-        Signal::USR1,
-        Signal::USR2,
-        Signal::ALARM,
-        Signal::IO,
-        Signal::XFSZ,
-    ] {
+    ensure!(member.log().contains(" elected leader "), "{}", member.log());
+    for signal in [Signal::USR1, Signal::USR2, Signal::ALARM, Signal::IO, Signal::XFSZ] {
         member.signal(signal)?;
     }
     let client = format!("127.0.0.1:{}", client.number());
@@ -353,12 +323,7 @@ async fn the_metrics_port_answers_when_clients_have_used_up_the_connections() ->
 async fn a_log_that_is_not_read_does_not_keep_the_member_from_exiting() -> Result<()> {
     let mut cluster = Cluster::prepare(1, &[])?;
     let pipe = cluster.folder().join("pipe");
-    ensure!(
-        std::process::Command::new("mkfifo")
-            .arg(&pipe)
-            .status()?
-            .success()
-    );
+    ensure!(std::process::Command::new("mkfifo").arg(&pipe).status()?.success());
     let _reader = fs::File::options().read(true).write(true).open(&pipe)?;
     let initial = cluster.initial_cluster().to_owned();
     let member = &mut cluster.members[0];

@@ -92,9 +92,5 @@ async fn write_on(
 /// Reports whether a client may retry on another member after this error.
 fn is_passing(status: &Status) -> bool {
     let of_learner = status.message() == "etcdserver: rpc not supported for learner";
-    of_learner
-        || matches!(
-            status.code(),
-            Code::Unavailable | Code::Unknown | Code::Cancelled
-        )
+    of_learner || matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled)
 }

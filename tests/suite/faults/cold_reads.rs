@@ -41,11 +41,7 @@ impl HungDisk {
         let hang_file = cluster.folder().join("hang");
         let member = &mut cluster.members[0];
         for number in 10..10 + KEYS {
-            member
-                .kv()
-                .await?
-                .put(put(&format!("k{number}"), "cold value"))
-                .await?;
+            member.kv().await?.put(put(&format!("k{number}"), "cold value")).await?;
         }
         member.terminate(SOON).await?;
         member.set_variable("LD_PRELOAD", library.display());
@@ -53,11 +49,7 @@ impl HungDisk {
         cluster.restart(0).await?;
         fs::write(&hang_file, "")?;
         let channel = cluster.members[0].channel().await?;
-        Ok(HungDisk {
-            cluster,
-            channel,
-            hang_file,
-        })
+        Ok(HungDisk { cluster, channel, hang_file })
     }
 
     fn kv(&self) -> KvClient<Channel> {
@@ -73,9 +65,7 @@ impl HungDisk {
                 prev_kv,
                 ..WatchCreateRequest::default()
             };
-            WatchRequest {
-                request_union: Some(RequestUnion::CreateRequest(create)),
-            }
+            WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
         }));
         let mut client = WatchClient::new(self.channel.clone());
         let mut watch = client.watch(stream::iter(requests)).await?.into_inner();
@@ -93,42 +83,27 @@ impl HungDisk {
         })
         .await?;
         timeout(SOON, self.kv().put(put("other", "cold value"))).await??;
-        ensure!(
-            timeout(SOON, self.kv().range(get("other")))
-                .await??
-                .get_ref()
-                .count
-                == 1
-        );
+        ensure!(timeout(SOON, self.kv().range(get("other"))).await??.get_ref().count == 1);
         printed::at(&self.cluster.members[0], "kvctl compaction now")?;
         Ok(fs::remove_file(&self.hang_file)?)
     }
 }
 
 fn get(key: &'static str) -> RangeRequest {
-    RangeRequest {
-        key: key.into(),
-        ..RangeRequest::default()
-    }
+    RangeRequest { key: key.into(), ..RangeRequest::default() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gets_and_transactions_wait_for_the_disk_side_by_side() -> Result<()> {
     let disk = HungDisk::start().await?;
     let request = Some(request_op::Request::RequestRange(get("k11")));
-    let txn = TxnRequest {
-        success: vec![RequestOp { request }],
-        ..TxnRequest::default()
-    };
+    let txn = TxnRequest { success: vec![RequestOp { request }], ..TxnRequest::default() };
     let (range, txn, ()) = tokio::try_join!(
         async { anyhow::Ok(disk.kv().range(get("k10")).await?) },
         async { anyhow::Ok(disk.kv().txn(txn).await?) },
         disk.serve_others_while(2),
     )?;
-    for answer in [
-        range.get_ref().encode_to_vec(),
-        txn.get_ref().encode_to_vec(),
-    ] {
+    for answer in [range.get_ref().encode_to_vec(), txn.get_ref().encode_to_vec()] {
         ensure!(String::from_utf8_lossy(&answer).contains("cold value"));
     }
     Ok(())
@@ -139,17 +114,11 @@ async fn cold_previous_values_delay_no_write_and_survive_a_compaction() -> Resul
     for (range_end, count) in [("", 1), ("l", KEYS)] {
         let disk = HungDisk::start().await?;
         let mut watch = disk.watch(&[true]).await?;
-        let delete = DeleteRangeRequest {
-            key: "k10".into(),
-            range_end: range_end.into(),
-            prev_kv: false,
-        };
+        let delete =
+            DeleteRangeRequest { key: "k10".into(), range_end: range_end.into(), prev_kv: false };
         timeout(SOON, disk.kv().delete_range(delete)).await??;
         disk.serve_others_while(1).await?;
-        let events = timeout(SOON, watch.message())
-            .await??
-            .context("events")?
-            .decode_events()?;
+        let events = timeout(SOON, watch.message()).await??.context("events")?.decode_events()?;
         ensure!(events.len() == count);
         for event in events {
             ensure!(event.prev_kv.context("the previous pair")?.value == "cold value");
@@ -163,9 +132,7 @@ async fn a_plain_watcher_on_the_same_stream_costs_no_previous_values() -> Result
     let disk = HungDisk::start().await?;
     let mut watch = disk.watch(&[true, false]).await?;
     for number in 10..15 {
-        disk.kv()
-            .put(put(&format!("k{number}"), "cold value"))
-            .await?;
+        disk.kv().put(put(&format!("k{number}"), "cold value")).await?;
     }
     disk.serve_others_while(1).await?;
     for _ in 0..10 {

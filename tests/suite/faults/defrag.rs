@@ -37,9 +37,7 @@ async fn paused_watch(member: &Member) -> Result<Streaming<WatchResponse>> {
         prev_kv: true,
         ..WatchCreateRequest::default()
     };
-    let request = WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(create)),
-    };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let mut client = WatchClient::new(member.channel().await?);
     let mut watch = client.watch(stream::iter([request])).await?.into_inner();
     ensure!(watch.message().await?.context("a response")?.created);
@@ -56,16 +54,8 @@ fn compact_a_secret(member: &Member) -> Result<()> {
 
 async fn expect_clean_snapshot_after_defrag(member: &Member) -> Result<()> {
     printed::at(member, "kvctl defrag")?;
-    let snapshot = member
-        .maintenance()
-        .await?
-        .snapshot(SnapshotRequest {})
-        .await?;
-    let bytes = snapshot
-        .into_inner()
-        .map_ok(|it| it.blob.to_vec())
-        .try_concat()
-        .await?;
+    let snapshot = member.maintenance().await?.snapshot(SnapshotRequest {}).await?;
+    let bytes = snapshot.into_inner().map_ok(|it| it.blob.to_vec()).try_concat().await?;
     ensure!(bytes.len() < 1 << 20, "{} bytes", bytes.len());
     ensure!(!String::from_utf8_lossy(&bytes).contains(SECRET));
     Ok(())
@@ -74,10 +64,7 @@ async fn expect_clean_snapshot_after_defrag(member: &Member) -> Result<()> {
 fn expect_blocked_defrag(member: &Member, reader: &str) -> Result<()> {
     let output = member.kvctl(&["defrag"])?;
     let message = String::from_utf8(output.stderr)?;
-    ensure!(
-        !output.status.success() && message.contains(reader),
-        "{message}"
-    );
+    ensure!(!output.status.success() && message.contains(reader), "{message}");
     Ok(())
 }
 
@@ -108,18 +95,10 @@ async fn defrag_fails_rather_than_end_a_snapshot() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     fill(member).await?;
-    let snapshot = member
-        .maintenance()
-        .await?
-        .snapshot(SnapshotRequest {})
-        .await?;
+    let snapshot = member.maintenance().await?.snapshot(SnapshotRequest {}).await?;
     compact_a_secret(member)?;
     expect_blocked_defrag(member, "a snapshot for 127.0.0.1:")?;
-    let bytes = snapshot
-        .into_inner()
-        .map_ok(|it| it.blob.to_vec())
-        .try_concat()
-        .await?;
+    let bytes = snapshot.into_inner().map_ok(|it| it.blob.to_vec()).try_concat().await?;
     ensure!(bytes.len() > KEYS << 20);
     expect_clean_snapshot_after_defrag(member).await
 }
@@ -129,11 +108,7 @@ async fn defrag_fails_rather_than_end_a_list_and_then_spares_watchers() -> Resul
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     let _watch = paused_watch(member).await?;
-    let range = RangeRequest {
-        key: "k".into(),
-        range_end: "l".into(),
-        ..RangeRequest::default()
-    };
+    let range = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
     let mut list = member.kv().await?.range_stream(range).await?.into_inner();
     compact_a_secret(member)?;
     expect_blocked_defrag(member, "a list for 127.0.0.1:")?;

@@ -46,28 +46,16 @@ async fn put(cluster: &Cluster, member: usize, number: u64) -> Result<(), Status
         .kv()
         .await
         .map_err(|error| Status::unavailable(error.to_string()))?;
-    let request = PutRequest {
-        key: key(number),
-        value: value(number),
-        ..PutRequest::default()
-    };
+    let request = PutRequest { key: key(number), value: value(number), ..PutRequest::default() };
     kv.put(request).await.map(drop)
 }
 
 async fn has(cluster: &Cluster, member: usize, number: u64) -> Result<()> {
-    let request = RangeRequest {
-        key: key(number),
-        ..RangeRequest::default()
-    };
+    let request = RangeRequest { key: key(number), ..RangeRequest::default() };
     let response = cluster.members[member].kv().await?.range(request).await?;
     let kvs = response.into_inner().decode_kvs()?;
-    let pair = kvs
-        .first()
-        .with_context(|| format!("k{number} was acknowledged and is gone"))?;
-    ensure!(
-        pair.value == value(number),
-        "k{number} has another value than the acknowledged one"
-    );
+    let pair = kvs.first().with_context(|| format!("k{number} was acknowledged and is gone"))?;
+    ensure!(pair.value == value(number), "k{number} has another value than the acknowledged one");
     Ok(())
 }
 
@@ -95,11 +83,8 @@ async fn put_until_refused(cluster: &Cluster) -> Result<u64> {
 /// Applies etcd's remedy: delete, compact, defragment, disarm. Keeps the first key.
 async fn make_room(cluster: &Cluster) -> Result<()> {
     let mut kv = cluster.members[0].kv().await?;
-    let delete = DeleteRangeRequest {
-        key: key(1),
-        range_end: "l".into(),
-        ..DeleteRangeRequest::default()
-    };
+    let delete =
+        DeleteRangeRequest { key: key(1), range_end: "l".into(), ..DeleteRangeRequest::default() };
     let header = kv.delete_range(delete).await?.into_inner().header;
     let compact = CompactionRequest {
         revision: header.context("a header")?.revision,
@@ -169,11 +154,7 @@ async fn spare_and_old_log_files_raise_no_alarm() -> Result<()> {
     }
     let member = &cluster.members[0];
     // Flushes the store.
-    member
-        .maintenance()
-        .await?
-        .defragment(DefragmentRequest {})
-        .await?;
+    member.maintenance().await?.defragment(DefragmentRequest {}).await?;
     ensure!(
         member
             .data_dir()
@@ -223,17 +204,11 @@ async fn a_member_on_a_full_disk_starts_says_so_and_comes_out_of_it() -> Result<
 
     cluster.start_all().await?;
     let log = cluster.members[0].log();
-    ensure!(
-        log.contains("the disk is nearly full: the member will start"),
-        "{log}"
-    );
+    ensure!(log.contains("the disk is nearly full: the member will start"), "{log}");
     for number in 0..20 {
         has(&cluster, 0, number).await?;
     }
-    let refused = put(&cluster, 0, 20)
-        .await
-        .err()
-        .context("there is no room")?;
+    let refused = put(&cluster, 0, 20).await.err().context("there is no room")?;
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
     fs::remove_file(&ballast)?;
     make_room(&cluster).await?;

@@ -15,10 +15,8 @@ use rand::RngCore;
 const SOON: Duration = Duration::from_secs(30);
 
 async fn get(cluster: &Cluster, member: usize, key: &str) -> Result<Option<Bytes>> {
-    let request = RangeRequest {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        ..RangeRequest::default()
-    };
+    let request =
+        RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..RangeRequest::default() };
     let response = cluster.members[member].kv().await?.range(request).await?;
     let kvs = response.into_inner().decode_kvs()?;
     Ok(kvs.first().map(|pair| pair.value.clone()))
@@ -50,11 +48,7 @@ fn lose_pages(wal: &Path, bytes: &[u8]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_acknowledged_after_a_failed_sync_survives_a_power_cut() -> Result<()> {
     let mut cluster = Cluster::prepare(1, &[])?;
-    let library = shim::compile(
-        cluster.folder(),
-        "failed-sync",
-        include_str!("failed_sync.c"),
-    )?;
+    let library = shim::compile(cluster.folder(), "failed-sync", include_str!("failed_sync.c"))?;
     let flag = cluster.folder().join("fail");
     cluster.members[0].set_variable("LD_PRELOAD", library.display());
     cluster.members[0].set_variable("KVD_TEST_FAIL_SYNC", flag.display());
@@ -155,10 +149,7 @@ async fn a_failed_sync_of_a_directory_names_the_sync_and_the_file_system() -> Re
     let log = member.log();
     ensure!(status.code() == Some(1), "{status}: {log}");
     ensure!(log.contains("cannot sync the directory"), "{log}");
-    ensure!(
-        log.contains("file system ") && log.contains(" at /"),
-        "{log}"
-    );
+    ensure!(log.contains("file system ") && log.contains(" at /"), "{log}");
     Ok(())
 }
 
@@ -175,18 +166,11 @@ async fn an_old_clone_is_named_by_its_address_and_the_original_is_left_alone() -
 
     clone.start(cluster.initial_cluster())?;
     ensure!(!clone.wait_exit(SOON).await?.success());
-    ensure!(
-        clone.log().contains("only delete the clone"),
-        "{}",
-        clone.log()
-    );
+    ensure!(clone.log().contains("only delete the clone"), "{}", clone.log());
     wait::until("a member names the sender", SOON, || async {
         let logs: String = cluster.members.iter().map(Member::log).collect();
         let line = logs.lines().find(|line| line.contains("a clone"));
-        ensure!(
-            line.is_some_and(|line| line.contains("\"sender\":\"127.0.0.1:")),
-            "{logs}"
-        );
+        ensure!(line.is_some_and(|line| line.contains("\"sender\":\"127.0.0.1:")), "{logs}");
         Ok(())
     })
     .await?;

@@ -35,10 +35,7 @@ fn key(number: usize) -> String {
 }
 
 async fn fill(member: &Member, keys: usize) -> Result<()> {
-    let grant = LeaseGrantRequest {
-        id: LEASE,
-        ttl: 3600,
-    };
+    let grant = LeaseGrantRequest { id: LEASE, ttl: 3600 };
     let mut leases = LeaseClient::new(member.channel().await?);
     leases.lease_grant(grant).await?;
     let mut kv = member.kv().await?;
@@ -49,21 +46,14 @@ async fn fill(member: &Member, keys: usize) -> Result<()> {
                 ..put(&key(number), "value")
             })),
         });
-        let txn = TxnRequest {
-            success: puts.collect(),
-            ..TxnRequest::default()
-        };
+        let txn = TxnRequest { success: puts.collect(), ..TxnRequest::default() };
         kv.txn(txn).await?;
     }
     Ok(())
 }
 
 fn delete_all() -> DeleteRangeRequest {
-    DeleteRangeRequest {
-        key: "things/".into(),
-        range_end: "things0".into(),
-        prev_kv: false,
-    }
+    DeleteRangeRequest { key: "things/".into(), range_end: "things0".into(), prev_kv: false }
 }
 
 async fn count(member: &Member) -> Result<usize> {
@@ -137,24 +127,13 @@ async fn deleting_a_prefix_takes_little_memory_and_reaches_every_watcher() -> Re
     let cluster = Cluster::start(1, &FLAGS).await?;
     let member = &cluster.members[0];
     fill(member, KEYS).await?;
-    let in_fragments = WatchCreateRequest {
-        fragment: true,
-        ..WatchCreateRequest::default()
-    };
-    let with_previous = WatchCreateRequest {
-        prev_kv: true,
-        ..WatchCreateRequest::default()
-    };
+    let in_fragments = WatchCreateRequest { fragment: true, ..WatchCreateRequest::default() };
+    let with_previous = WatchCreateRequest { prev_kv: true, ..WatchCreateRequest::default() };
     let mut fragmented = watch(member, in_fragments).await?;
     let mut whole = watch(member, with_previous).await?;
     let before = member.peak_memory()?;
 
-    let deletion = member
-        .kv()
-        .await?
-        .delete_range(delete_all())
-        .await?
-        .into_inner();
+    let deletion = member.kv().await?.delete_range(delete_all()).await?.into_inner();
     ensure!(deletion.deleted == KEYS as i64);
     let from_the_past = WatchCreateRequest {
         start_revision: deletion.header.context("a header")?.revision,
@@ -181,9 +160,7 @@ async fn revoking_a_large_lease_takes_little_memory() -> Result<()> {
     let mut responses = watch(member, WatchCreateRequest::default()).await?;
     let before = member.peak_memory()?;
     let mut leases = LeaseClient::new(member.channel().await?);
-    leases
-        .lease_revoke(LeaseRevokeRequest { id: LEASE })
-        .await?;
+    leases.lease_revoke(LeaseRevokeRequest { id: LEASE }).await?;
     ensure!(count(member).await? == 0);
     ensure!(expect_deletions(&mut responses, None).await? == 1);
     check_growth(member, before)

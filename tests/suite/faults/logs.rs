@@ -54,24 +54,16 @@ async fn log_value_and_kill(cluster: &mut Cluster, index: usize) -> Result<()> {
 fn damage(member: &Member, edit: fn(&mut Vec<u8>, usize)) -> Result<()> {
     let path = member.data_dir().join("member/wal/0000000000000001.wal");
     let mut bytes = fs::read(&path)?;
-    let at = bytes
-        .windows(VALUE.len())
-        .position(|it| it == VALUE.as_bytes());
+    let at = bytes.windows(VALUE.len()).position(|it| it == VALUE.as_bytes());
     edit(&mut bytes, at.context("the log has the value")?);
     Ok(fs::write(path, bytes)?)
 }
 
 /// Checks that `kvutl check` reports `problem`, or none if that is `None`.
 fn assert_check(member: &Member, problem: Option<&str>) -> Result<()> {
-    let output = Command::new(binary("kvutl")?)
-        .arg("check")
-        .arg(member.data_dir())
-        .output()?;
+    let output = Command::new(binary("kvutl")?).arg("check").arg(member.data_dir()).output()?;
     let text = String::from_utf8_lossy(&output.stdout);
-    ensure!(
-        output.status.code() == Some(i32::from(problem.is_some())),
-        "{output:?}"
-    );
+    ensure!(output.status.code() == Some(i32::from(problem.is_some())), "{output:?}");
     ensure!(text.contains(problem.unwrap_or("log: ok")), "{text}");
     Ok(())
 }
@@ -92,21 +84,14 @@ async fn a_member_in_doubt_says_so_and_waits_for_the_one_that_has_the_write() ->
     log_value_and_kill(&mut cluster, 1).await?;
     cluster.members[0].kill()?;
     damage(&cluster.members[1], |bytes, at| bytes.truncate(at))?;
-    assert_check(
-        &cluster.members[1],
-        Some("the log had been synced up to frame"),
-    )?;
+    assert_check(&cluster.members[1], Some("the log had been synced up to frame"))?;
     cluster.spawn(1)?;
     cluster.spawn(2)?;
     let damaged = &cluster.members[1];
     wait_for_page(damaged, "/readyz", "the log may have lost").await?;
     wait_for_page(damaged, "/v1/conditions", "or for a response from").await?;
     wait_for_page(damaged, "/metrics", "kvd_disk_wal_in_doubt 1").await?;
-    ensure!(
-        damaged.log().contains("0000000000000001.wal"),
-        "{}",
-        damaged.log()
-    );
+    ensure!(damaged.log().contains("0000000000000001.wal"), "{}", damaged.log());
     let get = cluster.members[2].kvctl(&["get", "k", "--command-timeout=3s"])?;
     ensure!(!get.status.success(), "{get:?}");
     cluster.start_all().await?;
@@ -134,10 +119,7 @@ async fn a_single_member_that_has_lost_a_write_starts_only_by_force() -> Result<
     cluster.spawn(0)?;
     let status = cluster.members[0].wait_exit(SOON).await?;
     let log = cluster.members[0].log();
-    ensure!(
-        !status.success() && log.contains("--force-new-cluster"),
-        "{log}"
-    );
+    ensure!(!status.success() && log.contains("--force-new-cluster"), "{log}");
     cluster.members[0].add_arguments(&["--force-new-cluster"]);
     cluster.restart(0).await?;
     let get = cluster.members[0].kvctl(&["get", "k", "--print-value-only"])?;
@@ -172,9 +154,6 @@ async fn catch_up_beside(program: &std::path::Path) -> Result<()> {
     assert_check(&cluster.members[follower], None)?;
     cluster.restart(follower).await?;
     put(&cluster.members[follower], "after", "1").await?;
-    assert_eq!(
-        cluster.members[follower].metric("kvd_disk_wal_findings")?,
-        0.0
-    );
+    assert_eq!(cluster.members[follower].metric("kvd_disk_wal_findings")?, 0.0);
     cluster.equal_hashes(SOON).await.map(drop)
 }

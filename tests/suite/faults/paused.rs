@@ -16,10 +16,7 @@ use rustix::process::Signal;
 use tonic::Code;
 
 fn get(key: &str) -> RangeRequest {
-    RangeRequest {
-        key: Bytes::from(key.to_owned()),
-        ..RangeRequest::default()
-    }
+    RangeRequest { key: Bytes::from(key.to_owned()), ..RangeRequest::default() }
 }
 
 /// Puts through `member` until a put is acknowledged.
@@ -88,10 +85,7 @@ async fn a_lead_that_goes_to_another_member_than_the_target_is_no_success() -> R
     let moved = tokio::time::timeout(Duration::from_secs(20), moving).await?;
     cluster.members[target].signal(Signal::CONT)?;
     let refusal = moved.err().context("it is said to lead")?;
-    ensure!(
-        refusal.message().contains("leader transfer took too long"),
-        "{refusal}"
-    );
+    ensure!(refusal.message().contains("leader transfer took too long"), "{refusal}");
     put_soon(&cluster, target, put("k", "v")).await
 }
 
@@ -116,17 +110,12 @@ async fn without_a_quorum_requests_end_in_time_and_with_it_they_work_again() -> 
     let ask = leases.lease_time_to_live(LeaseTimeToLiveRequest { id: 7, keys: false });
     let (write, read, lease) = tokio::join!(write, read, ask);
     let status = lease.err().context("nobody can tell of a lease")?;
-    assert_eq!(
-        (status.code(), status.message()),
-        (Code::Unavailable, "etcdserver: no leader")
-    );
+    assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
     for (what, (status, took)) in [("write", write), ("read", read)] {
         let status = status.with_context(|| format!("a {what} without a quorum"))?;
         assert_eq!(status.code(), Code::Unavailable, "{what}: {status:?}");
         ensure!(
-            status
-                .message()
-                .starts_with("etcdserver: request timed out")
+            status.message().starts_with("etcdserver: request timed out")
                 || status.message() == "etcdserver: leader changed"
                 || status.message() == "etcdserver: no leader",
             "{what}: {status:?}"
@@ -135,10 +124,7 @@ async fn without_a_quorum_requests_end_in_time_and_with_it_they_work_again() -> 
         // machine.
         ensure!(took < Duration::from_secs(9), "the {what} took {took:?}");
     }
-    let serializable = RangeRequest {
-        serializable: true,
-        ..get("k")
-    };
+    let serializable = RangeRequest { serializable: true, ..get("k") };
     let mut kv = cluster.members[0].kv().await?;
     let kvs = kv.range(serializable).await?.into_inner().decode_kvs()?;
     assert_eq!(kvs[0].value, &b"before"[..]);
@@ -180,13 +166,7 @@ async fn two_hundred_clients_of_one_member_leave_equal_members() -> Result<()> {
         ..RangeRequest::default()
     };
     for reader in &cluster.members {
-        let count = reader
-            .kv()
-            .await?
-            .range(all.clone())
-            .await?
-            .into_inner()
-            .count;
+        let count = reader.kv().await?.range(all.clone()).await?.into_inner().count;
         assert_eq!(count, (CLIENTS * PUTS) as i64, "on {}", reader.name());
     }
     let hash = cluster.equal_hashes(Duration::from_secs(20)).await?;

@@ -41,9 +41,7 @@ async fn refusal(
         request.metadata_mut().insert(*name, value.parse()?);
     }
     client.ready().await?;
-    let reply = client
-        .unary(request, path.parse()?, ProstCodec::<(), ()>::default())
-        .await;
+    let reply = client.unary(request, path.parse()?, ProstCodec::<(), ()>::default()).await;
     reply.err().with_context(|| format!("{path} was served"))
 }
 
@@ -59,11 +57,7 @@ async fn every_peer_rpc_checks_its_sender() -> Result<()> {
         for (cluster_id, to, text) in [
             (7, ids.member_id, "is not this cluster's"),
             (ids.cluster_id, 7, "trying to reach member 7"),
-            (
-                ids.cluster_id,
-                ids.member_id,
-                "was restored from a different state",
-            ),
+            (ids.cluster_id, ids.member_id, "was restored from a different state"),
         ] {
             let headers = [
                 ("kvd-cluster-id", cluster_id),
@@ -86,18 +80,8 @@ async fn refused_members_outvote_nobody(programs: [Option<&Path>; 3]) -> Result<
     let initial = cluster.initial_cluster().to_owned();
     let file = source.folder().join("snapshot").display().to_string();
     for (key, places) in [("old", 1..3), ("new", 0..1)] {
-        ensure!(
-            source.members[0]
-                .kvctl(&["put", key, "1"])?
-                .status
-                .success()
-        );
-        ensure!(
-            source.members[0]
-                .kvctl(&["snapshot", "save", &file])?
-                .status
-                .success()
-        );
+        ensure!(source.members[0].kvctl(&["put", key, "1"])?.status.success());
+        ensure!(source.members[0].kvctl(&["snapshot", "save", &file])?.status.success());
         for place in places {
             let member = &mut cluster.members[place];
             let restored = Command::new(binary("kvutl")?)

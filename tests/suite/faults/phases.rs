@@ -13,9 +13,7 @@ const SOON: Duration = Duration::from_secs(60);
 
 fn backed_up_revision(member: &Member) -> Result<i64> {
     let status = http::get(&member.client_address(), "/v1/backup")?.json()?;
-    status["newest"]["revision"]
-        .as_i64()
-        .with_context(|| format!("{status}"))
+    status["newest"]["revision"].as_i64().with_context(|| format!("{status}"))
 }
 
 /// Writes a key, and waits until the backup has it. Returns its revision.
@@ -40,24 +38,13 @@ async fn restored_ttl(command: &[&str]) -> Result<i64> {
     let member = &cluster.members[0];
     let output = Command::new(binary("kvutl")?)
         .args(command)
-        .args([
-            "--name",
-            member.name(),
-            "--initial-cluster",
-            cluster.initial_cluster(),
-        ])
-        .args([
-            "--initial-advertise-peer-urls",
-            &member.peer_url(),
-            "--data-dir",
-        ])
+        .args(["--name", member.name(), "--initial-cluster", cluster.initial_cluster()])
+        .args(["--initial-advertise-peer-urls", &member.peer_url(), "--data-dir"])
         .arg(member.data_dir())
         .output()?;
     ensure!(output.status.success(), "{output:?}");
     cluster.start_all().await?;
-    let client = Client::builder(cluster.client_urls())
-        .build()?
-        .with_timeout(SOON);
+    let client = Client::builder(cluster.client_urls()).build()?.with_timeout(SOON);
     let lease = client.lease_time_to_live(7, true).await?;
     ensure!(lease.keys == ["lock"], "{lease:?}");
     Ok(lease.granted_ttl)
@@ -71,17 +58,12 @@ async fn backups_and_snapshots_of_a_copy_have_its_leases() -> Result<()> {
     let url = format!("file://{}", destination.path().display());
     let to = format!("--backup-to={url}");
     let mut cluster = Cluster::start(1, &[&follow, &to, "--backup-interval=100ms"]).await?;
-    let client = Client::builder(cluster.client_urls())
-        .build()?
-        .with_timeout(SOON);
+    let client = Client::builder(cluster.client_urls()).build()?.with_timeout(SOON);
     wait::until("a backup", SOON, || write_to_backup(&cluster.members[0])).await?;
     client.lease_grant(3600, 7).await?;
     client.put("lock", "", PutOptions::new().lease(7)).await?;
     write_to_backup(&cluster.members[0]).await?;
-    ensure!(
-        !client.revision_times().await?.is_empty(),
-        "a restore by time needs them"
-    );
+    ensure!(!client.revision_times().await?.is_empty(), "a restore by time needs them");
 
     // The copy misses revisions that are compacted, and so does its backup.
     cluster.members[0].kill()?;
@@ -95,24 +77,14 @@ async fn backups_and_snapshots_of_a_copy_have_its_leases() -> Result<()> {
     client.backup_now().await?;
     let file = cluster.folder().join("snapshot.db").display().to_string();
     let gap = Command::new(binary("kvutl")?)
-        .args([
-            "restore",
-            &url,
-            "--to-file",
-            &file,
-            "--revision",
-            &missed.to_string(),
-        ])
+        .args(["restore", &url, "--to-file", &file, "--revision", &missed.to_string()])
         .output()?;
     ensure!(
         String::from_utf8_lossy(&gap.stderr).contains(&missed.to_string()) && !gap.status.success(),
         "{gap:?}"
     );
 
-    wait::until("the cutover", SOON, || async {
-        Ok(client.take_over(true, false).await?)
-    })
-    .await?;
+    wait::until("the cutover", SOON, || async { Ok(client.take_over(true, false).await?) }).await?;
     client.give_back().await?;
     write_to_backup(member).await?;
     client.verify_backup().await?;
@@ -178,10 +150,7 @@ async fn an_older_member_keeps_the_level_down_and_is_refused_once_it_has_risen()
     let refusal = || async { client.finish_follow().await.err().context("a refusal") };
     wait::until("the name of the old member", SOON, || async {
         let refusal = refusal().await?.to_string();
-        ensure!(
-            refusal.contains("member \"m2\" supports level 0"),
-            "{refusal}"
-        );
+        ensure!(refusal.contains("member \"m2\" supports level 0"), "{refusal}");
         Ok(())
     })
     .await?;
@@ -203,9 +172,6 @@ async fn an_older_member_keeps_the_level_down_and_is_refused_once_it_has_risen()
     cluster.spawn(2)?;
     let status = cluster.members[2].wait_exit(SOON).await?;
     let log = cluster.members[2].log();
-    ensure!(
-        !status.success() && log.contains("update this member"),
-        "{log}"
-    );
+    ensure!(!status.success() && log.contains("update this member"), "{log}");
     put(&client).await.map(drop)
 }

@@ -54,10 +54,7 @@ async fn read_to_end(mut snapshot: Streaming<SnapshotResponse>) -> Result<usize>
 
 /// Compacts, and waits until the records are removed or a slow client holds them.
 async fn compact(member: &Member, revision: i64) -> Result<()> {
-    let request = CompactionRequest {
-        revision,
-        physical: true,
-    };
+    let request = CompactionRequest { revision, physical: true };
     tokio::time::timeout(SOON, member.kv().await?.compact(request)).await??;
     Ok(())
 }
@@ -89,11 +86,7 @@ async fn a_stalled_range_stream_outlasts_a_compaction() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     fill(member).await?;
-    let range = RangeRequest {
-        key: "k".into(),
-        range_end: "l".into(),
-        ..RangeRequest::default()
-    };
+    let range = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
     let mut kv = member.kv().await?.max_decoding_message_size(usize::MAX);
     let mut stalled = kv.range_stream(range).await?.into_inner();
     let revision = put_mebibyte(member, 9).await?;
@@ -115,10 +108,8 @@ async fn a_stalled_snapshot_ends_before_a_write_is_refused() -> Result<()> {
     fill(member).await?;
     let stalled = open(member).await?;
     for _ in 0..2 * STORE {
-        let request = CompactionRequest {
-            revision: put_mebibyte(member, 0).await?,
-            physical: false,
-        };
+        let request =
+            CompactionRequest { revision: put_mebibyte(member, 0).await?, physical: false };
         member.kv().await?.compact(request).await?;
     }
     let error = read_to_end(stalled).await.err().context("it is cut off")?;
@@ -158,10 +149,8 @@ async fn history_that_waits_for_a_snapshot_does_not_fill_the_quota() -> Result<(
     let stalled = open(member).await?;
     let mut largest = 0;
     for number in 0..STORE {
-        let request = CompactionRequest {
-            revision: put_mebibyte(member, number).await?,
-            physical: false,
-        };
+        let request =
+            CompactionRequest { revision: put_mebibyte(member, number).await?, physical: false };
         member.kv().await?.compact(request).await?;
         largest = largest.max(member.status().await?.db_size);
     }

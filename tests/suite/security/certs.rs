@@ -30,10 +30,8 @@ async fn three_members_run_with_the_printed_settings_and_renewed_files() -> Resu
     let folder = cluster.folder().to_owned();
     let initial_cluster = cluster.initial_cluster().to_owned();
     for member in &mut cluster.members {
-        let mut config = succeed(
-            &folder,
-            &format!("kvctl certs member {} 127.0.0.1", member.name()),
-        )?;
+        let mut config =
+            succeed(&folder, &format!("kvctl certs member {} 127.0.0.1", member.name()))?;
         for pair in member.command_line(&initial_cluster).chunks(2) {
             config += &format!("{}: {}\n", pair[0].trim_start_matches('-'), pair[1]);
         }
@@ -48,21 +46,13 @@ async fn three_members_run_with_the_printed_settings_and_renewed_files() -> Resu
     let peer_url = cluster.members[0].peer_url();
     let put = format!("kvctl --endpoints={url} put a 1");
     succeed(&folder, &format!("{variables}{put}"))?;
-    let mode = fs::metadata(folder.join("certs/ca.key"))?
-        .permissions()
-        .mode();
+    let mode = fs::metadata(folder.join("certs/ca.key"))?.permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
     for (line, cause) in [
-        (
-            format!("{put} --cacert=certs/ca.crt"),
-            "requires a client certificate",
-        ),
+        (format!("{put} --cacert=certs/ca.crt"), "requires a client certificate"),
         (format!("{other}{put}"), "another CA of the same name"),
-        (
-            format!("{other}{put} --cacert=certs/ca.crt"),
-            "does not trust the CA",
-        ),
+        (format!("{other}{put} --cacert=certs/ca.crt"), "does not trust the CA"),
         (
             format!("{variables}{put} --endpoints={peer_url}")
                 .replace(&format!("--endpoints={url}"), ""),
@@ -71,31 +61,18 @@ async fn three_members_run_with_the_printed_settings_and_renewed_files() -> Resu
     ] {
         wait::until(cause, Duration::from_secs(30), || async {
             let (is_ok, _, err) = shell(&folder, &format!("{line} --command-timeout=3s"))?;
-            ensure!(
-                !is_ok && err.contains(cause) && !err.contains("Is a server running"),
-                "{err}"
-            );
+            ensure!(!is_ok && err.contains(cause) && !err.contains("Is a server running"), "{err}");
             Ok(())
         })
         .await?;
     }
 
     succeed(&folder, "kvctl certs renew --days=3; kvctl certs renew ca")?;
-    wait::until(
-        "the renewed certificate",
-        Duration::from_secs(30),
-        || async {
-            let (_, out, err) = shell(
-                &folder,
-                &format!("{variables}kvctl --endpoints={url} doctor"),
-            )?;
-            ensure!(
-                out.contains("client port of m2 expires in 2 days"),
-                "{out}{err}"
-            );
-            Ok(())
-        },
-    )
+    wait::until("the renewed certificate", Duration::from_secs(30), || async {
+        let (_, out, err) = shell(&folder, &format!("{variables}kvctl --endpoints={url} doctor"))?;
+        ensure!(out.contains("client port of m2 expires in 2 days"), "{out}{err}");
+        Ok(())
+    })
     .await
 }
 
@@ -123,10 +100,7 @@ fn names_that_would_replace_a_file_or_pass_for_a_member_are_refused() -> Result<
 #[ignore = "needs openssl"]
 fn the_script_for_kubernetes_keeps_a_ca_that_openssl_has_made() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let script = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../deploy/k8s/components/tls/make-certs.sh"
-    );
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/k8s/components/tls/make-certs.sh");
     let lines = format!(
         "openssl ecparam -name prime256v1 -genkey -noout -out ca.key
          openssl req -x509 -new -key ca.key -days 3000 -subj /CN=kvd-ca -out ca.crt

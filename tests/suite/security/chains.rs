@@ -34,34 +34,16 @@ const ODDITIES: [(&str, Oddity); 15] = [
     ("nothing", |_| {}),
     ("CA:FALSE", |it| it.is_ca = IsCa::ExplicitNoCa),
     ("no basic constraints", |it| it.is_ca = IsCa::NoCa),
-    ("pathlen 0", |it| {
-        it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0))
-    }),
-    ("pathlen 1", |it| {
-        it.is_ca = IsCa::Ca(BasicConstraints::Constrained(1))
-    }),
+    ("pathlen 0", |it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0))),
+    ("pathlen 1", |it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(1))),
     ("expired", |it| it.not_after = date_time_ymd(2001, 1, 1)),
     ("future", |it| it.not_before = date_time_ymd(3001, 1, 1)),
-    ("for servers", |it| {
-        it.extended_key_usages = vec![ServerAuth]
-    }),
-    ("for clients", |it| {
-        it.extended_key_usages = vec![ClientAuth]
-    }),
+    ("for servers", |it| it.extended_key_usages = vec![ServerAuth]),
+    ("for clients", |it| it.extended_key_usages = vec![ClientAuth]),
     ("for any use", |it| it.extended_key_usages = vec![Any]),
-    ("no keyCertSign", |it| {
-        it.key_usages = vec![KeyUsagePurpose::DigitalSignature]
-    }),
-    ("unknown extension", |it| {
-        add_critical(it, &[1, 2, 3], b"\x05\x00")
-    }),
-    ("policy", |it| {
-        add_critical(
-            it,
-            &[2, 5, 29, 32],
-            b"\x30\x08\x30\x06\x06\x04\x55\x1d\x20\x00",
-        )
-    }),
+    ("no keyCertSign", |it| it.key_usages = vec![KeyUsagePurpose::DigitalSignature]),
+    ("unknown extension", |it| add_critical(it, &[1, 2, 3], b"\x05\x00")),
+    ("policy", |it| add_critical(it, &[2, 5, 29, 32], b"\x30\x08\x30\x06\x06\x04\x55\x1d\x20\x00")),
     ("permits the name", |it| permit(it, "localhost")),
     ("permits another name", |it| permit(it, "other.test")),
 ];
@@ -100,16 +82,11 @@ fn chain_with_leaf(
 ) -> Result<Chain> {
     let name = format!("{shape} {label}");
     let mut issuer: Option<Issuer<'_, KeyPair>> = None;
-    let mut shown = Issued {
-        cert: String::new(),
-        key: String::new(),
-    };
+    let mut shown = Issued { cert: String::new(), key: String::new() };
     let mut trusted = String::new();
     for (place, letter) in shape.chars().enumerate() {
         let mut usual = CertificateParams::new(["localhost".into(), "127.0.0.1".into()])?;
-        usual
-            .distinguished_name
-            .push(DnType::CommonName, format!("{name} {place}"));
+        usual.distinguished_name.push(DnType::CommonName, format!("{name} {place}"));
         if place + 1 < shape.len() {
             usual.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         } else {
@@ -134,11 +111,7 @@ fn chain_with_leaf(
         }
         issuer = Some(Issuer::new(usual, key));
     }
-    Ok(Chain {
-        name,
-        trusted,
-        shown,
-    })
+    Ok(Chain { name, trusted, shown })
 }
 
 /// Returns all chains. The first is valid, and the last has a root that only shares a trusted one's name.
@@ -151,10 +124,7 @@ fn chains() -> Result<Vec<Chain>> {
     }
     chains.extend(names::chains()?);
     let trusted = chains[0].trusted.clone();
-    chains.push(Chain {
-        trusted,
-        ..chain("o-", ODDITIES[0])?
-    });
+    chains.push(Chain { trusted, ..chain("o-", ODDITIES[0])? });
     Ok(chains)
 }
 
@@ -207,10 +177,7 @@ async fn each_port_admits_the_chains_that_etcd_admits() -> Result<()> {
     let expected = verdicts_of_ports(Some(&programs::etcd()?), &chains).await?;
     ensure!(expected[chains.len() - 1] == [false; 3]);
     let actual = verdicts_of_ports(None, &chains).await?;
-    let all = chains
-        .iter()
-        .map(|it| &it.name)
-        .zip(actual.iter().zip(&expected));
+    let all = chains.iter().map(|it| &it.name).zip(actual.iter().zip(&expected));
     let differing: Vec<_> = all.filter(|(_, (kvd, etcd))| kvd != etcd).collect();
     ensure!(differing.is_empty(), "kvd, etcd: {differing:?}");
     Ok(())
@@ -272,10 +239,7 @@ async fn trusts(client: &Path, chain: &Chain) -> Result<bool> {
         .spawn()?;
     let verdict = tokio::time::timeout(SOON, async {
         let (stream, _) = listener.accept().await?;
-        Ok(TlsAcceptor::from(Arc::new(config))
-            .accept(stream)
-            .await
-            .is_ok())
+        Ok(TlsAcceptor::from(Arc::new(config)).accept(stream).await.is_ok())
     })
     .await;
     child.kill()?;

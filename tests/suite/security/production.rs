@@ -13,15 +13,8 @@ async fn a_secured_cluster_serves_and_backs_up_its_traffic() -> Result<()> {
     production.cluster.leader().await?;
     ensure!(production.run("kvctl auth status")?.contains("true"));
     wait::until("traffic and a backup", Duration::from_secs(60), || async {
-        ensure!(
-            !production
-                .run(&format!("kvctl get {TRAFFIC_KEY}"))?
-                .is_empty()
-        );
-        production.run(&format!(
-            "kvutl restore {} --data-dir restored",
-            production.backup_url()
-        ))
+        ensure!(!production.run(&format!("kvctl get {TRAFFIC_KEY}"))?.is_empty());
+        production.run(&format!("kvutl restore {} --data-dir restored", production.backup_url()))
     })
     .await?;
     Ok(())
@@ -35,10 +28,7 @@ async fn one_deletion_is_found_and_undone_after_a_compaction() -> Result<()> {
          kvctl del app/a/ --prefix; kvctl del app/b; kvctl put app/a/2 new",
     )?;
     let diff = production.run("kvctl diff app/ --from=1h 2>&1")?;
-    ensure!(
-        diff.contains("- app/b") && diff.contains("oldest revision"),
-        "{diff}"
-    );
+    ensure!(diff.contains("- app/b") && diff.contains("oldest revision"), "{diff}");
     production.run("kvctl revert app/ --to=1h --yes 2>&1 | grep 'begins later'")?;
 
     let deletions = production.run("kvctl history app/ --deleted")?;
@@ -50,23 +40,15 @@ async fn one_deletion_is_found_and_undone_after_a_compaction() -> Result<()> {
     let revision = lines[1].split([' ', ':']).nth(1).unwrap_or_default();
     let plan = production.run(&format!("kvctl revert app/ --undo={revision} --yes 2>&1"))?;
     ensure!(plan.contains("leave out app/a/2"), "{plan}");
-    let port = production.cluster.members[0]
-        .client_address()
-        .replace("127.0.0.1", "");
+    let port = production.cluster.members[0].client_address().replace("127.0.0.1", "");
     let keys = production.run(&format!("KVCTL_ENDPOINTS={port} kvctl get app/ --prefix"))?;
     assert_eq!(keys, "app/a/1\nold\napp/a/2\nnew\n");
     let last = production.run(
         "kvctl compaction $(kvctl del app/a/1 -w fields | awk '/Revision/ {print $3}')
          kvctl history app/ --deleted 2>&1",
     )?;
-    ensure!(
-        last.contains("1 key deleted: app/a/1") && last.contains("--from-backup"),
-        "{last}"
-    );
-    assert_eq!(
-        production.run("kvutl --version")?,
-        production.run("kvutl version")?
-    );
+    ensure!(last.contains("1 key deleted: app/a/1") && last.contains("--from-backup"), "{last}");
+    assert_eq!(production.run("kvutl --version")?, production.run("kvutl version")?);
     Ok(())
 }
 

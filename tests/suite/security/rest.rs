@@ -65,27 +65,14 @@ impl Client {
         let mut bytes = Vec::new();
         tokio::time::timeout(SOON, stream.read_to_end(&mut bytes)).await??;
         let text = String::from_utf8_lossy(&bytes).into_owned();
-        ensure!(
-            text.starts_with(&format!("HTTP/1.1 {status}")),
-            "{request}: {text}"
-        );
-        let head = text
-            .split_once("\r\n\r\n")
-            .context("a head")?
-            .0
-            .to_lowercase();
+        ensure!(text.starts_with(&format!("HTTP/1.1 {status}")), "{request}: {text}");
+        let head = text.split_once("\r\n\r\n").context("a head")?.0.to_lowercase();
         ensure!(
             head.contains("nosniff") && head.contains("sandbox") && !head.contains("html"),
             "{head}"
         );
-        let answer = Answer {
-            body: bytes.split_off(head.len() + 4),
-            head,
-        };
-        ensure!(
-            status < 400 || answer.json()?["error"].is_string(),
-            "{text}"
-        );
+        let answer = Answer { body: bytes.split_off(head.len() + 4), head };
+        ensure!(status < 400 || answer.json()?["error"].is_string(), "{text}");
         Ok(answer)
     }
 
@@ -99,20 +86,14 @@ impl Client {
 
 #[tokio::test]
 async fn requests_get_the_statuses_of_http() -> Result<()> {
-    let production = Production::start(&[
-        "--max-request-bytes=64KiB",
-        "--cors=https://friend.example:443",
-    ])
-    .await?;
+    let production =
+        Production::start(&["--max-request-bytes=64KiB", "--cors=https://friend.example:443"])
+            .await?;
     let root = Client::new(&production, 0, "root")?;
     let created = root.send(200, "PUT /a|If-None-Match: *", b"blue").await?;
     let revision = &created.json()?["revision"];
     let read = root.send(200, "GET /a", b"").await?;
-    ensure!(
-        read.head.contains(&format!("etag: \"{revision}\"")),
-        "{}",
-        read.head
-    );
+    ensure!(read.head.contains(&format!("etag: \"{revision}\"")), "{}", read.head);
     assert_eq!(production.run("kvctl get /a")?, "/a\nblue\n");
     root.expect(&[
         (304, &format!("GET /a|If-None-Match: \"{revision}\"")),
@@ -132,10 +113,7 @@ async fn requests_get_the_statuses_of_http() -> Result<()> {
         (400, "DELETE a?prefix&separator=/"),
         (400, "GET a?prefix&separator="),
         (400, "GET a?prefix&initial"),
-        (
-            400,
-            "GET a?watch&initial&revision=2|Accept: text/event-stream",
-        ),
+        (400, "GET a?watch&initial&revision=2|Accept: text/event-stream"),
         (400, "GET a?wait"),
         (400, "GET a?wait=-1s"),
         (400, "GET a?wait=1s&after="),
@@ -170,9 +148,7 @@ async fn requests_get_the_statuses_of_http() -> Result<()> {
         (400, "GET a?prefix&separator=/&revision=99999999"),
     ])
     .await?;
-    Client::new(&production, 0, "alice")?
-        .expect(&[(429, "GET app/a")])
-        .await
+    Client::new(&production, 0, "alice")?.expect(&[(429, "GET app/a")]).await
 }
 
 fn basic(request: &str, login: &str) -> String {
@@ -185,10 +161,7 @@ async fn a_password_or_token_alone_gives_the_rights() -> Result<()> {
     production.run(ALICE)?;
     let root = Client::new(&production, 1, "root")?;
     let login = r#"{"name":"alice","password":"first"}"#;
-    let reply = root
-        .identity
-        .post(&root.address, "/v3/auth/authenticate", "", login)
-        .await?;
+    let reply = root.identity.post(&root.address, "/v3/auth/authenticate", "", login).await?;
     let token = reply.rsplit('"').nth(1).context("a token")?;
     root.expect(&[
         (200, &basic("PUT app/a", "alice:first")),
@@ -206,10 +179,7 @@ async fn a_password_or_token_alone_gives_the_rights() -> Result<()> {
     let logins = metrics.lines().find(|line| {
         line.starts_with("grpc_server_started_total") && line.contains("Authenticate")
     });
-    ensure!(
-        logins.is_some_and(|line| line.ends_with(" 3")),
-        "{logins:?}"
-    );
+    ensure!(logins.is_some_and(|line| line.ends_with(" 3")), "{logins:?}");
     let alice = Client::new(&production, 1, "alice")?;
     alice
         .expect(&[
@@ -231,8 +201,7 @@ async fn a_password_or_token_alone_gives_the_rights() -> Result<()> {
     .await?;
     // The token ends although the password is the same.
     production.run("echo second | kvctl user passwd alice --interactive=false")?;
-    root.expect(&[(200, &basic("PUT app/a", "alice:second"))])
-        .await
+    root.expect(&[(200, &basic("PUT app/a", "alice:second"))]).await
 }
 
 #[tokio::test]
@@ -259,10 +228,7 @@ async fn ttl_keeps_one_lease_for_a_key_and_leaves_others_alone() -> Result<()> {
 
     let root = Client::new(&production, 0, "root")?;
     let list = root.send(200, "GET app/a?prefix", b"").await?.json()?;
-    production.run(&format!(
-        "kvctl put guest 1 --lease={}",
-        list["kvs"][0]["lease"]
-    ))?;
+    production.run(&format!("kvctl put guest 1 --lease={}", list["kvs"][0]["lease"]))?;
     root.expect(&[(200, "PUT app/a?ttl=5s")]).await?;
     wait::until("the key expires", SOON, || root.send(404, "GET app/a", b"")).await?;
     root.expect(&[(200, "GET guest")]).await
@@ -272,11 +238,7 @@ fn random_bytes(random: &mut StdRng, most: usize) -> Vec<u8> {
     const AWKWARD: &[u8] = b"//..%+?#&; \"\\\n\0a";
     let is_text = random.random();
     let bytes = (0..random.random_range(0..=most)).map(|_| {
-        if is_text {
-            AWKWARD[random.random_range(0..AWKWARD.len())]
-        } else {
-            random.random()
-        }
+        if is_text { AWKWARD[random.random_range(0..AWKWARD.len())] } else { random.random() }
     });
     bytes.collect()
 }
@@ -306,14 +268,8 @@ async fn random_keys_and_values_are_the_same_by_grpc() -> Result<()> {
         let most = if round % 10 == 0 { 150_000 } else { 20 };
         let value = random_bytes(&mut random, most);
         root.send(200, &format!("PUT {path}"), &value).await?;
-        let range = RangeRequest {
-            key: key.clone().into(),
-            ..RangeRequest::default()
-        };
-        assert_eq!(
-            grpc.range(range).await?.get_ref().decode_kvs()?[0].value,
-            value
-        );
+        let range = RangeRequest { key: key.clone().into(), ..RangeRequest::default() };
+        assert_eq!(grpc.range(range).await?.get_ref().decode_kvs()?[0].value, value);
 
         let value = random_bytes(&mut random, most);
         grpc.put(PutRequest {
@@ -322,10 +278,7 @@ async fn random_keys_and_values_are_the_same_by_grpc() -> Result<()> {
             ..PutRequest::default()
         })
         .await?;
-        assert_eq!(
-            root.send(200, &format!("GET {path}"), b"").await?.body,
-            value
-        );
+        assert_eq!(root.send(200, &format!("GET {path}"), b"").await?.body, value);
         expected.insert(key, value);
     }
     let mut listed = Vec::new();
@@ -335,9 +288,7 @@ async fn random_keys_and_values_are_the_same_by_grpc() -> Result<()> {
         for pair in page["kvs"].as_array().context("pairs")? {
             listed.push((bytes_in(pair, "key")?, bytes_in(pair, "value")?));
         }
-        next = page["next"]
-            .as_str()
-            .map(|path| path.replacen("/v1/kv/", "GET ", 1));
+        next = page["next"].as_str().map(|path| path.replacen("/v1/kv/", "GET ", 1));
         // All pages have the revision of the first.
         root.expect(&[(200, "DELETE /?prefix&all")]).await?;
     }
@@ -359,10 +310,7 @@ fn watch(production: &Production, member: usize, last_id: &str) -> Result<Proces
 }
 
 fn fields<'s>(stream: &'s str, name: &str) -> Vec<&'s str> {
-    stream
-        .lines()
-        .filter_map(|line| line.strip_prefix(name))
-        .collect()
+    stream.lines().filter_map(|line| line.strip_prefix(name)).collect()
 }
 
 /// Returns the data of the `put` and `delete` events.

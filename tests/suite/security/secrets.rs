@@ -40,10 +40,7 @@ async fn a_refused_start_repeats_no_secret() -> Result<()> {
         let stop = "--heartbeat-interval=0";
         commands.push(kvd(&[&format!("--{flag}"), value, stop])?);
         let mut command = kvd(&[stop])?;
-        command.env(
-            format!("ETCD_{flag}").to_uppercase().replace('-', "_"),
-            value,
-        );
+        command.env(format!("ETCD_{flag}").to_uppercase().replace('-', "_"), value);
         commands.push(command);
     }
     commands.push(kvd(&["--backup-to=key:hush@bucket"])?);
@@ -94,12 +91,7 @@ async fn a_running_member_shows_no_secret() -> Result<()> {
         Ok(())
     })
     .await?;
-    for path in [
-        "/debug/vars",
-        "/debug/pprof/cmdline",
-        "/v1/autopilot",
-        "/v1/backup",
-    ] {
+    for path in ["/debug/vars", "/debug/pprof/cmdline", "/v1/autopilot", "/v1/backup"] {
         let body = page(path)?;
         ensure!(!body.contains("hush"), "{path}: {body}");
         ensure!(body.contains(&closed), "{path} names the address: {body}");

@@ -42,12 +42,7 @@ impl Setup {
                 ("crl", &authority.revoke(&[66])?),
             ],
         )?;
-        Ok(Setup {
-            authority,
-            secret,
-            folder,
-            leaf,
-        })
+        Ok(Setup { authority, secret, folder, leaf })
     }
 
     fn line(&self, extra: &[&str]) -> Vec<String> {
@@ -81,10 +76,7 @@ impl Setup {
 
 async fn range(identity: &Identity, address: &str) -> Result<()> {
     let mut client = KvClient::new(identity.channel(address).await?);
-    let request = RangeRequest {
-        key: "k".into(),
-        ..RangeRequest::default()
-    };
+    let request = RangeRequest { key: "k".into(), ..RangeRequest::default() };
     tokio::time::timeout(PATIENCE, client.range(request)).await??;
     Ok(())
 }
@@ -92,10 +84,7 @@ async fn range(identity: &Identity, address: &str) -> Result<()> {
 async fn wait_log(cluster: &Cluster, text: &str) -> Result<()> {
     wait::until(text, PATIENCE, || async {
         let log = cluster.members[0].log();
-        let odd: Vec<&str> = log
-            .lines()
-            .filter(|line| !line.contains("\"info\""))
-            .collect();
+        let odd: Vec<&str> = log.lines().filter(|line| !line.contains("\"info\"")).collect();
         ensure!(log.contains(text), "it is not logged: {}", odd.join("\n"));
         Ok(())
     })
@@ -118,56 +107,28 @@ async fn only_certificates_that_fit_are_let_in() -> Result<()> {
     let alice = Leaf::new("alice", 10);
     range(&setup.identity(&alice)?, &address).await?;
     ensure!(
-        setup
-            .identity(&alice)?
-            .get(&address, "/health")
-            .await?
-            .contains("\"health\":\"true\""),
+        setup.identity(&alice)?.get(&address, "/health").await?.contains("\"health\":\"true\""),
         "HTTP/1 on the same port"
     );
 
     let other = Authority::new("other")?;
     let day = Duration::from_secs(24 * 3600);
-    let expired = Leaf {
-        valid: (Shift::Ago(2 * day), Shift::Ago(Duration::from_secs(60))),
-        ..alice.clone()
-    };
-    let early = Leaf {
-        valid: (Shift::In(day), Shift::In(2 * day)),
-        ..alice.clone()
-    };
-    let server_only = Leaf {
-        uses: vec![ExtendedKeyUsagePurpose::ServerAuth],
-        ..alice.clone()
-    };
+    let expired =
+        Leaf { valid: (Shift::Ago(2 * day), Shift::Ago(Duration::from_secs(60))), ..alice.clone() };
+    let early = Leaf { valid: (Shift::In(day), Shift::In(2 * day)), ..alice.clone() };
+    let server_only = Leaf { uses: vec![ExtendedKeyUsagePurpose::ServerAuth], ..alice.clone() };
     let roots = setup.authority.pem();
     for (what, identity, reason) in [
-        (
-            "no certificate",
-            Identity::new(&roots, None)?,
-            "peer sent no certificates",
-        ),
+        ("no certificate", Identity::new(&roots, None)?, "peer sent no certificates"),
         (
             "another authority",
             Identity::new(&roots, Some(&other.issue(&alice)?))?,
             "certificate signed by unknown authority",
         ),
         ("expired", setup.identity(&expired)?, "certificate expired"),
-        (
-            "not yet valid",
-            setup.identity(&early)?,
-            "certificate not valid yet",
-        ),
-        (
-            "revoked",
-            setup.identity(&Leaf::new("alice", 66))?,
-            "certificate serial 42 revoked",
-        ),
-        (
-            "a server's",
-            setup.identity(&server_only)?,
-            "extended key usage",
-        ),
+        ("not yet valid", setup.identity(&early)?, "certificate not valid yet"),
+        ("revoked", setup.identity(&Leaf::new("alice", 66))?, "certificate serial 42 revoked"),
+        ("a server's", setup.identity(&server_only)?, "extended key usage"),
         (
             "another name",
             setup.identity(&Leaf::new("carol", 11))?,
@@ -185,83 +146,46 @@ async fn only_certificates_that_fit_are_let_in() -> Result<()> {
         .await
         .context(what)?;
     }
-    ensure!(
-        member
-            .log()
-            .contains("rejected connection on client endpoint"),
-        "etcd's words"
-    );
+    ensure!(member.log().contains("rejected connection on client endpoint"), "etcd's words");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_members_certificate_must_fit_its_address_and_name() -> Result<()> {
     let setup = Setup::new()?;
-    let extra = [
-        "--peer-client-cert-auth",
-        "--peer-cert-allowed-hostname",
-        "localhost",
-    ];
+    let extra = ["--peer-client-cert-auth", "--peer-cert-allowed-hostname", "localhost"];
     let cluster = setup.start(&extra).await?;
     let peer = cluster.members[0].peer_address();
     let good = setup.identity(&Leaf::new("member", 20))?;
-    ensure!(
-        good.get(&peer, "/version").await?.contains("etcdserver"),
-        "a member is let in"
-    );
+    ensure!(good.get(&peer, "/version").await?.contains("etcdserver"), "a member is let in");
     let elsewhere = Leaf {
-        names: vec![
-            "localhost".into(),
-            "10.255.255.1".into(),
-            "127.0.0.1".into(),
-        ],
+        names: vec!["localhost".into(), "10.255.255.1".into(), "127.0.0.1".into()],
         ..Leaf::new("member", 21)
     };
     ensure!(
-        setup
-            .identity(&elsewhere)?
-            .get(&peer, "/version")
-            .await
-            .is_ok(),
+        setup.identity(&elsewhere)?.get(&peer, "/version").await.is_ok(),
         "one of its names fits"
     );
-    let wrong_address = Leaf {
-        names: vec!["10.255.255.1".into()],
-        ..Leaf::new("member", 22)
-    };
+    let wrong_address = Leaf { names: vec!["10.255.255.1".into()], ..Leaf::new("member", 22) };
     let wrong = setup.identity(&wrong_address)?.get(&peer, "/version").await;
-    ensure!(
-        wrong.is_err() || !wrong?.contains("etcdserver"),
-        "it has no allowed name"
-    );
+    ensure!(wrong.is_err() || !wrong?.contains("etcdserver"), "it has no allowed name");
     wait_log(&cluster, "client certificate authentication failed").await?;
 
     // Without a list of names, the address decides.
     let cluster = setup.start(&["--peer-client-cert-auth"]).await?;
     let peer = cluster.members[0].peer_address();
     let wrong = setup.identity(&wrong_address)?.get(&peer, "/version").await;
-    ensure!(
-        wrong.is_err() || !wrong?.contains("etcdserver"),
-        "let in from a wrong address"
-    );
+    ensure!(wrong.is_err() || !wrong?.contains("etcdserver"), "let in from a wrong address");
     wait_log(
         &cluster,
         "certificate is valid for 10.255.255.1, not 127.0.0.1: add the caller's address",
     )
     .await?;
-    let skipping = setup
-        .start(&[
-            "--peer-client-cert-auth",
-            "--peer-skip-client-san-verification",
-        ])
-        .await?;
+    let skipping =
+        setup.start(&["--peer-client-cert-auth", "--peer-skip-client-san-verification"]).await?;
     let peer = skipping.members[0].peer_address();
     ensure!(
-        setup
-            .identity(&wrong_address)?
-            .get(&peer, "/version")
-            .await?
-            .contains("etcdserver"),
+        setup.identity(&wrong_address)?.get(&peer, "/version").await?.contains("etcdserver"),
         "skipped"
     );
     Ok(())
@@ -273,30 +197,20 @@ async fn plain_and_secure_do_not_mix_and_both_sides_say_so() -> Result<()> {
     let cluster = setup.start(&[]).await?;
     let address = cluster.members[0].client_address();
     let mut stream = TcpStream::connect(&address).await?;
-    stream
-        .write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
-        .await?;
+    stream.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").await?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await?;
     ensure!(answer.starts_with("HTTP/1.0 400 Bad Request"), "{answer}");
-    ensure!(
-        answer.contains("Client sent an HTTP request to an HTTPS server."),
-        "{answer}"
-    );
+    ensure!(answer.contains("Client sent an HTTP request to an HTTPS server."), "{answer}");
     // If the answer arrives before the request is sent, the client only reports a closed
     // connection.
     wait::until("an answer that says why", PATIENCE, || async {
-        let plain = Endpoint::from_shared(format!("http://{address}"))?
-            .connect()
-            .await;
+        let plain = Endpoint::from_shared(format!("http://{address}"))?.connect().await;
         let error = match plain {
             Err(error) => format!("{error:?}"),
             Ok(channel) => {
                 let answer = KvClient::new(channel).range(RangeRequest::default()).await;
-                format!(
-                    "{:?}",
-                    answer.err().context("a plain request was answered")?
-                )
+                format!("{:?}", answer.err().context("a plain request was answered")?)
             }
         };
         ensure!(error.contains("plaintext request to a TLS port"), "{error}");
@@ -308,12 +222,7 @@ async fn plain_and_secure_do_not_mix_and_both_sides_say_so() -> Result<()> {
     let plain = Cluster::start(1, &[]).await?;
     let address = plain.members[0].client_address();
     let leaf = Leaf::new("alice", 30);
-    let error = setup
-        .identity(&leaf)?
-        .connect(&address)
-        .await
-        .err()
-        .context("a handshake")?;
+    let error = setup.identity(&leaf)?.connect(&address).await.err().context("a handshake")?;
     ensure!(error.to_string().contains("InvalidContentType"), "{error}");
     wait_log(&plain, "the client speaks TLS to a port without TLS").await?;
 
@@ -332,11 +241,7 @@ async fn plain_and_secure_do_not_mix_and_both_sides_say_so() -> Result<()> {
             drop(stream.read_to_end(&mut rest).await);
         }
     }
-    range(
-        &setup.identity(&leaf)?,
-        &cluster.members[0].client_address(),
-    )
-    .await
+    range(&setup.identity(&leaf)?, &cluster.members[0].client_address()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -362,17 +267,11 @@ async fn one_socket_serves_http_and_https_when_both_urls_name_it() -> Result<()>
     let identity = setup.identity(&Leaf::new("alice", 40))?;
     range(&identity, &address).await?;
     ensure!(
-        identity
-            .get(&metrics, "/metrics")
-            .await?
-            .contains("kvd_tls_certificate_not_after_seconds"),
+        identity.get(&metrics, "/metrics").await?.contains("kvd_tls_certificate_not_after_seconds"),
         "metrics with TLS"
     );
     ensure!(
-        Identity::new(&setup.authority.pem(), None)?
-            .get(&metrics, "/metrics")
-            .await
-            .is_err(),
+        Identity::new(&setup.authority.pem(), None)?.get(&metrics, "/metrics").await.is_err(),
         "metrics want a certificate"
     );
     ensure!(Path::new(&socket).exists(), "the socket");
@@ -382,17 +281,11 @@ async fn one_socket_serves_http_and_https_when_both_urls_name_it() -> Result<()>
 #[tokio::test(flavor = "multi_thread")]
 async fn files_that_change_are_used_and_bad_ones_are_not() -> Result<()> {
     let mut setup = Setup::new()?;
-    let cluster = setup
-        .start(&["--client-cert-auth", "--tls-recheck-interval", "1s"])
-        .await?;
+    let cluster = setup.start(&["--client-cert-auth", "--tls-recheck-interval", "1s"]).await?;
     let address = cluster.members[0].client_address();
     let alice = setup.identity(&Leaf::new("alice", 50))?;
     let mut open = KvClient::new(alice.channel(&address).await?);
-    open.range(RangeRequest {
-        key: "k".into(),
-        ..RangeRequest::default()
-    })
-    .await?;
+    open.range(RangeRequest { key: "k".into(), ..RangeRequest::default() }).await?;
 
     // A new certificate is not used until its key is there.
     let fresh = setup.authority.issue(&Leaf::new("member", 2))?;
@@ -409,65 +302,36 @@ async fn files_that_change_are_used_and_bad_ones_are_not() -> Result<()> {
     let good = files(&fresh.cert, &fresh.key, &none);
     let revoking = files(&fresh.cert, &fresh.key, &setup.authority.revoke(&[50])?);
     let mut swap = |files: &[(String, Vec<u8>)]| {
-        let files: Vec<(&str, &[u8])> = files
-            .iter()
-            .map(|(n, c)| (n.as_str(), c.as_slice()))
-            .collect();
+        let files: Vec<(&str, &[u8])> =
+            files.iter().map(|(n, c)| (n.as_str(), c.as_slice())).collect();
         setup.secret.swap(&files)
     };
     swap(&bad)?;
     wait_log(&cluster, "the TLS files have changed and cannot be used").await?;
-    range(&alice, &address)
-        .await
-        .context("the old files are in use")?;
+    range(&alice, &address).await.context("the old files are in use")?;
     let metrics = alice.get(&address, "/metrics").await?;
-    ensure!(
-        metrics.contains("kvd_tls_reload_failing{port=\"client\"} 1"),
-        "{metrics}"
-    );
+    ensure!(metrics.contains("kvd_tls_reload_failing{port=\"client\"} 1"), "{metrics}");
     ensure!(
         metrics.contains("kvd_tls_reloads_total{port=\"client\",result=\"failure\"} 1"),
         "{metrics}"
     );
 
     swap(&good)?;
-    wait_log(
-        &cluster,
-        "the TLS files have changed; new connections use them",
-    )
-    .await?;
+    wait_log(&cluster, "the TLS files have changed; new connections use them").await?;
     let stream = alice.connect(&address).await?;
-    let chain = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .context("a certificate")?;
-    ensure!(
-        chain[0].as_ref() == pem_der(&fresh.cert)?,
-        "the new certificate is shown"
-    );
-    open.range(RangeRequest {
-        key: "k".into(),
-        ..RangeRequest::default()
-    })
-    .await
-    .context("open connections go on")?;
+    let chain = stream.get_ref().1.peer_certificates().context("a certificate")?;
+    ensure!(chain[0].as_ref() == pem_der(&fresh.cert)?, "the new certificate is shown");
+    open.range(RangeRequest { key: "k".into(), ..RangeRequest::default() })
+        .await
+        .context("open connections go on")?;
 
     swap(&revoking)?;
-    wait_log(
-        &cluster,
-        "closing a connection: its certificate is no longer",
-    )
-    .await?;
+    wait_log(&cluster, "closing a connection: its certificate is no longer").await?;
     wait::until("the end of the revoked client", PATIENCE, || {
         let mut open = open.clone();
         async move {
-            let answer = open
-                .range(RangeRequest {
-                    key: "k".into(),
-                    ..RangeRequest::default()
-                })
-                .await;
+            let answer =
+                open.range(RangeRequest { key: "k".into(), ..RangeRequest::default() }).await;
             ensure!(answer.is_err(), "it is served");
             Ok(())
         }
@@ -475,14 +339,8 @@ async fn files_that_change_are_used_and_bad_ones_are_not() -> Result<()> {
     .await?;
     let bob = setup.identity(&Leaf::new("bob", 51))?;
     let metrics = bob.get(&address, "/metrics").await?;
-    ensure!(
-        metrics.contains("kvd_tls_reload_failing{port=\"client\"} 0"),
-        "{metrics}"
-    );
-    ensure!(
-        metrics.contains("kvd_tls_closed_connections_total{port=\"client\"}"),
-        "{metrics}"
-    );
+    ensure!(metrics.contains("kvd_tls_reload_failing{port=\"client\"} 0"), "{metrics}");
+    ensure!(metrics.contains("kvd_tls_closed_connections_total{port=\"client\"}"), "{metrics}");
     Ok(())
 }
 
@@ -494,34 +352,20 @@ fn pem_der(pem: &str) -> Result<Vec<u8>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_is_closed_when_its_certificate_runs_out() -> Result<()> {
     let setup = Setup::new()?;
-    let cluster = setup
-        .start(&["--client-cert-auth", "--tls-recheck-interval", "1s"])
-        .await?;
+    let cluster = setup.start(&["--client-cert-auth", "--tls-recheck-interval", "1s"]).await?;
     let address = cluster.members[0].client_address();
     let short = Leaf {
-        valid: (
-            Shift::Ago(Duration::from_secs(60)),
-            Shift::In(Duration::from_secs(4)),
-        ),
+        valid: (Shift::Ago(Duration::from_secs(60)), Shift::In(Duration::from_secs(4))),
         ..Leaf::new("alice", 60)
     };
     let mut stream = setup.identity(&short)?.connect(&address).await?;
-    stream
-        .write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
-        .await?;
+    stream.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").await?;
     let mut piece = [0; 1024];
-    ensure!(
-        stream.read(&mut piece).await? > 0,
-        "it is served while it is valid"
-    );
+    ensure!(stream.read(&mut piece).await? > 0, "it is served while it is valid");
     let mut rest = Vec::new();
     // The connection may end in any way.
     drop(tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await?);
-    wait_log(
-        &cluster,
-        "closing a connection: its certificate is no longer",
-    )
-    .await
+    wait_log(&cluster, "closing a connection: its certificate is no longer").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -534,18 +378,11 @@ async fn generated_certificates_serve_a_cluster_and_outlive_restarts() -> Result
         |path: &str| std::fs::read_to_string(fixtures.join(path)).with_context(|| path.to_owned());
     let cert = read("client/cert.pem")?;
     read("peer/cert.pem")?;
-    for (path, mode) in [
-        ("client/key.pem", 0o600),
-        ("peer/key.pem", 0o600),
-        ("client", 0o700),
-    ] {
+    for (path, mode) in [("client/key.pem", 0o600), ("peer/key.pem", 0o600), ("client", 0o700)] {
         let actual = std::fs::metadata(fixtures.join(path))?.permissions().mode() & 0o777;
         ensure!(actual == mode, "{path} has mode {actual:o}");
     }
-    let data = std::fs::metadata(cluster.members[0].data_dir())?
-        .permissions()
-        .mode()
-        & 0o777;
+    let data = std::fs::metadata(cluster.members[0].data_dir())?.permissions().mode() & 0o777;
     ensure!(data == 0o700, "the data directory has mode {data:o}");
     // A client that trusts the certificate itself can verify the member.
     let identity = Identity::new(&cert, None)?;
@@ -584,16 +421,7 @@ async fn foreign_clients_are_served_with_their_own_tls() -> Result<()> {
     let key = write("a.key", &alice.key)?;
     let ca = setup.secret.path("ca.crt");
     let etcdctl = std::env::var("ETCDCTL_BIN").unwrap_or_else(|_| "etcdctl".to_owned());
-    let tls = [
-        "--endpoints",
-        &url,
-        "--cacert",
-        &ca,
-        "--cert",
-        &cert,
-        "--key",
-        &key,
-    ];
+    let tls = ["--endpoints", &url, "--cacert", &ca, "--cert", &cert, "--key", &key];
     let output = run(&etcdctl, &[&tls[..], &["put", "foo", "bar"]].concat())?;
     ensure!(output == "OK\n", "{output}");
     let output = run(&etcdctl, &[&tls[..], &["get", "foo"]].concat())?;
@@ -609,10 +437,7 @@ async fn foreign_clients_are_served_with_their_own_tls() -> Result<()> {
         "foo",
     ];
     let output = run(&etcdctl, &bare)?;
-    ensure!(
-        !output.contains("bar"),
-        "served without a certificate: {output}"
-    );
+    ensure!(!output.contains("bar"), "served without a certificate: {output}");
     let curl = ["-sS", "--cacert", &ca, "--cert", &cert, "--key", &key];
     let route = format!("{url}/v3/kv/range");
     for protocol in ["--http1.1", "--http2"] {
@@ -622,10 +447,7 @@ async fn foreign_clients_are_served_with_their_own_tls() -> Result<()> {
         ensure!(output.contains("\"header\""), "{protocol}: {output}");
     }
     let output = run("curl", &["-sS", "--cacert", &ca, &format!("{url}/health")])?;
-    ensure!(
-        output.starts_with("curl: ("),
-        "served without a certificate: {output}"
-    );
+    ensure!(output.starts_with("curl: ("), "served without a certificate: {output}");
     for (version, wanted) in [("-tls1_2", "TLSv1.2"), ("-tls1_3", "TLSv1.3")] {
         let line = [
             "s_client",
@@ -645,10 +467,7 @@ async fn foreign_clients_are_served_with_their_own_tls() -> Result<()> {
         ];
         let output = run("openssl", &line)?;
         ensure!(output.contains("Verify return code: 0 (ok)"), "{output}");
-        ensure!(
-            output.contains("ALPN protocol: h2") && output.contains(wanted),
-            "{output}"
-        );
+        ensure!(output.contains("ALPN protocol: h2") && output.contains(wanted), "{output}");
     }
     let output = run("openssl", &["s_client", "-connect", &address, "-tls1_1"])?;
     ensure!(output.contains("alert"), "TLS 1.1 is spoken: {output}");

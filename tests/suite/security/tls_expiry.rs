@@ -42,12 +42,7 @@ impl Peers {
         for index in 0..3 {
             let secret = Secret::new(
                 &peers.cluster.folder().join(format!("tls{index}")),
-                &[
-                    ("cert", b""),
-                    ("key", b""),
-                    ("trusted-ca", b""),
-                    ("crl", b""),
-                ],
+                &[("cert", b""), ("key", b""), ("trusted-ca", b""), ("crl", b"")],
             )?;
             for name in ["cert", "key", "trusted-ca", "crl"] {
                 let flag = format!("--peer-{name}-file={}", secret.path(name));
@@ -107,10 +102,7 @@ async fn wait_log(member: &Member, text: &str) -> Result<()> {
 async fn a_cluster_serves_with_expired_peer_certificates_and_through_their_renewal() -> Result<()> {
     let mut peers = Peers::expired().await?;
     let findings = String::from_utf8(peers.cluster.members[0].kvctl(&["doctor"])?.stdout)?;
-    ensure!(
-        findings.contains("peer port of m0 has expired"),
-        "{findings}"
-    );
+    ensure!(findings.contains("peer port of m0 has expired"), "{findings}");
     for index in 0..3 {
         peers.write_everywhere()?;
         peers.install(index, &Leaf::new("member", 10), &[])?;

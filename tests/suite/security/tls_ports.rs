@@ -107,9 +107,7 @@ async fn handshake(
         provider.cipher_suites = suites.to_vec();
     }
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(
-        files.authority.pem().as_bytes(),
-    )?)?;
+    roots.add(CertificateDer::from_pem_slice(files.authority.pem().as_bytes())?)?;
     let chain = vec![CertificateDer::from_pem_slice(certificate.cert.as_bytes())?];
     let key = PrivateKeyDer::from_pem_slice(certificate.key.as_bytes())?;
     let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
@@ -134,9 +132,7 @@ fn openssl(files: &Files, address: &str, extra: &[&str]) -> Result<String> {
     let ca = files.path("ca.crt");
     let cert = files.path("50.crt");
     let key = files.path("50.key");
-    let line = [
-        "s_client", "-connect", address, "-CAfile", &ca, "-cert", &cert, "-key", &key,
-    ];
+    let line = ["s_client", "-connect", address, "-CAfile", &ca, "-cert", &cert, "-key", &key];
     let made = Command::new("openssl")
         .args(line)
         .args(extra)
@@ -152,26 +148,14 @@ async fn versions_and_suites_are_those_of_the_flags_on_both_ports() -> Result<()
     let files = Files::new()?;
     let alice = files.issue(&Leaf::new("alice", 50))?;
     let suite = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384";
-    let mut old = files.cluster(
-        1,
-        &["--tls-max-version", "TLS1.2", "--cipher-suites", suite],
-    )?;
+    let mut old = files.cluster(1, &["--tls-max-version", "TLS1.2", "--cipher-suites", suite])?;
     old.start_all().await?;
     let mut new = files.cluster(1, &["--tls-min-version", "TLS1.3"])?;
     new.start_all().await?;
-    let old = [
-        old.members[0].client_address(),
-        old.members[0].peer_address(),
-    ];
-    let new = [
-        new.members[0].client_address(),
-        new.members[0].peer_address(),
-    ];
+    let old = [old.members[0].client_address(), old.members[0].peer_address()];
+    let new = [new.members[0].client_address(), new.members[0].peer_address()];
 
-    let agreed = (
-        ProtocolVersion::TLSv1_2,
-        CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,
-    );
+    let agreed = (ProtocolVersion::TLSv1_2, CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384);
     let other = [suites::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256];
     for address in &old {
         let spoken = handshake(&files, &alice, address, &version::TLS12, &[]).await?;
@@ -186,24 +170,13 @@ async fn versions_and_suites_are_those_of_the_flags_on_both_ports() -> Result<()
         ensure!(spoken.is_none(), "TLS 1.2 at {address}: {spoken:?}");
         let spoken = handshake(&files, &alice, address, &version::TLS13, &[]).await?;
         let version = spoken.map(|(version, _)| version);
-        ensure!(
-            version == Some(ProtocolVersion::TLSv1_3),
-            "{address}: {spoken:?}"
-        );
+        ensure!(version == Some(ProtocolVersion::TLSv1_3), "{address}: {spoken:?}");
     }
 
     // Another TLS implementation must get the same results.
     for (address, extra, wanted) in [
-        (
-            &old[0],
-            &["-tls1_2"][..],
-            Some("ECDHE-ECDSA-AES256-GCM-SHA384"),
-        ),
-        (
-            &old[0],
-            &["-tls1_2", "-cipher", "ECDHE-ECDSA-AES128-GCM-SHA256"],
-            None,
-        ),
+        (&old[0], &["-tls1_2"][..], Some("ECDHE-ECDSA-AES256-GCM-SHA384")),
+        (&old[0], &["-tls1_2", "-cipher", "ECDHE-ECDSA-AES128-GCM-SHA256"], None),
         (&old[0], &["-tls1_3"], None),
         (&old[1], &["-tls1_2"], Some("ECDHE-ECDSA-AES256-GCM-SHA384")),
         (&new[0], &["-tls1_3"], Some("TLSv1.3")),
@@ -250,10 +223,7 @@ async fn a_revoked_certificate_is_refused_on_every_port() -> Result<()> {
         let client = client.clone();
         async move {
             let mut kv = KvClient::new(identity.channel(&client).await?);
-            let request = RangeRequest {
-                key: "k".into(),
-                ..RangeRequest::default()
-            };
+            let request = RangeRequest { key: "k".into(), ..RangeRequest::default() };
             let answer = tokio::time::timeout(PATIENCE, kv.range(request));
             anyhow::Ok(answer.await??.into_inner().count)
         }
@@ -279,9 +249,7 @@ async fn a_revoked_certificate_is_refused_on_every_port() -> Result<()> {
         // The log limits such lines and may have dropped one, so ask again.
         drop(bad.get(&peer, "/version").await);
         let log = member.log();
-        let lines = log
-            .lines()
-            .filter(|line| line.contains("certificate serial 42 revoked"));
+        let lines = log.lines().filter(|line| line.contains("certificate serial 42 revoked"));
         ensure!(lines.count() >= 2, "{log}");
         Ok(())
     })
@@ -311,10 +279,7 @@ async fn members_join_over_https_with_certificates_that_are_let_in() -> Result<(
     joining.add_arguments(&extra);
     files.issue(&Leaf::new("stranger", 8))?;
     files.issue(&Leaf::new("member", 9))?;
-    let add_request = MemberAddRequest {
-        peer_ur_ls: vec![joining.peer_url()],
-        is_learner: true,
-    };
+    let add_request = MemberAddRequest { peer_ur_ls: vec![joining.peer_url()], is_learner: true };
     let mut members = ClusterClient::new(alice.channel(&first).await?);
     let added = members.member_add(add_request).await?.into_inner();
     let id = added.member.context("the member")?.id;
@@ -340,20 +305,13 @@ async fn members_join_over_https_with_certificates_that_are_let_in() -> Result<(
     joining.start(&initial)?;
     joining.wait_ready(PATIENCE).await?;
     wait::until("the learner's vote", PATIENCE, || async {
-        members
-            .clone()
-            .member_promote(MemberPromoteRequest { id })
-            .await?;
+        members.clone().member_promote(MemberPromoteRequest { id }).await?;
         Ok(())
     })
     .await?;
     put(&alice, &joining.client_address(), "after").await?;
     let mut kv = KvClient::new(alice.channel(&joining.client_address()).await?);
-    let all = RangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
-        ..RangeRequest::default()
-    };
+    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
     let reply = kv.range(all).await?.into_inner();
     ensure!(reply.count == 2, "{reply:?}");
     Ok(())

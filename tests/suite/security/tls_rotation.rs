@@ -89,28 +89,12 @@ async fn load(
             value: value.clone().into(),
             ..PutRequest::default()
         };
-        client
-            .put(put)
-            .await
-            .with_context(|| format!("put {turn} at {address}"))?;
-        let range = RangeRequest {
-            key: key.into(),
-            ..RangeRequest::default()
-        };
-        let reply = client
-            .range(range)
-            .await
-            .with_context(|| format!("get {turn} at {address}"))?;
-        let pair = reply
-            .into_inner()
-            .kvs
-            .into_iter()
-            .next()
-            .context("the pair")?;
-        ensure!(
-            KeyValue::decode(pair)?.value == value,
-            "a stale read at {address}"
-        );
+        client.put(put).await.with_context(|| format!("put {turn} at {address}"))?;
+        let range = RangeRequest { key: key.into(), ..RangeRequest::default() };
+        let reply =
+            client.range(range).await.with_context(|| format!("get {turn} at {address}"))?;
+        let pair = reply.into_inner().kvs.into_iter().next().context("the pair")?;
+        ensure!(KeyValue::decode(pair)?.value == value, "a stale read at {address}");
         turn += 1;
         done.fetch_add(2, Ordering::Relaxed);
     }
@@ -159,11 +143,7 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
     let mut cluster = Cluster::prepare_with_tls(3, &line, (true, true))?;
     cluster.start_all().await?;
     let pids: Vec<_> = cluster.members.iter().map(|m| m.pid()).collect();
-    let mut files = Files {
-        secret,
-        leaf,
-        trusted: old.pem(),
-    };
+    let mut files = Files { secret, leaf, trusted: old.pem() };
 
     let old_leaf = old.issue(&Leaf::new("client", 100))?;
     let both = format!("{}{}", old.pem(), new.pem());
@@ -189,12 +169,7 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
     // This client never changes its certificate, and keeps a connection open.
     let late = Identity::new(&both, Some(&old_leaf))?;
     let mut late_client = KvClient::new(late.channel(&cluster.members[0].client_address()).await?);
-    late_client
-        .range(RangeRequest {
-            key: "k".into(),
-            ..RangeRequest::default()
-        })
-        .await?;
+    late_client.range(RangeRequest { key: "k".into(), ..RangeRequest::default() }).await?;
 
     // First all trust both authorities. Then members and clients get new certificates. At last the
     // old authority is removed.
@@ -205,15 +180,9 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
     files.leaf = new.issue(&Leaf::new("member", 2))?;
     files.swap()?;
     // Clients trust both authorities while some members may still have old certificates.
-    switch.send(Identity::new(
-        &both,
-        Some(&new.issue(&Leaf::new("client", 101))?),
-    )?)?;
+    switch.send(Identity::new(&both, Some(&new.issue(&Leaf::new("client", 101))?))?)?;
     wait_taken(&cluster, 2).await?;
-    switch.send(Identity::new(
-        &new.pem(),
-        Some(&new.issue(&Leaf::new("client", 102))?),
-    )?)?;
+    switch.send(Identity::new(&new.pem(), Some(&new.issue(&Leaf::new("client", 102))?))?)?;
     wait_load(&done, ENOUGH).await?;
     files.trusted = new.pem();
     files.swap()?;
@@ -223,32 +192,17 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
     wait::until("the end of the old client", Duration::from_secs(10), || {
         let mut client = late_client.clone();
         async move {
-            let range = RangeRequest {
-                key: "k".into(),
-                ..RangeRequest::default()
-            };
+            let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
             let answer = client.range(range).await;
             ensure!(answer.is_err(), "it is still served");
             Ok(())
         }
     })
     .await?;
-    ensure!(
-        removed.elapsed() < Duration::from_secs(10),
-        "it took {:?}",
-        removed.elapsed()
-    );
+    ensure!(removed.elapsed() < Duration::from_secs(10), "it took {:?}", removed.elapsed());
     let mut fresh = KvClient::new(late.channel(&cluster.members[0].client_address()).await?);
-    let refused = fresh
-        .range(RangeRequest {
-            key: "k".into(),
-            ..RangeRequest::default()
-        })
-        .await;
-    ensure!(
-        refused.is_err(),
-        "a new connection of the old client is served"
-    );
+    let refused = fresh.range(RangeRequest { key: "k".into(), ..RangeRequest::default() }).await;
+    ensure!(refused.is_err(), "a new connection of the old client is served");
     wait_load(&done, ENOUGH).await?;
 
     let made = done.load(Ordering::Relaxed);
@@ -267,13 +221,8 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
     // The peer ports refuse the old certificate, too.
     let hashes = cluster.members.iter().map(|m| m.peer_address());
     for address in hashes {
-        let answer = Identity::new(&both, Some(&old_leaf))?
-            .get(&address, "/version")
-            .await;
-        ensure!(
-            answer.is_err(),
-            "the peer port answers the old certificate: {answer:?}"
-        );
+        let answer = Identity::new(&both, Some(&old_leaf))?.get(&address, "/version").await;
+        ensure!(answer.is_err(), "the peer port answers the old certificate: {answer:?}");
     }
     Ok(())
 }

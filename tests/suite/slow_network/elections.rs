@@ -49,11 +49,7 @@ impl Fault {
             0 => (Fault::ResetOne, 0, 1),
             1 => (Fault::ResetAll, 0, 1),
             2 => (Fault::LeadersProxyRestarts, random.random_range(10..500), 1),
-            3 => (
-                Fault::FollowersProxyRestarts,
-                random.random_range(10..500),
-                1,
-            ),
+            3 => (Fault::FollowersProxyRestarts, random.random_range(10..500), 1),
             4 => (Fault::OneLinkFlaps, random.random_range(100..3_000), 3),
             _ => (Fault::LeaderFlaps, random.random_range(50..400), 3),
         }
@@ -158,10 +154,7 @@ async fn a_bad_network_causes_no_more_elections_than_in_the_release() -> Result<
         let draw = Fault::draw(&mut random);
         let distance = random.random_range(1..3);
         let terms = (current.term, release.term);
-        tokio::try_join!(
-            current.suffer(draw, distance),
-            release.suffer(draw, distance)
-        )?;
+        tokio::try_join!(current.suffer(draw, distance), release.suffer(draw, distance))?;
         faults += 1;
         if terms != (current.term, release.term) {
             let time = begun.elapsed();

@@ -43,10 +43,7 @@ async fn start_program(
 
 /// Does a linearizable read of `key`, which an acknowledged write has put.
 async fn get(cluster: &Cluster, member: usize, key: &str) -> Result<()> {
-    let request = RangeRequest {
-        key: Bytes::from(key.to_owned()),
-        ..RangeRequest::default()
-    };
+    let request = RangeRequest { key: Bytes::from(key.to_owned()), ..RangeRequest::default() };
     let mut kv = cluster.members[member].kv().await?;
     let reply = kv.range(request).await?.into_inner();
     ensure!(reply.count == 1, "{key} is missing at member {member}");
@@ -70,13 +67,8 @@ async fn works_at(round_trip: Duration, rounds: usize) -> Result<Cluster> {
             let key = format!("{round}/{member}");
             let started = Instant::now();
             let context = || format!("member {member} at {round_trip:?}");
-            cluster.members[member]
-                .put(&key, "value")
-                .await
-                .with_context(context)?;
-            get(&cluster, (member + 1) % 3, &key)
-                .await
-                .with_context(context)?;
+            cluster.members[member].put(&key, "value").await.with_context(context)?;
+            get(&cluster, (member + 1) % 3, &key).await.with_context(context)?;
             slowest = slowest.max(started.elapsed());
         }
     }
@@ -118,10 +110,7 @@ async fn members_300_ms_apart_serve_through_each_and_advise_other_flags() -> Res
 /// Cuts pairs of members, given as distances from the leader. Then writes through `through`.
 async fn survives(size: usize, cut: &[(usize, usize)], through: usize) -> Result<()> {
     let (cluster, network) = start(size, Duration::ZERO).await?;
-    cluster.members[0]
-        .put("before", "value")
-        .await
-        .context("before")?;
+    cluster.members[0].put("before", "value").await.context("before")?;
     let leader = cluster.leader().await?;
     let place = |number: usize| (leader + number) % size;
     network.cut(cut.iter().map(|(a, b)| (place(*a), place(*b))));
@@ -132,10 +121,7 @@ async fn survives(size: usize, cut: &[(usize, usize)], through: usize) -> Result
     })
     .await?;
     println!("cut {cut:?}: a write after {:?}", started.elapsed());
-    wait::until("a read", DEADLINE, || {
-        get(&cluster, place(through), "before")
-    })
-    .await?;
+    wait::until("a read", DEADLINE, || get(&cluster, place(through), "before")).await?;
     network.cut([]);
     cluster.equal_hashes(DEADLINE).await?;
     Ok(())

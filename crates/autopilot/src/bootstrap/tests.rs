@@ -79,26 +79,14 @@ fn the_lowest_name_proposes_when_all_have_answered() {
     let waits = text(decide(&own("db-0", "a"), &round(vec![empty("db-2", "c")])));
     assert!(waits.contains("db-1"), "{waits}");
     let higher = own("db-1", "b");
-    let waits = text(decide(
-        &higher,
-        &round(vec![empty("db-0", "a"), empty("db-2", "c")]),
-    ));
+    let waits = text(decide(&higher, &round(vec![empty("db-0", "a"), empty("db-2", "c")])));
     assert!(waits.contains("db-0 to propose"), "{waits}");
     // It promises the same when it hears of the promise, and starts when all founders have
     // promised.
-    let with = |name, nonce| PeerIdentity {
-        promise: Some(promise.clone()),
-        ..empty(name, nonce)
-    };
+    let with = |name, nonce| PeerIdentity { promise: Some(promise.clone()), ..empty(name, nonce) };
     let with_proposal = round(vec![with("db-0", "a"), empty("db-2", "c")]);
-    assert_eq!(
-        decide(&higher, &with_proposal),
-        Step::Promise(promise.clone())
-    );
-    let agreed = ThisMember {
-        promise: Some(promise.clone()),
-        ..higher
-    };
+    assert_eq!(decide(&higher, &with_proposal), Step::Promise(promise.clone()));
+    let agreed = ThisMember { promise: Some(promise.clone()), ..higher };
     assert!(matches!(decide(&agreed, &with_proposal), Step::Wait(_)));
     let all = round(vec![with("db-0", "a"), with("db-2", "c")]);
     assert_eq!(decide(&agreed, &all), Step::Start(promise.clone()));
@@ -110,20 +98,13 @@ fn the_lowest_name_proposes_when_all_have_answered() {
 /// A member exchanges its promise only for one of a higher epoch.
 #[test]
 fn a_proposal_is_above_every_promise_that_was_heard_or_made() {
-    let old = |epoch| Promise {
-        epoch,
-        founders: vec![founder("db-0", "lost"), founder("db-1", "b")],
-    };
-    let promised = |name, nonce, epoch| PeerIdentity {
-        promise: Some(old(epoch)),
-        ..empty(name, nonce)
-    };
+    let old =
+        |epoch| Promise { epoch, founders: vec![founder("db-0", "lost"), founder("db-1", "b")] };
+    let promised =
+        |name, nonce, epoch| PeerIdentity { promise: Some(old(epoch)), ..empty(name, nonce) };
     let answers = round(vec![promised("db-1", "b", 4), promised("db-2", "c", 7)]);
     for (own_epoch, expected) in [(None, 8), (Some(3), 8), (Some(9), 10)] {
-        let this = ThisMember {
-            promise: own_epoch.map(old),
-            ..own("db-0", "a")
-        };
+        let this = ThisMember { promise: own_epoch.map(old), ..own("db-0", "a") };
         let Step::Promise(promise) = decide(&this, &answers) else {
             panic!("it proposes");
         };
@@ -134,10 +115,7 @@ fn a_proposal_is_above_every_promise_that_was_heard_or_made() {
 /// With one flag on all members, a set of one begins alone, and one that grows waits for the first.
 #[test]
 fn at_most_the_wanted_members_begin() {
-    let round_for = |answers, desired| Round {
-        desired: Desired::Count(desired),
-        ..round(answers)
-    };
+    let round_for = |answers, desired| Round { desired: Desired::Count(desired), ..round(answers) };
     let first = own("db-0", "a");
     let Step::Promise(alone) = decide(&first, &round_for(vec![], 1)) else {
         panic!("it proposes itself");
@@ -148,10 +126,7 @@ fn at_most_the_wanted_members_begin() {
         assert!(waits.contains("db-1, db-2 of 3"), "{desired}: {waits}");
     }
     // The first one is restarting just now. The others do not begin without it.
-    let waits = text(decide(
-        &own("db-1", "b"),
-        &round_for(vec![empty("db-2", "c")], 3),
-    ));
+    let waits = text(decide(&own("db-1", "b"), &round_for(vec![empty("db-2", "c")], 3)));
     assert!(waits.contains("waiting for db-0"), "{waits}");
     // Hosts that find one another have the same number each.
     let waits = text(decide(&own("host", "a"), &round_for(vec![], 1)));
@@ -165,10 +140,7 @@ fn fewer_founders_than_were_promised_are_refused() {
         let founders = (0..count).map(|n| founder(&format!("db-{n}"), &format!("disk {n}")));
         founders.collect()
     };
-    let promise = |epoch, count| Promise {
-        epoch,
-        founders: founders(count),
-    };
+    let promise = |epoch, count| Promise { epoch, founders: founders(count) };
     let others = |member: u32, promise: Option<&Promise>| {
         let others = (0..3).filter(|n| *n != member).map(|n| PeerIdentity {
             promise: promise.cloned(),
@@ -183,9 +155,7 @@ fn fewer_founders_than_were_promised_are_refused() {
             ..own(&format!("db-{member}"), &format!("disk {member}"))
         };
         let step = decide(&this, &others(member, proposal.as_ref()));
-        let Step::Refuse(why) = step else {
-            panic!("{step:?}")
-        };
+        let Step::Refuse(why) = step else { panic!("{step:?}") };
         assert!(why.contains("cannot begin without db-3, db-4"), "{why}");
     }
 }
@@ -193,9 +163,7 @@ fn fewer_founders_than_were_promised_are_refused() {
 #[test]
 fn a_silent_listed_address_delays_the_beginning() {
     let mut round = round(vec![empty("db-1", "b"), empty("db-2", "c")]);
-    round
-        .silent
-        .push(("10.0.0.9:2380".to_owned(), "timeout".to_owned()));
+    round.silent.push(("10.0.0.9:2380".to_owned(), "timeout".to_owned()));
     let waits = text(decide(&own("db-0", "a"), &round));
     assert!(waits.contains("10.0.0.9:2380"), "{waits}");
     round.silent.clear();
@@ -205,45 +173,27 @@ fn a_silent_listed_address_delays_the_beginning() {
     let waits = text(decide(&own("db-0", "a"), &round));
     assert!(waits.contains("3 of 6"), "{waits}");
     round.desired = Desired::Count(5);
-    assert!(matches!(
-        decide(&own("db-0", "a"), &round),
-        Step::Promise(_)
-    ));
+    assert!(matches!(decide(&own("db-0", "a"), &round), Step::Promise(_)));
 }
 
 #[test]
 fn an_existing_cluster_is_joined_and_strangers_do_not_count() {
     let me = own("db-3", "d");
     let joined = decide(&me, &round(vec![started("db-0", "c1", true)]));
-    let expected = Step::Join {
-        cluster_id: "c1".to_owned(),
-        leader: vec!["http://db-0.db:2380".to_owned()],
-    };
+    let expected =
+        Step::Join { cluster_id: "c1".to_owned(), leader: vec!["http://db-0.db:2380".to_owned()] };
     assert_eq!(joined, expected);
     let waits = text(decide(&me, &round(vec![started("db-0", "c1", false)])));
     assert!(waits.contains("no leader"), "{waits}");
     let two = vec![started("db-0", "c1", true), started("db-1", "c2", true)];
     let refused = text(decide(&me, &round(two)));
     assert!(refused.contains("c1 (db-0) and c2 (db-1)"), "{refused}");
-    let stranger = PeerIdentity {
-        token: "other".to_owned(),
-        ..started("x", "c9", true)
-    };
-    let round = round(vec![
-        stranger,
-        empty("db-0", "a"),
-        empty("db-1", "b"),
-        empty("db-2", "c"),
-    ]);
+    let stranger = PeerIdentity { token: "other".to_owned(), ..started("x", "c9", true) };
+    let round = round(vec![stranger, empty("db-0", "a"), empty("db-1", "b"), empty("db-2", "c")]);
     let waits = text(decide(&me, &round));
     assert!(waits.contains("not one of the first 3"), "{waits}");
     let listed = super::seen(&me, &round);
-    assert!(
-        listed
-            .iter()
-            .any(|process| process.state.starts_with("stranger")),
-        "{listed:?}"
-    );
+    assert!(listed.iter().any(|process| process.state.starts_with("stranger")), "{listed:?}");
 }
 
 #[test]
@@ -262,10 +212,7 @@ fn hosts_without_numbers_keep_to_their_promise() {
         other => panic!("{other:?}"),
     };
     let all = vec![empty("b", "2"), empty("c", "3"), empty("d", "4")];
-    assert_eq!(
-        names(decide(&own("a", "1"), &round(all.clone()))),
-        "a, b, c"
-    );
+    assert_eq!(names(decide(&own("a", "1"), &round(all.clone()))), "a, b, c");
     let mut late = own("d", "4");
     let others = vec![empty("a", "1"), empty("b", "2"), empty("c", "3")];
     assert!(text(decide(&late, &round(others))).contains("a, b, c"));
@@ -307,11 +254,7 @@ struct Model {
 impl Model {
     fn new(seed: u64, ordinals: bool) -> Model {
         let mut random = StdRng::seed_from_u64(seed);
-        let count = if ordinals {
-            4
-        } else {
-            random.random_range(3..=5)
-        };
+        let count = if ordinals { 4 } else { random.random_range(3..=5) };
         let mut model = Model {
             random,
             members: Vec::new(),
@@ -322,19 +265,9 @@ impl Model {
             scales: false,
         };
         for number in 0..count {
-            let name = if ordinals {
-                format!("db-{number}")
-            } else {
-                format!("host{number}")
-            };
+            let name = if ordinals { format!("db-{number}") } else { format!("host{number}") };
             let nonce = model.nonce();
-            model.members.push(Member {
-                name,
-                nonce,
-                promise: None,
-                started: None,
-                asking: None,
-            });
+            model.members.push(Member { name, nonce, promise: None, started: None, asking: None });
         }
         model
     }
@@ -350,10 +283,8 @@ impl Model {
         PeerIdentity {
             token: "t".to_owned(),
             promise: started.or(member.promise.as_ref()).cloned(),
-            started: started.map(|_| Started {
-                cluster_id: format!("{started:?}"),
-                ..Started::default()
-            }),
+            started: started
+                .map(|_| Started { cluster_id: format!("{started:?}"), ..Started::default() }),
             ..empty(&member.name, &member.nonce)
         }
     }
@@ -385,18 +316,9 @@ impl Model {
     fn ask(&mut self, index: usize) {
         // The name server shows or hides each of the others. Often it shows all.
         let all = self.random.random_bool(0.5);
-        let to = (0..self.members.len())
-            .filter(|_| all || self.random.random_bool(0.7))
-            .collect();
-        let desired = if self.scales {
-            Desired::Count(self.desired)
-        } else {
-            Desired::Unasked
-        };
-        let round = Round {
-            desired,
-            ..Round::default()
-        };
+        let to = (0..self.members.len()).filter(|_| all || self.random.random_bool(0.7)).collect();
+        let desired = if self.scales { Desired::Count(self.desired) } else { Desired::Unasked };
+        let round = Round { desired, ..Round::default() };
         self.members[index].asking = Some(Asking { to, round });
     }
 
@@ -461,10 +383,7 @@ fn never_two(ordinals: bool, scales: bool, runs: u64) {
         }
         begun += u64::from(!model.clusters().is_empty());
     }
-    assert!(
-        begun > runs / 2,
-        "only {begun} of {runs} runs began a cluster"
-    );
+    assert!(begun > runs / 2, "only {begun} of {runs} runs began a cluster");
 }
 
 /// Members lose disks and crash while the name server shows random addresses.

@@ -19,11 +19,7 @@ fn host(member: Member) -> Member {
     let name = format!("host{}.db", member.id);
     Member {
         peer_urls: vec![format!("http://{name}:2380")],
-        name: if member.name.is_empty() {
-            String::new()
-        } else {
-            name
-        },
+        name: if member.name.is_empty() { String::new() } else { name },
         ..member
     }
 }
@@ -53,11 +49,7 @@ fn dead(number: u64, silent: u64) -> Member {
 }
 
 fn learner(number: u64) -> Member {
-    Member {
-        learner: true,
-        votes: false,
-        ..well(number)
-    }
+    Member { learner: true, votes: false, ..well(number) }
 }
 
 fn view(members: Vec<Member>, desired: Option<u32>) -> View {
@@ -76,41 +68,18 @@ fn applicant(number: u64) -> Applicant {
 fn a_learner_is_promoted_when_it_has_been_well_for_long_enough() {
     let kind = |plan: Plan| plan.next.map(|action| (action.kind, action.id));
     let members = vec![well(0), learner(1)];
-    assert_eq!(
-        kind(plan(&view(members, None), &POLICY)),
-        Some((Kind::Promote, MemberId(2)))
-    );
+    assert_eq!(kind(plan(&view(members, None), &POLICY)), Some((Kind::Promote, MemberId(2))));
     for changed in [
-        Member {
-            caught_up_for: Some(seconds(9)),
-            ..learner(1)
-        },
-        Member {
-            caught_up_for: None,
-            ..learner(1)
-        },
-        Member {
-            reachable_for: Some(seconds(9)),
-            ..learner(1)
-        },
-        Member {
-            reachable_for: None,
-            ..learner(1)
-        },
-        Member {
-            name: String::new(),
-            ..learner(1)
-        },
+        Member { caught_up_for: Some(seconds(9)), ..learner(1) },
+        Member { caught_up_for: None, ..learner(1) },
+        Member { reachable_for: Some(seconds(9)), ..learner(1) },
+        Member { reachable_for: None, ..learner(1) },
+        Member { name: String::new(), ..learner(1) },
     ] {
         let plan = plan(&view(vec![well(0), changed], None), &POLICY);
         assert!(plan.next.is_none() && plan.held.len() == 1, "{plan:?}");
     }
-    let never = Member {
-        name: String::new(),
-        learner: true,
-        votes: false,
-        ..dead(1, 61)
-    };
+    let never = Member { name: String::new(), learner: true, votes: false, ..dead(1, 61) };
     let plan = plan(&view(vec![well(0), never], None), &POLICY);
     assert_eq!(kind(plan), Some((Kind::Abandoned, MemberId(2))));
 }
@@ -134,21 +103,9 @@ fn an_unwanted_member_is_removed_once_it_is_silent() {
     let both = vec![well(0), well(1), well(2), dead(3, 99), dead(4, 99)];
     let plan_of = |members| plan(&view(members, Some(3)), &POLICY);
     let first = plan_of(both);
-    assert_eq!(
-        (first.next.map(|a| a.id), first.held.len()),
-        (Some(MemberId(4)), 1)
-    );
-    let no_quorum = plan_of(vec![
-        well(0),
-        dead(1, 1),
-        dead(2, 1),
-        dead(3, 99),
-        dead(4, 99),
-    ]);
-    assert!(
-        no_quorum.next.is_none() && no_quorum.held.len() == 2,
-        "{no_quorum:?}"
-    );
+    assert_eq!((first.next.map(|a| a.id), first.held.len()), (Some(MemberId(4)), 1));
+    let no_quorum = plan_of(vec![well(0), dead(1, 1), dead(2, 1), dead(3, 99), dead(4, 99)]);
+    assert!(no_quorum.next.is_none() && no_quorum.held.len() == 2, "{no_quorum:?}");
 }
 
 #[test]
@@ -156,10 +113,7 @@ fn the_dead_are_removed_only_by_the_policy() {
     let members = || vec![well(0), well(1), well(2), well(3), dead(4, 1000)];
     assert_eq!(plan(&view(members(), None), &POLICY).next, None);
     let with = |threshold, min_quorum| Policy {
-        cleanup: Some(Cleanup {
-            threshold: seconds(threshold),
-            min_quorum,
-        }),
+        cleanup: Some(Cleanup { threshold: seconds(threshold), min_quorum }),
         ..POLICY
     };
     let kind = |policy| plan(&view(members(), None), &policy).next.map(|a| a.kind);
@@ -172,38 +126,14 @@ fn the_dead_are_removed_only_by_the_policy() {
 fn a_lost_disk_is_replaced_only_when_the_old_one_is_dead_and_the_rest_is_enough() {
     let ask = |members| admit(&view(members, None), &POLICY, &applicant(2), 1);
     let replaced = ask(vec![well(0), well(1), dead(2, 1)]);
-    assert!(
-        matches!(
-            replaced,
-            Admission::Replace(Action {
-                id: MemberId(3),
-                ..
-            })
-        ),
-        "{replaced:?}"
-    );
-    assert!(matches!(
-        ask(vec![well(0), well(1), well(2)]),
-        Admission::Refuse(_)
-    ));
-    assert!(matches!(
-        ask(vec![well(0), dead(1, 1), dead(2, 1)]),
-        Admission::Wait(_)
-    ));
+    assert!(matches!(replaced, Admission::Replace(Action { id: MemberId(3), .. })), "{replaced:?}");
+    assert!(matches!(ask(vec![well(0), well(1), well(2)]), Admission::Refuse(_)));
+    assert!(matches!(ask(vec![well(0), dead(1, 1), dead(2, 1)]), Admission::Wait(_)));
     assert_eq!(ask(vec![well(0), well(1)]), Admission::Add);
     assert!(matches!(ask(vec![well(0), learner(1)]), Admission::Wait(_)));
-    let pending = Member {
-        votes: false,
-        ..well(1)
-    };
-    assert!(matches!(
-        ask(vec![well(0), pending, dead(2, 9)]),
-        Admission::Wait(_)
-    ));
-    let member = Member {
-        id: MemberId(1_002),
-        ..learner(2)
-    };
+    let pending = Member { votes: false, ..well(1) };
+    assert!(matches!(ask(vec![well(0), pending, dead(2, 9)]), Admission::Wait(_)));
+    let member = Member { id: MemberId(1_002), ..learner(2) };
     assert_eq!(ask(vec![well(0), member]), Admission::Known);
     let surplus = admit(&view(vec![well(0)], Some(2)), &POLICY, &applicant(2), 1);
     assert!(matches!(surplus, Admission::Wait(_)), "{surplus:?}");
@@ -215,19 +145,11 @@ fn any_member(number: u64) -> impl Strategy<Value = Member> {
     let flags = (any::<bool>(), any::<bool>(), any::<bool>(), any::<bool>());
     (flags, 0_u64..2_000, 0_u64..200).prop_map(
         move |((alive, learns, votes, named), silent, up)| {
-            let base = if alive || number == 0 {
-                well(number)
-            } else {
-                dead(number, silent)
-            };
+            let base = if alive || number == 0 { well(number) } else { dead(number, silent) };
             Member {
                 learner: learns && number > 0,
                 votes: number == 0 || (!learns && votes),
-                name: if named || number == 0 {
-                    base.name.clone()
-                } else {
-                    String::new()
-                },
+                name: if named || number == 0 { base.name.clone() } else { String::new() },
                 caught_up_for: base.caught_up_for.map(|_| seconds(up)),
                 ..base
             }
@@ -237,51 +159,28 @@ fn any_member(number: u64) -> impl Strategy<Value = Member> {
 
 fn any_view() -> impl Strategy<Value = View> {
     let members = (1_u64..8).prop_flat_map(|count| {
-        (0..count)
-            .map(|number| any_member(number).boxed())
-            .collect::<Vec<_>>()
+        (0..count).map(|number| any_member(number).boxed()).collect::<Vec<_>>()
     });
     let numbered = any::<bool>();
     (members, proptest::option::of(0_u32..8), numbered).prop_map(|(members, desired, numbered)| {
         let name = |member| if numbered { member } else { host(member) };
-        View {
-            members: members.into_iter().map(name).collect(),
-            desired,
-        }
+        View { members: members.into_iter().map(name).collect(), desired }
     })
 }
 
 /// Checks the conditions for any removal, computed in another way.
 fn check_removed(view: &View, id: MemberId, least: usize) -> Result<(), TestCaseError> {
-    let gone = view
-        .members
-        .iter()
-        .find(|member| member.id == id)
-        .expect("a member");
-    prop_assert!(
-        !gone.local && gone.reachable_for.is_none(),
-        "the living stay"
-    );
+    let gone = view.members.iter().find(|member| member.id == id).expect("a member");
+    prop_assert!(!gone.local && gone.reachable_for.is_none(), "the living stay");
     if gone.learner {
         return Ok(());
     }
     let others = || view.members.iter().filter(|member| member.id != id);
     let pending = others().any(|member| !member.learner && !member.votes);
     prop_assert!(!pending, "another change is under way");
-    let left: Vec<&Member> = view
-        .members
-        .iter()
-        .filter(|m| m.id != id && !m.learner)
-        .collect();
-    let alive = left
-        .iter()
-        .filter(|m| m.local || m.reachable_for.is_some())
-        .count();
-    prop_assert!(
-        alive * 2 > left.len(),
-        "{alive} of {} are no quorum",
-        left.len()
-    );
+    let left: Vec<&Member> = view.members.iter().filter(|m| m.id != id && !m.learner).collect();
+    let alive = left.iter().filter(|m| m.local || m.reachable_for.is_some()).count();
+    prop_assert!(alive * 2 > left.len(), "{alive} of {} are no quorum", left.len());
     prop_assert!(left.len() >= least);
     Ok(())
 }
@@ -334,10 +233,7 @@ fn members_without_numbers_are_counted() {
     // Three are wanted, and a fourth has taken the place of a dead one.
     let four = |third: Member, fourth: Member| vec![well(0), well(1), third, fourth].into_iter();
     let members: Vec<Member> = four(dead(2, 10), well(3)).map(host).collect();
-    assert_eq!(
-        next(members.clone(), Some(3)),
-        Some((Kind::Leave, MemberId(3)))
-    );
+    assert_eq!(next(members.clone(), Some(3)), Some((Kind::Leave, MemberId(3))));
     for desired in [None, Some(0), Some(4), Some(5)] {
         assert_eq!(next(members.clone(), desired), None, "{desired:?}");
     }
@@ -347,10 +243,8 @@ fn members_without_numbers_are_counted() {
         let members = four(spared, well(3)).map(host).collect();
         assert_eq!(next(members, Some(3)), None);
     }
-    let members: Vec<Member> = [well(0), well(1), well(2), dead(3, 20), dead(4, 30)]
-        .into_iter()
-        .map(host)
-        .collect();
+    let members: Vec<Member> =
+        [well(0), well(1), well(2), dead(3, 20), dead(4, 30)].into_iter().map(host).collect();
     assert_eq!(next(members, Some(3)), Some((Kind::Leave, MemberId(5))));
     // No removal if too few of the others answer.
     let members = vec![well(0), dead(1, 20), dead(2, 20)];
@@ -392,8 +286,5 @@ fn counted_members_are_admitted_up_to_the_wanted_number() {
     assert_eq!(ask(three(), None), Admission::Add);
     assert!(matches!(ask(three(), Some(3)), Admission::Wait(_)));
     // It takes the place of a silent member, which is removed later.
-    assert_eq!(
-        ask(vec![well(0), well(1), dead(2, 1)], Some(3)),
-        Admission::Add
-    );
+    assert_eq!(ask(vec![well(0), well(1), dead(2, 1)], Some(3)), Admission::Add);
 }

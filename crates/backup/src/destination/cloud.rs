@@ -70,16 +70,10 @@ impl Cloud {
                 .map_err(|error| unusable(url, error.to_string()))?;
             let options = with_ca_bundle(client_options("AWS_", profile::endpoint(&builder)), url)?;
             // A bucket with Object Lock refuses puts without a checksum.
-            if builder
-                .get_config_value(&AmazonS3ConfigKey::Checksum)
-                .is_none()
-            {
+            if builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_none() {
                 builder = builder.with_checksum_algorithm(Checksum::SHA256);
             }
-            let builder = builder
-                .with_client_options(options)
-                .with_retry(retry)
-                .with_url(url);
+            let builder = builder.with_client_options(options).with_retry(retry).with_url(url);
             Box::new(builder.build().map_err(wrong)?)
         } else if url.starts_with("gs://") {
             let builder = GoogleCloudStorageBuilder::from_env()
@@ -108,9 +102,7 @@ impl Cloud {
 
     fn client(&self) -> Result<Arc<dyn ObjectStore>> {
         let mut slot = self.client_slot();
-        let client = slot
-            .take()
-            .map_or_else(|| Cloud::new_client(&self.url), Ok)?;
+        let client = slot.take().map_or_else(|| Cloud::new_client(&self.url), Ok)?;
         Ok(Arc::clone(slot.insert(client)))
     }
 
@@ -123,9 +115,7 @@ impl Cloud {
     /// Returns the name of an object below the URL.
     fn name(&self, location: &Path) -> String {
         let name = location.as_ref().strip_prefix(self.root.as_ref());
-        name.unwrap_or(location.as_ref())
-            .trim_start_matches('/')
-            .to_owned()
+        name.unwrap_or(location.as_ref()).trim_start_matches('/').to_owned()
     }
 
     /// Waits for the answer to a request. A failure drops the client, because stores refuse old credentials
@@ -135,13 +125,10 @@ impl Cloud {
         request: &Request,
         answer: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T> {
-        request
-            .wait(&self.url, caught(answer))
-            .await?
-            .map_err(|error| {
-                *self.client_slot() = None;
-                request.error(&self.url, with_remedy(&self.url, describe(&error)))
-            })
+        request.wait(&self.url, caught(answer)).await?.map_err(|error| {
+            *self.client_slot() = None;
+            request.error(&self.url, with_remedy(&self.url, describe(&error)))
+        })
     }
 }
 
@@ -167,12 +154,8 @@ impl Objects for Cloud {
                     object => object?,
                 };
                 let size = object.meta.size;
-                let pieces = object
-                    .into_stream()
-                    .inspect_ok(|_| request.progress.advance());
-                object_store::collect_bytes(pieces, Some(size))
-                    .await
-                    .map(Some)
+                let pieces = object.into_stream().inspect_ok(|_| request.progress.advance());
+                object_store::collect_bytes(pieces, Some(size)).await.map(Some)
             };
             let body = self.send(&request, read).await?;
             body.ok_or_else(|| Error::Missing(name.to_owned()))
@@ -249,20 +232,10 @@ fn client_options(prefix: &str, endpoint: Option<String>) -> ClientOptions {
         .with_no_system_certificates(kvd_tls::Roots::of_system().is_err())
         .with_allow_http(endpoint.is_some_and(|url| url.starts_with("http://")));
     let settings = std::env::vars_os().filter_map(|(name, value)| {
-        let key = name
-            .to_str()?
-            .strip_prefix(prefix)?
-            .to_ascii_lowercase()
-            .parse()
-            .ok()?;
-        Some((
-            key,
-            value.into_string().ok().filter(|value| !value.is_empty())?,
-        ))
+        let key = name.to_str()?.strip_prefix(prefix)?.to_ascii_lowercase().parse().ok()?;
+        Some((key, value.into_string().ok().filter(|value| !value.is_empty())?))
     });
-    settings.fold(defaults, |options, (key, value)| {
-        options.with_config(key, value)
-    })
+    settings.fold(defaults, |options, (key, value)| options.with_config(key, value))
 }
 
 /// Adds the CAs in the file `AWS_CA_BUNDLE` to those of the system.
@@ -281,9 +254,7 @@ fn with_ca_bundle(options: ClientOptions, url: &str) -> Result<ClientOptions> {
     if certificates.is_empty() {
         return Err(wrong("it has no certificate in PEM format".to_owned()));
     }
-    Ok(certificates
-        .into_iter()
-        .fold(options, ClientOptions::with_root_certificate))
+    Ok(certificates.into_iter().fold(options, ClientOptions::with_root_certificate))
 }
 
 /// Waits for a request. The client library panics if a credential does not fit into a header.
@@ -317,15 +288,9 @@ fn describe(error: &object_store::Error) -> String {
     // The URL of an endpoint may have a password, and that of a request a signature.
     let before = kvd_base::secret::hide_credentials_in(before);
     let before = before.trim_end_matches([' ', ':']);
-    let details: Vec<String> = ["Code", "Message"]
-        .into_iter()
-        .filter_map(|name| find_element(body, name))
-        .collect();
-    if details.is_empty() {
-        before.to_owned()
-    } else {
-        format!("{before}: {}", details.join(": "))
-    }
+    let details: Vec<String> =
+        ["Code", "Message"].into_iter().filter_map(|name| find_element(body, name)).collect();
+    if details.is_empty() { before.to_owned() } else { format!("{before}: {}", details.join(": ")) }
 }
 
 fn find_element(body: &str, name: &str) -> Option<String> {
@@ -337,11 +302,7 @@ fn find_element(body: &str, name: &str) -> Option<String> {
 /// last resort.
 fn with_remedy(url: &str, problem: String) -> String {
     if problem.contains("unknown authority") {
-        let variable = if url.starts_with("s3://") {
-            "AWS_CA_BUNDLE"
-        } else {
-            "SSL_CERT_FILE"
-        };
+        let variable = if url.starts_with("s3://") { "AWS_CA_BUNDLE" } else { "SSL_CERT_FILE" };
         return format!("{problem}; name the file with the server's CA in {variable}");
     }
     let is_last_resort = ["//169.254.169.254/", "//metadata.google.internal/"]
@@ -371,10 +332,7 @@ mod tests {
     fn missing_credentials_are_named() {
         let problem = "Error performing PUT http://169.254.169.254/latest/api/token";
         let text = with_remedy("s3://b", problem.to_owned());
-        assert!(
-            text.contains("set AWS_ACCESS_KEY_ID") && text.contains(problem),
-            "{text}"
-        );
+        assert!(text.contains("set AWS_ACCESS_KEY_ID") && text.contains(problem), "{text}");
         assert_eq!(with_remedy("s3://b", "status 503".to_owned()), "status 503");
     }
 
@@ -382,10 +340,7 @@ mod tests {
     fn an_error_repeats_nothing_of_the_request() {
         let body = "status 403 Forbidden: <?xml version=\"1.0\"?><Error><Code>InvalidAccessKeyId</Code>\
                     <Message>The key does not exist.</Message><AWSAccessKeyId>AKIA1</AWSAccessKeyId></Error>";
-        let error = object_store::Error::Generic {
-            store: "S3",
-            source: body.into(),
-        };
+        let error = object_store::Error::Generic { store: "S3", source: body.into() };
         assert_eq!(
             describe(&error),
             "Generic S3 error: status 403 Forbidden: InvalidAccessKeyId: The key does not exist."

@@ -45,10 +45,7 @@ pub(crate) struct Folder {
 
 impl Folder {
     pub(crate) fn new(url_path: &str) -> Folder {
-        Folder {
-            url_path: url_path.to_owned(),
-            threads: Mutex::default(),
-        }
+        Folder { url_path: url_path.to_owned(), threads: Mutex::default() }
     }
 
     /// Registers the thread of a request. Returns false if too many threads hang.
@@ -78,14 +75,8 @@ impl Folder {
             let (sender, receiver) = oneshot::channel();
             std::thread::Builder::new()
                 .name("backup-folder".to_owned())
-                .spawn(move || {
-                    sender
-                        .send(work(&folder_path(&url_path), &progress))
-                        .is_ok()
-                })?;
-            receiver
-                .await
-                .map_err(|_| io::Error::other("its thread has panicked"))?
+                .spawn(move || sender.send(work(&folder_path(&url_path), &progress)).is_ok())?;
+            receiver.await.map_err(|_| io::Error::other("its thread has panicked"))?
         };
         async move {
             let url = format!("file://{}", self.url_path);

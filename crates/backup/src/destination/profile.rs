@@ -20,10 +20,7 @@ const OTHERS: [&str; 4] = [
 /// Variables that the library ignores without a second one.
 const PAIRS: [(&str, &str); 2] = [
     ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
-    (
-        "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-        "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
-    ),
+    ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
 ];
 const NO_METADATA: &str = "AWS_EC2_METADATA_DISABLED";
 const CREDENTIALS_FILE: &str = "AWS_SHARED_CREDENTIALS_FILE";
@@ -31,12 +28,7 @@ const KEY_ID: &str = "aws_access_key_id";
 const SECRET: &str = "aws_secret_access_key";
 const ENDPOINT: &str = "endpoint_url";
 /// Settings that ask for credentials which kvd cannot get.
-const UNSUPPORTED: [&str; 4] = [
-    "role_arn",
-    "credential_process",
-    "sso_session",
-    "sso_start_url",
-];
+const UNSUPPORTED: [&str; 4] = ["role_arn", "credential_process", "sso_session", "sso_start_url"];
 
 /// The settings of a profile, by their names in lower case.
 type Profile = HashMap<String, String>;
@@ -52,10 +44,7 @@ pub(crate) fn settings(environment: &BTreeMap<String, String>) -> io::Result<Ama
     // The token in the environment belongs to another key, unless this is a temporary one, which needs it.
     let takes_token = profile.get(KEY_ID).is_none_or(|id| id.starts_with("ASIA"));
     let mut builder = AmazonS3Builder::new();
-    for (name, value) in environment
-        .iter()
-        .filter(|(name, _)| name.starts_with("AWS_"))
-    {
+    for (name, value) in environment.iter().filter(|(name, _)| name.starts_with("AWS_")) {
         if let Ok(key) = name.to_ascii_lowercase().parse()
             && (takes_token || key != AmazonS3ConfigKey::Token)
         {
@@ -66,10 +55,7 @@ pub(crate) fn settings(environment: &BTreeMap<String, String>) -> io::Result<Ama
     if endpoint(&builder).is_some() || !profile.contains_key(KEY_ID) {
         profile.remove(ENDPOINT);
     }
-    if builder
-        .get_config_value(&AmazonS3ConfigKey::Region)
-        .is_some()
-    {
+    if builder.get_config_value(&AmazonS3ConfigKey::Region).is_some() {
         profile.remove("region");
     }
     for (name, key) in [
@@ -100,10 +86,7 @@ fn load(variable: Variables<'_>) -> io::Result<Profile> {
     let name = chosen.as_deref().unwrap_or("default");
     let config_text = read(variable, "AWS_CONFIG_FILE", "~/.aws/config")?;
     let config = parse(&config_text, name);
-    let credentials = parse(
-        &read(variable, CREDENTIALS_FILE, "~/.aws/credentials")?,
-        name,
-    );
+    let credentials = parse(&read(variable, CREDENTIALS_FILE, "~/.aws/credentials")?, name);
     let exists = config.is_some() || credentials.is_some();
     let mut profile = config.unwrap_or_default();
     if let Some(credentials) = credentials {
@@ -113,10 +96,7 @@ fn load(variable: Variables<'_>) -> io::Result<Profile> {
         profile.extend(credentials);
     }
     choose_endpoint(&mut profile, &config_text, variable);
-    let key_count = [KEY_ID, SECRET]
-        .iter()
-        .filter(|it| profile.contains_key(**it))
-        .count();
+    let key_count = [KEY_ID, SECRET].iter().filter(|it| profile.contains_key(**it)).count();
     let problem = match UNSUPPORTED.iter().find(|it| profile.contains_key(**it)) {
         _ if key_count == 2 => return Ok(profile),
         Some(setting) => format!("has {setting}, which kvd does not support"),
@@ -136,9 +116,8 @@ fn load(variable: Variables<'_>) -> io::Result<Profile> {
 
 /// Prefers the endpoint of S3 in the profile's section of services. Removes an ignored endpoint.
 fn choose_endpoint(profile: &mut Profile, config_text: &str, variable: Variables<'_>) {
-    let services = profile
-        .get("services")
-        .and_then(|name| parse(config_text, &format!("services {name}")));
+    let services =
+        profile.get("services").and_then(|name| parse(config_text, &format!("services {name}")));
     if let Some(url) = services.and_then(|mut it| it.remove("s3.endpoint_url")) {
         profile.insert(ENDPOINT.to_owned(), url);
     }
@@ -159,9 +138,8 @@ fn check_others(variable: Variables<'_>) -> io::Result<()> {
     for name in OTHERS.iter().filter(|name| variable(name).is_some()) {
         match PAIRS.iter().find(|(first, _)| first == name) {
             Some((_, second)) if variable(second).is_none() => {
-                outcome = Err(io::Error::other(format!(
-                    "{name} needs {second}: set both or neither"
-                )));
+                outcome =
+                    Err(io::Error::other(format!("{name} needs {second}: set both or neither")));
             }
             _ => return Ok(()),
         }
@@ -245,9 +223,9 @@ mod tests {
         let mut all = HashMap::from([("HOME", home.path().to_str().unwrap())]);
         all.extend(variables.iter().copied());
         match load(&|name| all.get(name).map(ToString::to_string)) {
-            Ok(mut profile) => [KEY_ID, SECRET]
-                .map(|it| profile.remove(it).unwrap_or_default())
-                .concat(),
+            Ok(mut profile) => {
+                [KEY_ID, SECRET].map(|it| profile.remove(it).unwrap_or_default()).concat()
+            }
             Err(error) => error.to_string(),
         }
     }
@@ -286,12 +264,9 @@ mod tests {
                 ("AWS_SESSION_TOKEN", "t"),
                 variable,
             ];
-            let builder = settings(
-                &variables
-                    .map(|(name, value)| (name.into(), value.into()))
-                    .into(),
-            )
-            .unwrap();
+            let builder =
+                settings(&variables.map(|(name, value)| (name.into(), value.into())).into())
+                    .unwrap();
             assert_eq!(endpoint(&builder).as_deref(), url, "{variable:?}");
             let token = builder.get_config_value(&AmazonS3ConfigKey::Token);
             assert_eq!(token.is_some(), has_token, "{variable:?}");

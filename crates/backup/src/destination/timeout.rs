@@ -61,11 +61,7 @@ pub(super) struct Request {
 
 impl Request {
     fn new(action: String, limit: Duration) -> Request {
-        Request {
-            action,
-            progress: Arc::default(),
-            limit,
-        }
+        Request { action, progress: Arc::default(), limit }
     }
 
     pub(super) fn put(name: &str, bytes: usize) -> Request {
@@ -111,11 +107,7 @@ impl Request {
     }
 
     pub(super) fn error(&self, url: &str, problem: String) -> Error {
-        Error::Store {
-            destination: url.to_owned(),
-            action: self.action.clone(),
-            problem,
-        }
+        Error::Store { destination: url.to_owned(), action: self.action.clone(), problem }
     }
 
     #[cfg(test)]

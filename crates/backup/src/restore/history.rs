@@ -79,19 +79,10 @@ impl History {
         };
         let catalog = Catalog::read(repository, &name).await?;
         let flag = format!("--{}branch", choice.flag_prefix);
-        let branch = choice
-            .branch
-            .map(|text| find_branch(&catalog, &name, &flag, text));
+        let branch = choice.branch.map(|text| find_branch(&catalog, &name, &flag, text));
         let planner = Planner::new(&catalog, branch.transpose()?);
-        let others = planner
-            .branches()
-            .iter()
-            .filter(|branch| branch.is_candidate);
-        let ends = planner
-            .lineage
-            .head
-            .iter()
-            .chain(others.map(|branch| &branch.end));
+        let others = planner.branches().iter().filter(|branch| branch.is_candidate);
+        let ends = planner.lineage.head.iter().chain(others.map(|branch| &branch.end));
         let ends: Vec<String> = ends
             .map(|end| {
                 let end = end.segment;
@@ -110,11 +101,7 @@ impl History {
                 ends.join(", or ")
             )));
         }
-        Ok(History {
-            repository: repository.clone(),
-            name,
-            planner,
-        })
+        Ok(History { repository: repository.clone(), name, planner })
     }
 
     /// Plans a point and passes the plan to `restore`. If that fails on an object, it plans again without the
@@ -144,12 +131,7 @@ impl History {
                     );
                     match restore(plan) {
                         Ok(output) => {
-                            return Ok(Restored {
-                                output,
-                                revision,
-                                index,
-                                warnings,
-                            });
+                            return Ok(Restored { output, revision, index, warnings });
                         }
                         Err(error) => error,
                     }
@@ -199,15 +181,10 @@ impl History {
                 (Some(revision), warning)
             }
         };
-        let plan = readable
-            .plan(revision)
-            .or_else(|_| planner.plan(revision))?;
+        let plan = readable.plan(revision).or_else(|_| planner.plan(revision))?;
         let mut warnings = Vec::from_iter(warning);
         if plan.may_lack_edits {
-            let revision = plan
-                .segments
-                .first()
-                .map_or(0, |full| full.segment.revision);
+            let revision = plan.segments.first().map_or(0, |full| full.segment.revision);
             warnings.push(format!(
                 "the delta that ends at revision {revision} is gone. All keys are there, but a change of leases, \
                  users or roles right after that revision may be missing"
@@ -230,12 +207,7 @@ impl History {
 
 fn find_branch(catalog: &Catalog, name: &str, flag: &str, text: &str) -> Result<u64> {
     let id = u64::from_str_radix(text, 16).ok();
-    let id = id.filter(|id| {
-        catalog
-            .segments
-            .iter()
-            .any(|stored| stored.segment.id == *id)
-    });
+    let id = id.filter(|id| catalog.segments.iter().any(|stored| stored.segment.id == *id));
     id.ok_or_else(|| {
         Error::Unreachable(format!("{flag} {text:?} is not a branch of history {name}"))
     })
@@ -255,26 +227,17 @@ pub async fn newest_tables(
         return Ok(tables);
     };
     for chunk in full.chunks.iter().rev() {
-        let stored = StoredSegment {
-            chunks: vec![*chunk],
-            ..StoredSegment::clone(full)
-        };
+        let stored = StoredSegment { chunks: vec![*chunk], ..StoredSegment::clone(full) };
         let mut pages = Pages::new(repository, history, vec![Arc::new(stored)]);
         let mut entries = Vec::new();
         while let Some(page) = pages.next().await? {
-            entries.extend(
-                page.into_iter()
-                    .filter(|it| !matches!(it, Entry::Record { .. })),
-            );
+            entries.extend(page.into_iter().filter(|it| !matches!(it, Entry::Record { .. })));
         }
         for entry in entries.into_iter().rev() {
             match entry {
-                Entry::Edit {
-                    table,
-                    key,
-                    value: Some(value),
-                    ..
-                } => drop(tables.insert((table, key), value)),
+                Entry::Edit { table, key, value: Some(value), .. } => {
+                    drop(tables.insert((table, key), value))
+                }
                 Entry::AllTables { .. } => return Ok(tables),
                 _ => {}
             }
@@ -289,11 +252,7 @@ pub async fn newest_tables(
 pub async fn describe(repository: &Repository, name: &str) -> Result<String> {
     let planner = Planner::new(&Catalog::read(repository, name).await?, None);
     Ok(match planner.ranges().last() {
-        Some(range) => format!(
-            "{name}  up to revision {} of {}",
-            range.last,
-            time(range.until)
-        ),
+        Some(range) => format!("{name}  up to revision {} of {}", range.last, time(range.until)),
         None => format!("{name}  without a complete full backup"),
     })
 }

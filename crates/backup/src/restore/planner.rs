@@ -54,10 +54,7 @@ impl<'a> Chain<'a> {
 
     /// Returns the plan of a revision in this chain. Later deltas may change leases at the same revision.
     fn plan(&self, revision: i64) -> Plan {
-        let deltas = self
-            .deltas
-            .iter()
-            .take_while(|delta| delta.segment.since <= revision);
+        let deltas = self.deltas.iter().take_while(|delta| delta.segment.since <= revision);
         Plan {
             segments: std::iter::once(self.full).chain(deltas).cloned().collect(),
             revision,
@@ -86,10 +83,7 @@ pub struct Planner {
 impl Planner {
     /// Plans with the lineage through the segment `chosen`, or with the newest one.
     pub fn new(catalog: &Catalog, chosen: Option<u64>) -> Planner {
-        Planner {
-            lineage: Lineage::select(catalog, chosen),
-            excluded: HashSet::new(),
-        }
+        Planner { lineage: Lineage::select(catalog, chosen), excluded: HashSet::new() }
     }
 
     /// Plans without the segments with these IDs.
@@ -148,11 +142,7 @@ impl Planner {
 
     /// Returns the chain of each usable full backup, oldest first.
     pub(crate) fn chains(&self, link: Link) -> impl DoubleEndedIterator<Item = Chain<'_>> {
-        let fulls = self
-            .lineage
-            .fulls
-            .iter()
-            .filter(|full| self.is_usable(full));
+        let fulls = self.lineage.fulls.iter().filter(|full| self.is_usable(full));
         fulls.map(move |full| {
             let exact = self.first_delta(&full.segment, Link::Exact);
             let first = exact.or_else(|| self.first_delta(&full.segment, link));
@@ -170,16 +160,11 @@ impl Planner {
         let start = deltas.partition_point(|delta| delta.segment.index <= full.index);
         let end =
             start + deltas[start..].partition_point(|delta| delta.segment.since <= full.revision);
-        let earlier_fulls = self
-            .lineage
-            .fulls
-            .iter()
-            .filter(|other| other.segment.index <= full.index);
+        let earlier_fulls =
+            self.lineage.fulls.iter().filter(|other| other.segment.index <= full.index);
         let earlier = earlier_fulls.chain(&deltas[start.saturating_sub(1)..start]);
-        let parents: Vec<u64> = earlier
-            .map(|stored| stored.segment.id)
-            .chain([full.parent])
-            .collect();
+        let parents: Vec<u64> =
+            earlier.map(|stored| stored.segment.id).chain([full.parent]).collect();
         let is_exact = |at: &usize| {
             let delta = &deltas[*at].segment;
             delta.since < full.revision || parents.contains(&delta.parent)
@@ -253,10 +238,8 @@ impl Planner {
 
     /// Returns the plan that has every change up to a log index, or `None` if there is none.
     pub fn plan_through(&self, index: u64) -> Option<Plan> {
-        let chain = self
-            .chains(Link::Exact)
-            .rev()
-            .find(|chain| chain.end().segment.index >= index)?;
+        let chain =
+            self.chains(Link::Exact).rev().find(|chain| chain.end().segment.index >= index)?;
         Some(chain.plan(chain.end().segment.revision))
     }
 
@@ -295,9 +278,8 @@ impl Planner {
     /// Lists the [`Planner::record_ranges`] for an error message. Returns `None` if there are none.
     pub(crate) fn describe_ranges(&self) -> Option<String> {
         let ranges = self.record_ranges().into_iter();
-        let ranges: Vec<String> = ranges
-            .map(|(first, last)| format!("{first} to {last}"))
-            .collect();
+        let ranges: Vec<String> =
+            ranges.map(|(first, last)| format!("{first} to {last}")).collect();
         (!ranges.is_empty()).then(|| ranges.join(", "))
     }
 
@@ -324,12 +306,9 @@ impl Planner {
     /// Returns the segments that the listing lacks, whole or in part, with the time of their upload or of
     /// the next one.
     pub fn lost(&self) -> Vec<(DamageMark, i64)> {
-        let partial = self
-            .segments()
-            .filter(|stored| stored.is_finished() && !stored.is_whole());
-        let mut lost: Vec<_> = partial
-            .map(|stored| (DamageMark::of(&stored.segment), stored.written))
-            .collect();
+        let partial = self.segments().filter(|stored| stored.is_finished() && !stored.is_whole());
+        let mut lost: Vec<_> =
+            partial.map(|stored| (DamageMark::of(&stored.segment), stored.written)).collect();
         let finished = self.segments().filter(|stored| stored.is_finished());
         let listed: HashSet<u64> = finished.map(|stored| stored.segment.id).collect();
         for delta in self.lineage.deltas.iter().skip(1) {

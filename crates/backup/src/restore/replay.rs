@@ -53,9 +53,7 @@ impl Replay {
     pub fn apply(&mut self, entry: Entry) -> Option<(Bytes, Bytes)> {
         match entry {
             Entry::Record { key, value } => {
-                let revision = key
-                    .first_chunk()
-                    .map_or(0, |main| i64::from_be_bytes(*main));
+                let revision = key.first_chunk().map_or(0, |main| i64::from_be_bytes(*main));
                 // A delta may begin before the end of the full backup.
                 if revision <= self.revision && key > self.last_record {
                     self.last_record = key.clone();
@@ -63,13 +61,7 @@ impl Replay {
                 }
             }
             Entry::AllTables { index, revision } => self.begin_block(index, revision),
-            Entry::Edit {
-                index,
-                revision,
-                table,
-                key,
-                value,
-            } => {
+            Entry::Edit { index, revision, table, key, value } => {
                 if let Some(tables) = self.tables_for(index, revision) {
                     // A copy, because a slice would keep its whole chunk in memory.
                     let key = (table, Bytes::copy_from_slice(&key));

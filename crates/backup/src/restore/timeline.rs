@@ -36,14 +36,9 @@ struct Step<'a> {
 
 /// Returns the deltas with revisions, and the full backups whose last revision is in no delta.
 fn steps(planner: &Planner) -> Vec<Step<'_>> {
-    let deltas = planner
-        .lineage
-        .deltas
-        .iter()
-        .filter(|delta| planner.is_usable(delta));
-    let mut segments: Vec<_> = deltas
-        .filter(|delta| delta.segment.revision > delta.segment.since)
-        .collect();
+    let deltas = planner.lineage.deltas.iter().filter(|delta| planner.is_usable(delta));
+    let mut segments: Vec<_> =
+        deltas.filter(|delta| delta.segment.revision > delta.segment.since).collect();
     for full in planner.chains(Link::Exact).map(|chain| chain.full) {
         let revision = full.segment.revision;
         let at = segments.partition_point(|other| other.segment.revision < revision);
@@ -53,9 +48,7 @@ fn steps(planner: &Planner) -> Vec<Step<'_>> {
         }
     }
     // If every segment claims to be newer than its upload, the clock of the destination is behind.
-    let delays = planner
-        .segments()
-        .map(|stored| stored.written - stored.segment.seconds);
+    let delays = planner.segments().map(|stored| stored.written - stored.segment.seconds);
     let skew = delays.max().unwrap_or(0).min(0);
     let mut steps = Vec::new();
     let mut trusted = i64::MIN;
@@ -67,12 +60,7 @@ fn steps(planner: &Planner) -> Vec<Step<'_>> {
             trusted = trusted.max(claimed);
         }
         let seconds = if is_doubtful { uploaded } else { claimed };
-        steps.push(Step {
-            stored,
-            uploaded,
-            seconds,
-            is_doubtful,
-        });
+        steps.push(Step { stored, uploaded, seconds, is_doubtful });
     }
     // A backup that was copied has the time of the copy as that of each upload.
     let mut next = i64::MAX;
@@ -180,15 +168,10 @@ fn last_until(times: &[(i64, i64)], seconds: i64, last: i64) -> i64 {
 
 /// Returns true if the times in a delta ascend from the step before it to its upload.
 fn are_plausible(times: &[(i64, i64)], step: &Step<'_>, before: Option<&Step<'_>>) -> bool {
-    let first = before
-        .filter(|before| !before.is_doubtful)
-        .map(|before| before.seconds);
-    let all = first
-        .into_iter()
-        .chain(times.iter().map(|(_, seconds)| *seconds));
+    let first = before.filter(|before| !before.is_doubtful).map(|before| before.seconds);
+    let all = first.into_iter().chain(times.iter().map(|(_, seconds)| *seconds));
     let all: Vec<i64> = all.chain([step.uploaded]).collect();
-    all.windows(2)
-        .all(|pair| pair[0] <= pair[1] + CLOCKS_DIFFER)
+    all.windows(2).all(|pair| pair[0] <= pair[1] + CLOCKS_DIFFER)
 }
 
 /// Warns if a revision in a delta was uploaded after the wanted time, and long after its own. An outage does

@@ -22,10 +22,7 @@ async fn the_full_backup_of_a_clone_does_not_replace_a_lost_head() {
     let catalog = Catalog::read(&repository, "h").await.unwrap();
     for (id, is_displaced) in [(1, true), (2, false)] {
         let mut auditor = Auditor::new(&repository, "h");
-        let audit = auditor
-            .audit(&catalog, Head { id, index: 3 })
-            .await
-            .unwrap();
+        let audit = auditor.audit(&catalog, Head { id, index: 3 }).await.unwrap();
         assert_eq!(audit.is_displaced, is_displaced);
         assert_eq!(audit.problem.is_some(), is_displaced);
     }

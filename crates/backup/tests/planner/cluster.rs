@@ -38,21 +38,13 @@ pub struct Cluster {
 
 /// Returns the encoded revision and the value of a record.
 pub fn record(revision: i64) -> (Bytes, Bytes) {
-    (
-        Bytes::copy_from_slice(&revision.to_be_bytes()),
-        format!("value {revision}").into(),
-    )
+    (Bytes::copy_from_slice(&revision.to_be_bytes()), format!("value {revision}").into())
 }
 
 impl Cluster {
     pub fn new(time: i64) -> Cluster {
-        let first = Command {
-            revision: 1,
-            time,
-            claimed: time,
-            lease: None,
-            tables: Tables::new(),
-        };
+        let first =
+            Command { revision: 1, time, claimed: time, lease: None, tables: Tables::new() };
         Cluster {
             log: vec![first],
             compacted: 0,
@@ -81,11 +73,7 @@ impl Cluster {
     /// Appends a command that changes nothing, such as the note of an upload.
     pub fn apply_note(&mut self) {
         let last = self.last();
-        self.log.push(Command {
-            lease: None,
-            tables: last.tables.clone(),
-            ..*last
-        });
+        self.log.push(Command { lease: None, tables: last.tables.clone(), ..*last });
     }
 
     /// Appends a put, or grants or revokes a lease.
@@ -98,31 +86,18 @@ impl Cluster {
             tables.insert((LEASES, key.clone()), time.to_string().into());
         }
         let revision = self.last().revision + i64::from(lease.is_none());
-        self.log.push(Command {
-            revision,
-            time,
-            claimed,
-            lease,
-            tables,
-        });
+        self.log.push(Command { revision, time, claimed, lease, tables });
     }
 
     /// Returns the commands that have led to states of a revision. The first one is its put.
     pub fn at(&self, revision: i64) -> &[Command] {
-        let first = self
-            .log
-            .partition_point(|command| command.revision < revision);
-        &self.log[first
-            ..self
-                .log
-                .partition_point(|command| command.revision <= revision)]
+        let first = self.log.partition_point(|command| command.revision < revision);
+        &self.log[first..self.log.partition_point(|command| command.revision <= revision)]
     }
 
     pub fn revision_at(&self, time: i64) -> i64 {
         let past = self.log.partition_point(|command| command.time <= time);
-        self.log[..past]
-            .last()
-            .map_or(0, |command| command.revision)
+        self.log[..past].last().map_or(0, |command| command.revision)
     }
 
     /// Reads a full backup, or the changes after the head.
@@ -134,9 +109,8 @@ impl Cluster {
             Kind::Delta => (self.head.revision, self.head.revision + 1),
         };
         let records = (first..=revision).map(record);
-        let mut entries: Vec<Entry> = records
-            .map(|(key, value)| Entry::Record { key, value })
-            .collect();
+        let mut entries: Vec<Entry> =
+            records.map(|(key, value)| Entry::Record { key, value }).collect();
         let edit = |index: u64, key: &Bytes| {
             let command = &self.log[index as usize];
             let value = command.tables.get(&(LEASES, key.clone())).cloned();
@@ -156,10 +130,9 @@ impl Cluster {
             entries.extend((self.head.index + 1..=index).filter_map(changed));
         }
         let time = |revision: i64| self.at(revision)[0].claimed;
-        entries.extend((first..=revision).map(|revision| Entry::Time {
-            revision,
-            seconds: time(revision),
-        }));
+        entries.extend(
+            (first..=revision).map(|revision| Entry::Time { revision, seconds: time(revision) }),
+        );
         let segment = Segment {
             kind,
             index,
@@ -169,9 +142,6 @@ impl Cluster {
             parent: self.head.id,
             id: 0,
         };
-        Upload {
-            segment: segment.with_new_id(key),
-            entries,
-        }
+        Upload { segment: segment.with_new_id(key), entries }
     }
 }

@@ -18,10 +18,7 @@ async fn segments_of_a_removed_key_are_neither_restorable_nor_damaged() {
         cluster.apply(None, 0, 0);
         let repository = repository(if id < 6 { "a" } else { "b" });
         let kind = if id % 9 == 1 { Kind::Full } else { Kind::Delta };
-        let Upload {
-            mut segment,
-            entries,
-        } = cluster.read(kind, repository.keys().current());
+        let Upload { mut segment, entries } = cluster.read(kind, repository.keys().current());
         segment.id = id;
         let mut writer = SegmentWriter::new(&repository, "h", segment, None);
         for entry in &entries {

@@ -6,15 +6,7 @@ const DAY: i64 = 86_400;
 
 fn segment(kind: Kind, index: u64, since: i64, parent: u64, id: u64) -> Segment {
     let revision = index as i64;
-    Segment {
-        kind,
-        index,
-        revision,
-        since,
-        seconds: revision * DAY,
-        parent,
-        id,
-    }
+    Segment { kind, index, revision, since, seconds: revision * DAY, parent, id }
 }
 
 fn full(index: u64, since: i64, parent: u64, id: u64) -> Segment {
@@ -26,11 +18,7 @@ fn delta(index: u64, since: i64, parent: u64, id: u64) -> Segment {
 }
 
 fn object(segment: &Segment) -> ListedObject {
-    ListedObject {
-        name: format!("h/{segment}.000000.last"),
-        size: 1,
-        written: segment.seconds,
-    }
+    ListedObject { name: format!("h/{segment}.000000.last"), size: 1, written: segment.seconds }
 }
 
 fn catalog(segments: &[Segment]) -> Catalog {
@@ -42,19 +30,11 @@ fn planner(segments: &[Segment]) -> Planner {
 }
 
 fn ids(plan: kvd_backup::Result<Plan>) -> Vec<u64> {
-    plan.unwrap()
-        .segments
-        .iter()
-        .map(|stored| stored.segment.id)
-        .collect()
+    plan.unwrap().segments.iter().map(|stored| stored.segment.id).collect()
 }
 
 fn ranges(planner: &Planner) -> Vec<(i64, i64)> {
-    planner
-        .ranges()
-        .iter()
-        .map(|range| (range.first, range.last))
-        .collect()
+    planner.ranges().iter().map(|range| (range.first, range.last)).collect()
 }
 
 /// 10 ◄ 20 ◄ 30 ◄ 40, with another full backup at 25.
@@ -75,24 +55,11 @@ fn without(mut segments: Vec<Segment>, ids: &[u64]) -> Vec<Segment> {
 
 /// Returns the IDs of the segments that expire on a day.
 fn expired(segments: &[Segment], head: u64, day: i64, keep: i64, quiet: i64) -> Vec<u64> {
-    let retention = Retention {
-        keep: Some(keep * DAY),
-        clock: day * DAY,
-        quiet: quiet * DAY,
-    };
-    let names = retention
-        .expired(&catalog(segments), head, &Keyring::default(), &[])
-        .names;
-    let is_expired = |segment: &&Segment| {
-        names
-            .iter()
-            .any(|name| name.starts_with(&segment.to_string()))
-    };
-    segments
-        .iter()
-        .filter(is_expired)
-        .map(|segment| segment.id)
-        .collect()
+    let retention = Retention { keep: Some(keep * DAY), clock: day * DAY, quiet: quiet * DAY };
+    let names = retention.expired(&catalog(segments), head, &Keyring::default(), &[]).names;
+    let is_expired =
+        |segment: &&Segment| names.iter().any(|name| name.starts_with(&segment.to_string()));
+    segments.iter().filter(is_expired).map(|segment| segment.id).collect()
 }
 
 #[test]
@@ -121,10 +88,7 @@ fn a_lost_delta_is_a_gap_and_older_revisions_stay() {
     assert_eq!(lost.record_ranges(), [(5, 10), (15, 40)]);
     let lost = planner(&without(history(), &[4]));
     let error = lost.plan(None).unwrap_err().to_string();
-    assert!(
-        error.contains("revision 40") && error.contains("5 to 25"),
-        "{error}"
-    );
+    assert!(error.contains("revision 40") && error.contains("5 to 25"), "{error}");
     assert_eq!(ids(lost.plan(Some(25))), [3]);
     assert_eq!(lost.lost().len(), 1);
 }
@@ -136,10 +100,7 @@ fn a_full_backup_that_began_while_a_delta_was_in_flight_has_a_chain() {
         segments.extend([delta(index, 20, 2, 4), delta(40, index as i64, 4, 5)]);
         assert_eq!(ids(planner(&segments).plan(None)), [3, 5]);
         assert_eq!(expired(&segments, 5, 40, 10, 0), [1, 2]);
-        assert_eq!(
-            ranges(&planner(&without(segments.clone(), &[1, 2]))),
-            [(25, 40)]
-        );
+        assert_eq!(ranges(&planner(&without(segments.clone(), &[1, 2]))), [(25, 40)]);
         // Earlier versions have removed that delta, too.
         let plan = planner(&without(segments, &[1, 2, 4])).plan(None);
         assert_eq!(plan.as_ref().unwrap().may_lack_edits, may_lack_edits);
@@ -160,20 +121,16 @@ fn an_emptied_object_counts_as_lost() {
 fn an_unfinished_full_backup_does_not_count_and_is_removed() {
     let mut listing: Vec<ListedObject> = history().iter().map(object).collect();
     let name = format!("{}.000000", full(38, 15, 4, 9));
-    listing.push(ListedObject {
-        name: format!("h/{name}"),
-        size: 1,
-        written: 40 * DAY,
-    });
+    listing.push(ListedObject { name: format!("h/{name}"), size: 1, written: 40 * DAY });
     let catalog = Catalog::of("h", listing);
     assert_eq!(ids(Planner::new(&catalog, None).plan(None)), [3, 4, 5]);
     let expired = |quiet| {
-        Retention {
-            keep: None,
-            clock: 50 * DAY,
-            quiet,
-        }
-        .expired(&catalog, 5, &Keyring::default(), &[])
+        Retention { keep: None, clock: 50 * DAY, quiet }.expired(
+            &catalog,
+            5,
+            &Keyring::default(),
+            &[],
+        )
     };
     assert!(expired(60).names.is_empty());
     assert_eq!(expired(DAY).names, [name]);
@@ -210,12 +167,7 @@ fn two_uploads_at_once_are_no_branch_but_two_clusters_are() {
     assert_eq!(ids(branch(9).plan(None)), [11, 9]);
     for id in [5, 6] {
         assert_eq!(ids(branch(id).plan(None)), [3, 4, 5, 6]);
-        assert!(
-            branch(id)
-                .branches()
-                .iter()
-                .all(|other| !other.is_candidate)
-        );
+        assert!(branch(id).branches().iter().all(|other| !other.is_candidate));
     }
     // The clone leaves what the other cluster needs, and its own way back to the fork.
     assert_eq!(expired(&segments, 9, 50, 8, 0), [1, 2, 10]);
@@ -228,17 +180,9 @@ fn a_quiet_branch_stays_one_after_the_cleanup_of_a_busy_clone() {
     segments.extend([delta(30, 20, 5, 7), delta(40, 30, 7, 8)]);
     let mut listing: Vec<ListedObject> = segments.iter().map(object).collect();
     listing[2].written = 39 * DAY;
-    let retention = Retention {
-        keep: Some(8 * DAY),
-        clock: 40 * DAY,
-        quiet: 0,
-    };
-    let expired = retention.expired(
-        &Catalog::of("h", listing.clone()),
-        8,
-        &Keyring::default(),
-        &[],
-    );
+    let retention = Retention { keep: Some(8 * DAY), clock: 40 * DAY, quiet: 0 };
+    let expired =
+        retention.expired(&Catalog::of("h", listing.clone()), 8, &Keyring::default(), &[]);
     listing.retain(|object| !expired.names.iter().any(|name| object.name.ends_with(name)));
     let planner = Planner::new(&Catalog::of("h", listing), None);
     assert_eq!(planner.branches().len(), 1);
@@ -255,22 +199,10 @@ fn only_what_the_window_does_without_expires() {
 fn time_passes_without_uploads_but_not_by_a_clock_that_jumped() {
     assert!(expired(&history(), 5, 1000, 30, 0).is_empty());
     assert_eq!(expired(&history(), 5, 60, 30, 20), [1, 2]);
-    let ahead = |segment| ListedObject {
-        written: 1000 * DAY,
-        ..object(segment)
-    };
+    let ahead = |segment| ListedObject { written: 1000 * DAY, ..object(segment) };
     let catalog = Catalog::of("h", history().iter().map(ahead).collect());
-    let retention = Retention {
-        keep: Some(30 * DAY),
-        clock: 1000 * DAY,
-        quiet: 0,
-    };
-    assert!(
-        retention
-            .expired(&catalog, 5, &Keyring::default(), &[])
-            .names
-            .is_empty()
-    );
+    let retention = Retention { keep: Some(30 * DAY), clock: 1000 * DAY, quiet: 0 };
+    assert!(retention.expired(&catalog, 5, &Keyring::default(), &[]).names.is_empty());
 }
 
 #[test]

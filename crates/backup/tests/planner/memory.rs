@@ -38,23 +38,12 @@ impl Objects for Memory {
         let mut content = self.lock();
         let written = content.now;
         let listed_from = content.now + content.listing_delay;
-        content.objects.insert(
-            name.to_owned(),
-            Object {
-                body,
-                written,
-                listed_from,
-            },
-        );
+        content.objects.insert(name.to_owned(), Object { body, written, listed_from });
         ready(Ok(())).boxed()
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
-        let body = self
-            .lock()
-            .objects
-            .get(name)
-            .map(|object| object.body.clone());
+        let body = self.lock().objects.get(name).map(|object| object.body.clone());
         ready(body.ok_or_else(|| Error::Missing(name.to_owned()))).boxed()
     }
 
@@ -74,10 +63,7 @@ impl Objects for Memory {
 
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>> {
         let content = self.lock();
-        let folders = content
-            .objects
-            .keys()
-            .filter_map(|name| name.split_once('/'));
+        let folders = content.objects.keys().filter_map(|name| name.split_once('/'));
         let mut folders: Vec<String> = folders.map(|(folder, _)| folder.to_owned()).collect();
         folders.dedup();
         ready(Ok(folders)).boxed()

@@ -97,16 +97,11 @@ impl Run<'_> {
     }
 
     fn head(&self) -> Head {
-        Head {
-            id: self.cluster.head.id,
-            index: self.cluster.head.index,
-        }
+        Head { id: self.cluster.head.id, index: self.cluster.head.index }
     }
 
     fn catalog(&self) -> Catalog {
-        self.runtime
-            .block_on(Catalog::read(&self.repository(), HISTORY))
-            .unwrap()
+        self.runtime.block_on(Catalog::read(&self.repository(), HISTORY)).unwrap()
     }
 
     fn write(&mut self) {
@@ -114,11 +109,8 @@ impl Run<'_> {
             self.wait(2);
             let lease = self.chance(35).then(|| self.random.random_range(0..4));
             let is_wrong = self.has_faults && self.chance(4);
-            let error = if is_wrong {
-                [-1800, 1800, 400 * DAY][self.random.random_range(0..3)]
-            } else {
-                0
-            };
+            let error =
+                if is_wrong { [-1800, 1800, 400 * DAY][self.random.random_range(0..3)] } else { 0 };
             self.cluster.apply(lease, self.now(), self.now() + error);
         }
     }
@@ -133,11 +125,7 @@ impl Run<'_> {
 
     /// Puts an upload into the destination. The log accepts it if it follows the head and `is_noted`.
     fn land(&mut self, upload: Option<Upload>, is_noted: bool) {
-        let Some(Upload {
-            mut segment,
-            entries,
-        }) = upload
-        else {
+        let Some(Upload { mut segment, entries }) = upload else {
             return;
         };
         self.wait(2);
@@ -153,9 +141,7 @@ impl Run<'_> {
         });
         self.intact.insert(segment.id, self.keys.first().cloned());
         if segment.kind == Kind::Delta
-            && entries
-                .iter()
-                .any(|entry| matches!(entry, Entry::AllTables { .. }))
+            && entries.iter().any(|entry| matches!(entry, Entry::AllTables { .. }))
         {
             self.cluster.blurred.push(segment.since..=segment.revision);
         }
@@ -210,8 +196,7 @@ impl Run<'_> {
             self.cluster.compacted = self.cluster.last().revision;
         }
         if !self.keys.is_empty() && self.chance(2) {
-            self.keys
-                .insert(0, hex::encode(self.random.random::<[u8; 32]>()));
+            self.keys.insert(0, hex::encode(self.random.random::<[u8; 32]>()));
         }
         if self.fault(1) {
             self.keys.truncate(1);
@@ -227,16 +212,12 @@ impl Run<'_> {
         let is_lost = self.fault(2);
         let is_damaged = self.fault(2);
         let mut content = self.memory.lock();
-        let segments = content
-            .objects
-            .keys()
-            .filter(|name| name.ends_with(".last"));
+        let segments = content.objects.keys().filter(|name| name.ends_with(".last"));
         let Some(name) = segments.choose(&mut self.random).cloned() else {
             return;
         };
         if is_lost || is_damaged {
-            self.intact
-                .retain(|id, _| !name.contains(&format!("-{id:016x}.")));
+            self.intact.retain(|id, _| !name.contains(&format!("-{id:016x}.")));
         }
         if is_lost {
             content.objects.remove(&name);
@@ -255,23 +236,15 @@ impl Run<'_> {
 
     fn audit(&self) -> Audit {
         let mut auditor = Auditor::new(&self.repository(), HISTORY);
-        self.runtime
-            .block_on(auditor.audit(&self.catalog(), self.head()))
-            .unwrap()
+        self.runtime.block_on(auditor.audit(&self.catalog(), self.head())).unwrap()
     }
 
     fn clean_up(&mut self) {
         // A member whose clock is far ahead must remove nothing more.
         let clock = self.now() + if self.chance(5) { 400 * DAY } else { 0 };
-        let retention = Retention {
-            keep: Some(KEEP),
-            clock,
-            quiet: 0,
-        };
+        let retention = Retention { keep: Some(KEEP), clock, quiet: 0 };
         let mut auditor = Auditor::new(&self.repository(), HISTORY);
-        self.runtime
-            .block_on(auditor.clean_up(&self.catalog(), self.head(), retention))
-            .unwrap();
+        self.runtime.block_on(auditor.clean_up(&self.catalog(), self.head(), retention)).unwrap();
     }
 
     fn step(&mut self) {
@@ -289,30 +262,19 @@ impl Run<'_> {
     fn check(&mut self) {
         let start = self.cluster.revision_at(self.now() - KEEP);
         let revisions = |audit: &Audit| -> Vec<i64> {
-            audit
-                .ranges
-                .iter()
-                .flat_map(|range| range.first.max(start)..=range.last)
-                .collect()
+            audit.ranges.iter().flat_map(|range| range.first.max(start)..=range.last).collect()
         };
         let before = self.audit();
         self.clean_up();
         let audit = self.audit();
-        assert_eq!(
-            revisions(&before),
-            revisions(&audit),
-            "the cleanup has changed the window"
-        );
+        assert_eq!(revisions(&before), revisions(&audit), "the cleanup has changed the window");
         self.check_restores(&audit);
         // Objects that are listed late are checked again when they are there.
         if self.catalog().segments().len() < self.segment_count() {
             self.memory.lock().now += 30;
             return self.check();
         }
-        let listed = audit
-            .ranges
-            .iter()
-            .flat_map(|range| range.first..=range.last);
+        let listed = audit.ranges.iter().flat_map(|range| range.first..=range.last);
         let missing = &self.intact_revisions() - &BTreeSet::from_iter(listed);
         assert!(missing.is_empty(), "{missing:?} are not in {audit:?}");
         let catalog = self.catalog();
@@ -353,11 +315,7 @@ impl Run<'_> {
                 |key: &Option<String>| key.as_ref().is_none_or(|key| self.keys.contains(key));
             stored.contains(&segment.id) && self.intact.get(&segment.id).is_some_and(has_key)
         };
-        let of = |kind: Kind| {
-            self.accepted
-                .iter()
-                .filter(move |segment| segment.kind == kind)
-        };
+        let of = |kind: Kind| self.accepted.iter().filter(move |segment| segment.kind == kind);
         let mut revisions = BTreeSet::new();
         for full in of(Kind::Full).filter(|full| is_intact(full)) {
             let mut end = full;
@@ -382,28 +340,19 @@ impl Run<'_> {
     }
 
     fn segment_count(&self) -> usize {
-        self.memory
-            .lock()
-            .objects
-            .keys()
-            .filter(|name| name.ends_with(".last"))
-            .count()
+        self.memory.lock().objects.keys().filter(|name| name.ends_with(".last")).count()
     }
 
     fn check_restores(&mut self, audit: &Audit) {
         if audit.ranges.is_empty() {
             return;
         }
-        let history = self
-            .runtime
-            .block_on(History::open(&self.repository(), Choice::default()))
-            .unwrap();
+        let history =
+            self.runtime.block_on(History::open(&self.repository(), Choice::default())).unwrap();
         for range in &audit.ranges {
             for revision in range.first..=range.last {
                 assert_eq!(
-                    self.restore(&history, Target::Revision(revision))
-                        .unwrap()
-                        .revision,
+                    self.restore(&history, Target::Revision(revision)).unwrap().revision,
                     revision
                 );
             }
@@ -428,10 +377,7 @@ impl Run<'_> {
             Ok(restored) => assert!(
                 restored.revision > wanted
                     && self.has_wrong_clock(wanted + 1, restored.revision)
-                    && restored
-                        .warnings
-                        .iter()
-                        .any(|text| text.contains("clock was behind")),
+                    && restored.warnings.iter().any(|text| text.contains("clock was behind")),
                 "{restored:?} instead of {wanted}"
             ),
             Err(error) => {
@@ -460,16 +406,10 @@ impl Run<'_> {
     /// Returns the first revision of the upload that has `revision`, and the last one of the two uploads
     /// after it.
     fn uploads_around(&self, revision: i64) -> (i64, i64) {
-        let deltas = self
-            .accepted
-            .iter()
-            .filter(|segment| segment.kind == Kind::Delta);
+        let deltas = self.accepted.iter().filter(|segment| segment.kind == Kind::Delta);
         let ends = BTreeSet::from_iter(deltas.map(|delta| delta.revision));
         let before = ends.range(..revision).next_back().unwrap_or(&0);
-        (
-            before + 1,
-            *ends.range(revision + 1..).nth(1).unwrap_or(&i64::MAX),
-        )
+        (before + 1, *ends.range(revision + 1..).nth(1).unwrap_or(&i64::MAX))
     }
 
     fn has_wrong_clock(&self, first: i64, last: i64) -> bool {
@@ -504,11 +444,7 @@ impl Run<'_> {
             records.extend(page.into_iter().filter_map(|entry| replay.apply(entry)));
         }
         let first = plan.segments[0].segment.since.max(1);
-        assert_eq!(
-            records,
-            Vec::from_iter((first..=plan.revision).map(record)),
-            "{plan:?}"
-        );
+        assert_eq!(records, Vec::from_iter((first..=plan.revision).map(record)), "{plan:?}");
         // The tables are those at the end of the revision, as far as it was uploaded.
         let end = &self.cluster.log[plan.segments.last().unwrap().segment.index as usize];
         let wanted = if end.revision == plan.revision {
@@ -524,15 +460,9 @@ impl Run<'_> {
         let is_blurred = |revisions: &RangeInclusive<i64>| {
             *revisions.start() == nearest && revisions.contains(&plan.revision)
         };
-        assert!(
-            self.cluster.blurred.iter().any(is_blurred),
-            "no restart explains {plan:?}"
-        );
+        assert!(self.cluster.blurred.iter().any(is_blurred), "no restart explains {plan:?}");
         let mut states = self.cluster.at(nearest).iter();
-        assert!(
-            states.any(|state| state.tables == replay.tables),
-            "{plan:?}"
-        );
+        assert!(states.any(|state| state.tables == replay.tables), "{plan:?}");
         Ok(())
     }
 }
@@ -564,18 +494,12 @@ fn run(runtime: &Runtime, seed: u64) {
     }
     let catalog = run.catalog();
     let oldest = catalog.segments().iter().map(|stored| stored.written).min();
-    assert!(
-        run.has_faults || oldest > Some(run.now() - KEEP - 7 * DAY),
-        "nothing expires"
-    );
+    assert!(run.has_faults || oldest > Some(run.now() - KEEP - 7 * DAY), "nothing expires");
 }
 
 #[test]
 fn every_moment_that_an_audit_calls_restorable_equals_the_model() {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .build()
-        .unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
     match env_number("KVD_SEED") {
         Some(seed) => run(&runtime, seed),
         // With seed 69, a write overtakes the upload of a wrong time.

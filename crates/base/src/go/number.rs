@@ -27,10 +27,7 @@ pub fn parse_bool(text: &str) -> Result<bool, String> {
 }
 
 fn failed(function: &str, text: &str, why: &str) -> String {
-    format!(
-        "strconv.{function}: parsing {}: {why}",
-        super::quote::quote(text.as_bytes())
-    )
+    format!("strconv.{function}: parsing {}: {why}", super::quote::quote(text.as_bytes()))
 }
 
 #[cfg(test)]

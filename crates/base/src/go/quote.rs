@@ -61,11 +61,7 @@ pub fn unquote_prefix(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     match quote {
         b'`' => {
             let end = rest.iter().position(|byte| *byte == b'`')?;
-            let raw = rest[..end]
-                .iter()
-                .copied()
-                .filter(|byte| *byte != b'\r')
-                .collect();
+            let raw = rest[..end].iter().copied().filter(|byte| *byte != b'\r').collect();
             Some((raw, &rest[end + 1..]))
         }
         b'"' => {
@@ -142,16 +138,10 @@ mod tests {
         for (bytes, quoted) in [
             (&b"plain"[..], r#""plain""#),
             (b"a\"b\\c'd", r#""a\"b\\c'd""#),
-            (
-                b"\x00\x07\x08\x0c\n\r\t\x0b\x1f\x7f",
-                r#""\x00\a\b\f\n\r\t\v\x1f\x7f""#,
-            ),
+            (b"\x00\x07\x08\x0c\n\r\t\x0b\x1f\x7f", r#""\x00\a\b\f\n\r\t\v\x1f\x7f""#),
             (b"\xff\xc3", r#""\xff\xc3""#),
             ("é 日本 e\u{301}".as_bytes(), "\"é 日本 e\u{301}\""),
-            (
-                "\u{a0}\u{200b}\u{feff}\u{10ffff}".as_bytes(),
-                r#""\u00a0\u200b\ufeff\U0010ffff""#,
-            ),
+            ("\u{a0}\u{200b}\u{feff}\u{10ffff}".as_bytes(), r#""\u00a0\u200b\ufeff\U0010ffff""#),
         ] {
             assert_eq!(quote(bytes), quoted);
         }
@@ -165,16 +155,7 @@ mod tests {
             Some(("A\u{e9}\u{1f600}A\n".into(), &b" x"[..]))
         );
         assert_eq!(read("`a\\n`"), Some((b"a\\n".to_vec(), &b""[..])));
-        for bad in [
-            r#""\q""#,
-            r#""\'""#,
-            r#""\x4""#,
-            r#""\400""#,
-            r#""\ud800""#,
-            "\"a",
-            "a",
-            "",
-        ] {
+        for bad in [r#""\q""#, r#""\'""#, r#""\x4""#, r#""\400""#, r#""\ud800""#, "\"a", "a", ""] {
             assert_eq!(read(bad), None, "{bad}");
         }
     }

@@ -11,11 +11,7 @@ pub fn size(bytes: u64) -> String {
     let power = bytes.ilog(1000) as usize;
     let value = (bytes as f64 / 1000f64.powi(power as i32) * 10.0 + 0.5).floor() / 10.0;
     let unit = UNITS[power];
-    if value < 10.0 {
-        format!("{value:.1} {unit}")
-    } else {
-        format!("{value:.0} {unit}")
-    }
+    if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
 }
 
 /// Draws a box around a table, with the header centred and the cells to the right.
@@ -30,19 +26,13 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
         })
         .collect();
 
-    let titles = header
-        .iter()
-        .zip(&widths)
-        .map(|(title, width)| format!(" {title:^width$} "));
+    let titles = header.iter().zip(&widths).map(|(title, width)| format!(" {title:^width$} "));
     let mut text = draw_rule(&widths, "┌", "┬", "┐") + &draw_row(titles.collect());
     if !rows.is_empty() {
         text += &draw_rule(&widths, "├", "┼", "┤");
     }
     for row in rows {
-        let cells = row
-            .iter()
-            .zip(&widths)
-            .map(|(cell, width)| format!(" {cell:>width$} "));
+        let cells = row.iter().zip(&widths).map(|(cell, width)| format!(" {cell:>width$} "));
         text += &draw_row(cells.collect());
     }
     text + &draw_rule(&widths, "└", "┴", "┘")

@@ -30,9 +30,7 @@ fn send(
 ) -> BoxFuture<'static, Result<Bytes, Status>> {
     Box::pin(async move {
         // The text of the generated stubs, by which `retry.rs` knows that nothing was sent.
-        grpc.ready()
-            .await
-            .map_err(|error| unknown(format!("Service was not ready: {error}")))?;
+        grpc.ready().await.map_err(|error| unknown(format!("Service was not ready: {error}")))?;
         let answer = grpc.unary(request, PathAndQuery::from_static(path), Unchanged);
         Ok(answer.await?.into_inner())
     })

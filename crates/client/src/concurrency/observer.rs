@@ -35,11 +35,7 @@ enum Phase {
 
 impl Observer {
     pub(super) fn new(client: &Client, prefix: Bytes) -> Self {
-        Observer {
-            client: client.clone(),
-            prefix,
-            state: Phase::Looking,
-        }
+        Observer { client: client.clone(), prefix, state: Phase::Looking }
     }
 
     /// Returns the next value. Safe to cancel. After an error the next call looks for the leader
@@ -67,9 +63,7 @@ impl Observer {
                     let revision = response.header.map_or(0, |header| header.revision);
                     match response.kvs.first().cloned() {
                         Some(leader) => {
-                            return self
-                                .follow(leader, response.header.unwrap_or_default())
-                                .await;
+                            return self.follow(leader, response.header.unwrap_or_default()).await;
                         }
                         None => {
                             let options = WatchOptions::new()
@@ -86,10 +80,7 @@ impl Observer {
                     let first = response.events.into_iter().find_map(|event| event.kv);
                     if let Some(leader) = first {
                         let revision = leader.mod_revision;
-                        let header = ResponseHeader {
-                            revision,
-                            ..response.header
-                        };
+                        let header = ResponseHeader { revision, ..response.header };
                         // If this future is dropped below, the next one looks for the leader.
                         self.state = Phase::Looking;
                         return self.follow(leader, header).await;
@@ -131,9 +122,5 @@ impl Observer {
 }
 
 fn answer(kv: KeyValue, header: ResponseHeader) -> GetResponse {
-    GetResponse {
-        header: Some(header),
-        kvs: vec![kv],
-        ..GetResponse::default()
-    }
+    GetResponse { header: Some(header), kvs: vec![kv], ..GetResponse::default() }
 }

@@ -50,10 +50,7 @@ pub(super) struct QueuedKey {
 impl QueuedKey {
     /// Prints the part of a place that its owner uses, under the name of the owner's type.
     pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>, name: &str) -> fmt::Result {
-        f.debug_struct(name)
-            .field("key", &self.key)
-            .field("fencing_token", &self.revision)
-            .finish()
+        f.debug_struct(name).field("key", &self.key).field("fencing_token", &self.revision).finish()
     }
 
     /// Queues below `prefix` and returns the place when it is the first.
@@ -222,9 +219,7 @@ impl QueuedKey {
     pub(super) async fn announce(&mut self, value: Bytes) -> Result<()> {
         let lease = PutOptions::new().lease(self.session.lease());
         let txn =
-            Txn::new()
-                .when([self.condition()])
-                .and_then([Op::put(self.key.clone(), value, lease)]);
+            Txn::new().when([self.condition()]).and_then([Op::put(self.key.clone(), value, lease)]);
         let answer = self.session.client().txn(txn).await?;
         if !answer.succeeded {
             return Err(Error::NotLeader);
@@ -281,9 +276,7 @@ pub(super) struct Leaving {
 
 impl Leaving {
     fn done() -> Self {
-        Leaving {
-            receiver: watch::channel(Some(Ok(()))).1,
-        }
+        Leaving { receiver: watch::channel(Some(Ok(()))).1 }
     }
 
     /// Waits for the outcome of the next attempt. Safe to cancel.
@@ -307,9 +300,7 @@ impl Leaving {
 /// revision is deleted, so that a late request cannot delete a newer key.
 async fn delete(client: &Client, key: &Bytes, created: Option<i64>) -> Result<i64> {
     let is_mine = created.map(|at| Compare::create_revision(key.clone()).equal(at));
-    let txn = Txn::new()
-        .when(is_mine)
-        .and_then([Op::delete(key.clone(), DeleteOptions::new())]);
+    let txn = Txn::new().when(is_mine).and_then([Op::delete(key.clone(), DeleteOptions::new())]);
     let answer = client.txn_repeatably(txn).await?;
     Ok(answer.header.map_or(0, |header| header.revision))
 }
@@ -358,11 +349,7 @@ async fn enqueue(
     let txn = Txn::new()
         .when([Compare::create_revision(key.clone()).equal(0)])
         .and_then([put.clone(), first.clone()])
-        .or_else([
-            put,
-            Op::get(key.clone(), GetOptions::new().keys_only()),
-            first,
-        ]);
+        .or_else([put, Op::get(key.clone(), GetOptions::new().keys_only()), first]);
     let answer = session.client().txn(txn).await?;
     let header = answer.header.unwrap_or_default();
     let mut pairs = Vec::new();
@@ -370,11 +357,7 @@ async fn enqueue(
         pairs.push(first_pair(op.response)?);
     }
     let first = pairs.pop().flatten().map(|kv| kv.create_revision);
-    let mine = pairs
-        .pop()
-        .flatten()
-        .map(|kv| kv.create_revision)
-        .unwrap_or(header.revision);
+    let mine = pairs.pop().flatten().map(|kv| kv.create_revision).unwrap_or(header.revision);
     Ok((mine, header, first.unwrap_or(mine)))
 }
 

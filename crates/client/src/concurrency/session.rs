@@ -105,10 +105,7 @@ impl Session {
             Duration::ZERO => self.client().clone(),
             ttl => self.client().with_timeout(ttl),
         };
-        let revoked = self
-            .shared
-            .runtime
-            .spawn(async move { client.lease_revoke(lease).await });
+        let revoked = self.shared.runtime.spawn(async move { client.lease_revoke(lease).await });
         match revoked.await {
             Ok(Err(error)) if is_gone(&error) => Ok(()),
             Ok(other) => other.map(drop),
@@ -139,18 +136,13 @@ impl Session {
         let claims = &self.shared.claims;
         let mut taken = claims.lock();
         let mut number = 1;
-        let mut key: Bytes = [prefix, format!("{:x}", self.lease()).as_bytes()]
-            .concat()
-            .into();
+        let mut key: Bytes = [prefix, format!("{:x}", self.lease()).as_bytes()].concat().into();
         while !taken.insert(key.clone()) {
             number += 1;
             let name = format!("{:x}-{number}", self.lease());
             key = [prefix, name.as_bytes()].concat().into();
         }
-        Claim {
-            key,
-            claims: Arc::clone(claims),
-        }
+        Claim { key, claims: Arc::clone(claims) }
     }
 }
 

@@ -46,11 +46,7 @@ async fn deleted(client: &Client, key: &Bytes, options: WatchOptions) -> Result<
     let mut watch = client.watch(key.clone(), options).await?;
     loop {
         let response = watch.next().await?;
-        if response
-            .events
-            .iter()
-            .any(|event| event.r#type() == EventType::Delete)
-        {
+        if response.events.iter().any(|event| event.r#type() == EventType::Delete) {
             return Ok(());
         }
     }
@@ -71,8 +67,5 @@ where
 
 /// Returns the options for reading the oldest key with a prefix, which holds the lock or leads.
 pub(super) fn oldest() -> GetOptions {
-    GetOptions::new()
-        .prefix()
-        .sort(SortTarget::Create, SortOrder::Ascend)
-        .limit(1)
+    GetOptions::new().prefix().sort(SortTarget::Create, SortOrder::Ascend).limit(1)
 }

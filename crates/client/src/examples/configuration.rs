@@ -10,9 +10,7 @@ pub async fn configuration(client: &Client) -> Result<(), Error> {
     let response = client.get("config/port", GetOptions::new()).await?;
     let unchanged = Compare::mod_revision("config/port").equal(response.kvs[0].mod_revision);
     let change =
-        Txn::new()
-            .when([unchanged])
-            .and_then([Op::put("config/port", "8080", PutOptions::new())]);
+        Txn::new().when([unchanged]).and_then([Op::put("config/port", "8080", PutOptions::new())]);
     assert!(client.txn(change).await?.succeeded);
     assert_eq!(client.value("config/host").await?, None);
     Ok(())

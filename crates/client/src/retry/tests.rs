@@ -92,15 +92,10 @@ impl Kv for Fake {
             let mut response = RangeResponse::default();
             response.kvs.push(bytes::Bytes::from_static(key));
             if last {
-                response.header = Some(pb::ResponseHeader {
-                    revision: 9,
-                    ..Default::default()
-                });
+                response.header = Some(pb::ResponseHeader { revision: 9, ..Default::default() });
                 response.count = 2;
             }
-            Ok(pb::RangeStreamResponse {
-                range_response: Some(response),
-            })
+            Ok(pb::RangeStreamResponse { range_response: Some(response) })
         };
         let pieces = vec![piece(b"\x0a\x01a", false), piece(b"\x0a\x01b", true)];
         Ok(Response::new(tokio_stream::iter(pieces)))
@@ -157,11 +152,7 @@ impl Server {
         let accepted = Arc::clone(&connections);
         let requests = Arc::new(AtomicUsize::new(0));
         let stop = Arc::new(Notify::new());
-        let fake = Fake {
-            mood,
-            requests: Arc::clone(&requests),
-            stop: Arc::clone(&stop),
-        };
+        let fake = Fake { mood, requests: Arc::clone(&requests), stop: Arc::clone(&stop) };
         let stopped = Arc::clone(&stop);
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -183,12 +174,7 @@ impl Server {
                 }
             });
         });
-        Server {
-            address,
-            connections,
-            requests,
-            stop,
-        }
+        Server { address, connections, requests, stop }
     }
 
     fn requests(&self) -> usize {
@@ -274,20 +260,14 @@ fn the_table() {
 #[tokio::test]
 async fn a_read_is_repeated_while_the_server_is_unavailable() {
     let server = Server::start(Mood::Unavailable(3)).await;
-    client(&[server.address], LONG)
-        .get("a", GetOptions::new())
-        .await
-        .expect("fourth attempt");
+    client(&[server.address], LONG).get("a", GetOptions::new()).await.expect("fourth attempt");
     assert_eq!(server.requests(), 4);
 }
 
 #[tokio::test]
 async fn a_write_without_a_token_is_repeated_while_users_change() {
     let server = Server::start(Mood::OldAuthRevision(5)).await;
-    client(&[server.address], LONG)
-        .put("a", "1", PutOptions::new())
-        .await
-        .expect("sixth attempt");
+    client(&[server.address], LONG).put("a", "1", PutOptions::new()).await.expect("sixth attempt");
     assert_eq!(server.requests(), 6);
 }
 
@@ -295,10 +275,7 @@ async fn a_write_without_a_token_is_repeated_while_users_change() {
 async fn a_given_token_with_an_old_revision_is_sent_once() {
     let server = Server::start(Mood::OldAuthRevision(5)).await;
     let client = client(&[server.address], LONG).with_token(Some("old"));
-    let error = client
-        .put("a", "1", PutOptions::new())
-        .await
-        .expect_err("refused");
+    let error = client.put("a", "1", PutOptions::new()).await.expect_err("refused");
     assert_eq!(error.wire(), Some(WireError::RevisionOfAuthStoreIsOld));
     assert_eq!(server.requests(), 1);
 }
@@ -307,10 +284,7 @@ async fn a_given_token_with_an_old_revision_is_sent_once() {
 async fn a_read_gives_up_after_a_hundred_attempts() {
     let server = Server::start(Mood::Unavailable(usize::MAX)).await;
     let client = client(&[server.address], LONG);
-    let err = client
-        .get("a", GetOptions::new())
-        .await
-        .expect_err("unavailable");
+    let err = client.get("a", GetOptions::new()).await.expect_err("unavailable");
     assert_eq!(err.wire(), Some(WireError::Timeout));
     assert_eq!(server.requests(), ATTEMPTS_MAX);
 }
@@ -320,10 +294,7 @@ async fn a_read_is_repeated_only_inside_its_deadline() {
     let server = Server::start(Mood::Unavailable(usize::MAX)).await;
     let client = client(&[server.address], SHORT);
     let started = Instant::now();
-    client
-        .get("a", GetOptions::new())
-        .await
-        .expect_err("unavailable");
+    client.get("a", GetOptions::new()).await.expect_err("unavailable");
     assert!(started.elapsed() < Duration::from_secs(5));
     assert!(server.requests() < ATTEMPTS_MAX);
 }
@@ -362,14 +333,8 @@ async fn no_write_is_repeated_when_the_server_is_unavailable() {
         client.user_revoke_role("u", "r").await.err(),
         client.user_delete("u").await.err(),
         client.role_add("r").await.err(),
-        client
-            .role_grant_permission("r", read, "a".into(), "".into())
-            .await
-            .err(),
-        client
-            .role_revoke_permission("r", "a".into(), "".into())
-            .await
-            .err(),
+        client.role_grant_permission("r", read, "a".into(), "".into()).await.err(),
+        client.role_revoke_permission("r", "a".into(), "".into()).await.err(),
         client.role_delete("r").await.err(),
     ];
     let sent = failures.len();
@@ -385,10 +350,7 @@ async fn no_write_is_repeated_when_the_server_is_unavailable() {
 async fn an_answer_is_never_asked_for_twice() {
     let server = Server::start(Mood::Compacted).await;
     let client = client(&[server.address], LONG);
-    let err = client
-        .get("a", GetOptions::new())
-        .await
-        .expect_err("compacted");
+    let err = client.get("a", GetOptions::new()).await.expect_err("compacted");
     assert_eq!(err.wire(), Some(WireError::Compacted));
     assert_eq!(server.requests(), 1);
 }
@@ -407,9 +369,7 @@ async fn a_write_on_a_connection_that_breaks_is_reported_not_repeated() {
             }
         }
     };
-    let err = tokio::time::timeout(LONG, until_lost)
-        .await
-        .expect("the dying one has its turn");
+    let err = tokio::time::timeout(LONG, until_lost).await.expect("the dying one has its turn");
     assert!(matches!(err, Error::ConnectionLost { .. }), "{err:?}");
     assert!(err.is_fate_unknown());
     assert_eq!(dying.requests(), 1);
@@ -422,14 +382,8 @@ async fn nothing_is_sent_to_what_does_not_answer() {
     for read in [0, 24, 60, 120] {
         let (address, accepted) = dropper(read).await;
         let one = client(&[address], SHORT);
-        let err = one
-            .put("a", "1", PutOptions::new())
-            .await
-            .expect_err("dropped");
-        assert!(
-            matches!(err, Error::NoConnection { .. }),
-            "read {read}: {err:?}"
-        );
+        let err = one.put("a", "1", PutOptions::new()).await.expect_err("dropped");
+        assert!(matches!(err, Error::NoConnection { .. }), "read {read}: {err:?}");
         assert!(!err.is_fate_unknown());
         assert!(accepted.load(Ordering::SeqCst) >= 1);
     }
@@ -444,17 +398,10 @@ async fn a_process_that_is_stopped_costs_no_time() {
     let started = Instant::now();
     let client = client(&[address, server.address], LONG);
     for _ in 0..10 {
-        client
-            .put("a", "1", PutOptions::new())
-            .await
-            .expect("the other endpoint");
+        client.put("a", "1", PutOptions::new()).await.expect("the other endpoint");
     }
     assert_eq!(server.requests(), 10);
-    assert!(
-        started.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        started.elapsed()
-    );
+    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     drop(stopped);
 }
 
@@ -464,10 +411,7 @@ async fn a_read_goes_elsewhere_when_the_connection_breaks() {
     let server = Server::start(Mood::Answers).await;
     let client = client(&[broken, server.address], LONG);
     for _ in 0..10 {
-        client
-            .get("a", GetOptions::new())
-            .await
-            .expect("the other endpoint");
+        client.get("a", GetOptions::new()).await.expect("the other endpoint");
     }
     assert_eq!(server.requests(), 10);
 }
@@ -491,25 +435,14 @@ async fn nobody_listening_is_told_with_every_endpoint() {
     let two = nobody().await;
     let client = client(&[one, two], SHORT);
     let started = Instant::now();
-    let err = client
-        .put("a", "1", PutOptions::new())
-        .await
-        .expect_err("nobody");
+    let err = client.put("a", "1", PutOptions::new()).await.expect_err("nobody");
     assert!(started.elapsed() >= SHORT);
     assert!(!err.is_fate_unknown());
-    let Error::NoConnection { mut tried, .. } = err else {
-        panic!("{err:?}")
-    };
+    let Error::NoConnection { mut tried, .. } = err else { panic!("{err:?}") };
     tried.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
     let mut expected = [one.to_string(), two.to_string()];
     expected.sort();
-    assert_eq!(
-        tried
-            .iter()
-            .map(|at| at.endpoint.clone())
-            .collect::<Vec<_>>(),
-        expected
-    );
+    assert_eq!(tried.iter().map(|at| at.endpoint.clone()).collect::<Vec<_>>(), expected);
     for at in tried {
         assert!(at.reason.contains("refused"), "{}", at.reason);
     }
@@ -521,17 +454,10 @@ async fn dead_endpoints_cost_no_time() {
     let client = client(&[nobody().await, server.address, nobody().await], LONG);
     let started = Instant::now();
     for _ in 0..20 {
-        client
-            .put("a", "1", PutOptions::new())
-            .await
-            .expect("the living one");
+        client.put("a", "1", PutOptions::new()).await.expect("the living one");
     }
     assert_eq!(server.requests(), 20);
-    assert!(
-        started.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        started.elapsed()
-    );
+    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
 }
 
 #[tokio::test]
@@ -544,32 +470,22 @@ async fn an_endpoint_that_dies_is_left_and_comes_back() {
             client.get("a", GetOptions::new()).await.expect("both live");
         }
     };
-    tokio::time::timeout(LONG, until_both_served)
-        .await
-        .expect("requests are spread");
+    tokio::time::timeout(LONG, until_both_served).await.expect("requests are spread");
 
     first.stop.notify_one();
     for _ in 0..20 {
-        client
-            .get("a", GetOptions::new())
-            .await
-            .expect("the second lives");
+        client.get("a", GetOptions::new()).await.expect("the second lives");
     }
 
     let listener = TcpListener::bind(first.address).await.expect("bind again");
     let again = Server::start_on(listener, Mood::Answers);
     let until_used = async {
         while again.requests() == 0 {
-            client
-                .get("a", GetOptions::new())
-                .await
-                .expect("the second lives");
+            client.get("a", GetOptions::new()).await.expect("the second lives");
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(LONG, until_used)
-        .await
-        .expect("the first is used again");
+    tokio::time::timeout(LONG, until_used).await.expect("the first is used again");
 }
 
 #[tokio::test]
@@ -585,9 +501,7 @@ async fn a_connection_that_failed_is_replaced() {
     assert_eq!(connections().await, 1);
 
     let lost = || Status::from_error(std::io::Error::from(ErrorKind::BrokenPipe).into());
-    let write = run(&balancer, Rule::AtMostOnce, 0, soon(LONG), |_| {
-        Box::pin(ready(Err(lost())))
-    });
+    let write = run(&balancer, Rule::AtMostOnce, 0, soon(LONG), |_| Box::pin(ready(Err(lost()))));
     let err = write.await.expect_err("lost");
     assert!(matches!(err, Error::ConnectionLost { .. }), "{err:?}");
     assert_eq!(connections().await, 2);
@@ -595,9 +509,7 @@ async fn a_connection_that_failed_is_replaced() {
     // A short silence says nothing about the connection; a second does.
     for (silence, expected) in [(10, 2), (1_500, 3)] {
         let deadline = soon(Duration::from_millis(silence));
-        let silent = run(&balancer, Rule::AtMostOnce, 0, deadline, |_| {
-            Box::pin(pending())
-        });
+        let silent = run(&balancer, Rule::AtMostOnce, 0, deadline, |_| Box::pin(pending()));
         let err = silent.await.expect_err("silent");
         assert!(matches!(err, Error::DeadlineExceeded), "{err:?}");
         assert_eq!(connections().await, expected, "after {silence} ms");
@@ -624,10 +536,7 @@ async fn limits_on_sizes_are_kept_and_worded_as_in_etcd() {
     let server = Server::start(Mood::Answers).await;
     let builder = Client::builder([server.address.to_string()]);
     let small = builder.clone().send_bytes_max(10).build().expect("client");
-    let err = small
-        .put("foo", "barrrrrrrrrr", PutOptions::new())
-        .await
-        .expect_err("too large");
+    let err = small.put("foo", "barrrrrrrrrr", PutOptions::new()).await.expect_err("too large");
     assert_eq!(
         err.to_string(),
         "rpc error: code = ResourceExhausted desc = trying to send message larger than max \
@@ -635,20 +544,14 @@ async fn limits_on_sizes_are_kept_and_worded_as_in_etcd() {
     );
     assert_eq!(server.requests(), 0);
 
-    let err = builder
-        .send_bytes_max(100)
-        .receive_bytes_max(10)
-        .build()
-        .expect_err("limits");
+    let err = builder.send_bytes_max(100).receive_bytes_max(10).build().expect_err("limits");
     assert_eq!(
         err.to_string(),
         "gRPC message recv limit (10 bytes) must be greater than send limit (100 bytes)"
     );
 
-    let tiny = Client::builder([server.address.to_string()])
-        .receive_bytes_max(3)
-        .build()
-        .expect("client");
+    let tiny =
+        Client::builder([server.address.to_string()]).receive_bytes_max(3).build().expect("client");
     let request = GetOptions::new().prefix().into_request("");
     let err = tiny.range_streamed(request).await.expect_err("too large");
     assert_eq!(
@@ -666,12 +569,7 @@ async fn a_stream_is_put_together() {
     let whole = client.range_streamed(request).await.expect("stream");
     assert_eq!(whole.count, 2);
     assert_eq!(whole.header.expect("header").revision, 9);
-    let keys: Vec<_> = whole
-        .decode_kvs()
-        .expect("kvs")
-        .into_iter()
-        .map(|kv| kv.key)
-        .collect();
+    let keys: Vec<_> = whole.decode_kvs().expect("kvs").into_iter().map(|kv| kv.key).collect();
     assert_eq!(keys, ["a", "b"]);
 }
 
@@ -680,17 +578,10 @@ async fn a_unix_socket_is_an_endpoint() {
     let folder = tempfile::tempdir().expect("folder");
     let path = folder.path().join("kvd.sock");
     let endpoint = format!("unix://{}", path.display());
-    let client = Client::builder([endpoint])
-        .request_timeout(LONG)
-        .build()
-        .expect("client");
+    let client = Client::builder([endpoint]).request_timeout(LONG).build().expect("client");
     let listener = tokio::net::UnixListener::bind(&path).expect("bind");
     let requests = Arc::new(AtomicUsize::new(0));
-    let fake = Fake {
-        mood: Mood::Answers,
-        requests: Arc::clone(&requests),
-        stop: Arc::default(),
-    };
+    let fake = Fake { mood: Mood::Answers, requests: Arc::clone(&requests), stop: Arc::default() };
     tokio::spawn(
         tonic::transport::Server::builder()
             .add_service(KvServer::new(fake))

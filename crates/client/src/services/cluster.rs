@@ -17,12 +17,7 @@ impl Client {
     /// may be outdated.
     pub async fn member_list(&self, linearizable: bool) -> Result<MemberListResponse> {
         let request = MemberListRequest { linearizable };
-        self.call(
-            Rule::Repeatable,
-            "/etcdserverpb.Cluster/MemberList",
-            request,
-        )
-        .await
+        self.call(Rule::Repeatable, "/etcdserverpb.Cluster/MemberList", request).await
     }
 
     /// Adds a member that listens for its peers at `peer_urls`. A learner has no vote until it is
@@ -32,23 +27,14 @@ impl Client {
         peer_urls: Vec<String>,
         is_learner: bool,
     ) -> Result<MemberAddResponse> {
-        let request = MemberAddRequest {
-            peer_ur_ls: peer_urls,
-            is_learner,
-        };
-        self.call(Rule::AtMostOnce, "/etcdserverpb.Cluster/MemberAdd", request)
-            .await
+        let request = MemberAddRequest { peer_ur_ls: peer_urls, is_learner };
+        self.call(Rule::AtMostOnce, "/etcdserverpb.Cluster/MemberAdd", request).await
     }
 
     /// Removes a member. Its ID is never used again.
     pub async fn member_remove(&self, id: u64) -> Result<MemberRemoveResponse> {
         let request = MemberRemoveRequest { id };
-        self.call(
-            Rule::AtMostOnce,
-            "/etcdserverpb.Cluster/MemberRemove",
-            request,
-        )
-        .await
+        self.call(Rule::AtMostOnce, "/etcdserverpb.Cluster/MemberRemove", request).await
     }
 
     /// Changes the URLs at which a member listens for its peers.
@@ -57,26 +43,13 @@ impl Client {
         id: u64,
         peer_urls: Vec<String>,
     ) -> Result<MemberUpdateResponse> {
-        let request = MemberUpdateRequest {
-            id,
-            peer_ur_ls: peer_urls,
-        };
-        self.call(
-            Rule::AtMostOnce,
-            "/etcdserverpb.Cluster/MemberUpdate",
-            request,
-        )
-        .await
+        let request = MemberUpdateRequest { id, peer_ur_ls: peer_urls };
+        self.call(Rule::AtMostOnce, "/etcdserverpb.Cluster/MemberUpdate", request).await
     }
 
     /// Gives a vote to a learner that has caught up.
     pub async fn member_promote(&self, id: u64) -> Result<MemberPromoteResponse> {
         let request = MemberPromoteRequest { id };
-        self.call(
-            Rule::AtMostOnce,
-            "/etcdserverpb.Cluster/MemberPromote",
-            request,
-        )
-        .await
+        self.call(Rule::AtMostOnce, "/etcdserverpb.Cluster/MemberPromote", request).await
     }
 }

@@ -154,11 +154,7 @@ impl GetOptions {
     /// Converts the options into etcd's message.
     pub fn into_request(self, key: impl AsRef<[u8]>) -> RangeRequest {
         let (key, range_end) = self.span.bounds(copied(key));
-        RangeRequest {
-            key,
-            range_end,
-            ..self.request
-        }
+        RangeRequest { key, range_end, ..self.request }
     }
 }
 
@@ -200,11 +196,7 @@ impl PutOptions {
 
     /// Converts the options into etcd's message.
     pub fn into_request(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PutRequest {
-        PutRequest {
-            key: copied(key),
-            value: copied(value),
-            ..self.request
-        }
+        PutRequest { key: copied(key), value: copied(value), ..self.request }
     }
 }
 
@@ -251,11 +243,7 @@ impl DeleteOptions {
     /// Converts the options into etcd's message.
     pub fn into_request(self, key: impl AsRef<[u8]>) -> DeleteRangeRequest {
         let (key, range_end) = self.span.bounds(copied(key));
-        DeleteRangeRequest {
-            key,
-            range_end,
-            prev_kv: self.prev_kv,
-        }
+        DeleteRangeRequest { key, range_end, prev_kv: self.prev_kv }
     }
 }
 
@@ -277,12 +265,7 @@ impl TryFrom<RangeResponse> for GetResponse {
 
     fn try_from(wire: RangeResponse) -> Result<Self> {
         let kvs = wire.decode_kvs()?;
-        Ok(GetResponse {
-            header: wire.header,
-            kvs,
-            more: wire.more,
-            count: wire.count,
-        })
+        Ok(GetResponse { header: wire.header, kvs, more: wire.more, count: wire.count })
     }
 }
 
@@ -446,26 +429,16 @@ mod tests {
         let whole: (Bytes, Bytes) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
         assert_eq!(Span::Prefix.bounds(Bytes::new()), whole);
         assert_eq!(Span::FromKey.bounds(Bytes::new()), whole);
-        assert_eq!(
-            Span::FromKey.bounds("a".into()),
-            ("a".into(), Bytes::from_static(b"\0"))
-        );
-        assert_eq!(
-            Span::Range("b".into()).bounds("a".into()),
-            ("a".into(), "b".into())
-        );
+        assert_eq!(Span::FromKey.bounds("a".into()), ("a".into(), Bytes::from_static(b"\0")));
+        assert_eq!(Span::Range("b".into()).bounds("a".into()), ("a".into(), "b".into()));
         assert_eq!(Span::Key.bounds("a".into()), ("a".into(), Bytes::new()));
     }
 
     #[test]
     fn ascending_by_key_is_not_asked_for() {
-        let request = GetOptions::new()
-            .sort(SortTarget::Key, SortOrder::Ascend)
-            .into_request("a");
+        let request = GetOptions::new().sort(SortTarget::Key, SortOrder::Ascend).into_request("a");
         assert_eq!(request.sort_order(), SortOrder::None);
-        let request = GetOptions::new()
-            .sort(SortTarget::Mod, SortOrder::Ascend)
-            .into_request("a");
+        let request = GetOptions::new().sort(SortTarget::Mod, SortOrder::Ascend).into_request("a");
         assert_eq!(request.sort_order(), SortOrder::Ascend);
     }
 }

@@ -44,9 +44,7 @@ impl Client {
         let client = self.clone();
         let granting = async move {
             let request = LeaseGrantRequest { ttl, id };
-            client
-                .call(Rule::AtMostOnce, "/etcdserverpb.Lease/LeaseGrant", request)
-                .await
+            client.call(Rule::AtMostOnce, "/etcdserverpb.Lease/LeaseGrant", request).await
         };
         if id != 0 {
             return granting.await;
@@ -54,10 +52,7 @@ impl Client {
         let (sender, receiver) = oneshot::channel();
         let client = self.clone();
         tokio::spawn(async move {
-            let granted = granting.await.map(|answer| Unclaimed {
-                client,
-                answer: Some(answer),
-            });
+            let granted = granting.await.map(|answer| Unclaimed { client, answer: Some(answer) });
             // If the caller is gone, the lease is dropped here, which revokes it.
             drop(sender.send(granted));
         });
@@ -68,8 +63,7 @@ impl Client {
     /// Ends a lease and deletes its keys.
     pub async fn lease_revoke(&self, id: i64) -> Result<LeaseRevokeResponse> {
         let request = LeaseRevokeRequest { id };
-        self.call(Rule::AtMostOnce, "/etcdserverpb.Lease/LeaseRevoke", request)
-            .await
+        self.call(Rule::AtMostOnce, "/etcdserverpb.Lease/LeaseRevoke", request).await
     }
 
     /// Returns the remaining TTL of a lease. It is -1 if there is no such lease. With `keys` the
@@ -92,12 +86,7 @@ impl Client {
 
     /// Returns all leases that the member knows.
     pub async fn leases(&self) -> Result<LeaseLeasesResponse> {
-        self.call(
-            Rule::Repeatable,
-            "/etcdserverpb.Lease/LeaseLeases",
-            LeaseLeasesRequest {},
-        )
-        .await
+        self.call(Rule::Repeatable, "/etcdserverpb.Lease/LeaseLeases", LeaseLeasesRequest {}).await
     }
 
     /// Renews a lease once. The TTL in the answer is 0 if there is no such lease.
@@ -128,11 +117,8 @@ impl Client {
     /// Renews a lease in the background until the returned value is dropped.
     pub fn lease_keep_alive(&self, id: i64) -> KeepAlive {
         let (sender, receiver) = watch::channel(None);
-        let mut renewals = KeepAlive {
-            latest: receiver,
-            waiting: Some((self.clone(), id, sender)),
-            task: None,
-        };
+        let mut renewals =
+            KeepAlive { latest: receiver, waiting: Some((self.clone(), id, sender)), task: None };
         if Handle::try_current().is_ok() {
             renewals.start();
         }
@@ -245,9 +231,7 @@ pub(crate) async fn renew(
             left => left,
         };
         // Leaves time to ask another member if this one is silent.
-        let most = client
-            .request_timeout()
-            .min((patience / 2).max(RENEW_RETRY));
+        let most = client.request_timeout().min((patience / 2).max(RENEW_RETRY));
         let asking = client.with_timeout(most);
         let error = match timeout_at(sent + patience, asking.lease_renew(id)).await {
             Ok(Ok(answer)) if answer.ttl <= 0 => return not_found(),
@@ -274,10 +258,7 @@ pub(crate) async fn renew(
 
 fn not_found() -> Error {
     let gone = WireError::RequestedLeaseNotFound;
-    Error::Etcd {
-        code: gone.code(),
-        message: gone.message().to_owned(),
-    }
+    Error::Etcd { code: gone.code(), message: gone.message().to_owned() }
 }
 
 fn seconds(ttl: i64) -> Duration {

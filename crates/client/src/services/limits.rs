@@ -16,8 +16,7 @@ impl Client {
     ///
     /// Counting millions of keys can take seconds. A call after a timeout continues the count.
     pub async fn quota_set(&self, quota: Quota) -> Result<QuotaUsage> {
-        self.call(Rule::AtMostOnce, "/kvdpb.Operations/SetQuota", quota)
-            .await
+        self.call(Rule::AtMostOnce, "/kvdpb.Operations/SetQuota", quota).await
     }
 
     /// Deletes the quota of a prefix. Returns false if it had none. Needs the role root.
@@ -42,8 +41,7 @@ impl Client {
     /// Sets the rate limit of a user or an address, or replaces it. Returns it as it is stored. Needs the
     /// role root.
     pub async fn rate_limit_set(&self, limit: RateLimit) -> Result<RateLimit> {
-        self.call(Rule::AtMostOnce, "/kvdpb.Operations/SetRateLimit", limit)
-            .await
+        self.call(Rule::AtMostOnce, "/kvdpb.Operations/SetRateLimit", limit).await
     }
 
     /// Deletes the rate limit of the user or the address in `limit`. Returns false if there was none. Needs
@@ -57,11 +55,8 @@ impl Client {
     /// Returns all rate limits. `serializable` is as in [`Client::quota_list`]. Needs the role root.
     pub async fn rate_limit_list(&self, serializable: bool) -> Result<Vec<RateLimit>> {
         let request = ListLimitsRequest { serializable };
-        let reply = self.call::<RateLimits>(
-            Rule::Repeatable,
-            "/kvdpb.Operations/ListRateLimits",
-            request,
-        );
+        let reply =
+            self.call::<RateLimits>(Rule::Repeatable, "/kvdpb.Operations/ListRateLimits", request);
         Ok(reply.await?.limits)
     }
 }

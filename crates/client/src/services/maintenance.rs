@@ -25,32 +25,20 @@ impl Client {
 
     /// Returns the state of any member that answers. Unlike [`Client::status`], it makes no new connection.
     pub async fn any_status(&self) -> Result<StatusResponse> {
-        self.call(
-            Rule::Repeatable,
-            "/etcdserverpb.Maintenance/Status",
-            StatusRequest {},
-        )
-        .await
+        self.call(Rule::Repeatable, "/etcdserverpb.Maintenance/Status", StatusRequest {}).await
     }
 
     /// Returns the hash of the history up to `revision` at the member behind `endpoint`. 0 means
     /// the current revision. Members with the same history have the same hash.
     pub async fn hash_kv(&self, endpoint: &str, revision: i64) -> Result<HashKvResponse> {
         let one = self.only(endpoint)?;
-        one.call(
-            Rule::Repeatable,
-            "/etcdserverpb.Maintenance/HashKV",
-            HashKvRequest { revision },
-        )
-        .await
+        one.call(Rule::Repeatable, "/etcdserverpb.Maintenance/HashKV", HashKvRequest { revision })
+            .await
     }
 
     /// Returns the alarms that are raised.
     pub async fn alarm_list(&self) -> Result<AlarmResponse> {
-        let request = AlarmRequest {
-            action: AlarmAction::Get.into(),
-            ..Default::default()
-        };
+        let request = AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() };
         self.alarm(Rule::Repeatable, request).await
     }
 
@@ -78,38 +66,26 @@ impl Client {
     pub async fn alarm_disarm_all(&self) -> Result<AlarmResponse> {
         let mut cleared = AlarmResponse::default();
         for alarm in self.alarm_list().await?.alarms {
-            cleared
-                .alarms
-                .extend(self.alarm_disarm(&alarm).await?.alarms);
+            cleared.alarms.extend(self.alarm_disarm(&alarm).await?.alarms);
         }
         Ok(cleared)
     }
 
     async fn alarm(&self, rule: Rule, request: AlarmRequest) -> Result<AlarmResponse> {
-        self.call(rule, "/etcdserverpb.Maintenance/Alarm", request)
-            .await
+        self.call(rule, "/etcdserverpb.Maintenance/Alarm", request).await
     }
 
     /// Makes the member behind `endpoint` return free space to its file system.
     pub async fn defragment(&self, endpoint: &str) -> Result<DefragmentResponse> {
         let one = self.only(endpoint)?;
-        one.call(
-            Rule::AtMostOnce,
-            "/etcdserverpb.Maintenance/Defragment",
-            DefragmentRequest {},
-        )
-        .await
+        one.call(Rule::AtMostOnce, "/etcdserverpb.Maintenance/Defragment", DefragmentRequest {})
+            .await
     }
 
     /// Hands leadership to the member `target_id`. Only the leader can do so: see [`Client::only`].
     pub async fn move_leader(&self, target_id: u64) -> Result<MoveLeaderResponse> {
         let request = MoveLeaderRequest { target_id };
-        self.call(
-            Rule::AtMostOnce,
-            "/etcdserverpb.Maintenance/MoveLeader",
-            request,
-        )
-        .await
+        self.call(Rule::AtMostOnce, "/etcdserverpb.Maintenance/MoveLeader", request).await
     }
 
     /// Checks, begins or ends a downgrade to `version`, written `X.Y`.
@@ -118,16 +94,12 @@ impl Client {
         action: DowngradeAction,
         version: &str,
     ) -> Result<DowngradeResponse> {
-        let request = DowngradeRequest {
-            action: action.into(),
-            version: version.to_owned(),
-        };
+        let request = DowngradeRequest { action: action.into(), version: version.to_owned() };
         let rule = match action {
             DowngradeAction::Validate => Rule::Repeatable,
             DowngradeAction::Enable | DowngradeAction::Cancel => Rule::AtMostOnce,
         };
-        self.call(rule, "/etcdserverpb.Maintenance/Downgrade", request)
-            .await
+        self.call(rule, "/etcdserverpb.Maintenance/Downgrade", request).await
     }
 
     /// Begins to fetch the store of a member. Only connecting has a time limit.
@@ -145,10 +117,7 @@ impl Client {
         Ok(Snapshot {
             client: self.clone(),
             stream,
-            version: first
-                .as_ref()
-                .map(|one| one.version.clone())
-                .unwrap_or_default(),
+            version: first.as_ref().map(|one| one.version.clone()).unwrap_or_default(),
             size: first.as_ref().map_or(0, size),
             first,
         })
@@ -156,9 +125,7 @@ impl Client {
 }
 
 fn size(response: &SnapshotResponse) -> u64 {
-    response
-        .remaining_bytes
-        .saturating_add(response.blob.len() as u64)
+    response.remaining_bytes.saturating_add(response.blob.len() as u64)
 }
 
 /// A snapshot that is being fetched: a file of etcd, followed by its SHA-256.

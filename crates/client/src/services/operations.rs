@@ -91,8 +91,7 @@ impl Client {
     /// Errors: [`Code::Unimplemented`] from an etcd, and from earlier versions of kvd.
     pub async fn inspect(&self, member_id: u64) -> Result<Inspection> {
         let request = InspectRequest { member_id };
-        self.call(Rule::Repeatable, "/kvdpb.Operations/Inspect", request)
-            .await
+        self.call(Rule::Repeatable, "/kvdpb.Operations/Inspect", request).await
     }
 
     /// Has any member do a task. The member that answers passes it on. Returns the task's report, which may
@@ -126,11 +125,8 @@ impl Client {
     /// Makes a member upload a full backup, and waits until that can be restored. Returns the text of
     /// [`Subject::Backup`].
     pub async fn backup_now(&self) -> Result<String> {
-        let reply = self.call::<Report>(
-            Rule::AtMostOnce,
-            "/kvdpb.Operations/BackupNow",
-            ReportRequest {},
-        );
+        let reply =
+            self.call::<Report>(Rule::AtMostOnce, "/kvdpb.Operations/BackupNow", ReportRequest {});
         Ok(reply.await?.text)
     }
 
@@ -170,9 +166,7 @@ impl Client {
 
     /// Checks every precondition of [`Client::take_over_after`], and changes nothing. It takes as long.
     pub async fn check_follow(&self, quiet_for: Duration) -> Result<Vec<Condition>> {
-        let request = CheckFollowRequest {
-            quiet_for_ms: Some(millis(quiet_for)),
-        };
+        let request = CheckFollowRequest { quiet_for_ms: Some(millis(quiet_for)) };
         let reply = self.call::<CheckFollowResponse>(
             Rule::AtMostOnce,
             "/kvdpb.Operations/CheckFollow",
@@ -187,16 +181,8 @@ impl Client {
     /// Without either, it waits until no client has used the other cluster directly for 30 s. That time is
     /// added to the time limit.
     pub async fn take_over(&self, force: bool, is_old_lost: bool) -> Result<i64> {
-        let request = TakeOverRequest {
-            force,
-            is_old_lost,
-            quiet_for_ms: None,
-        };
-        let wait = if force || is_old_lost {
-            Duration::ZERO
-        } else {
-            QUIET_FOR
-        };
+        let request = TakeOverRequest { force, is_old_lost, quiet_for_ms: None };
+        let wait = if force || is_old_lost { Duration::ZERO } else { QUIET_FOR };
         let patient = self.with_timeout(self.request_timeout().saturating_add(wait));
         patient.send_take_over(request).await
     }
@@ -204,10 +190,8 @@ impl Client {
     /// Takes over with all checks, once no client has used the other cluster directly for `quiet_for`. The
     /// client's time limit must allow for that. Returns the other cluster's last revision.
     pub async fn take_over_after(&self, quiet_for: Duration) -> Result<i64> {
-        let request = TakeOverRequest {
-            quiet_for_ms: Some(millis(quiet_for)),
-            ..TakeOverRequest::default()
-        };
+        let request =
+            TakeOverRequest { quiet_for_ms: Some(millis(quiet_for)), ..TakeOverRequest::default() };
         self.send_take_over(request).await
     }
 
@@ -219,11 +203,8 @@ impl Client {
 
     /// Lets the cluster that was taken over from continue.
     pub async fn give_back(&self) -> Result<()> {
-        let reply = self.call::<Report>(
-            Rule::AtMostOnce,
-            "/kvdpb.Operations/GiveBack",
-            ReportRequest {},
-        );
+        let reply =
+            self.call::<Report>(Rule::AtMostOnce, "/kvdpb.Operations/GiveBack", ReportRequest {});
         reply.await.map(drop)
     }
 

@@ -94,13 +94,12 @@ impl Client {
         let balancer = self.balancer();
         let route = balancer.first();
         let asking = ask(route, path, self.dial_timeout());
-        timeout(self.request_timeout(), asking)
-            .await
-            .map_err(|_| Error::DeadlineExceeded)?
-            .map_err(|err| Error::ConnectionLost {
+        timeout(self.request_timeout(), asking).await.map_err(|_| Error::DeadlineExceeded)?.map_err(
+            |err| Error::ConnectionLost {
                 endpoint: route.endpoint.as_str().to_owned(),
                 reason: err.to_string(),
-            })
+            },
+        )
     }
 }
 

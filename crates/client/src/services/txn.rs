@@ -63,11 +63,7 @@ impl Compare {
         target: CompareTarget,
         union: fn(T) -> TargetUnion,
     ) -> CompareBuilder<T> {
-        CompareBuilder {
-            key: copied(key),
-            target,
-            union,
-        }
+        CompareBuilder { key: copied(key), target, union }
     }
 
     /// Extends the condition to every key in `[key, end)`.
@@ -122,30 +118,22 @@ pub struct Op {
 impl Op {
     /// Returns a get.
     pub fn get(key: impl AsRef<[u8]>, options: GetOptions) -> Self {
-        Op {
-            request: Request::RequestRange(options.into_request(key)),
-        }
+        Op { request: Request::RequestRange(options.into_request(key)) }
     }
 
     /// Returns a put.
     pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, options: PutOptions) -> Self {
-        Op {
-            request: Request::RequestPut(options.into_request(key, value)),
-        }
+        Op { request: Request::RequestPut(options.into_request(key, value)) }
     }
 
     /// Returns a delete.
     pub fn delete(key: impl AsRef<[u8]>, options: DeleteOptions) -> Self {
-        Op {
-            request: Request::RequestDeleteRange(options.into_request(key)),
-        }
+        Op { request: Request::RequestDeleteRange(options.into_request(key)) }
     }
 
     /// Returns a nested transaction.
     pub fn txn(txn: Txn) -> Self {
-        Op {
-            request: Request::RequestTxn(txn.into_request()),
-        }
+        Op { request: Request::RequestTxn(txn.into_request()) }
     }
 }
 
@@ -221,11 +209,7 @@ impl Txn {
 }
 
 fn wrap_ops(list: Vec<Op>) -> Vec<RequestOp> {
-    list.into_iter()
-        .map(|op| RequestOp {
-            request: Some(op.request),
-        })
-        .collect()
+    list.into_iter().map(|op| RequestOp { request: Some(op.request) }).collect()
 }
 
 impl From<TxnRequest> for Txn {
@@ -317,14 +301,8 @@ mod tests {
     fn only_a_transaction_without_writes_may_be_repeated() {
         let get = || Op::get("a", GetOptions::new());
         let put = || Op::put("a", "1", PutOptions::new());
-        assert_eq!(
-            Txn::new().and_then([get()]).or_else([get()]).rule(),
-            Rule::Repeatable
-        );
-        assert_eq!(
-            Txn::new().and_then([get()]).or_else([put()]).rule(),
-            Rule::AtMostOnce
-        );
+        assert_eq!(Txn::new().and_then([get()]).or_else([get()]).rule(), Rule::Repeatable);
+        assert_eq!(Txn::new().and_then([get()]).or_else([put()]).rule(), Rule::AtMostOnce);
         let nested = Op::txn(Txn::new().and_then([put()]));
         assert_eq!(Txn::new().and_then([nested]).rule(), Rule::AtMostOnce);
     }
@@ -332,10 +310,7 @@ mod tests {
     #[test]
     fn compares_become_etcds_message() {
         let request = Txn::new()
-            .when([
-                Compare::value("a").not_equal("x"),
-                Compare::lease("b").less(7).range_end("c"),
-            ])
+            .when([Compare::value("a").not_equal("x"), Compare::lease("b").less(7).range_end("c")])
             .into_request();
         let value = &request.compare[0];
         assert_eq!(value.result(), CompareResult::NotEqual);

@@ -78,11 +78,7 @@ async fn a_servers_name_must_be_in_its_certificate_as_go_sees_it() {
         (&["*.etcd"], "ETCD-0.etcd", true),
         (&["*.etcd"], "etcd", false),
         (&["*.etcd"], "a.b.etcd", false),
-        (
-            &["*.etcd.default.svc.cluster.local"],
-            "etcd-0.etcd.default.svc.cluster.local",
-            true,
-        ),
+        (&["*.etcd.default.svc.cluster.local"], "etcd-0.etcd.default.svc.cluster.local", true),
         (&["*.default.svc"], "etcd-client.default.svc", true),
         (&["etcd"], "etcd", true),
         (&["etcd_0.local"], "etcd_0.local", true),
@@ -94,8 +90,7 @@ async fn a_servers_name_must_be_in_its_certificate_as_go_sees_it() {
         (&[], "common-name", false),
     ] {
         let mut leaf = params(names);
-        leaf.distinguished_name
-            .push(DnType::CommonName, "common-name");
+        leaf.distinguished_name.push(DnType::CommonName, "common-name");
         let key = key_on(&rcgen::PKCS_ECDSA_P256_SHA256);
         let leaf = leaf.signed_by(&key, &authority).unwrap();
         let taken = connect(&options, host, leaf.der().clone(), &key).await;
@@ -156,9 +151,7 @@ async fn certificates_may_come_from_memory() {
     let key = key_on(&rcgen::PKCS_ECDSA_P256_SHA256);
     let leaf = params(&["localhost"]).signed_by(&key, &authority).unwrap();
     let options = TlsOptions::new().ca_pem(authority.pem());
-    let with_identity = options
-        .clone()
-        .identity_pem(leaf.pem(), key.serialize_pem());
+    let with_identity = options.clone().identity_pem(leaf.pem(), key.serialize_pem());
     for options in [options, with_identity] {
         let taken = connect(&options, "localhost", leaf.der().clone(), &key).await;
         assert_eq!(taken, Ok(()));

@@ -106,10 +106,7 @@ impl Watch {
     /// Errors: [`Error::WatchCanceled`] if the server ended the watch, [`Error::WatchClosed`] if it
     /// had already ended, or any permanent error.
     pub async fn next(&mut self) -> Result<WatchResponse> {
-        self.responses
-            .recv()
-            .await
-            .unwrap_or(Err(Error::WatchClosed))
+        self.responses.recv().await.unwrap_or(Err(Error::WatchClosed))
     }
 
     /// Returns the next response, or reports that the connection was lost or is back. No event is

@@ -76,11 +76,6 @@ impl WatchOptions {
     /// Converts the options into etcd's message.
     pub fn into_request(self, key: impl AsRef<[u8]>) -> WatchCreateRequest {
         let (key, range_end) = self.span.bounds(copied(key));
-        WatchCreateRequest {
-            key,
-            range_end,
-            fragment: true,
-            ..self.request
-        }
+        WatchCreateRequest { key, range_end, fragment: true, ..self.request }
     }
 }

@@ -51,10 +51,7 @@ impl Joiner {
             self.parts.insert(part.watch_id, events);
             return Ok(None);
         }
-        Ok(Some(WatchResponse {
-            header: part.header.unwrap_or_default(),
-            events,
-        }))
+        Ok(Some(WatchResponse { header: part.header.unwrap_or_default(), events }))
     }
 
     /// Drops the fragments of a watch that has ended.

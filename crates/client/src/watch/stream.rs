@@ -85,9 +85,7 @@ impl Entry {
 
     /// Returns true if the deadline of the first answer has passed.
     fn is_overdue(&self, now: Instant) -> bool {
-        self.created
-            .as_ref()
-            .is_some_and(|(_, until)| *until <= now)
+        self.created.as_ref().is_some_and(|(_, until)| *until <= now)
     }
 
     /// Waits until half of the buffer is free. Returns `None` if the reader is gone.
@@ -408,12 +406,8 @@ impl Task {
     }
 
     fn cancel_dropped(&mut self, wire: &mut Wire) {
-        let gone: Vec<i64> = self
-            .active
-            .iter()
-            .filter(|(_, entry)| entry.is_dropped())
-            .map(|(id, _)| *id)
-            .collect();
+        let gone: Vec<i64> =
+            self.active.iter().filter(|(_, entry)| entry.is_dropped()).map(|(id, _)| *id).collect();
         for id in gone {
             self.active.remove(&id);
             wire.joiner.forget(id);
@@ -481,7 +475,5 @@ fn progress() -> WatchRequest {
 }
 
 fn request(union: RequestUnion) -> WatchRequest {
-    WatchRequest {
-        request_union: Some(union),
-    }
+    WatchRequest { request_union: Some(union) }
 }

@@ -58,10 +58,8 @@ impl watch_server::Watch for Fake {
                             let mut acts = fake.acts.lock().unwrap();
                             (!acts.is_empty()).then(|| acts.remove(0))
                         };
-                        let act = scripted.unwrap_or(Act {
-                            answers: vec![created(0, 100)],
-                            stays: true,
-                        });
+                        let act =
+                            scripted.unwrap_or(Act { answers: vec![created(0, 100)], stays: true });
                         for answer in act.answers {
                             if sender.send(answer).await.is_err() {
                                 return;
@@ -91,10 +89,7 @@ impl watch_server::Watch for Fake {
 }
 
 fn header(revision: i64) -> Option<ResponseHeader> {
-    Some(ResponseHeader {
-        revision,
-        ..Default::default()
-    })
+    Some(ResponseHeader { revision, ..Default::default() })
 }
 
 fn created(watch_id: i64, revision: i64) -> Sent {
@@ -113,11 +108,7 @@ fn events(watch_id: i64, revisions: &[i64], fragment: bool) -> Sent {
             mod_revision: *revision,
             ..Default::default()
         };
-        let event = Event {
-            r#type: EventType::Put.into(),
-            kv: Some(kv),
-            prev_kv: None,
-        };
+        let event = Event { r#type: EventType::Put.into(), kv: Some(kv), prev_kv: None };
         Bytes::from(event.encode_to_vec())
     };
     Ok(wire::WatchResponse {
@@ -143,19 +134,14 @@ fn ended(watch_id: i64, compact_revision: i64, reason: &str) -> wire::WatchRespo
 async fn start(acts: Vec<Act>) -> (Fake, Client) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let address: SocketAddr = listener.local_addr().expect("address");
-    let fake = Fake {
-        acts: Arc::new(Mutex::new(acts)),
-        ..Fake::default()
-    };
+    let fake = Fake { acts: Arc::new(Mutex::new(acts)), ..Fake::default() };
     let service = WatchServer::new(fake.clone());
     tokio::spawn(
         tonic::transport::Server::builder()
             .add_service(service)
             .serve_with_incoming(TcpListenerStream::new(listener)),
     );
-    let client = Client::builder([address.to_string()])
-        .build()
-        .expect("client");
+    let client = Client::builder([address.to_string()]).build().expect("client");
     (fake, client)
 }
 
@@ -168,24 +154,13 @@ fn revisions(response: &WatchResponse) -> Vec<i64> {
 async fn a_watch_goes_on_after_the_last_whole_response_when_its_stream_ends() {
     let (fake, client) = start(vec![
         Act {
-            answers: vec![
-                created(0, 4),
-                events(0, &[5, 6], false),
-                events(0, &[7], true),
-            ],
+            answers: vec![created(0, 4), events(0, &[5, 6], false), events(0, &[7], true)],
             stays: false,
         },
-        Act {
-            answers: vec![Err(WireError::ServerStopped.into())],
-            stays: false,
-        },
+        Act { answers: vec![Err(WireError::ServerStopped.into())], stays: false },
         Act {
             // The half of revision 7 that came before counts for nothing.
-            answers: vec![
-                created(3, 9),
-                events(3, &[7], true),
-                events(3, &[7, 8], false),
-            ],
+            answers: vec![created(3, 9), events(3, &[7], true), events(3, &[7, 8], false)],
             stays: true,
         },
     ])
@@ -201,11 +176,7 @@ async fn a_watch_goes_on_after_the_last_whole_response_when_its_stream_ends() {
 
 #[tokio::test]
 async fn from_now_means_from_when_the_server_first_answered() {
-    let (fake, client) = start(vec![Act {
-        answers: vec![created(0, 41)],
-        stays: false,
-    }])
-    .await;
+    let (fake, client) = start(vec![Act { answers: vec![created(0, 41)], stays: false }]).await;
     let _watch = client.watch("a", WatchOptions::new()).await.expect("watch");
     while fake.created.lock().unwrap().len() < 2 {
         tokio::task::yield_now().await;
@@ -215,52 +186,29 @@ async fn from_now_means_from_when_the_server_first_answered() {
 
 #[tokio::test]
 async fn a_compacted_start_ends_the_watch_with_the_revision() {
-    let (_fake, client) = start(vec![Act {
-        answers: vec![created(0, 9), Ok(ended(0, 5, ""))],
-        stays: true,
-    }])
-    .await;
+    let (_fake, client) =
+        start(vec![Act { answers: vec![created(0, 9), Ok(ended(0, 5, ""))], stays: true }]).await;
     let options = WatchOptions::new().revision(2);
     let mut watch = client.watch("a", options).await.expect("watch");
     let error = watch.next().await.expect_err("compacted");
     assert_eq!(error.to_string(), WireError::Compacted.message());
-    assert!(
-        matches!(
-            error,
-            Error::WatchCanceled {
-                compact_revision: 5,
-                ..
-            }
-        ),
-        "{error:?}"
-    );
+    assert!(matches!(error, Error::WatchCanceled { compact_revision: 5, .. }), "{error:?}");
     assert!(matches!(watch.next().await, Err(Error::WatchClosed)));
 }
 
 #[tokio::test]
 async fn a_refused_watch_leaves_the_others_of_its_stream_alone() {
-    let refusal = wire::WatchResponse {
-        created: true,
-        ..ended(-1, 0, "etcdserver: permission denied")
-    };
+    let refusal =
+        wire::WatchResponse { created: true, ..ended(-1, 0, "etcdserver: permission denied") };
     let (_fake, client) = start(vec![
-        Act {
-            answers: vec![created(0, 3)],
-            stays: true,
-        },
-        Act {
-            answers: vec![Ok(refusal), events(0, &[4], false)],
-            stays: true,
-        },
+        Act { answers: vec![created(0, 3)], stays: true },
+        Act { answers: vec![Ok(refusal), events(0, &[4], false)], stays: true },
     ])
     .await;
     let stream = client.watch_stream();
     let mut allowed = stream.watch("a", WatchOptions::new()).await.expect("watch");
     let refused = stream.watch("b", WatchOptions::new()).await;
-    assert_eq!(
-        refused.expect_err("refused").to_string(),
-        "etcdserver: permission denied"
-    );
+    assert_eq!(refused.expect_err("refused").to_string(), "etcdserver: permission denied");
     assert_eq!(revisions(&allowed.next().await.expect("event")), [4]);
 }
 
@@ -280,14 +228,8 @@ async fn no_leader_ends_the_watch() {
 #[tokio::test]
 async fn progress_is_told_to_every_watch_and_a_dropped_one_is_cancelled() {
     let (fake, client) = start(vec![
-        Act {
-            answers: vec![created(0, 3)],
-            stays: true,
-        },
-        Act {
-            answers: vec![created(1, 3)],
-            stays: true,
-        },
+        Act { answers: vec![created(0, 3)], stays: true },
+        Act { answers: vec![created(1, 3)], stays: true },
     ])
     .await;
     let stream = client.watch_stream();

@@ -41,11 +41,7 @@ pub(crate) fn encode(
 fn encode_field(field: &FieldDescriptor, occurrences: Vec<Bytes>, out: &mut Vec<u8>) -> Result<()> {
     match field.kind() {
         Kind::Message(inner) if field.is_list() || (occurrences.len() == 1 && !field.is_map()) => {
-            let (open, close) = if field.is_list() {
-                ("[", "],")
-            } else {
-                ("", ",")
-            };
+            let (open, close) = if field.is_list() { ("[", "],") } else { ("", ",") };
             out.extend_from_slice(format!("\"{}\":{open}", field.name()).as_bytes());
             for mut occurrence in occurrences {
                 decode_key(&mut occurrence).map_err(bad_reply)?;
@@ -59,11 +55,7 @@ fn encode_field(field: &FieldDescriptor, occurrences: Vec<Bytes>, out: &mut Vec<
         _ => {
             // Writes a message with this field alone, and removes its braces.
             let start = out.len();
-            encode_whole(
-                field.parent_message(),
-                occurrences.concat().into(),
-                &mut *out,
-            )?;
+            encode_whole(field.parent_message(), occurrences.concat().into(), &mut *out)?;
             out.pop();
             out.remove(start);
             if out.len() > start {
@@ -124,9 +116,7 @@ mod tests {
         };
         // The last two bytes are `succeeded: false`, out of order.
         let message = Bytes::from([txn.encode_to_vec(), vec![16, 0]].concat());
-        let (_, rpc) = crate::routes::rpcs()
-            .find(|(path, _)| *path == "/v3/kv/txn")
-            .unwrap();
+        let (_, rpc) = crate::routes::rpcs().find(|(path, _)| *path == "/v3/kv/txn").unwrap();
         let mut whole = Vec::new();
         encode_whole(&rpc.output(), message.clone(), &mut whole).unwrap();
         let mut by_parts = Vec::new();

@@ -20,11 +20,7 @@ pub(crate) async fn version(State(member): State<Arc<dyn Member>>, method: Metho
     }
     let versions = member.versions();
     let server = json!(versions.server);
-    let cluster = json!(
-        versions
-            .cluster
-            .unwrap_or_else(|| "not_decided".to_string())
-    );
+    let cluster = json!(versions.cluster.unwrap_or_else(|| "not_decided".to_string()));
     let storage = json!(versions.storage.unwrap_or_else(|| "unknown".to_string()));
     let body =
         format!("{{\"etcdserver\":{server},\"etcdcluster\":{cluster},\"storage\":{storage}}}");
@@ -51,21 +47,15 @@ pub(crate) async fn vars(State(logins): State<Logins>, head: Parts) -> Response 
         "HeapSys": stats.resident_bytes,
         "Sys": stats.resident_bytes,
     });
-    let mut vars = vec![
-        ("file_descriptor_limit", json!(stats.fd_limit)),
-        ("memstats", memory),
-    ];
+    let mut vars = vec![("file_descriptor_limit", json!(stats.fd_limit)), ("memstats", memory)];
     if logins.may_see_command_line(&head).await {
         vars.insert(0, ("cmdline", json!(member.command_line())));
     }
-    let lines: Vec<String> = vars
-        .iter()
-        .map(|(name, value)| format!("\"{name}\": {value}"))
-        .collect();
+    let lines: Vec<String> =
+        vars.iter().map(|(name, value)| format!("\"{name}\": {value}")).collect();
     let mut response = Response::new(Body::from(format!("{{\n{}\n}}\n", lines.join(",\n"))));
-    response.headers_mut().insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("application/json; charset=utf-8"),
-    );
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json; charset=utf-8"));
     response
 }

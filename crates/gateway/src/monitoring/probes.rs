@@ -25,29 +25,21 @@ use crate::member::{Check, Member, Probe};
 /// The checks of `/livez`.
 const LIVEZ: &[Check] = &[Check::SerializableRead];
 /// The checks of `/readyz`.
-const READYZ: &[Check] = &[
-    Check::DataCorruption,
-    Check::SerializableRead,
-    Check::LinearizableRead,
-    Check::NonLearner,
-];
+const READYZ: &[Check] =
+    &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
 /// The query's parameters, in order. An invalid query counts as empty.
 type Parameters = Result<Query<Vec<(String, String)>>, QueryRejection>;
 
 /// Creates the routes of all probes.
 pub(crate) fn router(member: &Arc<dyn Member>) -> Router {
-    let mut router = Router::new()
-        .route("/health", any(health))
-        .with_state(member.clone());
+    let mut router = Router::new().route("/health", any(health)).with_state(member.clone());
     for (probe, checks) in [(Probe::Livez, LIVEZ), (Probe::Readyz, READYZ)] {
         let root = format!("/{}", probe.name());
         for check in checks {
             let path = format!("{root}/{}", check.name());
-            router = router.route(
-                &path,
-                probe_route(member, probe, std::slice::from_ref(check), false),
-            );
+            router =
+                router.route(&path, probe_route(member, probe, std::slice::from_ref(check), false));
         }
         router = router.route(&root, probe_route(member, probe, checks, true));
     }
@@ -67,15 +59,9 @@ fn probe_route(
             return error::only_get();
         }
         let parameters = query.map(|query| query.0).unwrap_or_default();
-        let excluded = if root {
-            values(&parameters, "exclude")
-        } else {
-            Vec::new()
-        };
+        let excluded = if root { values(&parameters, "exclude") } else { Vec::new() };
         let verbose = parameters.iter().any(|(name, _)| name == "verbose");
-        let checks = checks
-            .iter()
-            .filter(|check| !excluded.contains(&check.name()));
+        let checks = checks.iter().filter(|check| !excluded.contains(&check.name()));
         run(&*member, probe, checks, verbose).await
     })
 }
@@ -120,9 +106,7 @@ async fn find_trouble(
     serializable: bool,
 ) -> Option<String> {
     let alarms = member.alarms();
-    let alarm = alarms
-        .iter()
-        .find(|alarm| !excluded.contains(&alarm.as_str_name()));
+    let alarm = alarms.iter().find(|alarm| !excluded.contains(&alarm.as_str_name()));
     match alarm {
         Some(AlarmType::Nospace) => return Some("ALARM NOSPACE".into()),
         Some(AlarmType::Corrupt) => return Some("ALARM CORRUPT".into()),
@@ -133,11 +117,8 @@ async fn find_trouble(
         return Some("RAFT NO LEADER".into());
     }
     let deadline = Instant::now() + member.request_timeout();
-    let reading = if serializable {
-        member.serializable_read()
-    } else {
-        member.linearizable_read()
-    };
+    let reading =
+        if serializable { member.serializable_read() } else { member.linearizable_read() };
     let read = bounded(deadline, reading).await;
     read.err().map(|error| format!("RANGE ERROR:{error}"))
 }
@@ -174,9 +155,7 @@ async fn run(
     output.push_str("ok\n");
     let mut response = Response::new(Body::from(output));
     response.headers_mut().insert(header::CONTENT_TYPE, TEXT);
-    response
-        .headers_mut()
-        .insert(header::X_CONTENT_TYPE_OPTIONS, NOSNIFF);
+    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, NOSNIFF);
     response
 }
 
@@ -212,8 +191,6 @@ async fn bounded(deadline: Instant, read: BoxFuture<'_, Result<(), String>>) -> 
 
 /// Returns the non-empty values of a parameter.
 fn values<'a>(parameters: &'a [(String, String)], name: &str) -> Vec<&'a str> {
-    let named = parameters
-        .iter()
-        .filter(|(key, value)| key == name && !value.is_empty());
+    let named = parameters.iter().filter(|(key, value)| key == name && !value.is_empty());
     named.map(|(_, value)| value.as_str()).collect()
 }

@@ -13,10 +13,7 @@ use super::problem::{METHODS, Problem, Result};
 
 const PROTECTION: [(&str, &str); 4] = [
     ("cache-control", "no-store"),
-    (
-        "content-security-policy",
-        "sandbox; default-src 'none'; frame-ancestors 'none'",
-    ),
+    ("content-security-policy", "sandbox; default-src 'none'; frame-ancestors 'none'"),
     ("cross-origin-resource-policy", "same-origin"),
     ("x-content-type-options", "nosniff"),
 ];
@@ -62,9 +59,7 @@ pub(crate) fn refuse_other_site(request: &Request, origins: &BTreeSet<String>) -
             .get(header::USER_AGENT)
             .is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
     let is_link = request.method() == Method::GET
-        && headers
-            .get("sec-fetch-mode")
-            .is_some_and(|mode| mode == "navigate");
+        && headers.get("sec-fetch-mode").is_some_and(|mode| mode == "navigate");
     if !is_browser || is_link {
         return None;
     }
@@ -73,17 +68,11 @@ pub(crate) fn refuse_other_site(request: &Request, origins: &BTreeSet<String>) -
 
 /// Returns true if `origins` contains `origin`. Browsers write it in lower case and without a default port.
 pub(crate) fn is_listed(origin: &HeaderValue, origins: &BTreeSet<String>) -> bool {
-    origins
-        .iter()
-        .any(|listed| origin == without_default_port(&listed.to_ascii_lowercase()))
+    origins.iter().any(|listed| origin == without_default_port(&listed.to_ascii_lowercase()))
 }
 
 fn without_default_port(origin: &str) -> &str {
-    let port = if origin.starts_with("https:") {
-        ":443"
-    } else {
-        ":80"
-    };
+    let port = if origin.starts_with("https:") { ":443" } else { ":80" };
     origin.strip_suffix(port).unwrap_or(origin)
 }
 
@@ -91,10 +80,7 @@ fn is_same_host(request: &Request, origin: &HeaderValue) -> bool {
     let Some((_, host)) = origin.to_str().unwrap_or_default().split_once("://") else {
         return false;
     };
-    request
-        .headers()
-        .get(header::HOST)
-        .is_some_and(|own| own == host)
+    request.headers().get(header::HOST).is_some_and(|own| own == host)
         || request.uri().authority().is_some_and(|own| own == host)
 }
 

@@ -70,8 +70,7 @@ fn split_list(list: &str) -> Vec<&str> {
 }
 
 fn is_quoted(tag: &str) -> bool {
-    tag.strip_prefix('"')
-        .is_some_and(|rest| rest.ends_with('"'))
+    tag.strip_prefix('"').is_some_and(|rest| rest.ends_with('"'))
 }
 
 /// Returns the revision that kvd issues this tag for, if there is one.
@@ -133,9 +132,7 @@ impl Condition {
             }
             Some(Tags::Revisions(revisions)) => {
                 // Transactions have no "or", so the operation runs if "none of them" fails.
-                let allowed = revisions
-                    .iter()
-                    .filter(|it| self.passes_if_none_match(**it));
+                let allowed = revisions.iter().filter(|it| self.passes_if_none_match(**it));
                 txn.compare = allowed.map(|it| compare(key, NotEqual, *it)).collect();
                 txn.failure.push(operation);
                 return txn;
@@ -145,8 +142,7 @@ impl Condition {
             None => {}
             Some(Tags::Any) => txn.compare.push(compare(key, Equal, 0)),
             Some(Tags::Revisions(revisions)) => {
-                txn.compare
-                    .extend(revisions.iter().map(|it| compare(key, NotEqual, *it)));
+                txn.compare.extend(revisions.iter().map(|it| compare(key, NotEqual, *it)));
             }
         }
         txn.success.push(operation);

@@ -30,19 +30,15 @@ pub(super) struct Position {
 
 impl Position {
     pub(super) fn end_of(revision: i64) -> Position {
-        Position {
-            revision,
-            events: ALL,
-        }
+        Position { revision, events: ALL }
     }
 
     pub(super) fn parse(id: &HeaderValue) -> Option<Position> {
         let id = id.to_str().ok()?;
         let position = match id.split_once('.') {
-            Some((revision, events)) => Position {
-                revision: revision.parse().ok()?,
-                events: events.parse().ok()?,
-            },
+            Some((revision, events)) => {
+                Position { revision: revision.parse().ok()?, events: events.parse().ok()? }
+            }
             None => Position::end_of(id.parse().ok()?),
         };
         (position >= Position::end_of(0)).then_some(position)
@@ -84,11 +80,7 @@ pub(super) struct EventWriter {
 
 impl EventWriter {
     pub(super) fn new(start: Position, is_keys_only: bool) -> EventWriter {
-        EventWriter {
-            sent: start,
-            is_keys_only,
-            ..EventWriter::default()
-        }
+        EventWriter { sent: start, is_keys_only, ..EventWriter::default() }
     }
 
     /// Writes a reply of RangeStream as `put` events. They have no IDs, because no stream can resume there.
@@ -145,10 +137,7 @@ impl EventWriter {
         for encoded in events {
             let pair = Event::decode(encoded.clone())?.kv.unwrap_or_default();
             if pair.mod_revision != self.received.revision {
-                self.received = Position {
-                    revision: pair.mod_revision,
-                    events: 0,
-                };
+                self.received = Position { revision: pair.mod_revision, events: 0 };
                 if let Some(last) = ids.last_mut() {
                     last.events = ALL;
                 }

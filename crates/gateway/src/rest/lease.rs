@@ -25,9 +25,7 @@ const RANDOM_BITS: i64 = (1 << 24) - 1;
 /// Returns the ID for a key that has the random bits of `seed`.
 fn id_for(key: &[u8], seed: i64) -> i64 {
     let random = seed & RANDOM_BITS;
-    let digest = Sha256::new_with_prefix(random.to_be_bytes())
-        .chain_update(key)
-        .finalize();
+    let digest = Sha256::new_with_prefix(random.to_be_bytes()).chain_update(key).finalize();
     let hash = i64::from_be_bytes(std::array::from_fn(|index| digest[index]));
     (hash & i64::MAX & !RANDOM_BITS) | random
 }
@@ -39,10 +37,7 @@ pub(super) async fn grant(
     ttl: i64,
 ) -> Result<LeaseGrantResponse> {
     loop {
-        let request = LeaseGrantRequest {
-            ttl,
-            id: id_for(key, rand::random()),
-        };
+        let request = LeaseGrantRequest { ttl, id: id_for(key, rand::random()) };
         match session.ask(GRANT, &request).await {
             Err(problem) if problem.is(WireError::LeaseAlreadyExists) => {}
             outcome => return outcome,

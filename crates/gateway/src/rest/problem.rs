@@ -13,10 +13,8 @@ pub(super) type Result<T> = std::result::Result<T, Problem>;
 /// The methods of `/v1/kv`.
 pub(super) const METHODS: &str = "GET, HEAD, PUT, DELETE";
 const CHALLENGE: &str = "Basic realm=\"kvd\", charset=\"UTF-8\"";
-const TOO_LARGE: (StatusCode, &str) = (
-    StatusCode::PAYLOAD_TOO_LARGE,
-    "send a smaller value, or raise --max-request-bytes",
-);
+const TOO_LARGE: (StatusCode, &str) =
+    (StatusCode::PAYLOAD_TOO_LARGE, "send a smaller value, or raise --max-request-bytes");
 
 /// A request that has failed.
 #[derive(Debug)]
@@ -27,10 +25,7 @@ pub(super) struct Problem {
 
 impl Problem {
     pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Problem {
-        Problem {
-            status,
-            message: message.into(),
-        }
+        Problem { status, message: message.into() }
     }
 
     pub(super) fn invalid(message: impl Into<String>) -> Problem {
@@ -79,29 +74,20 @@ impl Problem {
 
     /// Returns the body as one line.
     pub(super) fn to_json(&self) -> String {
-        format!(
-            "{}\n",
-            json!({ "status": self.status.as_u16(), "error": self.message })
-        )
+        format!("{}\n", json!({ "status": self.status.as_u16(), "error": self.message }))
     }
 }
 
 /// Returns the error for a value that cannot be read.
 pub(super) fn bad_value(name: &str, value: &[u8], wanted: &str) -> Problem {
-    Problem::invalid(format!(
-        "{name} is {:?}: give {wanted}",
-        String::from_utf8_lossy(value)
-    ))
+    Problem::invalid(format!("{name} is {:?}: give {wanted}", String::from_utf8_lossy(value)))
 }
 
 /// Returns the error of etcd's table that a text names. A quota adds its cause to that, and a watch its code.
 fn wire_error(text: &str) -> Option<WireError> {
-    let named = WireError::ALL
-        .iter()
-        .filter_map(|error| Some((text.find(error.message())?, *error)));
-    named
-        .min_by_key(|(position, _)| *position)
-        .map(|(_, error)| error)
+    let named =
+        WireError::ALL.iter().filter_map(|error| Some((text.find(error.message())?, *error)));
+    named.min_by_key(|(position, _)| *position).map(|(_, error)| error)
 }
 
 fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
@@ -121,10 +107,9 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
             "the user needs a role with access to these keys: see `kvctl role grant-permission`",
         ),
         (Some(FollowsReadOnly), _) => (StatusCode::FORBIDDEN, "write to the source cluster"),
-        (Some(Compacted), _) => (
-            StatusCode::GONE,
-            "read the current keys, and resume from their revision",
-        ),
+        (Some(Compacted), _) => {
+            (StatusCode::GONE, "read the current keys, and resume from their revision")
+        }
         (Some(FutureRevision), _) => (StatusCode::BAD_REQUEST, "give an earlier revision, or none"),
         (Some(NoSpace), _) => (
             StatusCode::INSUFFICIENT_STORAGE,
@@ -133,11 +118,7 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
         (Some(RequestIsTooLarge), _) => TOO_LARGE,
         (Some(TooLargeLeaseTtl), _) => (StatusCode::BAD_REQUEST, "give a shorter ttl"),
         (Some(AnswerTooLong), _) => (StatusCode::BAD_REQUEST, "add a limit"),
-        _ if matches!(
-            error,
-            Error::BodyTooLarge { .. } | Error::MessageTooLarge { .. }
-        ) =>
-        {
+        _ if matches!(error, Error::BodyTooLarge { .. } | Error::MessageTooLarge { .. }) => {
             TOO_LARGE
         }
         (Some(TooManyRequests), _) | (_, Code::ResourceExhausted) => (
@@ -195,9 +176,7 @@ impl IntoResponse for Problem {
             }
             _ => return response,
         };
-        response
-            .headers_mut()
-            .insert(name, HeaderValue::from_static(value));
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
         response
     }
 }

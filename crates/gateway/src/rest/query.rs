@@ -85,10 +85,7 @@ pub(crate) fn waits(uri: &Uri) -> bool {
 
 /// Returns true if a request asks for a watch.
 pub(super) fn is_watch(uri: &Uri) -> bool {
-    matches!(
-        parameters(uri).and_then(|form| flag(&form, "watch")),
-        Ok(true)
-    )
+    matches!(parameters(uri).and_then(|form| flag(&form, "watch")), Ok(true))
 }
 
 impl Query {
@@ -182,10 +179,7 @@ impl Query {
             link += "&keys_only";
         }
         let from = percent_encode(from, NON_ALPHANUMERIC);
-        format!(
-            "{link}&limit={}&revision={revision}&from={from}",
-            self.limit
-        )
+        format!("{link}&limit={}&revision={revision}&from={from}", self.limit)
     }
 
     /// Returns the first key and the end of the range, as etcd's messages have them.
@@ -200,13 +194,7 @@ impl Query {
 /// Refuses requests that would lose data by accident.
 fn check_intended(head: &Parts) -> Result<()> {
     // An unset shell variable leaves this.
-    if head
-        .uri
-        .query()
-        .unwrap_or_default()
-        .split('&')
-        .any(|part| part == "all=")
-    {
+    if head.uri.query().unwrap_or_default().split('&').any(|part| part == "all=") {
         return Err(bad_value("all", b"", "true or false, or leave out the ="));
     }
     if head.headers.contains_key(header::CONTENT_RANGE) {
@@ -226,10 +214,7 @@ fn check_not_encoded(head: &Parts) -> Result<()> {
             let codings = String::from_utf8_lossy(line.as_bytes()).to_lowercase();
             // Some clients name their charset here, which leaves the bytes as they are.
             let plain = ["", "identity", "chunked", "utf-8", "utf8"];
-            if !codings
-                .split(',')
-                .all(|coding| plain.contains(&coding.trim()))
-            {
+            if !codings.split(',').all(|coding| plain.contains(&coding.trim())) {
                 let message = format!(
                     "{name} is {codings:?}, but the body is stored as it arrives: send the value \
                      uncompressed, or remove the header to store the compressed bytes"
@@ -244,9 +229,7 @@ fn check_not_encoded(head: &Parts) -> Result<()> {
 fn key(uri: &Uri, form: &Form) -> Result<Bytes> {
     let in_path = uri.path().get(PATH.len() + 1..).unwrap_or_default();
     match form.get("key") {
-        None => Ok(unescape(in_path.as_bytes(), false)
-            .map_err(badly_escaped)?
-            .into()),
+        None => Ok(unescape(in_path.as_bytes(), false).map_err(badly_escaped)?.into()),
         Some(key) if in_path.is_empty() => Ok(key.clone()),
         Some(_) => Err(Problem::invalid(
             "the key is given twice, in the path and as a parameter: write /v1/kv?key=KEY",
@@ -265,10 +248,7 @@ fn separator(form: &Form) -> Result<Option<Bytes>> {
 }
 
 fn wait(form: &Form) -> Result<Option<Wait>> {
-    let after = form
-        .get("after")
-        .map(|_| number(form, "after"))
-        .transpose()?;
+    let after = form.get("after").map(|_| number(form, "after")).transpose()?;
     let Some(value) = form.get("wait") else {
         return match after {
             Some(_) => Err(Problem::invalid("after needs a timeout: add &wait=30s")),
@@ -290,8 +270,7 @@ fn badly_escaped(reason: String) -> Problem {
 
 fn parameters(uri: &Uri) -> Result<Form> {
     let mut form = Form::default();
-    form.parse(uri.query().unwrap_or_default().as_bytes())
-        .map_err(badly_escaped)?;
+    form.parse(uri.query().unwrap_or_default().as_bytes()).map_err(badly_escaped)?;
     Ok(form)
 }
 
@@ -305,9 +284,7 @@ fn check_names(form: &Form, allowed: &[&str]) -> Result<()> {
             )));
         }
         if earlier.contains(&name) {
-            return Err(Problem::invalid(format!(
-                "{name} is given twice: remove one"
-            )));
+            return Err(Problem::invalid(format!("{name} is given twice: remove one")));
         }
         earlier.push(name);
     }
@@ -340,10 +317,6 @@ fn seconds(value: &[u8]) -> Result<i64> {
     match (text.parse(), parse_duration(&text)) {
         (Ok(seconds @ 1..), _) => Ok(seconds),
         (_, Ok(nanos @ 1..)) => Ok((nanos - 1) / 1_000_000_000 + 1),
-        _ => Err(bad_value(
-            "ttl",
-            value,
-            "a duration above 0, such as 30s, 5m or 24h",
-        )),
+        _ => Err(bad_value("ttl", value, "a duration above 0, such as 30s, 5m or 24h")),
     }
 }

@@ -27,11 +27,7 @@ const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream")
 /// Checks that the client may read the keys of `query`, and returns the store's current revision.
 pub(super) async fn current_revision(session: &mut Session, query: &Query) -> Result<i64> {
     // The index counts a range without visiting its keys.
-    let probe = RangeRequest {
-        revision: 0,
-        count_only: true,
-        ..query.range()
-    };
+    let probe = RangeRequest { revision: 0, count_only: true, ..query.range() };
     let reply: RangeResponse = session.ask(RANGE, &probe).await?;
     Ok(reply.header.unwrap_or_default().revision)
 }

@@ -38,17 +38,11 @@ pub(super) struct TokenCache {
 
 impl TokenCache {
     pub(super) fn new() -> TokenCache {
-        TokenCache {
-            salt: rand::random(),
-            tokens: Mutex::default(),
-        }
+        TokenCache { salt: rand::random(), tokens: Mutex::default() }
     }
 
     fn digest(&self, login: &AuthenticateRequest) -> [u8; 32] {
-        Sha256::new_with_prefix(self.salt)
-            .chain_update(login.encode_to_vec())
-            .finalize()
-            .into()
+        Sha256::new_with_prefix(self.salt).chain_update(login.encode_to_vec()).finalize().into()
     }
 
     fn get(&self, login: &AuthenticateRequest) -> Option<HeaderValue> {
@@ -90,13 +84,7 @@ impl Session {
         let login = basic_credentials(&head.headers)
             .map(|(name, password)| AuthenticateRequest { name, password });
         let token = login.as_ref().and_then(|login| tokens.get(login));
-        let mut session = Session {
-            head,
-            transcoder,
-            member,
-            login,
-            tokens,
-        };
+        let mut session = Session { head, transcoder, member, login, tokens };
         if let Some(token) = token {
             session.head.headers.insert(header::AUTHORIZATION, token);
         } else if session.member.auth_enabled() {

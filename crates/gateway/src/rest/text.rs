@@ -34,11 +34,8 @@ const EXTRA_ROOM_MAX: usize = 4 << 20;
 /// Size at which a piece ends even if the reply is larger.
 const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Characters that JSON allows in a string, but at which Python's `splitlines` would break an event.
-const LINE_BREAKS: [(char, &str); 3] = [
-    ('\u{85}', "\\u0085"),
-    ('\u{2028}', "\\u2028"),
-    ('\u{2029}', "\\u2029"),
-];
+const LINE_BREAKS: [(char, &str); 3] =
+    [('\u{85}', "\\u0085"), ('\u{2028}', "\\u2028"), ('\u{2029}', "\\u2029")];
 
 /// A part of a text that is not in a piece yet.
 enum Part {
@@ -64,9 +61,7 @@ impl Output {
     /// The target of `write!`.
     pub(super) fn write_fmt(&mut self, text: fmt::Arguments<'_>) {
         if self.parts.is_empty() {
-            self.piece
-                .write_fmt(text)
-                .expect("a String accepts any text");
+            self.piece.write_fmt(text).expect("a String accepts any text");
         } else {
             self.parts.push_back(Part::Literal(text.to_string()));
         }

@@ -57,11 +57,7 @@ async fn wait_until(
     mut after: i64,
     deadline: Instant,
 ) -> Result<Outcome> {
-    let probe = RangeRequest {
-        keys_only: true,
-        count_only: query.is_prefix,
-        ..query.range()
-    };
+    let probe = RangeRequest { keys_only: true, count_only: query.is_prefix, ..query.range() };
     let reply: RangeResponse = session.ask(RANGE, &probe).await?;
     let current = reply.header.unwrap_or_default().revision;
     let mod_revision = reply.decode_kvs()?.pop().map(|pair| pair.mod_revision);
@@ -85,10 +81,7 @@ async fn wait_until(
             return Ok(Outcome::Changed);
         }
     }
-    Ok(Outcome::Unchanged {
-        revision,
-        mod_revision,
-    })
+    Ok(Outcome::Unchanged { revision, mod_revision })
 }
 
 /// Returns true at the first event, or false when the watcher has reached `revision` without one.

@@ -34,10 +34,8 @@ use crate::call::{self, Messages, Replies};
 use crate::login::basic_credentials;
 
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
-const HEADERS: [(&str, &str); 2] = [
-    ("content-type", "text/event-stream; charset=utf-8"),
-    ("x-accel-buffering", "no"),
-];
+const HEADERS: [(&str, &str); 2] =
+    [("content-type", "text/event-stream; charset=utf-8"), ("x-accel-buffering", "no")];
 /// Time between two attempts to advance the ID of a quiet stream.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(10);
 /// Longest silence, because proxies close idle connections.
@@ -49,12 +47,8 @@ pub(super) async fn watch(mut session: Session, query: Query) -> Result<Response
     // Reads first, so that a refusal has its HTTP status.
     let current = current_revision(&mut session, &query).await?;
     let start = requested_start(&session.head, &query, current)?;
-    let mut events = EventStream {
-        session,
-        query,
-        writer: EventWriter::default(),
-        phase: Phase::Reset,
-    };
+    let mut events =
+        EventStream { session, query, writer: EventWriter::default(), phase: Phase::Reset };
     let mut first = None;
     if let Some(start) = start {
         match events.resume(start, current).await {
@@ -72,10 +66,7 @@ pub(super) async fn watch(mut session: Session, query: Query) -> Result<Response
     }));
     let with_heartbeats = stream::unfold(texts.boxed(), |mut texts| async {
         let text = timeout(HEARTBEAT, texts.next()).await;
-        Some((
-            text.unwrap_or_else(|_| Some(message(":\n\n".into())))?,
-            texts,
-        ))
+        Some((text.unwrap_or_else(|_| Some(message(":\n\n".into())))?, texts))
     });
     Ok((HEADERS, Body::from_stream(with_heartbeats.flatten())).into_response())
 }
@@ -112,9 +103,7 @@ fn message(text: String) -> Messages {
 }
 
 fn last_event_id(head: &Parts) -> Option<&HeaderValue> {
-    head.headers
-        .get("last-event-id")
-        .filter(|id| !id.is_empty())
+    head.headers.get("last-event-id").filter(|id| !id.is_empty())
 }
 
 /// Returns the position at which the client wants to begin, or `None` if it needs the current keys.
@@ -171,14 +160,7 @@ impl EventStream {
         self.writer = EventWriter::new(start, self.query.is_keys_only);
         let revision = start.next_revision();
         let due = Instant::now() + PROGRESS_PERIOD;
-        Watcher::open(
-            &mut self.session,
-            &self.query,
-            revision,
-            due,
-            PROGRESS_PERIOD,
-        )
-        .await
+        Watcher::open(&mut self.session, &self.query, revision, due, PROGRESS_PERIOD).await
     }
 
     fn resets_after(&self, problem: &Problem) -> bool {
@@ -205,10 +187,7 @@ impl EventStream {
     async fn reset(&mut self) -> Result<Messages> {
         let revision = current_revision(&mut self.session, &self.query).await?;
         let watcher = self.watch_from(Position::end_of(revision)).await?;
-        let range = RangeRequest {
-            revision,
-            ..self.query.range()
-        };
+        let range = RangeRequest { revision, ..self.query.range() };
         let (chunk, keys) = self.session.call(RANGE_STREAM, &range).await?;
         let first_keys = self.write_keys(chunk).await?;
         self.phase = Phase::Keys(keys, watcher);
@@ -223,17 +202,13 @@ impl EventStream {
         }
         self.phase = Phase::Changes(watcher);
         let revision = self.writer.sent.revision;
-        Ok(message(format!(
-            "event: synced\ndata: {{\"revision\":{revision}}}\nid: {revision}\n\n"
-        )))
+        Ok(message(format!("event: synced\ndata: {{\"revision\":{revision}}}\nid: {revision}\n\n")))
     }
 
     async fn write_keys(&mut self, chunk: Bytes) -> Result<Messages> {
         let writer = self.writer;
         let transcoder = &self.session.transcoder;
-        let text = transcoder
-            .convert(chunk, move |chunk| writer.write_keys(chunk))
-            .await??;
+        let text = transcoder.convert(chunk, move |chunk| writer.write_keys(chunk)).await??;
         Ok(text.send(transcoder))
     }
 

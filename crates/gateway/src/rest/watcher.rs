@@ -49,9 +49,8 @@ impl Watcher {
         // A member that is cut off ends the stream, so that the client resumes at another one.
         let headers = &mut session.head.headers;
         headers.insert("grpc-metadata-hasleader", HeaderValue::from_static("true"));
-        let (created, replies) = session
-            .call_once(WATCH, &create, Some(progress_requests.boxed()))
-            .await?;
+        let (created, replies) =
+            session.call_once(WATCH, &create, Some(progress_requests.boxed())).await?;
         decode(created)?;
         Ok(Watcher(replies))
     }
@@ -63,9 +62,7 @@ impl Watcher {
 }
 
 fn request(request: RequestUnion) -> WatchRequest {
-    WatchRequest {
-        request_union: Some(request),
-    }
+    WatchRequest { request_union: Some(request) }
 }
 
 /// Decodes a reply. Returns the reason as an error if the reply cancels the watcher.

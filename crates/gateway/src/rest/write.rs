@@ -22,11 +22,8 @@ const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
 pub(super) async fn put(session: &mut Session, query: &Query, value: &Bytes) -> Result<Response> {
-    let mut request = PutRequest {
-        key: query.key.clone(),
-        value: value.clone(),
-        ..PutRequest::default()
-    };
+    let mut request =
+        PutRequest { key: query.key.clone(), value: value.clone(), ..PutRequest::default() };
     let mut body = json!({});
     if let Some(ttl) = query.ttl_seconds {
         let granted = lease::grant(session, &query.key, ttl).await?;
@@ -36,14 +33,9 @@ pub(super) async fn put(session: &mut Session, query: &Query, value: &Bytes) -> 
     let new_lease = request.lease;
     let outcome = if query.condition.is_set() {
         let operation = request_op::Request::RequestPut(request);
-        write_if(session, query, operation)
-            .await
-            .map(|reply| reply.header)
+        write_if(session, query, operation).await.map(|reply| reply.header)
     } else {
-        session
-            .ask(PUT, &request)
-            .await
-            .map(|reply: PutResponse| reply.header)
+        session.ask(PUT, &request).await.map(|reply: PutResponse| reply.header)
     };
     if new_lease != 0 && outcome.as_ref().is_err_and(Problem::is_refusal) {
         lease::release(session, new_lease).await;
@@ -56,23 +48,11 @@ pub(super) async fn put(session: &mut Session, query: &Query, value: &Bytes) -> 
 
 pub(super) async fn delete(session: &mut Session, query: &Query) -> Result<Response> {
     let (key, range_end) = query.bounds();
-    let request = DeleteRangeRequest {
-        key,
-        range_end,
-        prev_kv: false,
-    };
+    let request = DeleteRangeRequest { key, range_end, prev_kv: false };
     let (header, deleted) = if query.condition.is_set() {
-        let mut reply = write_if(
-            session,
-            query,
-            request_op::Request::RequestDeleteRange(request),
-        )
-        .await?;
-        match reply
-            .responses
-            .pop()
-            .and_then(|operation| operation.response)
-        {
+        let mut reply =
+            write_if(session, query, request_op::Request::RequestDeleteRange(request)).await?;
+        match reply.responses.pop().and_then(|operation| operation.response) {
             Some(response_op::Response::ResponseDeleteRange(deletion)) => {
                 (reply.header, deletion.deleted)
             }
@@ -98,9 +78,7 @@ async fn write_if(
     query: &Query,
     operation: request_op::Request,
 ) -> Result<TxnResponse> {
-    let operation = RequestOp {
-        request: Some(operation),
-    };
+    let operation = RequestOp { request: Some(operation) };
     let request = query.condition.guard(&query.key, operation);
     let reply: TxnResponse = session.ask(TXN, &request).await?;
     if reply.responses.is_empty() {

@@ -17,11 +17,8 @@ use super::V1;
 
 pub(super) async fn list(v1: &V1, head: &Parts, standings: &[Standing]) -> Value {
     let members: Vec<MemberView> = standings.iter().map(MemberView::from).collect();
-    let mut view = ClusterView {
-        has_quorum: has_quorum(&members),
-        members,
-        ..ClusterView::default()
-    };
+    let mut view =
+        ClusterView { has_quorum: has_quorum(&members), members, ..ClusterView::default() };
     let local = ListLimitsRequest { serializable: true };
     if v1.with_keys
         && let Some(Quotas { quotas }) = ask(v1, head, "ListQuotas", &local).await
@@ -51,10 +48,8 @@ fn has_quorum(members: &[MemberView]) -> bool {
 async fn load(v1: &V1, head: &Parts, members: &[MemberView]) -> Load {
     let running = members.iter().filter(|it| it.presence.is_running());
     let questions = running.map(|it| async {
-        let request = RelayRequest {
-            member_id: it.member.id,
-            task: Some(Task::Busiest(ReportRequest {})),
-        };
+        let request =
+            RelayRequest { member_id: it.member.id, task: Some(Task::Busiest(ReportRequest {})) };
         ask::<Report>(v1, head, "Relay", &request).await
     });
     let reports = tasks::join_all(questions).await.into_iter().flatten();
@@ -70,7 +65,5 @@ async fn ask<T: Message + Default>(
     message: &impl Message,
 ) -> Option<T> {
     let deadline = Instant::now() + v1.member.request_timeout();
-    v1.operation(head, method, message, Some(deadline))
-        .await
-        .ok()
+    v1.operation(head, method, message, Some(deadline)).await.ok()
 }

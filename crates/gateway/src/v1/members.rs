@@ -91,19 +91,17 @@ fn id(id: u64) -> String {
 }
 
 fn list(v1: &V1, standings: &[Standing]) -> Vec<Value> {
-    let answers = standings
-        .iter()
-        .filter_map(|standing| standing.answer.as_ref().ok()?.status.as_ref());
+    let answers =
+        standings.iter().filter_map(|standing| standing.answer.as_ref().ok()?.status.as_ref());
     let committed = answers.map(|status| status.raft_index).max();
     let committed = committed.unwrap_or(0);
     standings
         .iter()
         .map(|standing| {
             let mut member = one(standing, committed);
-            if let (Err(_), Some(silence)) = (
-                &standing.answer,
-                v1.member.silence(MemberId(standing.member.id)),
-            ) {
+            if let (Err(_), Some(silence)) =
+                (&standing.answer, v1.member.silence(MemberId(standing.member.id)))
+            {
                 member["silent_seconds"] = json!(silence.as_secs());
             }
             if standing.lacks_vote && !standing.member.is_learner {
@@ -135,13 +133,10 @@ impl Alarm<'_> {
 
 /// Lists the alarms that any member reports, each once.
 fn alarms(standings: &[Standing]) -> Vec<Value> {
-    let answers = standings
-        .iter()
-        .filter_map(|standing| standing.answer.as_ref().ok()?.status.as_ref());
-    let alarms: BTreeSet<Alarm<'_>> = answers
-        .flat_map(|status| &status.errors)
-        .filter_map(|text| Alarm::parse(text))
-        .collect();
+    let answers =
+        standings.iter().filter_map(|standing| standing.answer.as_ref().ok()?.status.as_ref());
+    let alarms: BTreeSet<Alarm<'_>> =
+        answers.flat_map(|status| &status.errors).filter_map(|text| Alarm::parse(text)).collect();
     alarms
         .iter()
         .map(|alarm| json!({ "member_id": id(alarm.member), "alarm": alarm.kind }))
@@ -197,9 +192,8 @@ fn one(standing: &Standing, committed: u64) -> Value {
     });
     if !answer.conditions.is_empty() {
         let conditions = answer.conditions.iter();
-        one["conditions"] = conditions
-            .map(|it| Value::from_iter(it.fields_with_runbook()))
-            .collect();
+        one["conditions"] =
+            conditions.map(|it| Value::from_iter(it.fields_with_runbook())).collect();
     }
     if let Some(percent) = answer.received_percent {
         one["received_percent"] = json!(percent);

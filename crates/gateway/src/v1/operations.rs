@@ -47,28 +47,20 @@ pub(super) async fn busiest(State(v1): State<Arc<V1>>, request: Request) -> Resp
         Err(error) => return error.into_response(),
     };
     let deadline = Instant::now() + v1.member.request_timeout();
-    let reply = v1
-        .operation(&request.into_parts().0, "Relay", &message, Some(deadline))
-        .await;
-    reply
-        .map(|Report { text }| uncached(JSON, text))
-        .into_response()
+    let reply = v1.operation(&request.into_parts().0, "Relay", &message, Some(deadline)).await;
+    reply.map(|Report { text }| uncached(JSON, text)).into_response()
 }
 
 /// Defragments this member, or the one that the query names.
 pub(super) async fn defragment(State(v1): State<Arc<V1>>, request: Request) -> Response {
     let task = Task::Defragment(DefragmentRequest {});
     let message = match relayed(&request, task) {
-        Ok(message) => message.unwrap_or(RelayRequest {
-            member_id: v1.member.id().0,
-            task: Some(task),
-        }),
+        Ok(message) => {
+            message.unwrap_or(RelayRequest { member_id: v1.member.id().0, task: Some(task) })
+        }
         Err(error) => return error.into_response(),
     };
-    post(&v1, request, "Relay", &message, |_: Report| {
-        "{}\n".to_owned()
-    })
-    .await
+    post(&v1, request, "Relay", &message, |_: Report| "{}\n".to_owned()).await
 }
 
 /// Addresses a task to the `member` in the query. Returns `None` if the query has none.
@@ -105,14 +97,7 @@ pub(super) async fn quotas(State(v1): State<Arc<V1>>, request: Request) -> Respo
     }
     let deadline = Instant::now() + v1.member.request_timeout();
     let message = ListLimitsRequest { serializable: true };
-    let reply = v1
-        .operation(
-            &request.into_parts().0,
-            "ListQuotas",
-            &message,
-            Some(deadline),
-        )
-        .await;
+    let reply = v1.operation(&request.into_parts().0, "ListQuotas", &message, Some(deadline)).await;
     reply.map(answer_quotas).into_response()
 }
 
@@ -141,10 +126,7 @@ pub(super) async fn check_follow(State(v1): State<Arc<V1>>, request: Request) ->
 
 fn format_conditions(CheckFollowResponse { conditions }: CheckFollowResponse) -> String {
     let conditions = conditions.iter().map(|it| Value::from_iter(it.fields()));
-    format!(
-        "{}\n",
-        json!({ "conditions": Value::from_iter(conditions) })
-    )
+    format!("{}\n", json!({ "conditions": Value::from_iter(conditions) }))
 }
 
 pub(super) async fn take_over(State(v1): State<Arc<V1>>, request: Request) -> Response {
@@ -202,17 +184,9 @@ async fn get(v1: &V1, request: Request, method: &str, content_type: HeaderValue)
     }
     // A report about following waits for two clusters.
     let deadline = Instant::now() + 2 * v1.member.request_timeout();
-    let reply = v1
-        .operation(
-            &request.into_parts().0,
-            method,
-            &ReportRequest {},
-            Some(deadline),
-        )
-        .await;
-    reply
-        .map(|Report { text }| uncached(content_type, text))
-        .into_response()
+    let reply =
+        v1.operation(&request.into_parts().0, method, &ReportRequest {}, Some(deadline)).await;
+    reply.map(|Report { text }| uncached(content_type, text)).into_response()
 }
 
 /// Answers without a time limit, because a take-over compares both stores.
@@ -226,10 +200,6 @@ async fn post<T: Message + Default>(
     if request.method() != Method::POST {
         return Error::MethodNotAllowed.into_response();
     }
-    let reply = v1
-        .operation(&request.into_parts().0, method, message, None)
-        .await;
-    reply
-        .map(|reply| uncached(JSON, body(reply)))
-        .into_response()
+    let reply = v1.operation(&request.into_parts().0, method, message, None).await;
+    reply.map(|reply| uncached(JSON, body(reply))).into_response()
 }

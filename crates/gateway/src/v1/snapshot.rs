@@ -44,10 +44,7 @@ async fn file(v1: &V1, head: http::request::Parts) -> Result<Response> {
     let mut response = Response::new(Body::from_stream(rest));
     for (name, value) in [
         (header::CONTENT_TYPE, "application/octet-stream"),
-        (
-            header::CONTENT_DISPOSITION,
-            "attachment; filename=\"snapshot.db\"",
-        ),
+        (header::CONTENT_DISPOSITION, "attachment; filename=\"snapshot.db\""),
         (header::CACHE_CONTROL, "no-store"),
     ] {
         let value = HeaderValue::from_static(value);

@@ -60,11 +60,8 @@ fn status(code: u32) -> StatusCode {
 
 /// An error of `/v2/keys`, with the store's index.
 pub(super) fn of_keys(error: &V2Error, index: u64) -> Response {
-    let mut body = format!(
-        "{{\"errorCode\":{},\"message\":\"{}\"",
-        error.code,
-        message(error.code)
-    );
+    let mut body =
+        format!("{{\"errorCode\":{},\"message\":\"{}\"", error.code, message(error.code));
     if !error.cause.is_empty() {
         body += &format!(",\"cause\":{}", json::string(&error.cause));
     }
@@ -72,9 +69,7 @@ pub(super) fn of_keys(error: &V2Error, index: u64) -> Response {
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status(error.code);
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
-    response
-        .headers_mut()
-        .insert(ETCD_INDEX, HeaderValue::from(index));
+    response.headers_mut().insert(ETCD_INDEX, HeaderValue::from(index));
     response
 }
 
@@ -91,9 +86,7 @@ pub(super) fn of_members(status: StatusCode, message: &str) -> Response {
 pub(super) fn method_not_allowed(allowed: &'static str) -> Response {
     let mut response = page_text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     if !allowed.is_empty() {
-        response
-            .headers_mut()
-            .insert(header::ALLOW, HeaderValue::from_static(allowed));
+        response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
     }
     response
 }

@@ -7,13 +7,7 @@ use prost::Message;
 use super::{json, request};
 use crate::form::{self, Form};
 
-const METHODS: [Method; 5] = [
-    Method::GET,
-    Method::HEAD,
-    Method::PUT,
-    Method::POST,
-    Method::DELETE,
-];
+const METHODS: [Method; 5] = [Method::GET, Method::HEAD, Method::PUT, Method::POST, Method::DELETE];
 
 /// Reads `PATH?QUERY`, a newline and a form as `/v2/keys` does, or writes a stored event as JSON.
 /// The first byte selects the method or the event.

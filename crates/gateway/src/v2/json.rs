@@ -58,19 +58,12 @@ impl From<&V2Node> for Node {
 
 /// Writes one event in one line. With `no_value`, events that set a value have no nodes.
 pub(super) fn event(event: &V2Event, no_value: bool) -> String {
-    let sets = matches!(
-        &event.action[..],
-        "set" | "compareAndSwap" | "create" | "update"
-    );
+    let sets = matches!(&event.action[..], "set" | "compareAndSwap" | "create" | "update");
     let has_nodes = !(no_value && sets);
     json(&Event {
         action: &event.action,
         node: event.node.as_ref().filter(|_| has_nodes).map(Node::from),
-        previous: event
-            .prev_node
-            .as_ref()
-            .filter(|_| has_nodes)
-            .map(Node::from),
+        previous: event.prev_node.as_ref().filter(|_| has_nodes).map(Node::from),
     }) + "\n"
 }
 
@@ -135,16 +128,9 @@ mod tests {
             ttl: 3,
             ..V2Node::default()
         };
-        let parent = V2Node {
-            dir: true,
-            nodes: vec![child],
-            ..V2Node::default()
-        };
-        let mut gotten = V2Event {
-            action: "get".to_owned(),
-            node: Some(parent),
-            ..V2Event::default()
-        };
+        let parent = V2Node { dir: true, nodes: vec![child], ..V2Node::default() };
+        let mut gotten =
+            V2Event { action: "get".to_owned(), node: Some(parent), ..V2Event::default() };
         assert_eq!(
             event(&gotten, true),
             "{\"action\":\"get\",\"node\":{\"dir\":true,\"nodes\":[{\"key\":\"/a/b\",\

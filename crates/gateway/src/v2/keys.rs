@@ -35,23 +35,13 @@ const FORM_BYTES_MAX: usize = 10 << 20;
 /// Answers every request under `/v2/keys`.
 pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Response {
     let method = request.method().clone();
-    let is_known = [
-        Method::HEAD,
-        Method::GET,
-        Method::PUT,
-        Method::POST,
-        Method::DELETE,
-    ]
-    .contains(&method);
+    let is_known =
+        [Method::HEAD, Method::GET, Method::PUT, Method::POST, Method::DELETE].contains(&method);
     if !is_known {
         return error::method_not_allowed("HEAD,GET,PUT,POST,DELETE");
     }
     let headers = request.headers().clone();
-    let peer = request
-        .extensions()
-        .get::<PeerInfo>()
-        .cloned()
-        .unwrap_or_default();
+    let peer = request.extensions().get::<PeerInfo>().cloned().unwrap_or_default();
     let _reserved = match reserve(&api, &peer, request.body().size_hint().upper()).await {
         Ok(reserved) => reserved,
         Err(refusal) => return too_many_requests(refusal.message().to_owned()),
@@ -107,15 +97,9 @@ async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysReques
         .get(header::CONTENT_TYPE)
         .and_then(|value| value.to_str().ok())
         .and_then(|value| value.split(';').next())
-        .is_some_and(|kind| {
-            kind.trim()
-                .eq_ignore_ascii_case("application/x-www-form-urlencoded")
-        });
+        .is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/x-www-form-urlencoded"));
     if is_form && [Method::PUT, Method::POST].contains(&head.method) {
-        let length = body
-            .size_hint()
-            .upper()
-            .map_or(FORM_BYTES_MAX, |length| length as usize);
+        let length = body.size_hint().upper().map_or(FORM_BYTES_MAX, |length| length as usize);
         let body = tokio::select! {
             biased;
             body = Limited::new(body, FORM_BYTES_MAX).collect() => body,
@@ -139,18 +123,14 @@ async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysReques
         };
         form = parsed.map_err(refuse_form)?;
     }
-    form.parse(head.uri.query().unwrap_or_default().as_bytes())
-        .map_err(refuse_form)?;
+    form.parse(head.uri.query().unwrap_or_default().as_bytes()).map_err(refuse_form)?;
     let escaped = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
     let path = form::unescape(escaped.as_bytes(), false).map_err(refuse_form)?;
     request::parse(&head.method, path.into(), &form)
 }
 
 fn refuse_form(cause: String) -> V2Error {
-    V2Error {
-        code: INVALID_FORM,
-        cause: cause.into(),
-    }
+    V2Error { code: INVALID_FORM, cause: cause.into() }
 }
 
 /// Answers a request within the rate limits of its client.
@@ -169,9 +149,7 @@ async fn answer_throttled(
         return too_many_requests(cause);
     }
     let is_read = matches!(request, KeysRequest::Get { .. });
-    let response = answer(api, peer, request, passed)
-        .await
-        .unwrap_or_else(failure);
+    let response = answer(api, peer, request, passed).await.unwrap_or_else(failure);
     let length = response.headers().get(header::CONTENT_LENGTH);
     let length = length.and_then(|it| it.to_str().ok()?.parse().ok());
     let bytes = length.unwrap_or(response.body().size_hint().lower());
@@ -192,11 +170,7 @@ async fn answer(
 ) -> Result<Response, String> {
     let as_root = matches!(passed, Passed::Root(_));
     Ok(match request {
-        KeysRequest::Get {
-            path,
-            recursive,
-            quorum,
-        } => {
+        KeysRequest::Get { path, recursive, quorum } => {
             let found = api.tree.get(peer, path, recursive, quorum).await?;
             reply(api, peer, found, false).await
         }
@@ -204,12 +178,7 @@ async fn answer(
             let written = api.tree.write(peer, request, as_root).await?;
             reply(api, peer, written, no_value).await
         }
-        KeysRequest::Watch {
-            path,
-            recursive,
-            stream,
-            since,
-        } => {
+        KeysRequest::Watch { path, recursive, stream, since } => {
             let watching = api.tree.watch(path, recursive, since, as_root);
             watch(api, watching.await?, stream)
         }
@@ -264,10 +233,9 @@ async fn long_reply(
         drop(reserved);
         reserved = reserve_now(&*rpcs, peer, &event, bytes + growth)?;
     }
-    let text = run_long(&*rpcs, peer, bytes, move || {
-        keeping(json::event(&event, no_value), reserved)
-    })
-    .await?;
+    let text =
+        run_long(&*rpcs, peer, bytes, move || keeping(json::event(&event, no_value), reserved))
+            .await?;
     let length = HeaderValue::from(text.len());
     let pieces = rpcs.lend(peer, text);
     let mut response = with_headers(api, Body::from_stream(pieces), index);
@@ -282,9 +250,7 @@ fn reserve_now(
     event: &V2Event,
     bytes: u64,
 ) -> Result<Option<Reserved>, Status> {
-    let reserved = rpcs
-        .reserve(peer, Stage::Answering, bytes * COPIES)
-        .now_or_never();
+    let reserved = rpcs.reserve(peer, Stage::Answering, bytes * COPIES).now_or_never();
     if reserved.is_none() && event.action == "get" && bytes > LONG_BYTES as u64 {
         return Err(rpcs.refuse());
     }

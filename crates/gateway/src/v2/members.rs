@@ -63,13 +63,8 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
     let Some(passed) = guard::admit(&api, request.headers()).await else {
         return error::of_members(StatusCode::UNAUTHORIZED, "Insufficient credentials");
     };
-    let below = request
-        .uri()
-        .path()
-        .strip_prefix(PREFIX)
-        .unwrap_or_default()
-        .trim_matches('/')
-        .to_owned();
+    let below =
+        request.uri().path().strip_prefix(PREFIX).unwrap_or_default().trim_matches('/').to_owned();
     let call = Call { api: &api, passed };
     let answered = match method {
         Method::GET => call.get(&below).await,
@@ -104,9 +99,7 @@ impl Call<'_> {
     }
 
     async fn list(&self) -> Result<Vec<Member>, Response> {
-        let request = MemberListRequest {
-            linearizable: false,
-        };
+        let request = MemberListRequest { linearizable: false };
         let listed: MemberListResponse = self.ask("MemberList", request).await.map_err(failed)?;
         let mut members = listed.members;
         members.sort_unstable_by_key(|member| member.id);
@@ -116,12 +109,8 @@ impl Call<'_> {
     async fn get(&self, below: &str) -> Result<Response, Response> {
         match below {
             "" => {
-                let members: Vec<ListedMember> = self
-                    .list()
-                    .await?
-                    .into_iter()
-                    .map(ListedMember::from)
-                    .collect();
+                let members: Vec<ListedMember> =
+                    self.list().await?.into_iter().map(ListedMember::from).collect();
                 match serde_json::to_string(&members) {
                     Ok(list) => Ok(json(StatusCode::OK, format!("{{\"members\":{list}}}\n"))),
                     Err(_) => Err(internal()),
@@ -130,15 +119,12 @@ impl Call<'_> {
             "leader" => {
                 let leader = self.api.member.leader();
                 let members = self.list().await?;
-                let leader = members
-                    .into_iter()
-                    .find(|member| leader == Some(MemberId(member.id)));
+                let leader = members.into_iter().find(|member| leader == Some(MemberId(member.id)));
                 match leader {
                     Some(leader) => Ok(member_page(StatusCode::OK, leader)),
-                    None => Err(error::of_members(
-                        StatusCode::SERVICE_UNAVAILABLE,
-                        "During election",
-                    )),
+                    None => {
+                        Err(error::of_members(StatusCode::SERVICE_UNAVAILABLE, "During election"))
+                    }
                 }
             }
             _ => Err(error::of_members(StatusCode::NOT_FOUND, "Not found")),
@@ -147,10 +133,7 @@ impl Call<'_> {
 
     async fn add(&self, request: Request) -> Result<Response, Response> {
         let peer_urls = peer_urls(request).await?;
-        let request = MemberAddRequest {
-            peer_ur_ls: peer_urls,
-            is_learner: false,
-        };
+        let request = MemberAddRequest { peer_ur_ls: peer_urls, is_learner: false };
         let added: MemberAddResponse = self.ask("MemberAdd", request).await.map_err(failed)?;
         match added.member {
             Some(member) => Ok(member_page(StatusCode::CREATED, member)),
@@ -173,10 +156,7 @@ impl Call<'_> {
     async fn update(&self, below: &str, request: Request) -> Result<Response, Response> {
         let id = member_id(below).ok_or_else(|| bad_id(below))?;
         let peer_urls = peer_urls(request).await?;
-        let request = MemberUpdateRequest {
-            id,
-            peer_ur_ls: peer_urls,
-        };
+        let request = MemberUpdateRequest { id, peer_ur_ls: peer_urls };
         let updated = self.ask::<MemberUpdateResponse>("MemberUpdate", request);
         updated.await.map_err(|status| failed_for(id, status))?;
         Ok(no_content())
@@ -219,10 +199,7 @@ fn failed(status: Status) -> Response {
     if status.message() == WireError::MemberBadUrls.message() {
         return error::of_members(StatusCode::BAD_REQUEST, status.message());
     }
-    tracing::warn!(
-        reason = status.message(),
-        "cannot change the members over the v2 API"
-    );
+    tracing::warn!(reason = status.message(), "cannot change the members over the v2 API");
     internal()
 }
 
@@ -239,9 +216,7 @@ fn no_such(id: &str) -> Response {
 
 fn member_id(below: &str) -> Option<u64> {
     let is_hex = below.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_hex
-        .then(|| u64::from_str_radix(below, 16).ok())
-        .flatten()
+    is_hex.then(|| u64::from_str_radix(below, 16).ok()).flatten()
 }
 
 fn bad_id(below: &str) -> Response {
@@ -257,10 +232,7 @@ async fn peer_urls(request: Request) -> Result<Vec<String>, Response> {
     let kind = content_type(&head.headers);
     if kind != "application/json" {
         let message = format!("Bad Content-Type {kind}, accept application/json");
-        return Err(error::of_members(
-            StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            &message,
-        ));
+        return Err(error::of_members(StatusCode::UNSUPPORTED_MEDIA_TYPE, &message));
     }
     let body = Limited::new(body, BODY_BYTES_MAX)
         .collect()
@@ -277,9 +249,7 @@ fn refuse_body(message: String) -> Response {
 }
 
 fn content_type(headers: &HeaderMap) -> String {
-    let value = headers
-        .get(header::CONTENT_TYPE)
-        .and_then(|value| value.to_str().ok());
+    let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let kind = value.and_then(|value| value.split(';').next());
     kind.unwrap_or_default().trim().to_ascii_lowercase()
 }

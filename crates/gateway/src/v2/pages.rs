@@ -16,22 +16,12 @@ use crate::login::{Logins, Summary};
 /// Returns the answer for a caller without a login, or `None` if the caller may see the page: root with its
 /// password, or any user with a token.
 async fn without_login(api: &Api, head: &Parts) -> Option<Response> {
-    let logins = Logins {
-        rpcs: api.rpcs.clone(),
-        member: api.member.clone(),
-    };
+    let logins = Logins { rpcs: api.rpcs.clone(), member: api.member.clone() };
     api.member.opened().await;
     let is_admitted = !api.member.requires_login()
-        || matches!(
-            guard::admit(api, &head.headers).await,
-            Some(Passed::Root(_))
-        )
+        || matches!(guard::admit(api, &head.headers).await, Some(Passed::Root(_)))
         || logins.is_user(head).await;
-    if is_admitted {
-        None
-    } else {
-        Some(json(Summary::of(&api.member.autopilot().await).public()))
-    }
+    if is_admitted { None } else { Some(json(Summary::of(&api.member.autopilot().await).public())) }
 }
 
 /// Lists the client URLs of all members.

@@ -15,18 +15,9 @@ use crate::form::Form;
 #[derive(Debug, PartialEq)]
 pub(super) enum KeysRequest {
     /// A read.
-    Get {
-        path: Bytes,
-        recursive: bool,
-        quorum: bool,
-    },
+    Get { path: Bytes, recursive: bool, quorum: bool },
     /// A watch.
-    Watch {
-        path: Bytes,
-        recursive: bool,
-        stream: bool,
-        since: u64,
-    },
+    Watch { path: Bytes, recursive: bool, stream: bool, since: u64 },
     /// A change. The flag is true if the reply should have no nodes.
     Write(V2Request, bool),
 }
@@ -45,10 +36,7 @@ pub(super) fn parse(method: &Method, path: Bytes, form: &Form) -> Result<KeysReq
     let quorum = boolean(form, "quorum")?;
     let stream = boolean(form, "stream")?;
     if wait && method != Method::GET {
-        return Err(error(
-            INVALID_FIELD,
-            "\"wait\" can only be used with GET requests",
-        ));
+        return Err(error(INVALID_FIELD, "\"wait\" can only be used with GET requests"));
     }
     let prev_value = form.get("prevValue");
     if prev_value.is_some_and(Bytes::is_empty) {
@@ -70,20 +58,11 @@ pub(super) fn parse(method: &Method, path: Bytes, form: &Form) -> Result<KeysReq
         Method::POST => Change::Post,
         Method::DELETE => Change::Delete,
         _ if wait => {
-            return Ok(KeysRequest::Watch {
-                path,
-                recursive,
-                stream,
-                since,
-            });
+            return Ok(KeysRequest::Watch { path, recursive, stream, since });
         }
         _ => {
             let quorum = quorum && method == Method::GET;
-            return Ok(KeysRequest::Get {
-                path,
-                recursive,
-                quorum,
-            });
+            return Ok(KeysRequest::Get { path, recursive, quorum });
         }
     };
     let request = V2Request {
@@ -168,49 +147,14 @@ mod tests {
     #[test]
     fn the_first_error_is_reported() {
         for (method, text, code, cause) in [
-            (
-                Method::PUT,
-                "prevIndex=-1",
-                203,
-                "invalid value for \"prevIndex\"",
-            ),
-            (
-                Method::GET,
-                "waitIndex=+1",
-                203,
-                "invalid value for \"waitIndex\"",
-            ),
-            (
-                Method::GET,
-                "recursive=yes",
-                209,
-                "invalid value for \"recursive\"",
-            ),
-            (
-                Method::PUT,
-                "prevExist=",
-                209,
-                "invalid value for prevExist",
-            ),
-            (
-                Method::PUT,
-                "wait=true",
-                209,
-                "\"wait\" can only be used with GET requests",
-            ),
-            (
-                Method::PUT,
-                "prevValue=",
-                201,
-                "\"prevValue\" cannot be empty",
-            ),
+            (Method::PUT, "prevIndex=-1", 203, "invalid value for \"prevIndex\""),
+            (Method::GET, "waitIndex=+1", 203, "invalid value for \"waitIndex\""),
+            (Method::GET, "recursive=yes", 209, "invalid value for \"recursive\""),
+            (Method::PUT, "prevExist=", 209, "invalid value for prevExist"),
+            (Method::PUT, "wait=true", 209, "\"wait\" can only be used with GET requests"),
+            (Method::PUT, "prevValue=", 201, "\"prevValue\" cannot be empty"),
             (Method::PUT, "ttl=x", 202, "invalid value for \"ttl\""),
-            (
-                Method::PUT,
-                "refresh=1&value=x&ttl=1",
-                211,
-                "A value was provided on a refresh",
-            ),
+            (Method::PUT, "refresh=1&value=x&ttl=1", 211, "A value was provided on a refresh"),
             (Method::PUT, "refresh=1", 212, "No TTL value set"),
         ] {
             let error = parsed(&method, text).unwrap_err();
@@ -224,22 +168,10 @@ mod tests {
         let path = Bytes::from("/a");
         assert_eq!(
             request,
-            KeysRequest::Get {
-                path: path.clone(),
-                recursive: true,
-                quorum: false
-            }
+            KeysRequest::Get { path: path.clone(), recursive: true, quorum: false }
         );
         let request = parsed(&Method::GET, "wait=T&waitIndex=7&stream=t").unwrap();
-        assert_eq!(
-            request,
-            KeysRequest::Watch {
-                path,
-                recursive: false,
-                stream: true,
-                since: 7
-            }
-        );
+        assert_eq!(request, KeysRequest::Watch { path, recursive: false, stream: true, since: 7 });
         let request = parsed(&Method::PUT, "ttl=&value=x&noValueOnSuccess=true").unwrap();
         let KeysRequest::Write(request, true) = request else {
             panic!("{request:?}");

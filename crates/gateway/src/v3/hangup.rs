@@ -21,13 +21,8 @@ use crate::error::Error;
 use crate::rest;
 
 /// RPCs that wait for an event or for their turn, below `/v3/` and `/v3beta/`.
-const WAITING: [&str; 5] = [
-    "watch",
-    "maintenance/snapshot",
-    "lock/lock",
-    "election/campaign",
-    "election/observe",
-];
+const WAITING: [&str; 5] =
+    ["watch", "maintenance/snapshot", "lock/lock", "election/campaign", "election/observe"];
 
 /// Returns true if a request for `uri` may wait forever.
 fn waits(uri: &Uri) -> bool {
@@ -38,9 +33,7 @@ fn waits(uri: &Uri) -> bool {
     if path.starts_with(rest::PATH) {
         return rest::waits(uri);
     }
-    let rpc = path
-        .strip_prefix("/v3/")
-        .or_else(|| path.strip_prefix("/v3beta/"));
+    let rpc = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
     path == "/v1/snapshot" || rpc.is_some_and(|rpc| WAITING.contains(&rpc))
 }
 

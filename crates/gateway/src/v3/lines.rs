@@ -119,10 +119,7 @@ impl Lines {
             Expected::Reply => LINE,
             _ => ["", ""],
         };
-        let text = self
-            .transcoder
-            .encode(&self.output, message, around)
-            .await?;
+        let text = self.transcoder.encode(&self.output, message, around).await?;
         let (next, before, part) = match expected {
             Expected::Reply => return Ok(("", text)),
             Expected::Head => (Expected::FirstItems, "", text.strip_suffix(b"}")),

@@ -153,9 +153,9 @@ impl Requests {
             None => self.body.frame().await,
         };
         match frame {
-            Some(Ok(frame)) => self
-                .buffer
-                .extend_from_slice(&frame.into_data().unwrap_or_default()),
+            Some(Ok(frame)) => {
+                self.buffer.extend_from_slice(&frame.into_data().unwrap_or_default())
+            }
             Some(Err(error)) => return Err(Error::Body(error.to_string())),
             None => return Ok(false),
         }
@@ -220,8 +220,5 @@ pub(crate) async fn respond(
 pub(crate) fn set_headers(response: &mut Response) {
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, JSON);
-    headers.insert(
-        GRPC_CONTENT_TYPE,
-        HeaderValue::from_static("application/grpc"),
-    );
+    headers.insert(GRPC_CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
 }

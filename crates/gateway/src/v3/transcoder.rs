@@ -53,15 +53,9 @@ impl Transcoder {
         let message = if text.len() <= SHORT_BYTES {
             Bytes::from(json::decode(input, &text)?)
         } else {
-            let values = text
-                .iter()
-                .filter(|byte| matches!(byte, b',' | b'{'))
-                .count() as u64;
+            let values = text.iter().filter(|byte| matches!(byte, b',' | b'{')).count() as u64;
             let bytes = values * VALUE_BYTES;
-            let decoding = self
-                .rpcs
-                .reserve(&self.peer, Stage::Decoding, bytes)
-                .await?;
+            let decoding = self.rpcs.reserve(&self.peer, Stage::Decoding, bytes).await?;
             let input = input.clone();
             let length = text.len();
             let decode = move || -> Result<Bytes> {
@@ -110,10 +104,7 @@ impl Transcoder {
         if message.len() <= SHORT_BYTES {
             return Ok(work(message));
         }
-        Ok(run_long(&*self.rpcs, &self.peer, message.len() as u64, || {
-            work(message)
-        })
-        .await?)
+        Ok(run_long(&*self.rpcs, &self.peer, message.len() as u64, || work(message)).await?)
     }
 
     /// Returns an answer with this body. A client that does not read a long one may lose it.

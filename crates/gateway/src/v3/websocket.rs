@@ -121,11 +121,7 @@ async fn answer(
     request: Request,
     to_client: &mut SplitSink<WebSocket, Message>,
 ) {
-    let peer = request
-        .extensions()
-        .get::<PeerInfo>()
-        .cloned()
-        .unwrap_or_default();
+    let peer = request.extensions().get::<PeerInfo>().cloned().unwrap_or_default();
     let rpcs = gateway.rpcs();
     let mut body = v3::answer(gateway, request).await.into_body();
     let mut line = BytesMut::new();
@@ -136,10 +132,7 @@ async fn answer(
         };
         if line.len() > UNRESERVED_BYTES {
             // The socket copies the line.
-            match rpcs
-                .reserve(&peer, Stage::Decoding, 2 * data.len() as u64)
-                .await
-            {
+            match rpcs.reserve(&peer, Stage::Decoding, 2 * data.len() as u64).await {
                 Ok(share) => reserved.push(share),
                 Err(refusal) => {
                     line = BytesMut::from(Error::from(refusal).to_stream_line().trim_end());

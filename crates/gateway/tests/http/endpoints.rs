@@ -22,11 +22,7 @@ async fn send(router: Router, request: Request<Body>) -> (u16, HeaderMap, String
 }
 
 fn request(method: &str, uri: &str) -> Request<Body> {
-    Request::builder()
-        .method(method)
-        .uri(uri)
-        .body(Body::empty())
-        .expect("a request")
+    Request::builder().method(method).uri(uri).body(Body::empty()).expect("a request")
 }
 
 fn client(member: &Arc<FakeMember>) -> Router {
@@ -68,21 +64,9 @@ async fn health_has_the_reason() {
     type Case = (&'static str, fn(&mut Says), &'static str);
     let cases: [Case; 11] = [
         ("/health", |_| {}, ""),
-        (
-            "/health",
-            |s| s.alarms = vec![AlarmType::Nospace],
-            "ALARM NOSPACE",
-        ),
-        (
-            "/health",
-            |s| s.alarms = vec![AlarmType::Corrupt],
-            "ALARM CORRUPT",
-        ),
-        (
-            "/health?exclude=NOSPACE",
-            |s| s.alarms = vec![AlarmType::Nospace],
-            "",
-        ),
+        ("/health", |s| s.alarms = vec![AlarmType::Nospace], "ALARM NOSPACE"),
+        ("/health", |s| s.alarms = vec![AlarmType::Corrupt], "ALARM CORRUPT"),
+        ("/health?exclude=NOSPACE", |s| s.alarms = vec![AlarmType::Nospace], ""),
         (
             "/health?exclude=NOSPACE",
             |s| s.alarms = vec![AlarmType::Nospace, AlarmType::Corrupt],
@@ -101,11 +85,7 @@ async fn health_has_the_reason() {
             "RANGE ERROR:etcdserver: request timed out",
         ),
         // A read that never answers is a failure within the request timeout.
-        (
-            "/health",
-            |s| s.linearizable = None,
-            "RANGE ERROR:context deadline exceeded",
-        ),
+        ("/health", |s| s.linearizable = None, "RANGE ERROR:context deadline exceeded"),
         (
             "/health?serializable=true",
             |s| s.serializable = None,
@@ -118,17 +98,11 @@ async fn health_has_the_reason() {
         let (status, headers, body) = send(client(&member), request("GET", uri)).await;
         let want = match reason {
             "" => (200, r#"{"health":"true","reason":""}"#.to_string()),
-            why => (
-                503,
-                format!("{{\"health\":\"false\",\"reason\":\"{why}\"}}\n"),
-            ),
+            why => (503, format!("{{\"health\":\"false\",\"reason\":\"{why}\"}}\n")),
         };
         assert_eq!((status, body), want, "{uri} {reason}");
         assert_eq!(headers["content-type"], "text/plain; charset=utf-8");
-        assert_eq!(
-            member.take_counted(),
-            [format!("health {}", reason.is_empty())]
-        );
+        assert_eq!(member.take_counted(), [format!("health {}", reason.is_empty())]);
     }
 }
 
@@ -143,10 +117,7 @@ async fn probes_list_their_checks() {
         ok("/livez?verbose", "[+]serializable_read ok\n"),
         ok("/readyz", ""),
         ok("/readyz?verbose", all),
-        ok(
-            "/readyz?verbose&exclude=data_corruption&exclude=no_such",
-            &all[22..],
-        ),
+        ok("/readyz?verbose&exclude=data_corruption&exclude=no_such", &all[22..]),
         ok("/livez?verbose&exclude=serializable_read", ""),
         ok("/readyz/non_learner?verbose", "[+]non_learner ok\n"),
         ok(
@@ -179,10 +150,7 @@ async fn probes_list_their_checks() {
         "readyz non_learner false",
     ];
     assert_eq!(member.take_counted(), want);
-    assert_eq!(
-        get(client(&member), "/livez/serializable_read").await.0,
-        503
-    );
+    assert_eq!(get(client(&member), "/livez/serializable_read").await.0, 503);
     // A full disk stops no reads.
     let member = FakeMember::healthy();
     member.change(|says| says.alarms = vec![AlarmType::Nospace]);
@@ -193,16 +161,10 @@ async fn probes_list_their_checks() {
 async fn version_and_vars_have_etcds_shape() {
     let member = FakeMember::healthy();
     let undecided = r#"{"etcdserver":"3.7.1","etcdcluster":"not_decided","storage":"unknown"}"#;
-    assert_eq!(
-        get(client(&member), "/version").await,
-        (200, undecided.into())
-    );
+    assert_eq!(get(client(&member), "/version").await, (200, undecided.into()));
     member.change(|says| says.cluster_version = Some("3.7.0".into()));
     let decided = r#"{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"unknown"}"#;
-    assert_eq!(
-        get(peer_router(member.clone()), "/version").await,
-        (200, decided.into())
-    );
+    assert_eq!(get(peer_router(member.clone()), "/version").await, (200, decided.into()));
     let (status, vars) = get(client(&member), "/debug/vars").await;
     assert_eq!(status, 200);
     let vars: serde_json::Value = serde_json::from_str(&vars).expect("JSON");
@@ -222,10 +184,7 @@ async fn browsers_find_the_page() {
         send(client(&member), request)
     };
     let (status, headers, _) = asking("text/html,application/xhtml+xml;q=0.9").await;
-    assert_eq!(
-        (status, &headers["location"]),
-        (307, &HeaderValue::from_static("ui/"))
-    );
+    assert_eq!((status, &headers["location"]), (307, &HeaderValue::from_static("ui/")));
     assert_eq!(asking("*/*").await.0, 404, "as from etcd");
     assert_eq!(get(client(&member), "/").await.0, 404);
 }
@@ -237,10 +196,7 @@ async fn profiles_are_off_and_those_of_go_are_refused_by_name() {
     for path in paths {
         assert_eq!(get(client(&member), path).await.0, 404, "{path}");
     }
-    let options = Options {
-        pprof: true,
-        ..Options::default()
-    };
+    let options = Options { pprof: true, ..Options::default() };
     let router = client_router(services(), member.clone(), None, options);
     let (status, page) = get(router.clone(), "/debug/pprof/").await;
     assert_eq!(status, 200);
@@ -258,13 +214,7 @@ async fn profiles_are_off_and_those_of_go_are_refused_by_name() {
 #[tokio::test]
 async fn other_methods_than_get_are_refused() {
     let member = FakeMember::healthy();
-    for uri in [
-        "/version",
-        "/health",
-        "/livez",
-        "/readyz/non_learner",
-        "/debug/vars",
-    ] {
+    for uri in ["/version", "/health", "/livez", "/readyz/non_learner", "/debug/vars"] {
         for method in ["POST", "HEAD", "DELETE"] {
             let (status, headers, _) = send(client(&member), request(method, uri)).await;
             assert_eq!(status, 405, "{method} {uri}");
@@ -294,16 +244,10 @@ async fn a_path_that_is_not_clean_is_redirected() {
 #[tokio::test]
 async fn a_port_for_monitoring_has_probes_and_metrics_only() {
     let member = FakeMember::healthy();
-    let (status, headers, body) = send(
-        metrics_router(services(), member.clone(), true),
-        request("GET", "/metrics"),
-    )
-    .await;
+    let (status, headers, body) =
+        send(metrics_router(services(), member.clone(), true), request("GET", "/metrics")).await;
     assert_eq!((status, body.as_str()), (200, "up 1\n"));
-    assert_eq!(
-        headers["content-type"],
-        "text/plain; version=0.0.4; charset=utf-8"
-    );
+    assert_eq!(headers["content-type"], "text/plain; version=0.0.4; charset=utf-8");
     for (uri, status) in [
         ("/health", 200),
         ("/livez", 200),
@@ -313,9 +257,7 @@ async fn a_port_for_monitoring_has_probes_and_metrics_only() {
         ("/debug/vars", 404),
     ] {
         assert_eq!(
-            get(metrics_router(services(), member.clone(), true), uri)
-                .await
-                .0,
+            get(metrics_router(services(), member.clone(), true), uri).await.0,
             status,
             "{uri}"
         );
@@ -324,11 +266,8 @@ async fn a_port_for_monitoring_has_probes_and_metrics_only() {
 
 #[tokio::test]
 async fn the_peer_port_lists_the_members() {
-    let (status, headers, body) = send(
-        peer_router(FakeMember::healthy()),
-        request("GET", "/members"),
-    )
-    .await;
+    let (status, headers, body) =
+        send(peer_router(FakeMember::healthy()), request("GET", "/members")).await;
     assert_eq!(status, 200);
     assert_eq!(headers["content-type"], "application/json");
     assert_eq!(headers["x-etcd-cluster-id"], "8c2ff40632fd55ca");
@@ -358,18 +297,8 @@ async fn the_peer_port_reports_hashes_downgrades_and_removals() {
         ("", "{}", 200, "\"hash_revision\":5"),
         ("abc", "{}", 412, "cluster ID mismatch\n"),
         ("", "[", 400, "error unmarshalling request\n"),
-        (
-            "",
-            r#"{"revision":"a"}"#,
-            400,
-            "error unmarshalling request\n",
-        ),
-        (
-            "",
-            r#"{"revision":9}"#,
-            400,
-            "mvcc: required revision is a future revision\n",
-        ),
+        ("", r#"{"revision":"a"}"#, 400, "error unmarshalling request\n"),
+        ("", r#"{"revision":9}"#, 400, "mvcc: required revision is a future revision\n"),
     ] {
         let answer = hash_kv(id, body).await;
         assert_eq!(answer.0, status, "{body}");
@@ -399,30 +328,17 @@ async fn cors_headers_follow_the_origin() {
     let (status, headers, body) = send(client(&member), request("OPTIONS", "/no/such/path")).await;
     assert_eq!((status, body.as_str()), (200, ""));
     assert_eq!(headers[allow], "*");
-    assert_eq!(
-        headers["access-control-allow-methods"],
-        "POST, GET, OPTIONS, PUT, DELETE"
-    );
-    assert_eq!(
-        headers["access-control-allow-headers"],
-        "accept, content-type, authorization"
-    );
-    let options = Options {
-        cors: BTreeSet::from(["http://good".to_string()]),
-        ..Options::default()
-    };
+    assert_eq!(headers["access-control-allow-methods"], "POST, GET, OPTIONS, PUT, DELETE");
+    assert_eq!(headers["access-control-allow-headers"], "accept, content-type, authorization");
+    let options =
+        Options { cors: BTreeSet::from(["http://good".to_string()]), ..Options::default() };
     for (origin, want) in [("http://good", Some("http://good")), ("http://evil", None)] {
         let router = client_router(services(), member.clone(), None, options.clone());
         let mut request = request("GET", "/version");
-        request
-            .headers_mut()
-            .insert("origin", origin.parse().expect("a header value"));
+        request.headers_mut().insert("origin", origin.parse().expect("a header value"));
         let (status, headers, _) = send(router, request).await;
         assert_eq!(status, 200);
-        assert_eq!(
-            headers.get(allow).map(|value| value.as_bytes()),
-            want.map(str::as_bytes)
-        );
+        assert_eq!(headers.get(allow).map(|value| value.as_bytes()), want.map(str::as_bytes));
     }
 }
 
@@ -430,10 +346,7 @@ async fn cors_headers_follow_the_origin() {
 async fn unknown_host_names_are_refused_without_tls() {
     let member = FakeMember::healthy();
     let hosts = BTreeSet::from(["good.example".to_string()]);
-    let options = Options {
-        host_whitelist: hosts,
-        ..Options::default()
-    };
+    let options = Options { host_whitelist: hosts, ..Options::default() };
     for (host, secure, status) in [
         ("good.example:2379", false, 200),
         ("evil.example:2379", false, 421),
@@ -441,13 +354,8 @@ async fn unknown_host_names_are_refused_without_tls() {
     ] {
         let router = client_router(services(), member.clone(), None, options.clone());
         let mut request = request("GET", "/version");
-        request.extensions_mut().insert(PeerInfo {
-            tls: secure,
-            ..PeerInfo::default()
-        });
-        request
-            .headers_mut()
-            .insert("host", host.parse().expect("a header value"));
+        request.extensions_mut().insert(PeerInfo { tls: secure, ..PeerInfo::default() });
+        request.headers_mut().insert("host", host.parse().expect("a header value"));
         let (code, _, body) = send(router, request).await;
         assert_eq!(code, status, "{host}");
         if status == 421 {

@@ -50,42 +50,23 @@ impl FakeMember {
             serializable: Some(Ok(())),
             ..Says::default()
         };
-        Arc::new(FakeMember {
-            says: Mutex::new(says),
-            counted: Mutex::default(),
-        })
+        Arc::new(FakeMember { says: Mutex::new(says), counted: Mutex::default() })
     }
 
     pub(crate) fn change(&self, change: impl FnOnce(&mut Says)) {
-        change(
-            &mut self
-                .says
-                .lock()
-                .expect("no test panics while it holds this"),
-        );
+        change(&mut self.says.lock().expect("no test panics while it holds this"));
     }
 
     fn says(&self) -> Says {
-        self.says
-            .lock()
-            .expect("no test panics while it holds this")
-            .clone()
+        self.says.lock().expect("no test panics while it holds this").clone()
     }
 
     pub(crate) fn take_counted(&self) -> Vec<String> {
-        std::mem::take(
-            &mut self
-                .counted
-                .lock()
-                .expect("no test panics while it holds this"),
-        )
+        std::mem::take(&mut self.counted.lock().expect("no test panics while it holds this"))
     }
 
     fn count(&self, what: String) {
-        self.counted
-            .lock()
-            .expect("no test panics while it holds this")
-            .push(what);
+        self.counted.lock().expect("no test panics while it holds this").push(what);
     }
 }
 
@@ -113,10 +94,7 @@ impl Member for FakeMember {
         Box::pin(async move {
             match revision {
                 0..=5 => Ok(HashKvResponse {
-                    header: Some(ResponseHeader {
-                        revision: 5,
-                        ..ResponseHeader::default()
-                    }),
+                    header: Some(ResponseHeader { revision: 5, ..ResponseHeader::default() }),
                     hash: 4_000_000_000,
                     compact_revision: -1,
                     hash_revision: if revision == 0 { 5 } else { revision },
@@ -133,11 +111,7 @@ impl Member for FakeMember {
 
     fn versions(&self) -> Versions {
         let server = "3.7.1".to_string();
-        Versions {
-            server,
-            cluster: self.says().cluster_version,
-            storage: None,
-        }
+        Versions { server, cluster: self.says().cluster_version, storage: None }
     }
 
     fn alarms(&self) -> Vec<AlarmType> {
@@ -198,11 +172,7 @@ impl Member for FakeMember {
         let status = StatusResponse {
             version: "3.7.1".into(),
             leader: 7,
-            header: Some(ResponseHeader {
-                member_id: 7,
-                revision: 4,
-                ..ResponseHeader::default()
-            }),
+            header: Some(ResponseHeader { member_id: 7, revision: 4, ..ResponseHeader::default() }),
             raft_index: 12,
             raft_applied_index: 12,
             ..StatusResponse::default()
@@ -222,12 +192,7 @@ impl Member for FakeMember {
             ..leader.clone()
         };
         let standing = |id, name: &str, is_learner, answer| Standing {
-            member: Record {
-                id,
-                name: name.into(),
-                is_learner,
-                ..Record::default()
-            },
+            member: Record { id, name: name.into(), is_learner, ..Record::default() },
             answer,
             lacks_vote: is_learner,
             asked: Default::default(),
@@ -257,11 +222,7 @@ impl Member for FakeMember {
     }
 
     fn process_stats(&self) -> ProcessStats {
-        ProcessStats {
-            fd_limit: 1024,
-            resident_bytes: 2000,
-            private_bytes: 1000,
-        }
+        ProcessStats { fd_limit: 1024, resident_bytes: 2000, private_bytes: 1000 }
     }
 
     fn auth_enabled(&self) -> bool {
@@ -342,10 +303,7 @@ impl Rpcs for FakeRpcs {
                         return Err(WireError::UserNameIsEmpty.into());
                     }
                     let leader = |name: &'static str| {
-                        let kv = Some(KeyValue {
-                            key: name.into(),
-                            ..KeyValue::default()
-                        });
+                        let kv = Some(KeyValue { key: name.into(), ..KeyValue::default() });
                         Ok(LeaderResponse { header: None, kv })
                     };
                     Ok(replies([leader("a"), leader("b")]))
@@ -372,12 +330,7 @@ fn range(metadata: &HeaderMap, request: RangeRequest) -> Result<Messages, Status
     for name in ["authorization", "hasleader", "cookie"] {
         if let Some(value) = metadata.get(name) {
             let value = value.to_str().expect("text").to_string().into();
-            let kv = KeyValue {
-                key: name.into(),
-                value,
-                version: 1,
-                ..KeyValue::default()
-            };
+            let kv = KeyValue { key: name.into(), value, version: 1, ..KeyValue::default() };
             kvs.push(kv.encode_to_vec().into());
         }
     }
@@ -385,25 +338,12 @@ fn range(metadata: &HeaderMap, request: RangeRequest) -> Result<Messages, Status
     if key.is_empty() {
         return Err(WireError::EmptyKey.into());
     }
-    let kv = KeyValue {
-        key,
-        mod_revision: i64::MAX,
-        ..KeyValue::default()
-    };
+    let kv = KeyValue { key, mod_revision: i64::MAX, ..KeyValue::default() };
     kvs.push(kv.encode_to_vec().into());
     let count = kvs.len() as i64;
-    let header = Some(ResponseHeader {
-        cluster_id: 1,
-        member_id: u64::MAX,
-        revision: 2,
-        raft_term: 3,
-    });
-    Ok(replies([Ok(RangeResponse {
-        header,
-        kvs,
-        count,
-        ..RangeResponse::default()
-    })]))
+    let header =
+        Some(ResponseHeader { cluster_id: 1, member_id: u64::MAX, revision: 2, raft_term: 3 });
+    Ok(replies([Ok(RangeResponse { header, kvs, count, ..RangeResponse::default() })]))
 }
 
 /// Answers each create request with its watch ID. A watch ID of 13 is an error.
@@ -414,11 +354,7 @@ fn watched(request: Result<Bytes, Status>) -> Result<Bytes, Status> {
     };
     let response = match create.watch_id {
         13 => return Err(WireError::NoLeader.into()),
-        watch_id => WatchResponse {
-            watch_id,
-            created: true,
-            ..Default::default()
-        },
+        watch_id => WatchResponse { watch_id, created: true, ..Default::default() },
     };
     Ok(response.encode_to_vec().into())
 }

@@ -115,21 +115,12 @@ async fn members_need_the_permission_for_the_status() {
 
 #[tokio::test]
 async fn members_are_listed_with_lag_alarms_and_problems() {
-    let (_, _, body) = send(
-        client(Options::default()),
-        "GET",
-        "/v1/members",
-        Some("good"),
-    )
-    .await;
+    let (_, _, body) = send(client(Options::default()), "GET", "/v1/members", Some("good")).await;
     let body: Value = serde_json::from_str(&body).expect("JSON");
     assert_eq!(body["cluster_id"], "8c2ff40632fd55ca");
     assert_eq!(body["member_id"], "7");
     assert_eq!(body["leader_id"], "7");
-    assert_eq!(
-        body["alarms"],
-        json!([{ "member_id": "8", "alarm": "NOSPACE" }])
-    );
+    assert_eq!(body["alarms"], json!([{ "member_id": "8", "alarm": "NOSPACE" }]));
     let members = body["members"].as_array().expect("a list");
     let field = |name: &str| members.iter().map(|m| m[name].clone()).collect::<Vec<_>>();
     assert_eq!(field("role"), ["leader", "follower", "learner"]);
@@ -138,11 +129,7 @@ async fn members_are_listed_with_lag_alarms_and_problems() {
     let received = [Value::Null, json!(43), Value::Null];
     assert_eq!(field("received_percent"), received);
     // An alarm is a problem of the member that raised it.
-    let problems = [
-        json!([]),
-        json!(["alarm NOSPACE"]),
-        json!(["cannot connect"]),
-    ];
+    let problems = [json!([]), json!(["alarm NOSPACE"]), json!(["cannot connect"])];
     assert_eq!(field("problems"), problems);
     assert_eq!(members[0]["version"], "3.7.1");
     assert_eq!(members[0]["kvd_version"], "0.1.0");
@@ -153,10 +140,9 @@ async fn members_are_listed_with_lag_alarms_and_problems() {
 
 #[tokio::test]
 async fn only_users_get_the_history_of_other_members() {
-    for (token, members) in [
-        ("good", json!([{ "name": "m0" }])),
-        ("bad", json!([{ "history": { "age": [0] } }])),
-    ] {
+    for (token, members) in
+        [("good", json!([{ "name": "m0" }])), ("bad", json!([{ "history": { "age": [0] } }]))]
+    {
         let (_, _, body) = send(monitoring(true), "GET", "/v1/history", Some(token)).await;
         let body: Value = serde_json::from_str(&body).expect("JSON");
         assert_eq!(body["members"], members);
@@ -176,30 +162,16 @@ async fn folders_and_busy_keys_are_on_the_client_port_for_those_who_may_read() {
     let (_, _, body) = ask("/v1/folders").await;
     let body: Value = serde_json::from_str(&body).expect("JSON");
     let folder = json!({ "name": "YS8=", "keys": 2, "bytes": 30, "history_bytes": 40 });
-    assert_eq!(
-        body,
-        json!({ "revision": 9, "folders": [folder], "next": "Yg==" })
-    );
+    assert_eq!(body, json!({ "revision": 9, "folders": [folder], "next": "Yg==" }));
     assert_eq!(ask("/v1/folders?depth=-1").await.0, 400);
 }
 
 #[tokio::test]
 async fn the_page_is_there_unless_it_is_switched_off() {
-    let off = Options {
-        ui_enabled: false,
-        ..Options::default()
-    };
+    let off = Options { ui_enabled: false, ..Options::default() };
     for path in ["/ui", "/ui/", "/ui/app.js", "/ui/port.json"] {
-        assert_eq!(
-            send(client(off.clone()), "GET", path, None).await.0,
-            404,
-            "{path}"
-        );
-        assert_eq!(
-            send(monitoring(false), "GET", path, None).await.0,
-            404,
-            "{path}"
-        );
+        assert_eq!(send(client(off.clone()), "GET", path, None).await.0, 404, "{path}");
+        assert_eq!(send(monitoring(false), "GET", path, None).await.0, 404, "{path}");
         for router in [client(Options::default()), monitoring(true)] {
             let (status, headers, _) = send(router, "GET", path, None).await;
             assert!(matches!(status, 200 | 308), "{path}: {status}");
@@ -207,22 +179,14 @@ async fn the_page_is_there_unless_it_is_switched_off() {
             assert!(policy.starts_with("default-src 'none'"), "{policy}");
         }
     }
-    assert_eq!(
-        send(monitoring(false), "GET", "/v1/members", Some("good"))
-            .await
-            .0,
-        404
-    );
+    assert_eq!(send(monitoring(false), "GET", "/v1/members", Some("good")).await.0, 404);
     let described = |router| async {
         let (_, _, body) = send(router, "GET", "/ui/port.json", None).await;
         serde_json::from_str::<Value>(&body).expect("JSON")["gateway"].clone()
     };
     assert_eq!(described(client(Options::default())).await, true);
     assert_eq!(described(monitoring(true)).await, false);
-    let no_gateway = Options {
-        gateway_enabled: false,
-        ..Options::default()
-    };
+    let no_gateway = Options { gateway_enabled: false, ..Options::default() };
     assert_eq!(described(client(no_gateway)).await, false);
 }
 

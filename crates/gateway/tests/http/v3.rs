@@ -19,11 +19,7 @@ async fn send(router: Router, request: Request<Body>) -> (StatusCode, HeaderMap,
     let response = router.oneshot(request).await.expect("infallible");
     let (parts, body) = response.into_parts();
     let body = body.collect().await.expect("a body").to_bytes();
-    (
-        parts.status,
-        parts.headers,
-        String::from_utf8(body.to_vec()).expect("text"),
-    )
+    (parts.status, parts.headers, String::from_utf8(body.to_vec()).expect("text"))
 }
 
 /// Posts `body` to `path`, and returns the status and the body.
@@ -36,9 +32,7 @@ async fn post(path: &str, body: impl Into<Body>) -> (u16, String) {
 #[tokio::test]
 async fn a_unary_call_has_etcds_body_and_headers() {
     for path in ["/v3/kv/range", "/v3beta/kv/range"] {
-        let request = Request::post(path)
-            .body(r#"{"key":"Zm9v"}"#.into())
-            .expect("a request");
+        let request = Request::post(path).body(r#"{"key":"Zm9v"}"#.into()).expect("a request");
         let (status, headers, body) = send(router(), request).await;
         assert_eq!(status, StatusCode::OK);
         assert_eq!(headers["content-type"], "application/json");
@@ -57,24 +51,9 @@ async fn errors_have_etcds_status_and_body() {
     let nothing = Body::empty;
     let not_found = r#"{"code":5,"message":"Not Found"}"#;
     for (path, body, status, want) in [
-        (
-            range,
-            nothing(),
-            400,
-            r#"{"code":3,"message":"etcdserver: key is not provided"}"#,
-        ),
-        (
-            range,
-            "{}".into(),
-            400,
-            r#"{"code":3,"message":"etcdserver: key is not provided"}"#,
-        ),
-        (
-            range,
-            "{".into(),
-            400,
-            r#"{"code":3,"message":"unexpected EOF"}"#,
-        ),
+        (range, nothing(), 400, r#"{"code":3,"message":"etcdserver: key is not provided"}"#),
+        (range, "{}".into(), 400, r#"{"code":3,"message":"etcdserver: key is not provided"}"#),
+        (range, "{".into(), 400, r#"{"code":3,"message":"unexpected EOF"}"#),
         (
             "/v3/kv/txn",
             nothing(),
@@ -97,19 +76,11 @@ async fn errors_have_etcds_status_and_body() {
 
 #[tokio::test]
 async fn bad_credentials_are_a_challenge() {
-    let request = Request::post("/v3/kv/deleterange")
-        .body(Body::empty())
-        .expect("a request");
+    let request = Request::post("/v3/kv/deleterange").body(Body::empty()).expect("a request");
     let (status, headers, body) = send(router(), request).await;
     assert_eq!(status, StatusCode::UNAUTHORIZED);
-    assert_eq!(
-        headers["www-authenticate"],
-        "etcdserver: invalid auth token"
-    );
-    assert_eq!(
-        body,
-        r#"{"code":16,"message":"etcdserver: invalid auth token"}"#
-    );
+    assert_eq!(headers["www-authenticate"], "etcdserver: invalid auth token");
+    assert_eq!(body, r#"{"code":16,"message":"etcdserver: invalid auth token"}"#);
     assert!(!headers.contains_key("grpc-metadata-content-type"));
 }
 
@@ -144,16 +115,8 @@ async fn credentials_and_metadata_reach_the_service() {
 #[tokio::test(start_paused = true)]
 async fn a_call_ends_with_its_timeout() {
     for (timeout, status, text) in [
-        (
-            "1S",
-            StatusCode::GATEWAY_TIMEOUT,
-            r#"{"code":4,"message":"context deadline exceeded"}"#,
-        ),
-        (
-            "soon",
-            StatusCode::BAD_REQUEST,
-            r#"{"code":3,"message":"invalid grpc-timeout: soon"}"#,
-        ),
+        ("1S", StatusCode::GATEWAY_TIMEOUT, r#"{"code":4,"message":"context deadline exceeded"}"#),
+        ("soon", StatusCode::BAD_REQUEST, r#"{"code":3,"message":"invalid grpc-timeout: soon"}"#),
     ] {
         let request = Request::post("/v3/kv/compaction")
             .header("grpc-timeout", timeout)
@@ -169,17 +132,11 @@ async fn bodies_are_bounded() {
     let put = |value_bytes: usize| {
         // Base64: every four characters are three bytes of value.
         let value = "AAAA".repeat(value_bytes / 3);
-        post(
-            "/v3/kv/put",
-            format!("{{\"key\":\"YQ==\",\"value\":\"{value}\"}}"),
-        )
+        post("/v3/kv/put", format!("{{\"key\":\"YQ==\",\"value\":\"{value}\"}}"))
     };
     // etcd's default takes a message of 2 MiB.
     let (status, body) = put(2_097_135).await;
-    assert_eq!(
-        (status, body.as_str()),
-        (200, r#"{"header":{"revision":"2097135"}}"#)
-    );
+    assert_eq!((status, body.as_str()), (200, r#"{"header":{"revision":"2097135"}}"#));
     let (status, body) = put(2_097_150).await;
     let want =
         r#"{"code":8,"message":"grpc: received message larger than max (2097157 vs. 2097152)"}"#;
@@ -199,9 +156,7 @@ async fn bodies_are_bounded() {
 
 #[tokio::test]
 async fn replies_of_a_stream_are_lines() {
-    let request = Request::post("/v3/election/observe")
-        .body("{}".into())
-        .expect("a request");
+    let request = Request::post("/v3/election/observe").body("{}".into()).expect("a request");
     let (status, headers, body) = send(router(), request).await;
     assert_eq!(status, StatusCode::OK);
     assert_eq!(headers["content-type"], "application/json");
@@ -231,10 +186,7 @@ async fn requests_of_a_stream_are_objects_in_a_row() {
     // An invalid first request is refused. An invalid later one ends the requests.
     let (status, body) = post("/v3/watch", r#"{"create_request":{"watch_id":"x"}}"#).await;
     assert_eq!(status, 400);
-    assert!(
-        body.contains("invalid value for int64 field watch_id"),
-        "{body}"
-    );
+    assert!(body.contains("invalid value for int64 field watch_id"), "{body}");
     let (status, body) = post("/v3/watch", create(1) + "{\"bad\":").await;
     assert_eq!((status, body), (200, line(1)));
     // Without any request the service sees the end of the stream.
@@ -248,30 +200,16 @@ async fn a_stream_answers_while_its_requests_still_come() {
     let request = Request::post("/v3/watch").body(body).expect("a request");
     let answer = tokio::spawn(router().oneshot(request));
     let send = |text: &'static str| sender.send(Ok(Bytes::from_static(text.as_bytes())));
-    send("{\"create_request\":{\"watch")
-        .await
-        .expect("the gateway reads");
+    send("{\"create_request\":{\"watch").await.expect("the gateway reads");
     send("_id\":5}}").await.expect("the gateway reads");
-    let mut body = answer
-        .await
-        .expect("no panic")
-        .expect("infallible")
-        .into_body();
+    let mut body = answer.await.expect("no panic").expect("infallible").into_body();
     let mut next = async || {
         let frame = body.frame().await.expect("a line").expect("no error");
         String::from_utf8(frame.into_data().expect("data").to_vec()).expect("text")
     };
-    assert_eq!(
-        next().await,
-        "{\"result\":{\"watch_id\":\"5\",\"created\":true}}\n"
-    );
-    send("{\"create_request\":{\"watch_id\":6}}")
-        .await
-        .expect("the gateway reads");
-    assert_eq!(
-        next().await,
-        "{\"result\":{\"watch_id\":\"6\",\"created\":true}}\n"
-    );
+    assert_eq!(next().await, "{\"result\":{\"watch_id\":\"5\",\"created\":true}}\n");
+    send("{\"create_request\":{\"watch_id\":6}}").await.expect("the gateway reads");
+    assert_eq!(next().await, "{\"result\":{\"watch_id\":\"6\",\"created\":true}}\n");
     // When the client leaves, the call ends and no task reads requests.
     drop(body);
     sender.closed().await;
@@ -291,28 +229,17 @@ async fn a_body_that_breaks_off_ends_the_call() {
 
 #[tokio::test]
 async fn the_gateway_can_be_switched_off() {
-    let options = Options {
-        gateway_enabled: false,
-        ..Options::default()
-    };
+    let options = Options { gateway_enabled: false, ..Options::default() };
     let router = client_router(services(), FakeMember::healthy(), None, options);
-    let request = Request::post("/v3/kv/range")
-        .body(Body::empty())
-        .expect("a request");
+    let request = Request::post("/v3/kv/range").body(Body::empty()).expect("a request");
     let (status, _, body) = send(router, request).await;
-    assert_eq!(
-        (status.as_u16(), body.as_str()),
-        (404, "404 page not found\n")
-    );
+    assert_eq!((status.as_u16(), body.as_str()), (404, "404 page not found\n"));
 }
 
 #[tokio::test]
 async fn a_certificate_with_a_name_is_refused_while_auth_is_on() {
     let member = FakeMember::healthy();
-    let options = Options {
-        client_cert_auth: true,
-        ..Options::default()
-    };
+    let options = Options { client_cert_auth: true, ..Options::default() };
     for (auth_enabled, name, status) in
         [(false, "alice", 200), (true, "", 200), (true, "alice", 400)]
     {

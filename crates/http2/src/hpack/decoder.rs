@@ -98,9 +98,5 @@ fn string(block: &mut &[u8]) -> Option<Vec<u8>> {
     let length = integer(block, 7)?;
     let (text, rest) = block.split_at_checked(length)?;
     *block = rest;
-    if is_coded {
-        huffman::decode(text)
-    } else {
-        Some(text.to_vec())
-    }
+    if is_coded { huffman::decode(text) } else { Some(text.to_vec()) }
 }

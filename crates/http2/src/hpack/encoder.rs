@@ -23,11 +23,7 @@ pub(crate) struct Encoder {
 
 impl Default for Encoder {
     fn default() -> Encoder {
-        Encoder {
-            size: TABLE_BYTES,
-            is_resized: false,
-            sent: Vec::new(),
-        }
+        Encoder { size: TABLE_BYTES, is_resized: false, sent: Vec::new() }
     }
 }
 

@@ -48,27 +48,18 @@ struct Code {
 }
 
 static CODE: LazyLock<Code> = LazyLock::new(|| {
-    let mut code = Code {
-        short: [(0, 0); 1 << SHORT],
-        long: Vec::new(),
-    };
+    let mut code = Code { short: [(0, 0); 1 << SHORT], long: Vec::new() };
     let mut next = 0_u64;
     let mut last = 0;
     for (length, characters) in LENGTHS {
         next <<= length - last;
         last = length;
         if length > SHORT {
-            code.long.push(Codes {
-                length,
-                first: next,
-                characters,
-            });
+            code.long.push(Codes { length, first: next, characters });
         } else {
             let spread = 1 << (SHORT - length);
             let places = code.short.iter_mut().skip(next as usize * spread);
-            let repeated = characters
-                .iter()
-                .flat_map(|it| std::iter::repeat_n(*it, spread));
+            let repeated = characters.iter().flat_map(|it| std::iter::repeat_n(*it, spread));
             for (place, character) in places.zip(repeated) {
                 *place = (character, length);
             }

@@ -91,12 +91,7 @@ pub(super) struct Table {
 
 impl Default for Table {
     fn default() -> Table {
-        Table {
-            dynamic: VecDeque::new(),
-            size: 0,
-            size_max: TABLE_BYTES,
-            version: 0,
-        }
+        Table { dynamic: VecDeque::new(), size: 0, size_max: TABLE_BYTES, version: 0 }
     }
 }
 

@@ -67,10 +67,7 @@ fn refuses_what_the_standard_forbids() {
         (b"\xff\xff\xff\xff\xff\xff", "an endless number"),
         (b"\x00\x05a", "a string that is cut"),
         (b"\x00\x81\xff\x01x", "eight bits of padding"),
-        (
-            b"\x00\x84\xff\xff\xff\xff\x01x",
-            "the end of a string within it",
-        ),
+        (b"\x00\x84\xff\xff\xff\xff\x01x", "the end of a string within it"),
     ] {
         assert_eq!(headers(&mut Decoder::default(), block), None, "{why}");
     }
@@ -106,11 +103,8 @@ fn writes_what_it_reads() {
     answer.insert("content-type", HeaderValue::from_static("application/grpc"));
     answer.insert("grpc-message", HeaderValue::from_static("no"));
     answer.insert("connection", HeaderValue::from_static("close"));
-    let expected = [
-        (":other", "200"),
-        ("content-type", "application/grpc"),
-        ("grpc-message", "no"),
-    ];
+    let expected =
+        [(":other", "200"), ("content-type", "application/grpc"), ("grpc-message", "no")];
     for table in [4096, 100, 0] {
         let mut encoder = Encoder::default();
         let mut decoder = Decoder::default();
@@ -122,11 +116,7 @@ fn writes_what_it_reads() {
             assert_eq!(headers(&mut decoder, &block), pairs(&expected), "{table}");
             let mut short = Vec::new();
             encoder.grpc_head(&mut short);
-            assert_eq!(
-                headers(&mut decoder, &short),
-                pairs(&expected[..2]),
-                "{table}"
-            );
+            assert_eq!(headers(&mut decoder, &short), pairs(&expected[..2]), "{table}");
             short.clear();
             encoder.grpc_end(&mut short);
             let end = [("grpc-status", "0")];

@@ -15,10 +15,7 @@ impl<H: Handler> Session<H> {
             return if frame.payload.is_empty() {
                 Ok(())
             } else {
-                Err(Error::of(
-                    Reason::FrameSize,
-                    "an answer to SETTINGS has a payload",
-                ))
+                Err(Error::of(Reason::FrameSize, "an answer to SETTINGS has a payload"))
             };
         }
         self.has_settings = true;

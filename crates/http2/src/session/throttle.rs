@@ -62,10 +62,7 @@ impl<H: Handler> Session<H> {
             }
             Some(at) if !lacks_memory && at.elapsed() >= NARROW_MIN => {
                 if self.unread() > 0
-                    || self
-                        .streams
-                        .all()
-                        .any(|(_, stream)| Self::waits_for_window(stream))
+                    || self.streams.all().any(|(_, stream)| Self::waits_for_window(stream))
                 {
                     self.throttled_at = Some(Instant::now());
                 } else {

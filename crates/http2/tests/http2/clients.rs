@@ -49,9 +49,7 @@ fn calls() -> impl Strategy<Value = Vec<Call>> {
 
 async fn run(client: SendRequest<Bytes>, call: Call) {
     let mut client = client.ready().await.unwrap();
-    let mut request = Request::post(format!("http://host{}", call.path))
-        .body(())
-        .unwrap();
+    let mut request = Request::post(format!("http://host{}", call.path)).body(()).unwrap();
     let header = HeaderValue::try_from("h".repeat(call.header)).unwrap();
     request.headers_mut().insert("x-header", header.clone());
     let (answer, mut sending) = client.send_request(request, false).unwrap();
@@ -217,11 +215,7 @@ fn a_broken_rule_is_named_in_the_last_frame() {
 #[test]
 fn a_panic_ends_one_request() {
     block_on(async {
-        let mut client = connect(&h2::client::Builder::new(), 1 << 16)
-            .await
-            .ready()
-            .await
-            .unwrap();
+        let mut client = connect(&h2::client::Builder::new(), 1 << 16).await.ready().await.unwrap();
         for (path, is_answered) in [("/", true), ("/panic", false), ("/", true)] {
             let request = Request::get(format!("http://host{path}")).body(()).unwrap();
             let (answer, _) = client.send_request(request, true).unwrap();
@@ -245,9 +239,7 @@ fn a_connection_that_ends_answers_what_it_has() {
         server.graceful_shutdown();
         let server = tokio::spawn(server);
         let mut answer = answer.await.unwrap().into_body();
-        sending
-            .send_data(Bytes::from_static(b"late"), true)
-            .unwrap();
+        sending.send_data(Bytes::from_static(b"late"), true).unwrap();
         assert_eq!(answer.data().await.unwrap().unwrap(), "late");
         drop((client, answer));
         server.await.unwrap().unwrap();
@@ -259,10 +251,7 @@ fn long_frames_arrive_whole_in_any_parts() {
     block_on(async {
         for pipe in [1_001, 20_000, 1 << 20] {
             let (near, far) = duplex(pipe);
-            let options = Options {
-                has_long_frames: true,
-                ..Options::default()
-            };
+            let options = Options { has_long_frames: true, ..Options::default() };
             tokio::spawn(Connection::new(far, Echo, options));
             let (client, connection) = h2::client::handshake(near).await.unwrap();
             tokio::spawn(connection);

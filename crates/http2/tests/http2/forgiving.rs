@@ -40,51 +40,18 @@ fn frames_for_a_closed_stream_concern_no_other() {
     let trailers = frame(HEADERS, END, 1, &block(&[("x-end", "1")]));
     let nothing = frame(WINDOW_UPDATE, 0, 1, &[0; 4]);
     for (frames, what) in [
-        (
-            vec![head("/", END_HEADERS), cancel(1), data(END_STREAM)],
-            "the last data after a reset",
-        ),
-        (
-            vec![head("/", END_HEADERS), cancel(1), data(0), data(0)],
-            "data after a reset",
-        ),
-        (
-            vec![head("/quick", END_HEADERS), cancel(1), data(0), data(0)],
-            "data after a reset",
-        ),
-        (
-            vec![head("/", END_HEADERS), cancel(1), trailers.clone()],
-            "trailers after a reset",
-        ),
+        (vec![head("/", END_HEADERS), cancel(1), data(END_STREAM)], "the last data after a reset"),
+        (vec![head("/", END_HEADERS), cancel(1), data(0), data(0)], "data after a reset"),
+        (vec![head("/quick", END_HEADERS), cancel(1), data(0), data(0)], "data after a reset"),
+        (vec![head("/", END_HEADERS), cancel(1), trailers.clone()], "trailers after a reset"),
         (vec![cancel(1)], "a reset stream that was never open"),
-        (
-            vec![cancel(9)],
-            "a reset stream that was never open, and later ones with lower numbers",
-        ),
-        (
-            vec![head("/", END_HEADERS), cancel(1), cancel(1)],
-            "two resets",
-        ),
-        (
-            vec![head("/quick", END), data(END_STREAM)],
-            "data after the end",
-        ),
-        (
-            vec![head("/", END_HEADERS), data(END_STREAM), data(0)],
-            "data after the end",
-        ),
-        (
-            vec![head("/early", END_HEADERS), data(0), data(END_STREAM)],
-            "data that is not read",
-        ),
-        (
-            vec![head("/", END_HEADERS), nothing.clone()],
-            "a window that grows by nothing",
-        ),
-        (
-            vec![head("/", END_HEADERS), cancel(1), nothing],
-            "the same after a reset",
-        ),
+        (vec![cancel(9)], "a reset stream that was never open, and later ones with lower numbers"),
+        (vec![head("/", END_HEADERS), cancel(1), cancel(1)], "two resets"),
+        (vec![head("/quick", END), data(END_STREAM)], "data after the end"),
+        (vec![head("/", END_HEADERS), data(END_STREAM), data(0)], "data after the end"),
+        (vec![head("/early", END_HEADERS), data(0), data(END_STREAM)], "data that is not read"),
+        (vec![head("/", END_HEADERS), nothing.clone()], "a window that grows by nothing"),
+        (vec![head("/", END_HEADERS), cancel(1), nothing], "the same after a reset"),
     ] {
         println!("{what}");
         block_on(async {
@@ -100,9 +67,7 @@ fn frames_for_a_closed_stream_concern_no_other() {
 fn data_for_closed_streams_leaves_the_connection_its_window() {
     block_on(async {
         let mut client = Raw::connect(Options::default()).await;
-        client
-            .send(&frame(HEADERS, END_HEADERS, 1, &post("/", &[])))
-            .await;
+        client.send(&frame(HEADERS, END_HEADERS, 1, &post("/", &[]))).await;
         client.send(&frame(RST_STREAM, 0, 1, &[0, 0, 0, 8])).await;
         let mut window = 65_535_u32;
         for _ in 0..300 {
@@ -122,9 +87,7 @@ fn padding_takes_no_room_for_long() {
     for path in ["/quick", "/whole"] {
         block_on(async {
             let mut client = Raw::connect(Options::default()).await;
-            client
-                .send(&frame(HEADERS, END_HEADERS, 1, &post(path, &[])))
-                .await;
+            client.send(&frame(HEADERS, END_HEADERS, 1, &post(path, &[]))).await;
             // One byte of data, and 255 of padding.
             let mut padded = vec![255, 7];
             padded.resize(257, 0);
@@ -152,38 +115,19 @@ fn a_client_that_waits_for_a_word_gets_it() {
         let mut client = Raw::connect(Options::default()).await;
         let expects = [("expect", "100-continue"), ("content-length", "4")];
         for (stream, path) in [(1, "/whole"), (3, "/quick")] {
-            client
-                .send(&frame(HEADERS, END_HEADERS, stream, &post(path, &expects)))
-                .await;
-            let word = client
-                .until(|frame| frame.kind == HEADERS)
-                .await
-                .pop()
-                .unwrap();
-            assert_eq!(
-                (word.flags, &word.payload[..]),
-                (END_HEADERS, &b"\x08\x03100"[..])
-            );
+            client.send(&frame(HEADERS, END_HEADERS, stream, &post(path, &expects))).await;
+            let word = client.until(|frame| frame.kind == HEADERS).await.pop().unwrap();
+            assert_eq!((word.flags, &word.payload[..]), (END_HEADERS, &b"\x08\x03100"[..]));
             client.send(&frame(DATA, END_STREAM, stream, b"body")).await;
             let answer = client.until(|frame| frame.ends(stream)).await;
-            assert!(
-                answer.iter().any(|frame| frame.payload == b"body"),
-                "{answer:?}"
-            );
-            let heads = answer
-                .iter()
-                .filter(|it| it.kind == HEADERS && it.payload.contains(&0x88));
+            assert!(answer.iter().any(|frame| frame.payload == b"body"), "{answer:?}");
+            let heads = answer.iter().filter(|it| it.kind == HEADERS && it.payload.contains(&0x88));
             assert_eq!(heads.count(), 1, "{answer:?}");
         }
         // The body is not wanted, so the client must not send it.
-        client
-            .send(&frame(HEADERS, END_HEADERS, 5, &post("/early", &expects)))
-            .await;
+        client.send(&frame(HEADERS, END_HEADERS, 5, &post("/early", &expects))).await;
         let answer = client.until(|frame| frame.ends(5)).await;
-        assert!(
-            answer.iter().all(|frame| !frame.payload.ends_with(b"100")),
-            "{answer:?}"
-        );
+        assert!(answer.iter().all(|frame| !frame.payload.ends_with(b"100")), "{answer:?}");
     });
 }
 
@@ -210,11 +154,7 @@ fn a_length_must_be_that_of_the_body() {
                 }
                 let answer = before_another(&mut client, 3, &frames).await;
                 let protocol_error = is_refused.then_some(1);
-                assert_eq!(
-                    reset(&answer, 1),
-                    protocol_error,
-                    "{path} {lengths:?} {body:?}"
-                );
+                assert_eq!(reset(&answer, 1), protocol_error, "{path} {lengths:?} {body:?}");
             });
         }
     }
@@ -227,14 +167,7 @@ fn many_settings_in_a_frame_cost_as_much_as_one() {
         let mut client = Raw::connect(Options::default()).await;
         let start = Instant::now();
         for number in 0..STREAMS {
-            client
-                .send(&frame(
-                    HEADERS,
-                    END_HEADERS,
-                    number * 2 + 1,
-                    &post("/whole", &[]),
-                ))
-                .await;
+            client.send(&frame(HEADERS, END_HEADERS, number * 2 + 1, &post("/whole", &[]))).await;
         }
         before_another(&mut client, STREAMS * 2 + 1, &[]).await;
         let opened = start.elapsed();
@@ -261,9 +194,7 @@ fn the_reason_reaches_a_client_that_sends_on() {
         let mut client = Raw::greet(near).await;
         // A push, which no client may send, and much behind it.
         client.send(&frame(5, 0, 1, &[0; 4])).await;
-        client
-            .send(&frame(DATA, 0, 1, &[7; 16_384]).repeat(10))
-            .await;
+        client.send(&frame(DATA, 0, 1, &[7; 16_384]).repeat(10)).await;
         let mut last = None;
         while let Some(frame) = client.next().await {
             last = Some(frame);
@@ -271,9 +202,7 @@ fn the_reason_reaches_a_client_that_sends_on() {
         assert_eq!(last.unwrap().payload[8..], b"a client cannot push"[..]);
         sleep(Duration::from_millis(500)).await;
         assert!(!server.is_finished());
-        client
-            .send(&frame(DATA, 0, 1, &[7; 16_384]).repeat(10))
-            .await;
+        client.send(&frame(DATA, 0, 1, &[7; 16_384]).repeat(10)).await;
         drop(client);
         server.await.unwrap().unwrap_err();
     });

@@ -124,43 +124,27 @@ impl Script {
             }
         }
         let window = [0, 4, 0, 1, 0, 0];
-        let all = [
-            frame(SETTINGS, 0, 0, &window),
-            frame(WINDOW_UPDATE, 0, 0, &[0, 1, 0, 0]),
-        ];
+        let all = [frame(SETTINGS, 0, 0, &window), frame(WINDOW_UPDATE, 0, 0, &[0, 1, 0, 0])];
         script.frames.push((all.concat(), None));
         script
     }
 
     fn add(&mut self, next: &Move) {
         let (frame, slip) = match next.clone() {
-            Move::Open {
-                path,
-                skips,
-                ends,
-                length,
-            } => {
+            Move::Open { path, skips, ends, length } => {
                 if skips {
                     self.streams.push(State::Skipped);
                 }
                 // `h2` does not count a body that nobody reads, and so misses a wrong length.
-                let length = length
-                    .filter(|_| path != "/early")
-                    .map(|length| length.to_string());
+                let length = length.filter(|_| path != "/early").map(|length| length.to_string());
                 let headers = length.iter().map(|it| ("content-length", it.as_str()));
                 let block = post(path, &headers.collect::<Vec<_>>());
                 let flags = if ends { END_STREAM } else { 0 };
-                self.streams
-                    .push(if ends { State::Ended } else { State::Open });
+                self.streams.push(if ends { State::Ended } else { State::Open });
                 let stream = number(self.streams.len() - 1);
                 (frame(HEADERS, END_HEADERS | flags, stream, &block), None)
             }
-            Move::Data {
-                stream,
-                bytes,
-                padding,
-                ends,
-            } => {
+            Move::Data { stream, bytes, padding, ends } => {
                 let Some(slip) = self.send(stream, ends) else {
                     return;
                 };
@@ -178,16 +162,11 @@ impl Script {
                     return;
                 };
                 let block = block(&[("x-end", "1")]);
-                (
-                    frame(HEADERS, END_STREAM | END_HEADERS, number(stream), &block),
-                    slip,
-                )
+                (frame(HEADERS, END_STREAM | END_HEADERS, number(stream), &block), slip)
             }
             Move::Reset { stream } => {
                 let state = self.streams.get_mut(stream);
-                let is_open = state
-                    .as_ref()
-                    .is_some_and(|state| **state != State::Skipped);
+                let is_open = state.as_ref().is_some_and(|state| **state != State::Skipped);
                 if let Some(state) = state.filter(|_| is_open) {
                     *state = State::Reset;
                 }
@@ -202,10 +181,7 @@ impl Script {
                     self.spoiled.insert(number(stream));
                 }
                 let slip = (more == 0).then_some(Slip::NoGrowth);
-                (
-                    frame(WINDOW_UPDATE, 0, number(stream), &more.to_be_bytes()),
-                    slip,
-                )
+                (frame(WINDOW_UPDATE, 0, number(stream), &more.to_be_bytes()), slip)
             }
             Move::Settings { window, table } => {
                 let window = [&[0, 4][..], &window.to_be_bytes()].concat();
@@ -253,12 +229,7 @@ async fn play(
         client.send(frame).await;
         while let Ok(next) = timeout(Duration::from_millis(1), client.next()).await {
             let next = next.expect("the connection goes on");
-            assert_ne!(
-                next.kind,
-                GOAWAY,
-                "{}",
-                String::from_utf8_lossy(&next.payload)
-            );
+            assert_ne!(next.kind, GOAWAY, "{}", String::from_utf8_lossy(&next.payload));
             let answer = answers.entry(next.stream).or_default();
             match next.kind {
                 HEADERS => answer.blocks += 1,
@@ -354,10 +325,7 @@ fn compare(moves: &[Move]) {
         let ours = ours.remove(&stream);
         let theirs = theirs.remove(&stream);
         let may_differ = script.spoiled.contains(&stream) || *state == State::Reset;
-        assert!(
-            may_differ || ours == theirs,
-            "stream {stream}: {ours:?}, and h2 {theirs:?}"
-        );
+        assert!(may_differ || ours == theirs, "stream {stream}: {ours:?}, and h2 {theirs:?}");
     }
 }
 

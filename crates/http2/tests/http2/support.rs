@@ -86,8 +86,7 @@ impl Handler for Echo {
             let mut response = Response::new(back);
             let headers = parts.headers.into_iter();
             let repeated = headers.filter(|(name, _)| {
-                name.as_ref()
-                    .is_some_and(|name| name.as_str().starts_with("x-"))
+                name.as_ref().is_some_and(|name| name.as_str().starts_with("x-"))
             });
             response.headers_mut().extend(repeated);
             response
@@ -96,15 +95,8 @@ impl Handler for Echo {
 }
 
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    let within = async {
-        tokio::time::timeout(PATIENCE, future)
-            .await
-            .expect("it hangs")
-    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let within = async { tokio::time::timeout(PATIENCE, future).await.expect("it hangs") };
     runtime.block_on(within)
 }
 
@@ -144,12 +136,7 @@ pub fn block(headers: &[(&str, &str)]) -> Vec<u8> {
 
 /// Returns the headers of a POST with more headers.
 pub fn post(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
-    let head = [
-        (":method", "POST"),
-        (":scheme", "http"),
-        (":path", path),
-        (":authority", "x"),
-    ];
+    let head = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "x")];
     block(&[&head, more].concat())
 }
 
@@ -227,12 +214,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Raw<S> {
     pub async fn until(&mut self, is_last: impl Fn(&Received) -> bool) -> Vec<Received> {
         let mut frames = Vec::new();
         while let Some(frame) = self.next().await {
-            assert_ne!(
-                frame.kind,
-                GOAWAY,
-                "{}",
-                String::from_utf8_lossy(&frame.payload)
-            );
+            assert_ne!(frame.kind, GOAWAY, "{}", String::from_utf8_lossy(&frame.payload));
             frames.push(frame);
             if frames.last().is_some_and(&is_last) {
                 return frames;

@@ -46,12 +46,7 @@ pub(crate) struct UserAddArgs {
     #[arg(long, default_value = "true")]
     pub(crate) interactive: bool,
     /// Supply password from the command line flag
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "",
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) new_user_password: String,
     /// Create a user without password (CN based auth only)
     #[arg(long)]
@@ -98,10 +93,8 @@ pub(crate) enum RoleCommand {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(
-    override_usage = "grant-permission [options] <role name> <permission type> <key> \
-                            [endkey]"
-)]
+#[command(override_usage = "grant-permission [options] <role name> <permission type> <key> \
+                            [endkey]")]
 pub(crate) struct GrantPermissionArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,

@@ -92,13 +92,11 @@ pub(crate) enum EndpointCommand {
     /// Checks the healthiness of endpoints specified in `--endpoints` flag
     Health(Ignored),
     /// Prints out the status of endpoints specified in `--endpoints` flag
-    #[command(
-        long_about = "When --write-out is set to simple, this command prints out \
+    #[command(long_about = "When --write-out is set to simple, this command prints out \
         comma-separated status lists for each endpoint.\n\
         The items in the lists are endpoint, ID, version, storage version, db size, in use, \
         percentage not in use, quota, is leader, is learner, raft term, raft index, raft applied \
-        index, errors, downgrade target version, downgrade enabled.\n"
-    )]
+        index, errors, downgrade target version, downgrade enabled.\n")]
     Status(Ignored),
     /// Prints the KV history hash for each endpoint in --endpoints
     Hashkv(HashKvArgs),
@@ -119,11 +117,9 @@ pub(crate) enum MemberCommand {
     /// Adds a member into the cluster
     Add(MemberAddArgs),
     /// Lists all members in the cluster
-    #[command(
-        long_about = "When --write-out is set to simple, this command prints out \
+    #[command(long_about = "When --write-out is set to simple, this command prints out \
         comma-separated member lists for each endpoint.\n\
-        The items in the lists are ID, Status, Name, Peer Addrs, Client Addrs, Is Learner.\n"
-    )]
+        The items in the lists are ID, Status, Name, Peer Addrs, Client Addrs, Is Learner.\n")]
     List(MemberListArgs),
     /// Promotes a non-voting member in the cluster
     #[command(

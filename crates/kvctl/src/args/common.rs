@@ -37,9 +37,6 @@ pub(crate) struct Ignored {
 
 /// Reads a number of bytes, which may have a unit.
 pub(super) fn byte_count(text: &str) -> Result<i64, String> {
-    decimal(text).or_else(|error| {
-        kvd_base::amounts::parse_size(text)
-            .map(u64::cast_signed)
-            .ok_or(error)
-    })
+    decimal(text)
+        .or_else(|error| kvd_base::amounts::parse_size(text).map(u64::cast_signed).ok_or(error))
 }

@@ -57,11 +57,7 @@ impl ViewArgs {
                 ))
             })?;
         }
-        Ok(Viewer {
-            schema,
-            shows_secrets: self.show_secrets,
-            salt: rand::random(),
-        })
+        Ok(Viewer { schema, shows_secrets: self.show_secrets, salt: rand::random() })
     }
 }
 
@@ -91,12 +87,7 @@ pub(crate) struct DiffArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// The older revision, or its time: 10m for ten minutes ago, or 2026-05-04T12:00:00 in UTC
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "",
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) from: String,
     /// The newer revision, or its time; 0 for the current one
     #[arg(long, value_name = "string", default_value = "0")]
@@ -116,12 +107,7 @@ pub(crate) struct RevertArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// The revision to revert to, or a time such as 10m for ten minutes ago
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "",
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) to: String,
     /// Undo only the changes made in this revision, keeping all later changes
     #[arg(long, value_name = "int", value_parser = revision)]

@@ -31,14 +31,9 @@ impl Environment {
     pub(crate) fn new(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Self {
         let ours = variables.into_iter().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
-            PREFIXES
-                .iter()
-                .any(|prefix| name.starts_with(prefix))
-                .then_some((name, value))
+            PREFIXES.iter().any(|prefix| name.starts_with(prefix)).then_some((name, value))
         });
-        Environment {
-            variables: ours.collect(),
-        }
+        Environment { variables: ours.collect() }
     }
 
     /// Returns the key that `watch` uses if none is given.
@@ -52,9 +47,7 @@ impl Environment {
     }
 
     fn first(&self, name: &str) -> Option<OsString> {
-        let values = PREFIXES
-            .iter()
-            .map(|prefix| self.variables.get(&format!("{prefix}{name}")));
+        let values = PREFIXES.iter().map(|prefix| self.variables.get(&format!("{prefix}{name}")));
         values.flatten().find(|value| !value.is_empty()).cloned()
     }
 
@@ -93,9 +86,8 @@ impl Environment {
             flag.push(value);
             if let Err(err) = read(root, std::slice::from_ref(&flag)) {
                 let complaint = message(&err).unwrap_or_default();
-                let why = complaint
-                    .split_once(" flag: ")
-                    .map_or(complaint.as_str(), |(_, why)| why);
+                let why =
+                    complaint.split_once(" flag: ").map_or(complaint.as_str(), |(_, why)| why);
                 return Err(Failure::error(format!(
                     "invalid value {:?} for {variable}: {why}",
                     value.to_string_lossy()
@@ -103,11 +95,7 @@ impl Environment {
             }
             flags.push(flag);
         }
-        for name in self
-            .variables
-            .keys()
-            .filter(|name| !recognized.contains(name))
-        {
+        for name in self.variables.keys().filter(|name| !recognized.contains(name)) {
             warn(format!("Warning: unrecognized environment variable {name}"));
         }
         Ok(flags)
@@ -123,7 +111,5 @@ pub(crate) fn variable(prefix: &str, flag: &str) -> String {
 pub(super) fn is_set(matches: &ArgMatches, id: &str) -> bool {
     let here = matches.try_contains_id(id).is_ok()
         && matches.value_source(id) == Some(ValueSource::CommandLine);
-    here || matches
-        .subcommand()
-        .is_some_and(|(_, below)| is_set(below, id))
+    here || matches.subcommand().is_some_and(|(_, below)| is_set(below, id))
 }

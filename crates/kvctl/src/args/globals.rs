@@ -144,8 +144,7 @@ impl Globals {
 
     /// Returns the time limit if one was given, for commands that have no limit by default.
     pub(crate) fn given_command_timeout(&self) -> Option<Duration> {
-        self.is_command_timeout_given
-            .then_some(self.command_timeout)
+        self.is_command_timeout_given.then_some(self.command_timeout)
     }
 
     /// Returns the DNS domain that lists the endpoints, if one was given.
@@ -159,11 +158,7 @@ impl Globals {
 
     /// Returns the settings of TLS, or `None` if no flag asks for it.
     pub(crate) fn tls(&self) -> Result<Option<TlsOptions>, Failure> {
-        for (name, value) in [
-            ("cert", &self.cert),
-            ("key", &self.key),
-            ("cacert", &self.cacert),
-        ] {
+        for (name, value) in [("cert", &self.cert), ("key", &self.key), ("cacert", &self.cacert)] {
             if value.as_deref() == Some("") {
                 let message = format!("empty string is passed to --{name} option");
                 return Err(Failure::bad_args(message));

@@ -4,35 +4,17 @@ use std::ffi::OsString;
 
 /// The words of redis-cli, consul, kubectl, the shell and etcdctl's API 2, by command.
 const COMMANDS: [(&str, &[&str]); 14] = [
-    (
-        "kvctl get --prefix --keys-only PREFIX",
-        &["ls", "list", "keys", "scan", "dir"],
-    ),
+    ("kvctl get --prefix --keys-only PREFIX", &["ls", "list", "keys", "scan", "dir"]),
     ("kvctl get KEY", &["cat", "read", "show", "mget"]),
     ("kvctl get KEY --write-out=fields", &["describe", "stat"]),
-    (
-        "kvctl put KEY VALUE",
-        &["set", "mk", "create", "write", "apply", "add", "insert"],
-    ),
-    (
-        "kvctl del KEY",
-        &["delete", "rm", "remove", "unset", "unlink", "rmdir"],
-    ),
-    (
-        "kvctl endpoint status --cluster --write-out=table",
-        &["status", "info", "leader", "stats"],
-    ),
-    (
-        "kvctl endpoint health --cluster",
-        &["health", "cluster-health", "ping"],
-    ),
+    ("kvctl put KEY VALUE", &["set", "mk", "create", "write", "apply", "add", "insert"]),
+    ("kvctl del KEY", &["delete", "rm", "remove", "unset", "unlink", "rmdir"]),
+    ("kvctl endpoint status --cluster --write-out=table", &["status", "info", "leader", "stats"]),
+    ("kvctl endpoint health --cluster", &["health", "cluster-health", "ping"]),
     ("kvctl member list", &["members", "nodes", "peers"]),
     ("kvctl snapshot save FILE", &["bgsave", "dump", "save"]),
     ("kvutl snapshot restore FILE", &["restore", "load"]),
-    (
-        "kvctl watch --prefix PREFIX",
-        &["monitor", "subscribe", "tail"],
-    ),
+    ("kvctl watch --prefix PREFIX", &["monitor", "subscribe", "tail"]),
     ("kvctl lease grant SECONDS", &["expire", "ttl", "session"]),
     ("kvctl get, put and del take keys directly", &["kv", "key"]),
     ("kvctl --user NAME[:PASSWORD]", &["login", "whoami"]),
@@ -44,22 +26,10 @@ const FLAGS: [(&str, &[&str]); 5] = [
         "--write-out=json, or -w json; also simple, table, fields and protobuf",
         &["-o", "--output", "--format", "--json", "--out"],
     ),
-    (
-        "--prefix",
-        &["-r", "-R", "--recursive", "--recurse", "-recurse"],
-    ),
+    ("--prefix", &["-r", "-R", "--recursive", "--recurse", "-recurse"]),
     (
         "--endpoints=HOST:PORT",
-        &[
-            "-p",
-            "--host",
-            "--port",
-            "--http-addr",
-            "--server",
-            "-s",
-            "--endpoint",
-            "-e",
-        ],
+        &["-p", "--host", "--port", "--http-addr", "--server", "-s", "--endpoint", "-e"],
     ),
     ("--keys-only", &["-keys", "--keys"]),
     ("--rev=REVISION", &["--revision"]),
@@ -102,10 +72,7 @@ mod tests {
     #[test]
     fn no_habit_is_a_command_of_kvctl() {
         let root = super::super::command();
-        let ours: Vec<&str> = root
-            .get_subcommands()
-            .map(clap::Command::get_name)
-            .collect();
+        let ours: Vec<&str> = root.get_subcommands().map(clap::Command::get_name).collect();
         for (_, words) in COMMANDS {
             for word in words {
                 let is_ours = ours.iter().any(|name| name.starts_with(word));
@@ -116,8 +83,7 @@ mod tests {
             .get_arguments()
             .flat_map(|arg| {
                 let long = arg.get_long().map(|long| format!("--{long}"));
-                long.into_iter()
-                    .chain(arg.get_short().map(|short| format!("-{short}")))
+                long.into_iter().chain(arg.get_short().map(|short| format!("-{short}")))
             })
             .collect();
         for (_, words) in FLAGS {

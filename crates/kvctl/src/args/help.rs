@@ -49,10 +49,7 @@ const DAILY: &[&str] = &[
 
 /// The top-level commands under etcdctl's headings.
 const GROUPS: [(&str, &[&str]); 6] = [
-    (
-        "Key-value commands",
-        &["compaction", "del", "get", "lease", "put", "txn", "watch"],
-    ),
+    ("Key-value commands", &["compaction", "del", "get", "lease", "put", "txn", "watch"]),
     (
         "Cluster maintenance commands",
         &[
@@ -73,17 +70,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Commands for daily work", DAILY),
     ("Concurrency commands", &["elect", "lock"]),
     ("Authentication commands", &["auth", "role", "user"]),
-    (
-        "Utility commands",
-        &[
-            "check",
-            "completion",
-            "help",
-            "make-mirror",
-            "options",
-            "version",
-        ],
-    ),
+    ("Utility commands", &["check", "completion", "help", "make-mirror", "options", "version"]),
 ];
 
 /// Returns the command that the words name, after its parents.
@@ -135,9 +122,7 @@ fn find<'c>(command: &'c Command, word: &str) -> Option<&'c Command> {
     if let Some(exact) = command.get_subcommands().find(|one| one.get_name() == word) {
         return Some(exact);
     }
-    let like = command
-        .get_subcommands()
-        .filter(|one| one.get_name().starts_with(word));
+    let like = command.get_subcommands().filter(|one| one.get_name().starts_with(word));
     let (ours, etcdctls): (Vec<_>, Vec<_>) = like.partition(|one| is_ours(one.get_name()));
     match (&etcdctls[..], &ours[..]) {
         ([only], _) | ([], [only]) => Some(only),
@@ -179,11 +164,7 @@ pub(super) fn of(path: &[&Command]) -> String {
         .map(ToString::to_string)
         .unwrap_or_default();
     let examples = if path.len() == 1 { EXAMPLES } else { "" };
-    let text = format!(
-        "{}\n\n{}{examples}{OPTIONS_HINT}",
-        about.trim_end(),
-        usage(path)
-    );
+    let text = format!("{}\n\n{}{examples}{OPTIONS_HINT}", about.trim_end(), usage(path));
     match command.get_name() {
         // The man page consists of the help of all commands, and must have the global flags.
         "options" => format!("{text}\n{}", options()),
@@ -215,24 +196,14 @@ pub(super) fn usage(path: &[&Command]) -> String {
     }
     if !is_root {
         let help = format!("help for {}", command.get_name());
-        let arguments = command
-            .get_arguments()
-            .filter(|arg| arg.get_id() != "help" && !arg.is_hide_set());
+        let arguments =
+            command.get_arguments().filter(|arg| arg.get_id() != "help" && !arg.is_hide_set());
         let mut flags: Vec<Flag> = arguments.map(Flag::of).collect();
-        flags.push(Flag {
-            short: Some('h'),
-            long: "help".into(),
-            kind: "",
-            usage: help,
-        });
+        flags.push(Flag { short: Some('h'), long: "help".into(), kind: "", usage: help });
         text.push_str(&format!("\nFlags:\n{}", block(flags)));
-        let parents = path[..path.len() - 1]
-            .iter()
-            .flat_map(|parent| parent.get_arguments());
-        let inherited: Vec<Flag> = parents
-            .filter(|arg| arg.is_global_set() && !arg.is_hide_set())
-            .map(Flag::of)
-            .collect();
+        let parents = path[..path.len() - 1].iter().flat_map(|parent| parent.get_arguments());
+        let inherited: Vec<Flag> =
+            parents.filter(|arg| arg.is_global_set() && !arg.is_hide_set()).map(Flag::of).collect();
         if !inherited.is_empty() {
             text.push_str(&format!("\nGlobal Flags:\n{}", block(inherited)));
         }
@@ -292,25 +263,15 @@ pub(super) fn as_value(path: &[&Command], word: &str) -> Option<String> {
 /// Returns the text of `kvctl options`.
 pub(crate) fn options() -> String {
     let root = super::command();
-    let globals = root
-        .get_arguments()
-        .filter(|arg| arg.is_global_set())
-        .map(Flag::of)
-        .collect();
-    format!(
-        "The following options can be passed to any command:\n\n{}",
-        block(globals)
-    )
+    let globals = root.get_arguments().filter(|arg| arg.is_global_set()).map(Flag::of).collect();
+    format!("The following options can be passed to any command:\n\n{}", block(globals))
 }
 
 fn listed(command: Option<&Command>, width: usize) -> String {
     let Some(command) = command else {
         return String::new();
     };
-    let about = command
-        .get_about()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     format!("  {:width$} {about}\n", command.get_name())
 }
 
@@ -329,11 +290,7 @@ fn use_line(path: &[&Command]) -> String {
         command.get_name()
     };
     let line = format!("{} {usage}", names(&path[..path.len() - 1]));
-    if command.get_name() == "completion" {
-        line
-    } else {
-        format!("{line} [flags]")
-    }
+    if command.get_name() == "completion" { line } else { format!("{line} [flags]") }
 }
 
 fn has_own_usage(command: &Command) -> bool {
@@ -352,35 +309,21 @@ impl Flag {
     fn of(arg: &Arg) -> Flag {
         let mut usage = arg.get_help().map(ToString::to_string).unwrap_or_default();
         let kind = type_name(arg);
-        let default = arg
-            .get_default_values()
-            .first()
-            .and_then(|value| value.to_str());
+        let default = arg.get_default_values().first().and_then(|value| value.to_str());
         match (kind, default.unwrap_or_default()) {
             (_, "" | "false") | ("int", "0") => {}
             ("string", text) => usage.push_str(&format!(" (default {})", quote(text.as_bytes()))),
             ("strings", text) => usage.push_str(&format!(" (default [{text}])")),
             (_, text) => usage.push_str(&format!(" (default {text})")),
         }
-        let long = arg
-            .get_long()
-            .unwrap_or_default()
-            .replace(LIMITED_USER, "user");
-        Flag {
-            short: arg.get_short(),
-            long,
-            kind,
-            usage,
-        }
+        let long = arg.get_long().unwrap_or_default().replace(LIMITED_USER, "user");
+        Flag { short: arg.get_short(), long, kind, usage }
     }
 }
 
 /// Returns the type of a flag's value as pflag names it; empty for a boolean.
 fn type_name(arg: &Arg) -> &'static str {
-    let name = arg
-        .get_value_names()
-        .and_then(|names| names.first())
-        .map(|name| name.as_str());
+    let name = arg.get_value_names().and_then(|names| names.first()).map(|name| name.as_str());
     match name {
         Some("int") => "int",
         Some("uint") => "uint",
@@ -397,21 +340,13 @@ fn block(mut flags: Vec<Flag>) -> String {
     let heads: Vec<String> = flags
         .iter()
         .map(|flag| {
-            let short = flag
-                .short
-                .map_or("    ".to_owned(), |short| format!("-{short}, "));
-            let kind = if flag.kind.is_empty() {
-                String::new()
-            } else {
-                format!(" {}", flag.kind)
-            };
+            let short = flag.short.map_or("    ".to_owned(), |short| format!("-{short}, "));
+            let kind = if flag.kind.is_empty() { String::new() } else { format!(" {}", flag.kind) };
             format!("  {short}--{}{kind}", flag.long)
         })
         .collect();
     let width = heads.iter().map(String::len).max().unwrap_or(0);
-    let lines = heads
-        .iter()
-        .zip(&flags)
-        .map(|(head, flag)| format!("{head:width$}   {}\n", flag.usage));
+    let lines =
+        heads.iter().zip(&flags).map(|(head, flag)| format!("{head:width$}   {}\n", flag.usage));
     lines.collect()
 }

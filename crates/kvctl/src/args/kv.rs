@@ -16,20 +16,10 @@ pub(crate) struct GetArgs {
     #[arg(long, value_name = "string", default_value = "l")]
     pub(crate) consistency: String,
     /// Order of results; ASCEND or DESCEND (ASCEND by default)
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "",
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) order: String,
     /// Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "",
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) sort_by: String,
     /// Maximum number of results
     #[arg(long, value_name = "int", default_value = "0", value_parser = decimal,
@@ -96,12 +86,7 @@ pub(crate) struct PutArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// lease ID (in hexadecimal) to attach to the key
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "0",
-        allow_hyphen_values = true
-    )]
+    #[arg(long, value_name = "string", default_value = "0", allow_hyphen_values = true)]
     pub(crate) lease: String,
     /// attach the key to a new lease with this time to live: seconds, or a duration such as 10m
     #[arg(long, value_name = "duration", value_parser = time_to_live)]
@@ -157,10 +142,8 @@ pub(crate) struct CompactionArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(
-    override_usage = "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 \
-                            arg2 ...]"
-)]
+#[command(override_usage = "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 \
+                            arg2 ...]")]
 pub(crate) struct WatchArgs {
     #[arg(hide = true)]
     pub(crate) keys: Vec<OsString>,
@@ -200,11 +183,7 @@ pub(crate) struct WatchArgs {
 
 /// One line of a transaction's request lists.
 #[derive(Parser, Debug)]
-#[command(
-    no_binary_name = true,
-    disable_help_subcommand = true,
-    infer_subcommands = true
-)]
+#[command(no_binary_name = true, disable_help_subcommand = true, infer_subcommands = true)]
 pub(crate) struct Line {
     #[command(subcommand)]
     pub(crate) op: LineOp,

@@ -92,8 +92,7 @@ pub(crate) struct LimitSetArgs {
 }
 
 fn count(text: &str) -> Result<u64, String> {
-    text.parse()
-        .map_err(|_| "give a whole number, 0 or more".to_owned())
+    text.parse().map_err(|_| "give a whole number, 0 or more".to_owned())
 }
 
 /// Reads bytes, or a number with a unit.
@@ -121,15 +120,11 @@ pub(super) fn rename_user(given: &[OsString], mut sorted: Vec<OsString>) -> Vec<
         };
         Some((name.contains(':'), name == "root", at))
     });
-    let has_address = (0..sorted.len())
-        .filter_map(word)
-        .any(|it| it.starts_with("--address"));
+    let has_address = (0..sorted.len()).filter_map(word).any(|it| it.starts_with("--address"));
     if let Some((has_colon, is_root, at)) = users.min()
         && !(has_address && (has_colon || is_root))
     {
-        let flag = word(at)
-            .unwrap_or_default()
-            .replacen("user", LIMITED_USER, 1);
+        let flag = word(at).unwrap_or_default().replacen("user", LIMITED_USER, 1);
         sorted[at] = flag.into();
     }
     sorted
@@ -154,29 +149,17 @@ mod tests {
         let renamed = |line: &str| {
             let given: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let sorted = help::move_commands_first(&command(), &given).1;
-            rename_user(&given, sorted)
-                .join(" ".as_ref())
-                .into_string()
-                .unwrap()
+            rename_user(&given, sorted).join(" ".as_ref()).into_string().unwrap()
         };
         for (line, expected) in [
             ("limit set --user=a", "limit set --limited-user=a"),
-            (
-                "--user b limit delete --user a:x",
-                "limit delete --user b --limited-user a:x",
-            ),
-            (
-                "limit set --user=root:pw --user=a",
-                "limit set --user=root:pw --limited-user=a",
-            ),
+            ("--user b limit delete --user a:x", "limit delete --user b --limited-user a:x"),
+            ("limit set --user=root:pw --user=a", "limit set --user=root:pw --limited-user=a"),
             (
                 "limit set --user=root --user=root:pw",
                 "limit set --limited-user=root --user=root:pw",
             ),
-            (
-                "limit set --address=::1 --user=root",
-                "limit set --address=::1 --user=root",
-            ),
+            ("limit set --address=::1 --user=root", "limit set --address=::1 --user=root"),
             ("limit list --user=a", "limit list --user=a"),
         ] {
             assert_eq!(renamed(line), expected);

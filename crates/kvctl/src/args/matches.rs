@@ -8,8 +8,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 pub(super) fn read(root: &clap::Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {
     let program = OsStr::new("kvctl").to_owned();
-    root.clone()
-        .try_get_matches_from(std::iter::once(program).chain(words.iter().cloned()))
+    root.clone().try_get_matches_from(std::iter::once(program).chain(words.iter().cloned()))
 }
 
 /// Returns pflag's message for a command line that clap refused, or `None` if it asks for help.
@@ -42,10 +41,7 @@ pub(super) fn message(err: &clap::Error) -> Option<String> {
         }
         ErrorKind::InvalidSubcommand => {
             let word = context(err, ContextKind::InvalidSubcommand).unwrap_or_default();
-            format!(
-                "unknown command {}",
-                kvd_base::go::quote::quote(word.as_bytes())
-            )
+            format!("unknown command {}", kvd_base::go::quote::quote(word.as_bytes()))
         }
         _ => {
             let error_text = err.to_string();

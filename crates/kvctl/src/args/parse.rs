@@ -31,11 +31,7 @@ pub(crate) fn parse(
 ) -> Result<Parsed, Failure> {
     let root = command();
     let version = [OsString::from("version")];
-    let words = if words == ["--version"] {
-        &version
-    } else {
-        words
-    };
+    let words = if words == ["--version"] { &version } else { words };
     let words = &limits::rename_user(words, help::move_commands_first(&root, words).1)[..];
     let matches = match read(&root, words) {
         Ok(matches) => matches,
@@ -122,9 +118,7 @@ pub(super) fn profile_flags(
     let flags = globals.filter_map(clap::Arg::get_long);
     let flags: Vec<&str> = flags.filter(|flag| *flag != "profile").collect();
     profiles::check_flags(name.unwrap_or_default(), profile, &flags)?;
-    let others = profile
-        .iter()
-        .filter(|(name, _)| !is_set(matches, &name.replace('-', "_")));
+    let others = profile.iter().filter(|(name, _)| !is_set(matches, &name.replace('-', "_")));
     let flags = others.map(|(name, value)| format!("--{name}={value}").into());
     Ok((name.map(str::to_owned), flags.collect()))
 }
@@ -151,10 +145,7 @@ pub(crate) fn watch_line(args: Vec<Vec<u8>>) -> Result<WatchArgs, String> {
         .map_err(|err| message(&err).unwrap_or_else(|| "pflag: help requested".to_owned()))?;
     let line = WatchLine::from_arg_matches(&matches).map_err(|err| err.to_string())?;
     surplus::watch(&line.watch).map_err(|failure| failure.message)?;
-    Ok(WatchArgs {
-        is_separated,
-        ..line.watch
-    })
+    Ok(WatchArgs { is_separated, ..line.watch })
 }
 
 fn from_matches(matches: &ArgMatches) -> Result<CommandLine, Failure> {
@@ -171,10 +162,7 @@ fn failure(err: &clap::Error, root: &clap::Command, words: &[OsString]) -> Failu
         return Failure::error(err.to_string());
     };
     // clap names the long form of a flag, pflag the form that was written.
-    let last = words
-        .last()
-        .and_then(|word| word.to_str())
-        .unwrap_or_default();
+    let last = words.last().and_then(|word| word.to_str()).unwrap_or_default();
     if let (true, Some(letter)) = (text.starts_with("flag needs"), short_flag(last)) {
         text = format!("flag needs an argument: '{letter}' in {last}");
     }

@@ -28,10 +28,7 @@ pub(crate) struct Sources {
 
 /// The arguments whose values are few, by their IDs.
 const VALUES: [(&str, &[&str]); 10] = [
-    (
-        "write_out",
-        &["simple", "table", "json", "fields", "protobuf"],
-    ),
+    ("write_out", &["simple", "table", "json", "fields", "protobuf"]),
     ("consistency", &["l", "s"]),
     ("order", &["ASCEND", "DESCEND"]),
     ("sort_by", &["KEY", "VERSION", "CREATE", "MODIFY", "VALUE"]),
@@ -42,14 +39,7 @@ const VALUES: [(&str, &[&str]); 10] = [
     ("command_timeout", &["5s", "30s", "1m"]),
     ("dial_timeout", &["2s", "10s"]),
 ];
-const FILES: [&str; 6] = [
-    "cert",
-    "key",
-    "cacert",
-    "dest_cert",
-    "dest_key",
-    "dest_cacert",
-];
+const FILES: [&str; 6] = ["cert", "key", "cacert", "dest_cert", "dest_key", "dest_cacert"];
 /// The kind of argument that each command takes, by the command's full name.
 const WORDS: [(&str, Word); 32] = [
     ("get", Word::Key),
@@ -104,17 +94,11 @@ pub(crate) fn suggesting(sources: Sources, typed: &[OsString]) -> Command {
 }
 
 fn with_words(command: Command, full_name: &str, sources: Sources, typed: &[OsString]) -> Command {
-    let word = WORDS
-        .iter()
-        .find(|(name, _)| *name == full_name)
-        .map_or(Word::Nothing, |(_, word)| *word);
+    let word =
+        WORDS.iter().find(|(name, _)| *name == full_name).map_or(Word::Nothing, |(_, word)| *word);
     command
         .mut_args(|arg| {
-            if arg.is_positional() {
-                of_word(arg, word, sources, typed)
-            } else {
-                of_flag(arg)
-            }
+            if arg.is_positional() { of_word(arg, word, sources, typed) } else { of_flag(arg) }
         })
         .mut_subcommands(|below| {
             let name = format!("{full_name} {}", below.get_name());

@@ -97,7 +97,5 @@ fn after(taken: usize, words: &[OsString], advice: &str) -> Outcome {
         return Ok(());
     };
     let word = quote(word.as_encoded_bytes());
-    Err(Failure::bad_args(format!(
-        "unexpected argument {word}: {advice}"
-    )))
+    Err(Failure::bad_args(format!("unexpected argument {word}: {advice}")))
 }

@@ -7,9 +7,7 @@ use crate::failure::Failure;
 
 fn parsed(words: &[&str], variables: &[(&str, &str)]) -> (Result<Parsed, Failure>, Vec<String>) {
     let words: Vec<_> = words.iter().map(Into::into).collect();
-    let variables = variables
-        .iter()
-        .map(|(name, value)| (name.into(), value.into()));
+    let variables = variables.iter().map(|(name, value)| (name.into(), value.into()));
     let mut warnings = Vec::new();
     let environment = Environment::new(variables);
     let parsed = parse(&words, &environment, &mut |warning| warnings.push(warning));
@@ -43,24 +41,13 @@ fn get(words: &[&str]) -> GetArgs {
 
 #[test]
 fn commands_are_named_by_any_prefix_of_their_own() {
-    assert!(matches!(
-        run(&["mem", "li"]).1,
-        Command::Member(MemberCommand::List(_))
-    ));
+    assert!(matches!(run(&["mem", "li"]).1, Command::Member(MemberCommand::List(_))));
     assert!(matches!(run(&["g", "a"]).1, Command::Get(_)));
     let failure = refused(&["m"]);
     assert_eq!(failure.code, 1);
     assert_eq!(failure.message, "unknown command \"m\" for \"kvctl\"");
-    assert!(
-        failure.details.contains("\tmove-leader\n"),
-        "{}",
-        failure.details
-    );
-    assert!(
-        failure.details.ends_with("Run 'kvctl --help' for usage.\n"),
-        "{}",
-        failure.details
-    );
+    assert!(failure.details.contains("\tmove-leader\n"), "{}", failure.details);
+    assert!(failure.details.ends_with("Run 'kvctl --help' for usage.\n"), "{}", failure.details);
     // Differs from etcd, which prints help and exits with 0.
     assert_eq!(
         refused(&["member", "nosuch"]).message,
@@ -91,10 +78,7 @@ fn booleans_are_bare_or_take_a_value_after_an_equals_sign() {
 
 #[test]
 fn two_dashes_end_the_flags() {
-    assert_eq!(
-        get(&["get", "--", "-a", "--prefix"]).keys,
-        ["-a", "--prefix"]
-    );
+    assert_eq!(get(&["get", "--", "-a", "--prefix"]).keys, ["-a", "--prefix"]);
     assert_eq!(get(&["get", "--", ""]).keys, [""]);
 }
 
@@ -103,10 +87,7 @@ fn endpoints_are_a_list_or_repeated() {
     assert_eq!(run(&["get", "a"]).0.endpoints(), ["127.0.0.1:2379"]);
     let (globals, _) = run(&["--endpoints", "a:1, b:2", "--endpoints=c:3", "get", "a"]);
     assert_eq!(globals.endpoints(), ["a:1", "b:2", "c:3"]);
-    assert_eq!(
-        run(&["--endpoints", "", "get", "a"]).0.endpoints(),
-        Vec::<String>::new()
-    );
+    assert_eq!(run(&["--endpoints", "", "get", "a"]).0.endpoints(), Vec::<String>::new());
 }
 
 #[test]
@@ -134,30 +115,17 @@ fn nonsense_is_refused_in_pflags_words() {
         ),
     ] {
         let failure = refused(words);
-        assert_eq!(
-            (failure.code, &failure.message[..]),
-            (1, message),
-            "{words:?}"
-        );
-        assert!(
-            failure.details.contains("Usage:\n  kvctl "),
-            "{}",
-            failure.details
-        );
+        assert_eq!((failure.code, &failure.message[..]), (1, message), "{words:?}");
+        assert!(failure.details.contains("Usage:\n  kvctl "), "{}", failure.details);
     }
 }
 
 #[test]
 fn the_environment_sets_global_flags_and_ours_wins() {
-    let variables = [
-        ("ETCDCTL_ENDPOINTS", "a:1"),
-        ("KVCTL_ENDPOINTS", "b:2"),
-        ("ETCDCTL_HEX", "true"),
-    ];
+    let variables =
+        [("ETCDCTL_ENDPOINTS", "a:1"), ("KVCTL_ENDPOINTS", "b:2"), ("ETCDCTL_HEX", "true")];
     let (parsed, warnings) = parsed(&["get", "a"], &variables);
-    let Ok(Parsed::Run(globals, _)) = parsed else {
-        panic!("{parsed:?}")
-    };
+    let Ok(Parsed::Run(globals, _)) = parsed else { panic!("{parsed:?}") };
     assert_eq!(globals.endpoints(), ["b:2"]);
     assert!(globals.hex);
     assert_eq!(warnings, Vec::<String>::new());
@@ -165,14 +133,9 @@ fn the_environment_sets_global_flags_and_ours_wins() {
 
 #[test]
 fn every_flag_wins_over_its_variable_without_a_word() {
-    for words in [
-        &["--endpoints", "a:1", "get", "a"][..],
-        &["get", "a", "--endpoints=a:1"],
-    ] {
+    for words in [&["--endpoints", "a:1", "get", "a"][..], &["get", "a", "--endpoints=a:1"]] {
         let (parsed, warnings) = parsed(words, &[("ETCDCTL_ENDPOINTS", "b:2")]);
-        let Ok(Parsed::Run(globals, _)) = parsed else {
-            panic!("{parsed:?}")
-        };
+        let Ok(Parsed::Run(globals, _)) = parsed else { panic!("{parsed:?}") };
         assert_eq!(globals.endpoints(), ["a:1"]);
         assert_eq!(warnings, Vec::<String>::new());
     }
@@ -231,18 +194,9 @@ fn words_that_a_command_would_ignore_are_refused() {
 fn a_mistyped_flag_and_a_negative_value_are_understood() {
     for (words, hint) in [
         (&["get", "a", "--perfix"][..], "Did you mean --prefix?\n"),
-        (
-            &["get", "a", "--endpoint=b:1"],
-            "Did you mean --endpoints=HOST:PORT?\n",
-        ),
-        (
-            &["get", "a", "--comand-timeout=1s"],
-            "Did you mean --command-timeout?\n",
-        ),
-        (
-            &["put", "a", "-1"],
-            "For a value, write -- before it: put KEY -- -1\n",
-        ),
+        (&["get", "a", "--endpoint=b:1"], "Did you mean --endpoints=HOST:PORT?\n"),
+        (&["get", "a", "--comand-timeout=1s"], "Did you mean --command-timeout?\n"),
+        (&["put", "a", "-1"], "For a value, write -- before it: put KEY -- -1\n"),
     ] {
         let details = refused(words).details;
         assert!(details.starts_with(hint), "{words:?}: {details}");
@@ -260,24 +214,16 @@ fn negative_revisions_are_refused() {
         &["export", "--rev=-1"],
     ] {
         let message = refused(words).message;
-        assert!(
-            message.ends_with("revisions begin at 1, and 0 is the current one"),
-            "{message}"
-        );
+        assert!(message.ends_with("revisions begin at 1, and 0 is the current one"), "{message}");
     }
 }
 
 #[test]
 fn variables_that_make_no_sense_are_told() {
-    let (unknown, warnings) = parsed(
-        &["get", "a"],
-        &[("ETCDCTL_FOO", "1"), ("ETCDCTL_API", "3"), ("OTHER", "x")],
-    );
+    let (unknown, warnings) =
+        parsed(&["get", "a"], &[("ETCDCTL_FOO", "1"), ("ETCDCTL_API", "3"), ("OTHER", "x")]);
     unknown.expect("a warning only");
-    assert_eq!(
-        warnings,
-        ["Warning: unrecognized environment variable ETCDCTL_FOO"]
-    );
+    assert_eq!(warnings, ["Warning: unrecognized environment variable ETCDCTL_FOO"]);
     let (bad, _) = parsed(&["get", "a"], &[("ETCDCTL_DIAL_TIMEOUT", "abc")]);
     assert_eq!(
         bad.expect_err("bad value").message,
@@ -294,32 +240,13 @@ fn tls_is_asked_for_by_any_of_its_flags() {
         (&["--cacert", "x", "get", "a"], true),
         (&["--cert", "x", "--key", "y", "get", "a"], true),
         (&["-d", "example.org", "get", "a"], false),
-        (
-            &[
-                "-d",
-                "example.org",
-                "--insecure-discovery=false",
-                "get",
-                "a",
-            ],
-            true,
-        ),
+        (&["-d", "example.org", "--insecure-discovery=false", "get", "a"], true),
     ] {
-        assert_eq!(
-            run(words).0.tls().expect("options").is_some(),
-            asks,
-            "{words:?}"
-        );
+        assert_eq!(run(words).0.tls().expect("options").is_some(), asks, "{words:?}");
     }
     for (words, message) in [
-        (
-            &["--cert", "", "get", "a"][..],
-            "empty string is passed to --cert option",
-        ),
-        (
-            &["--key", "y", "get", "a"],
-            "KeyFile and CertFile must both be present[key: y, cert: ]",
-        ),
+        (&["--cert", "", "get", "a"][..], "empty string is passed to --cert option"),
+        (&["--key", "y", "get", "a"], "KeyFile and CertFile must both be present[key: y, cert: ]"),
     ] {
         let failure = run(words).0.tls().expect_err("refused");
         assert_eq!(failure, Failure::bad_args(message));
@@ -361,25 +288,13 @@ fn help_has_cobras_layout() {
          Use \"kvctl options\" for a list of global command-line options (applies to all \
          commands).\n"
     );
-    assert_eq!(
-        help(&["help", "mem", "list"]),
-        help(&["member", "list", "-h"])
-    );
+    assert_eq!(help(&["help", "mem", "list"]), help(&["member", "list", "-h"]));
     let member = help(&["member"]);
-    assert!(
-        member.contains("Available Commands:\n  add         Adds"),
-        "{member}"
-    );
+    assert!(member.contains("Available Commands:\n  add         Adds"), "{member}");
     let root = help(&[]);
-    assert!(
-        root.contains("\nKey-value commands\n  compaction  Compacts"),
-        "{root}"
-    );
+    assert!(root.contains("\nKey-value commands\n  compaction  Compacts"), "{root}");
     let health = help(&["endpoint", "health", "--help"]);
-    assert!(
-        health.contains("Global Flags:\n      --cluster   use all endpoints"),
-        "{health}"
-    );
+    assert!(health.contains("Global Flags:\n      --cluster   use all endpoints"), "{health}");
     let options = super::help::options();
     assert!(help(&["options", "--help"]).ends_with(&options));
     assert!(

@@ -42,10 +42,7 @@ pub(crate) struct PerfArgs {
         help = "The prefix for writing the performance check's keys."
     )]
     pub(crate) prefix: String,
-    #[arg(
-        long,
-        help = "Compact storage with last revision after test is finished."
-    )]
+    #[arg(long, help = "Compact storage with last revision after test is finished.")]
     pub(crate) auto_compact: bool,
     #[arg(long, help = "Defragment storage after test is finished.")]
     pub(crate) auto_defrag: bool,
@@ -160,10 +157,7 @@ pub(crate) struct DatascaleArgs {
         help = "The prefix for writing the datascale check's keys."
     )]
     pub(crate) prefix: String,
-    #[arg(
-        long,
-        help = "Compact storage with last revision after test is finished."
-    )]
+    #[arg(long, help = "Compact storage with last revision after test is finished.")]
     pub(crate) auto_compact: bool,
     #[arg(long, help = "Defragment storage after test is finished.")]
     pub(crate) auto_defrag: bool,

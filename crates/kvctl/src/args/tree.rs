@@ -64,10 +64,7 @@ pub(crate) enum Command {
     #[command(subcommand, long_about = "Membership related commands")]
     Member(MemberCommand),
     /// commands for checking properties of the cluster. Use `kvctl check --help` to see subcommands
-    #[command(
-        subcommand,
-        long_about = "commands for checking properties of the cluster"
-    )]
+    #[command(subcommand, long_about = "commands for checking properties of the cluster")]
     Check(CheckCommand),
     /// Prints the version of kvctl
     Version(Ignored),
@@ -122,10 +119,7 @@ pub(crate) enum Command {
     #[command(subcommand, long_about = "Shows and finalizes an upgrade of kvd")]
     Upgrade(UpgradeCommand),
     /// Shows, uploads and verifies the continuous backup. Use `kvctl backup --help` to see subcommands
-    #[command(
-        subcommand,
-        long_about = "Shows, uploads and verifies the continuous backup"
-    )]
+    #[command(subcommand, long_about = "Shows, uploads and verifies the continuous backup")]
     Backup(BackupCommand),
     /// Controls a live migration or a standby, and its cutover. Use `kvctl follow --help` to see
     /// subcommands
@@ -382,11 +376,7 @@ fn like_cobra(command: clap::Command) -> clap::Command {
                 .default_missing_value("true")
                 .value_name("")
                 .value_parser(number::parse_bool);
-            if has_default {
-                arg
-            } else {
-                arg.default_value("false")
-            }
+            if has_default { arg } else { arg.default_value("false") }
         })
         .mut_subcommands(like_cobra)
 }

@@ -153,13 +153,8 @@ async fn user_passwd(globals: &Globals, args: &UserPasswdArgs, to: &mut Streams<
         prompt::password_from_stdin()
     };
     let session = Session::open(globals, to).await?;
-    let answer = session
-        .client
-        .user_change_password(&name, &password)
-        .await?;
-    session
-        .printer
-        .done(to, &Done::new("Password updated", answer.header))
+    let answer = session.client.user_change_password(&name, &password).await?;
+    session.printer.done(to, &Done::new("Password updated", answer.header))
 }
 
 pub(crate) async fn role(
@@ -215,9 +210,7 @@ async fn grant(globals: &Globals, args: &GrantPermissionArgs, to: &mut Streams<'
         "WRITE" => PermissionType::Write,
         "READWRITE" => PermissionType::Readwrite,
         _ => {
-            return Err(Failure::bad_args(format!(
-                "invalid permission type: {kind_name}"
-            )));
+            return Err(Failure::bad_args(format!("invalid permission type: {kind_name}")));
         }
     };
     let (key, end) = span(keys, args.prefix, args.from_key)?;
@@ -245,9 +238,7 @@ async fn revoke(globals: &Globals, args: &RevokePermissionArgs, to: &mut Streams
     let name = name.to_string_lossy();
     let session = Session::open(globals, to).await?;
     let client = &session.client;
-    let answer = client
-        .role_revoke_permission(&name, key, end.clone())
-        .await?;
+    let answer = client.role_revoke_permission(&name, key, end.clone()).await?;
     let key = keys[0].to_string_lossy();
     let what = match &end[..] {
         b"" => format!("key {key}"),
@@ -271,23 +262,19 @@ fn span(
     match (keys.get(1), prefix, from_key) {
         (_, true, true) if key.is_empty() => Err(Failure::bad_args(exclusive)),
         (_, prefix, from_key) if key.is_empty() => {
-            let end = if prefix || from_key {
-                FIRST
-            } else {
-                Bytes::new()
-            };
+            let end = if prefix || from_key { FIRST } else { Bytes::new() };
             Ok((FIRST, end))
         }
         (None, true, true) => Err(Failure::bad_args(exclusive)),
         (None, true, false) => Ok((key.clone(), prefix_end(&key))),
         (None, false, true) => Ok((key, FIRST)),
         (None, false, false) => Ok((key, Bytes::new())),
-        (Some(_), true, _) => Err(Failure::bad_args(
-            "unexpected endkey argument with --prefix flag",
-        )),
-        (Some(_), false, true) => Err(Failure::bad_args(
-            "unexpected endkey argument with --from-key flag",
-        )),
+        (Some(_), true, _) => {
+            Err(Failure::bad_args("unexpected endkey argument with --prefix flag"))
+        }
+        (Some(_), false, true) => {
+            Err(Failure::bad_args("unexpected endkey argument with --from-key flag"))
+        }
         (Some(end), false, false) => Ok((key, bytes(end).into())),
     }
 }

@@ -54,10 +54,7 @@ fn member(args: &CertsArgs, common_name: &str, to: &mut Streams<'_>) -> Outcome 
         "Copy these three files to the member, give it https:// URLs, and add to its config file:"
     )?;
     writeln!(to.out, "client-transport-security:\n{port}")?;
-    writeln!(
-        to.out,
-        "peer-transport-security:\n{port}\n  allowed-cn: [{common_name}]"
-    )?;
+    writeln!(to.out, "peer-transport-security:\n{port}\n  allowed-cn: [{common_name}]")?;
     Ok(())
 }
 
@@ -70,15 +67,9 @@ fn user(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
             "{name} is the common name of members: choose another name"
         )));
     }
-    let subject = Subject {
-        common_name: name.clone(),
-        hosts: BTreeSet::new(),
-    };
+    let subject = Subject { common_name: name.clone(), hosts: BTreeSet::new() };
     let [cert, key, ca] = issue(args, name, subject, to)?.map(shell_word);
-    writeln!(
-        to.out,
-        "export KVCTL_CACERT={ca} KVCTL_CERT={cert} KVCTL_KEY={key}"
-    )?;
+    writeln!(to.out, "export KVCTL_CACERT={ca} KVCTL_CERT={cert} KVCTL_KEY={key}")?;
     Ok(())
 }
 
@@ -96,23 +87,12 @@ fn renew(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
     for name in names.iter().filter(|name| *name != CA) {
         check_name(name)?;
         if authority.subject(name)?.is_none() {
-            return Err(Failure::error(format!(
-                "{} is missing",
-                authority.file(name, "crt")
-            )));
+            return Err(Failure::error(format!("{} is missing", authority.file(name, "crt"))));
         }
         authority.renew(name, validity)?;
-        writeln!(
-            to.err,
-            "Renewed {} for {} days.",
-            authority.file(name, "crt"),
-            args.days
-        )?;
+        writeln!(to.err, "Renewed {} for {} days.", authority.file(name, "crt"), args.days)?;
     }
-    writeln!(
-        to.err,
-        "Copy the files over the old ones. Members read them without a restart."
-    )?;
+    writeln!(to.err, "Copy the files over the old ones. Members read them without a restart.")?;
     warn_of_expiry(args, &authority, to)
 }
 
@@ -136,10 +116,7 @@ fn issue(
     }
     let files =
         [(name, "crt"), (name, "key"), (CA, "crt")].map(|(name, kind)| authority.file(name, kind));
-    if authority
-        .subject(name)?
-        .is_some_and(|old| old.is_member() != subject.is_member())
-    {
+    if authority.subject(name)?.is_some_and(|old| old.is_member() != subject.is_member()) {
         return Err(Failure::error(format!(
             "{} is of another kind: choose another name",
             files[0]
@@ -176,10 +153,7 @@ fn add_loopback(subject: &mut Subject, authority: &Authority, to: &mut Streams<'
         if authority.may_sign(host)? {
             subject.hosts.insert(host.to_owned());
         } else {
-            writeln!(
-                to.err,
-                "Left out {host}, which the CA's name constraints forbid."
-            )?;
+            writeln!(to.err, "Left out {host}, which the CA's name constraints forbid.")?;
         }
     }
     Ok(())
@@ -197,18 +171,13 @@ fn warn_of_expiry(args: &CertsArgs, authority: &Authority, to: &mut Streams<'_>)
 }
 
 fn words(args: &CertsArgs) -> Vec<String> {
-    args.words
-        .iter()
-        .map(|word| word.to_string_lossy().into_owned())
-        .collect()
+    args.words.iter().map(|word| word.to_string_lossy().into_owned()).collect()
 }
 
 fn validity(args: &CertsArgs) -> Result<Duration, Failure> {
     match u32::try_from(args.days) {
         Ok(days @ 1..=DAYS_MAX) => Ok(DAY * days),
-        _ => Err(Failure::bad_args(format!(
-            "--days must be from 1 to {DAYS_MAX}"
-        ))),
+        _ => Err(Failure::bad_args(format!("--days must be from 1 to {DAYS_MAX}"))),
     }
 }
 

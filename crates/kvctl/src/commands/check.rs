@@ -47,11 +47,7 @@ impl Load {
             "xl" | "xLarge" => (15_000, 1_000),
             _ => return Err(Failure::bad_feature(format!("unknown load option {name}"))),
         };
-        Ok(Load {
-            rate,
-            clients,
-            duration: Duration::from_secs(60),
-        })
+        Ok(Load { rate, clients, duration: Duration::from_secs(60) })
     }
 }
 
@@ -60,12 +56,7 @@ pub(crate) async fn perf(globals: &Globals, args: &PerfArgs, to: &mut Streams<'_
     let session = Session::open(globals, to).await?;
     let first = session.client.clone();
     let options = GetOptions::new().prefix().limit(1);
-    if !first
-        .get(args.prefix.clone(), options)
-        .await?
-        .kvs
-        .is_empty()
-    {
+    if !first.get(args.prefix.clone(), options).await?.kvs.is_empty() {
         let message = format!(
             "prefix {} has keys. Delete with 'kvctl del --prefix {}' first",
             quote(args.prefix.as_bytes()),
@@ -92,11 +83,7 @@ struct Figures {
 
 impl Figures {
     fn rate(&self) -> f64 {
-        if self.total > 0.0 {
-            self.seconds.len() as f64 / self.total
-        } else {
-            0.0
-        }
+        if self.total > 0.0 { self.seconds.len() as f64 / self.total } else { 0.0 }
     }
 
     fn slowest(&self) -> f64 {
@@ -205,17 +192,11 @@ pub(crate) fn random_key(prefix: &str, bytes: usize) -> Vec<u8> {
 
 async fn clean_up(client: &Client, args: &PerfArgs, to: &mut Streams<'_>) -> Outcome {
     let client = client.with_timeout(CLEANUP_TIMEOUT);
-    let deleted = match client
-        .delete(args.prefix.clone(), DeleteOptions::new().prefix())
-        .await
-    {
+    let deleted = match client.delete(args.prefix.clone(), DeleteOptions::new().prefix()).await {
         Ok(deleted) => deleted,
         Err(err) => {
             let why = failure::text(&err);
-            writeln!(
-                to.out,
-                "FAIL: Cleanup failed during key deletion: ERROR({why})"
-            )?;
+            writeln!(to.out, "FAIL: Cleanup failed during key deletion: ERROR({why})")?;
             return Ok(());
         }
     };
@@ -280,11 +261,7 @@ fn verdict(figures: &Figures, load: Load, to: &mut Streams<'_>) -> Outcome {
         writeln!(to.out, "PASS: Stddev is {deviation:.6}s")?;
     }
     writeln!(to.out, "{}", if passed { "PASS" } else { "FAIL" })?;
-    if passed {
-        Ok(())
-    } else {
-        Err(Failure::silent(failure::ERROR))
-    }
+    if passed { Ok(()) } else { Err(Failure::silent(failure::ERROR)) }
 }
 
 #[cfg(test)]

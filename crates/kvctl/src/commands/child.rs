@@ -54,23 +54,16 @@ pub(crate) fn check_status(
             text: format!("exit status {code}"),
             code: u8::try_from(code).unwrap_or(u8::MAX),
         },
-        (None, Some(number)) => ChildError {
-            text: format!("signal: {}", signal_name(number)),
-            code: u8::MAX,
-        },
-        (None, None) => ChildError {
-            text: status.to_string(),
-            code: failure::ERROR,
-        },
+        (None, Some(number)) => {
+            ChildError { text: format!("signal: {}", signal_name(number)), code: u8::MAX }
+        }
+        (None, None) => ChildError { text: status.to_string(), code: failure::ERROR },
     })
 }
 
 fn not_started(err: &io::Error, words: &[OsString]) -> ChildError {
     use std::os::unix::ffi::OsStrExt as _;
-    let name = words
-        .first()
-        .map(|word| word.as_bytes())
-        .unwrap_or_default();
+    let name = words.first().map(|word| word.as_bytes()).unwrap_or_default();
     let text = match err.kind() {
         io::ErrorKind::NotFound if !name.contains(&b'/') => {
             let name = quote(name);
@@ -82,10 +75,7 @@ fn not_started(err: &io::Error, words: &[OsString]) -> ChildError {
             format!("fork/exec {name}: {why}")
         }
     };
-    ChildError {
-        text,
-        code: failure::ERROR,
-    }
+    ChildError { text, code: failure::ERROR }
 }
 
 /// Go's name of a signal.
@@ -138,9 +128,7 @@ impl Signals {
 /// Returns the mask of the signals that this process ignores, in which signal 1 is the lowest bit.
 fn ignored_signals() -> Option<u128> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
-    let mask = status
-        .lines()
-        .find_map(|line| line.strip_prefix("SigIgn:"))?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
     u128::from_str_radix(mask.trim(), 16).ok()
 }
 

@@ -85,15 +85,11 @@ fn keys(globals: &Globals, begun: &str) -> Names {
 }
 
 fn users(globals: &Globals, begun: &str) -> Names {
-    ask(globals, |client| async move {
-        Ok(matching(client.user_list().await?.users, begun))
-    })
+    ask(globals, |client| async move { Ok(matching(client.user_list().await?.users, begun)) })
 }
 
 fn roles(globals: &Globals, begun: &str) -> Names {
-    ask(globals, |client| async move {
-        Ok(matching(client.role_list().await?.roles, begun))
-    })
+    ask(globals, |client| async move { Ok(matching(client.role_list().await?.roles, begun)) })
 }
 
 /// Returns the names that begin with `begun` and would not be read as flags.
@@ -107,16 +103,11 @@ fn matching(names: Vec<String>, begun: &str) -> Names {
 
 async fn members(client: Client) -> Result<Names> {
     let members = client.member_list(false).await?.members;
-    let named = members
-        .into_iter()
-        .map(|member| (format!("{:x}", member.id), member.name));
+    let named = members.into_iter().map(|member| (format!("{:x}", member.id), member.name));
     Ok(named.collect())
 }
 
 async fn leases(client: Client) -> Result<Names> {
     let leases = client.leases().await?.leases;
-    Ok(leases
-        .into_iter()
-        .map(|lease| (format!("{:x}", lease.id), String::new()))
-        .collect())
+    Ok(leases.into_iter().map(|lease| (format!("{:x}", lease.id), String::new())).collect())
 }

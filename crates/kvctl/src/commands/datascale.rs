@@ -48,12 +48,7 @@ pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Stream
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let options = GetOptions::new().prefix().limit(1);
-    if !client
-        .get(args.prefix.clone(), options)
-        .await?
-        .kvs
-        .is_empty()
-    {
+    if !client.get(args.prefix.clone(), options).await?.kvs.is_empty() {
         let prefix = quote(args.prefix.as_bytes());
         let message = format!(
             "prefix {prefix} has keys. Delete with kvctl del --prefix {} first",
@@ -78,9 +73,7 @@ pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Stream
     }
     let errors = put_all(clients, scale.keys, &args.prefix).await;
     let after = memory(client, &endpoint, "after", to).await?;
-    let deleted = client
-        .delete(args.prefix.clone(), DeleteOptions::new().prefix())
-        .await?;
+    let deleted = client.delete(args.prefix.clone(), DeleteOptions::new().prefix()).await?;
     if args.auto_compact {
         let revision = deleted.header.map_or(0, |header| header.revision);
         compact(client, revision, to).await?;
@@ -96,10 +89,7 @@ pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Stream
         return Err(Failure::silent(failure::ERROR));
     }
     let megabytes = (after - before) / (1024.0 * 1024.0);
-    writeln!(
-        to.out,
-        "PASS: Approximate system memory used : {megabytes:.2} MB."
-    )?;
+    writeln!(to.out, "PASS: Approximate system memory used : {megabytes:.2} MB.")?;
     Ok(())
 }
 
@@ -158,10 +148,7 @@ async fn memory(
         Ok(_) => {}
         Err(why) => writeln!(to.out, "{why}")?,
     }
-    writeln!(
-        to.out,
-        "FAIL: Could not read {MEMORY} {when} the put operations."
-    )?;
+    writeln!(to.out, "FAIL: Could not read {MEMORY} {when} the put operations.")?;
     Err(Failure::silent(failure::ERROR))
 }
 

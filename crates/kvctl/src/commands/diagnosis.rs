@@ -38,10 +38,7 @@ pub(crate) async fn one_cluster(globals: &Globals) -> Outcome {
     let mut clusters: BTreeMap<u64, Vec<String>> = BTreeMap::new();
     for (endpoint, status) in each(&client, endpoints, GRACE).await {
         if let Some(header) = status.ok().and_then(|status| status.header) {
-            clusters
-                .entry(header.cluster_id)
-                .or_default()
-                .push(endpoint);
+            clusters.entry(header.cluster_id).or_default().push(endpoint);
         }
     }
     if clusters.len() < 2 {
@@ -104,9 +101,7 @@ async fn of_port(client: &Client, endpoint: &str) -> String {
 /// Says why a cluster did not answer a request.
 async fn of_silence(client: &Client, endpoints: Vec<String>) -> String {
     let answers = each(client, endpoints.clone(), AFTER).await;
-    let alive = answers
-        .into_iter()
-        .find_map(|(endpoint, status)| Some((endpoint, status.ok()?)));
+    let alive = answers.into_iter().find_map(|(endpoint, status)| Some((endpoint, status.ok()?)));
     let Some((endpoint, status)) = alive else {
         let findings = endpoints.iter().map(|endpoint| of_login(client, endpoint));
         return tasks::join_all(findings).await.concat();
@@ -123,9 +118,7 @@ async fn of_silence(client: &Client, endpoints: Vec<String>) -> String {
     let missing_count = missing.len();
     let mut text = format!("{endpoint} answers but has no leader");
     if missing_count > 0 {
-        text.push_str(&format!(
-            "; {missing_count} of {all} members are unreachable:\n"
-        ));
+        text.push_str(&format!("; {missing_count} of {all} members are unreachable:\n"));
         text.push_str(&missing.concat());
     } else {
         text.push_str(", although all members can be reached: an election may be under way\n");
@@ -140,10 +133,7 @@ fn describe_absence(contact: &Contact) -> Option<String> {
         // A restored member does not know which of the others have run.
         Presence::Unstarted => "it does not answer".to_owned(),
         Presence::Rejects(refusal) => {
-            format!(
-                "it is running, but refuses this member: {}",
-                refusal.reason()
-            )
+            format!("it is running, but refuses this member: {}", refusal.reason())
         }
         Presence::Down(reason) | Presence::Unknown(reason) | Presence::Refuses(_, reason) => {
             format!("{}: {reason}", contact.member.client_ur_ls.join(", "))
@@ -197,7 +187,5 @@ async fn each(
     let mut answers: Vec<_> = answers.into_iter().filter_map(Result::ok).collect();
     answers.sort_by_key(|(place, ..)| *place);
     let answers = answers.into_iter();
-    answers
-        .map(|(_, endpoint, answer)| (endpoint, answer))
-        .collect()
+    answers.map(|(_, endpoint, answer)| (endpoint, answer)).collect()
 }

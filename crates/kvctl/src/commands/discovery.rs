@@ -40,10 +40,7 @@ mod tests {
     fn endpoints_without_tls_are_left_out_and_told() {
         let mut out = Vec::new();
         let mut err = Vec::new();
-        let mut to = Streams {
-            out: &mut out,
-            err: &mut err,
-        };
+        let mut to = Streams { out: &mut out, err: &mut err };
         let mut endpoints = vec!["https://a:1".to_owned(), "http://b:2".to_owned()];
         drop_insecure(&mut endpoints, &mut to).expect("written");
         assert_eq!(endpoints, ["https://a:1"]);

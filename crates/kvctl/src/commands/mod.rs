@@ -53,10 +53,7 @@ pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) ->
     };
     match outcome {
         Err(mut failure) => {
-            if matches!(
-                command,
-                Command::Get(_) | Command::Diff(_) | Command::Revert(_)
-            ) {
+            if matches!(command, Command::Get(_) | Command::Diff(_) | Command::Revert(_)) {
                 failure = daily::with_backup_hint(failure);
             }
             let why = match failure.diagnosis {
@@ -148,10 +145,7 @@ fn runtime(threads: usize) -> Result<Runtime, Failure> {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
-    builder
-        .enable_all()
-        .build()
-        .map_err(|err| Failure::error(format!("cannot start: {err}")))
+    builder.enable_all().build().map_err(|err| Failure::error(format!("cannot start: {err}")))
 }
 
 /// Reads `--consistency`: `l` is false, `s` is true.
@@ -161,9 +155,7 @@ fn is_serializable(consistency: &str) -> Result<bool, Failure> {
         "s" => Ok(true),
         other => {
             let quoted = kvd_base::go::quote::quote(other.as_bytes());
-            Err(Failure::bad_feature(format!(
-                "unknown consistency flag {quoted}"
-            )))
+            Err(Failure::bad_feature(format!("unknown consistency flag {quoted}")))
         }
     }
 }

@@ -29,11 +29,7 @@ pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome
         }
         ProfileCommand::List(_) => {
             for (name, flags) in &profiles.profiles {
-                let mark = if profiles.current.as_ref() == Some(name) {
-                    '*'
-                } else {
-                    ' '
-                };
+                let mark = if profiles.current.as_ref() == Some(name) { '*' } else { ' ' };
                 let endpoints = flags.get("endpoints").map_or("", String::as_str);
                 writeln!(to.out, "{mark} {name}  {endpoints}")?;
             }

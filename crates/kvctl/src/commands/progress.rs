@@ -12,10 +12,7 @@ const QUICK: Duration = Duration::from_millis(300);
 
 /// Shows how many of `total` bytes are done.
 pub(crate) fn of_bytes(total: u64) -> ProgressBar {
-    styled(
-        ProgressBar::new(total),
-        "{bytes} / {total_bytes} [{bar:40}] {percent}% {bytes_per_sec}",
-    )
+    styled(ProgressBar::new(total), "{bytes} / {total_bytes} [{bar:40}] {percent}% {bytes_per_sec}")
 }
 
 /// Shows how many keys are done.

@@ -45,16 +45,13 @@ pub(crate) async fn password(prompt: &str, to: &mut Streams<'_>) -> Result<Strin
 
 /// Asks twice for a new password, which must not be empty.
 pub(crate) async fn new_password(name: &str, to: &mut Streams<'_>) -> Result<String, Failure> {
-    let first = password(&format!("Password of {name}: "), to)
-        .await
-        .map_err(explain_prompt_failure)?;
+    let first =
+        password(&format!("Password of {name}: "), to).await.map_err(explain_prompt_failure)?;
     if first.is_empty() {
         return Err(Failure::bad_args("empty password"));
     }
     let prompt = format!("Type password of {name} again for confirmation: ");
-    let second = password(&prompt, to)
-        .await
-        .map_err(explain_prompt_failure)?;
+    let second = password(&prompt, to).await.map_err(explain_prompt_failure)?;
     if first != second {
         return Err(Failure::bad_args("given passwords are different"));
     }
@@ -74,10 +71,7 @@ pub(crate) fn password_from_stdin() -> String {
     let mut line = String::new();
     // As in etcdctl, input that cannot be read counts as empty.
     drop(io::stdin().lock().read_line(&mut line));
-    line.split_whitespace()
-        .next()
-        .unwrap_or_default()
-        .to_owned()
+    line.split_whitespace().next().unwrap_or_default().to_owned()
 }
 
 fn failed(err: &io::Error) -> Failure {
@@ -100,9 +94,7 @@ impl Hidden {
         silent.local_modes.remove(LocalModes::ECHO);
         // `Now` keeps the input that was typed before the prompt.
         tcsetattr(&stdin, OptionalActions::Now, &silent)?;
-        Ok(Hidden {
-            before: Some(before),
-        })
+        Ok(Hidden { before: Some(before) })
     }
 
     fn restore(&self) -> io::Result<()> {
@@ -134,10 +126,7 @@ pub(crate) fn count<const N: usize>(
     words: &[std::ffi::OsString],
     otherwise: &str,
 ) -> Result<[String; N], Failure> {
-    let words: Vec<String> = words
-        .iter()
-        .map(|word| word.to_string_lossy().into_owned())
-        .collect();
+    let words: Vec<String> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     words.try_into().map_err(|_| Failure::bad_args(otherwise))
 }
 

@@ -34,12 +34,7 @@ impl Session {
             endpoints = globals.endpoints();
         }
         let client = client(globals, endpoints, &identity, tls.clone())?;
-        Ok(Session {
-            client,
-            printer,
-            identity,
-            tls,
-        })
+        Ok(Session { client, printer, identity, tls })
     }
 
     pub(crate) fn endpoints(&self) -> Vec<String> {
@@ -104,10 +99,7 @@ impl Identity {
         if let Some(identity) = Self::with_password(user, password) {
             return Ok(identity);
         }
-        Ok(Identity::User {
-            name: user.to_owned(),
-            password: prompt::password(prompt, to).await?,
-        })
+        Ok(Identity::User { name: user.to_owned(), password: prompt::password(prompt, to).await? })
     }
 
     /// Returns the user if the password is known. See [`Identity::user`].
@@ -116,10 +108,7 @@ impl Identity {
             (Some(password), _) => (user, password),
             (None, (name, password)) => (name, password?),
         };
-        Some(Identity::User {
-            name: name.to_owned(),
-            password: password.to_owned(),
-        })
+        Some(Identity::User { name: name.to_owned(), password: password.to_owned() })
     }
 }
 
@@ -263,26 +252,17 @@ mod tests {
     #[tokio::test]
     async fn only_a_given_limit_ends_a_long_request() {
         let flag = "--command-timeout=7s";
-        for (words, limit) in [
-            (&["defrag"][..], NO_LIMIT),
-            (&["defrag", flag], Duration::from_secs(7)),
-        ] {
+        for (words, limit) in
+            [(&["defrag"][..], NO_LIMIT), (&["defrag", flag], Duration::from_secs(7))]
+        {
             let words: Vec<_> = words.iter().map(Into::into).collect();
             let parsed = parse(&words, &Environment::default(), &mut |_| {});
-            let Ok(Parsed::Run(globals, _)) = parsed else {
-                panic!("{parsed:?}")
-            };
+            let Ok(Parsed::Run(globals, _)) = parsed else { panic!("{parsed:?}") };
             let mut out = Vec::new();
             let mut err = Vec::new();
-            let mut to = Streams {
-                out: &mut out,
-                err: &mut err,
-            };
+            let mut to = Streams { out: &mut out, err: &mut err };
             let session = Session::open(&globals, &mut to).await.unwrap();
-            assert_eq!(
-                session.without_default_timeout(&globals).request_timeout(),
-                limit
-            );
+            assert_eq!(session.without_default_timeout(&globals).request_timeout(), limit);
         }
     }
 }

@@ -17,16 +17,9 @@ pub(crate) fn argify(line: &[u8]) -> Result<Vec<Vec<u8>>, InvalidSyntax> {
     while let Some((first, after)) = rest.split_first() {
         let end = match first {
             b'"' => double_quoted(rest),
-            b'\'' => after
-                .iter()
-                .position(|byte| *byte == b'\'')
-                .map(|at| at + 2),
+            b'\'' => after.iter().position(|byte| *byte == b'\'').map(|at| at + 2),
             byte if is_space(*byte) => None,
-            _ => Some(
-                rest.iter()
-                    .position(|byte| is_space(*byte))
-                    .unwrap_or(rest.len()),
-            ),
+            _ => Some(rest.iter().position(|byte| is_space(*byte)).unwrap_or(rest.len())),
         };
         let Some(end) = end else {
             rest = after;
@@ -69,9 +62,7 @@ mod tests {
 
     fn split(line: &str) -> Vec<String> {
         let args = argify(line.as_bytes()).expect("valid");
-        args.into_iter()
-            .map(|arg| String::from_utf8(arg).expect("text"))
-            .collect()
+        args.into_iter().map(|arg| String::from_utf8(arg).expect("text")).collect()
     }
 
     #[test]
@@ -79,10 +70,7 @@ mod tests {
         assert_eq!(split(r#"put a "b c""#), ["put", "a", "b c"]);
         assert_eq!(split("put  a\t'b \"c'"), ["put", "a", "b \"c"]);
         assert_eq!(split(r#"put "x"y z"#), ["put", "x", "y", "z"]);
-        assert_eq!(
-            split(r#"put a "unterminated"#),
-            ["put", "a", "unterminated"]
-        );
+        assert_eq!(split(r#"put a "unterminated"#), ["put", "a", "unterminated"]);
         assert_eq!(split(r#"put a 'open b"#), ["put", "a", "open", "b"]);
         assert_eq!(split(r#"put a"b c"d"#), ["put", "a\"b", "c\"d"]);
         assert_eq!(split(r#"put "" ''"#), ["put", "", ""]);

@@ -13,9 +13,7 @@ pub(crate) struct Object {
 
 impl Object {
     pub(crate) fn new() -> Self {
-        Object {
-            text: "{".to_owned(),
-        }
+        Object { text: "{".to_owned() }
     }
 
     /// Adds a member whose value is JSON already.
@@ -37,19 +35,11 @@ impl Object {
     }
 
     pub(crate) fn int(self, name: &str, value: i64) -> Self {
-        if value == 0 {
-            self
-        } else {
-            self.raw(name, &value.to_string())
-        }
+        if value == 0 { self } else { self.raw(name, &value.to_string()) }
     }
 
     pub(crate) fn uint(self, name: &str, value: u64) -> Self {
-        if value == 0 {
-            self
-        } else {
-            self.raw(name, &value.to_string())
-        }
+        if value == 0 { self } else { self.raw(name, &value.to_string()) }
     }
 
     pub(crate) fn bool(self, name: &str, value: bool) -> Self {
@@ -57,28 +47,16 @@ impl Object {
     }
 
     pub(crate) fn string(self, name: &str, value: &str) -> Self {
-        if value.is_empty() {
-            self
-        } else {
-            self.raw(name, &string(value))
-        }
+        if value.is_empty() { self } else { self.raw(name, &string(value)) }
     }
 
     pub(crate) fn bytes(self, name: &str, value: &[u8]) -> Self {
-        if value.is_empty() {
-            self
-        } else {
-            self.raw(name, &base64(value))
-        }
+        if value.is_empty() { self } else { self.raw(name, &base64(value)) }
     }
 
     pub(crate) fn list(self, name: &str, values: impl IntoIterator<Item = String>) -> Self {
         let list = array(values);
-        if list == "[]" {
-            self
-        } else {
-            self.raw(name, &list)
-        }
+        if list == "[]" { self } else { self.raw(name, &list) }
     }
 
     pub(crate) fn finish(mut self) -> String {

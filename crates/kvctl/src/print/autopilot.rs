@@ -5,17 +5,8 @@ use kvd_autopilot::status::{MemberStatus, Phase, Status};
 use super::Streams;
 use crate::failure::Outcome;
 
-pub(super) const HEADER: [&str; 9] = [
-    "NAME",
-    "ID",
-    "ROLE",
-    "HEALTHY",
-    "LAST CONTACT",
-    "LAG",
-    "STABLE",
-    "DESIRED",
-    "PEER ADDRS",
-];
+pub(super) const HEADER: [&str; 9] =
+    ["NAME", "ID", "ROLE", "HEALTHY", "LAST CONTACT", "LAG", "STABLE", "DESIRED", "PEER ADDRS"];
 
 /// Returns one row for each member.
 pub(super) fn rows(status: &Status) -> Vec<Vec<String>> {
@@ -60,16 +51,8 @@ pub(super) fn lines(to: &mut Streams<'_>, status: &Status) -> Outcome {
         writeln!(to.out, "reason: {}", status.reason)?;
     }
     for process in &status.seen {
-        let name = if process.name.is_empty() {
-            "-"
-        } else {
-            &process.name
-        };
-        writeln!(
-            to.out,
-            "seen: {} ({name}): {}",
-            process.address, process.state
-        )?;
+        let name = if process.name.is_empty() { "-" } else { &process.name };
+        writeln!(to.out, "seen: {} ({name}): {}", process.address, process.state)?;
     }
     if status.phase == Phase::Member {
         writeln!(to.out, "acts by itself: {}", status.enabled)?;
@@ -84,28 +67,15 @@ pub(super) fn lines(to: &mut Streams<'_>, status: &Status) -> Outcome {
         }
     }
     if !status.desired_source.is_empty() {
-        let desired = status
-            .desired_replicas
-            .map_or_else(|| "unknown".to_owned(), |count| count.to_string());
-        writeln!(
-            to.out,
-            "desired replicas: {desired}, by {}",
-            status.desired_source
-        )?;
+        let desired =
+            status.desired_replicas.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
+        writeln!(to.out, "desired replicas: {desired}, by {}", status.desired_source)?;
     }
     if !status.desired_error.is_empty() {
-        writeln!(
-            to.out,
-            "desired replicas cannot be read: {}",
-            status.desired_error
-        )?;
+        writeln!(to.out, "desired replicas cannot be read: {}", status.desired_error)?;
     }
     if let Some(next) = &status.next {
-        writeln!(
-            to.out,
-            "next: {} {}: {}",
-            next.action, next.member, next.reason
-        )?;
+        writeln!(to.out, "next: {} {}: {}", next.action, next.member, next.reason)?;
     }
     for held in &status.held {
         writeln!(to.out, "waits: {}: {}", held.member, held.reason)?;
@@ -141,10 +111,7 @@ mod tests {
     fn render(format: &str, status: &Status) -> String {
         let mut out = Vec::new();
         let mut err = Vec::new();
-        let mut to = Streams {
-            out: &mut out,
-            err: &mut err,
-        };
+        let mut to = Streams { out: &mut out, err: &mut err };
         let printer = printer(format, false).expect("a format");
         printer.autopilot(&mut to, status).expect("printed");
         String::from_utf8(out).expect("text")
@@ -167,10 +134,7 @@ mod tests {
                 member: "db-3".into(),
                 reason: "it has caught up".into(),
             }),
-            held: vec![Held {
-                member: "db-4".into(),
-                reason: "one after the other".into(),
-            }],
+            held: vec![Held { member: "db-4".into(), reason: "one after the other".into() }],
             members: vec![MemberStatus {
                 id: "a1".into(),
                 name: "db-0".into(),
@@ -191,10 +155,7 @@ mod tests {
             db-0, a1, leader, true, 0ms, 0, 61s, unknown, http://db-0.db:2380\n";
         assert_eq!(render("simple", &status), expected);
         let table = render("table", &status);
-        assert!(
-            table.contains("LAST CONTACT") && table.contains("next: promote"),
-            "{table}"
-        );
+        assert!(table.contains("LAST CONTACT") && table.contains("next: promote"), "{table}");
         let back: Status = serde_json::from_str(&render("json", &status)).expect("JSON");
         assert_eq!(back, status);
     }

@@ -52,11 +52,7 @@ impl Fields {
 
     fn pair(&self, to: &mut Streams<'_>, prefix: &str, kv: &KeyValue) -> Outcome {
         writeln!(to.out, "\"{prefix}Key\" : {}", quote(&kv.key))?;
-        writeln!(
-            to.out,
-            "\"{prefix}CreateRevision\" : {}",
-            kv.create_revision
-        )?;
+        writeln!(to.out, "\"{prefix}CreateRevision\" : {}", kv.create_revision)?;
         writeln!(to.out, "\"{prefix}ModRevision\" : {}", kv.mod_revision)?;
         writeln!(to.out, "\"{prefix}Version\" : {}", kv.version)?;
         writeln!(to.out, "\"{prefix}Value\" : {}", quote(&kv.value))?;
@@ -84,10 +80,7 @@ impl Fields {
             ("RaftAppliedIndex", status.raft_applied_index.to_string()),
             ("Errors", format!("[{}]", status.errors.join(" "))),
             ("Endpoint", quote(one.endpoint.as_bytes())),
-            (
-                "DowngradeTargetVersion",
-                quote(downgrade.target_version.as_bytes()),
-            ),
+            ("DowngradeTargetVersion", quote(downgrade.target_version.as_bytes())),
             ("DowngradeEnabled", downgrade.enabled.to_string()),
         ] {
             writeln!(to.out, "\"{name}\" : {value}")?;
@@ -104,17 +97,12 @@ impl Printer for Fields {
 
     fn put(&self, to: &mut Streams<'_>, answer: &PutResponse) -> Outcome {
         self.header(to, answer.header.as_ref())?;
-        answer
-            .prev_kv
-            .iter()
-            .try_for_each(|kv| self.pair(to, "Prev", kv))
+        answer.prev_kv.iter().try_for_each(|kv| self.pair(to, "Prev", kv))
     }
 
     fn get(&self, to: &mut Streams<'_>, answer: &RangeResponse) -> Outcome {
         self.header(to, answer.header.as_ref())?;
-        decode(answer)?
-            .iter()
-            .try_for_each(|kv| self.pair(to, "", kv))?;
+        decode(answer)?.iter().try_for_each(|kv| self.pair(to, "", kv))?;
         writeln!(to.out, "\"More\" : {}", answer.more)?;
         writeln!(to.out, "\"Count\" : {}", answer.count)?;
         Ok(())
@@ -123,10 +111,7 @@ impl Printer for Fields {
     fn del(&self, to: &mut Streams<'_>, answer: &DeleteRangeResponse) -> Outcome {
         self.header(to, answer.header.as_ref())?;
         writeln!(to.out, "\"Deleted\" : {}", answer.deleted)?;
-        answer
-            .prev_kvs
-            .iter()
-            .try_for_each(|kv| self.pair(to, "Prev", kv))
+        answer.prev_kvs.iter().try_for_each(|kv| self.pair(to, "Prev", kv))
     }
 
     fn txn(&self, to: &mut Streams<'_>, answer: &TxnResponse) -> Outcome {
@@ -150,10 +135,7 @@ impl Printer for Fields {
         self.header(to, Some(&response.header))?;
         for event in &response.events {
             writeln!(to.out, "\"Type\" : {}", event.r#type().as_str_name())?;
-            event
-                .prev_kv
-                .iter()
-                .try_for_each(|kv| self.pair(to, "Prev", kv))?;
+            event.prev_kv.iter().try_for_each(|kv| self.pair(to, "Prev", kv))?;
             self.pair(to, "", &event.kv.clone().unwrap_or_default())?;
         }
         Ok(())
@@ -249,11 +231,8 @@ impl Printer for Fields {
 
     fn role_list(&self, to: &mut Streams<'_>, answer: &AuthRoleListResponse) -> Outcome {
         self.header(to, answer.header.as_ref())?;
-        let roles: String = answer
-            .roles
-            .iter()
-            .map(|role| format!(" {}", quote(role.as_bytes())))
-            .collect();
+        let roles: String =
+            answer.roles.iter().map(|role| format!(" {}", quote(role.as_bytes()))).collect();
         writeln!(to.out, "\"Roles\" :{roles}")?;
         Ok(())
     }

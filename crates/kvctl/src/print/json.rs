@@ -38,9 +38,7 @@ impl Json {
                 .optional("member", added)
                 .raw("members", &array(members))
         } else {
-            text.optional("header", header(of))
-                .optional("member", added)
-                .list("members", members)
+            text.optional("header", header(of)).optional("member", added).list("members", members)
         }
         .finish()
     }
@@ -242,10 +240,7 @@ fn format_permission(one: &Permission) -> String {
 }
 
 fn format_alarm(one: &AlarmMember) -> String {
-    Object::new()
-        .uint("memberID", one.member_id)
-        .int("alarm", one.alarm.into())
-        .finish()
+    Object::new().uint("memberID", one.member_id).int("alarm", one.alarm.into()).finish()
 }
 
 fn line(to: &mut Streams<'_>, text: &str) -> Outcome {
@@ -267,11 +262,7 @@ fn names(
 
 /// Prints a list, or `null` if it is empty, as Go does for a nil slice.
 fn list<T>(to: &mut Streams<'_>, all: &[T], each: impl Fn(&T) -> String) -> Outcome {
-    let text = if all.is_empty() {
-        "null".to_owned()
-    } else {
-        array(all.iter().map(each))
-    };
+    let text = if all.is_empty() { "null".to_owned() } else { array(all.iter().map(each)) };
     line(to, &text)
 }
 
@@ -314,10 +305,7 @@ fn member(member: &Member, hex: bool) -> String {
     object
         .string("name", &member.name)
         .list("peerURLs", member.peer_ur_ls.iter().map(|url| string(url)))
-        .list(
-            "clientURLs",
-            member.client_ur_ls.iter().map(|url| string(url)),
-        )
+        .list("clientURLs", member.client_ur_ls.iter().map(|url| string(url)))
         .bool("isLearner", member.is_learner)
         .finish()
 }
@@ -367,11 +355,7 @@ fn del(answer: &DeleteRangeResponse) -> String {
 }
 
 fn txn(answer: &TxnResponse) -> Result<String, Failure> {
-    let responses = answer
-        .responses
-        .iter()
-        .map(op)
-        .collect::<Result<Vec<_>, _>>()?;
+    let responses = answer.responses.iter().map(op).collect::<Result<Vec<_>, _>>()?;
     Ok(Object::new()
         .optional("header", header(answer.header.as_ref()))
         .bool("succeeded", answer.succeeded)

@@ -83,19 +83,11 @@ pub(crate) struct Done {
 
 impl Done {
     pub(crate) fn new(line: impl Into<String>, header: Option<ResponseHeader>) -> Self {
-        Done {
-            line: line.into(),
-            header,
-            version: String::new(),
-            has_fields: true,
-        }
+        Done { line: line.into(), header, version: String::new(), has_fields: true }
     }
 
     pub(crate) fn without_fields(line: String, header: Option<ResponseHeader>) -> Self {
-        Done {
-            has_fields: false,
-            ..Done::new(line, header)
-        }
+        Done { has_fields: false, ..Done::new(line, header) }
     }
 }
 
@@ -226,10 +218,7 @@ pub(crate) trait Printer {
     }
 
     fn refuse(&self) -> Outcome {
-        Err(Failure::bad_feature(format!(
-            "{} not supported as output format",
-            self.name()
-        )))
+        Err(Failure::bad_feature(format!("{} not supported as output format", self.name())))
     }
 }
 
@@ -249,11 +238,7 @@ pub(crate) fn printer(format: &str, hex: bool) -> Result<Box<dyn Printer>, Failu
 pub(crate) fn ranged(answer: GetResponse) -> RangeResponse {
     RangeResponse {
         header: answer.header,
-        kvs: answer
-            .kvs
-            .iter()
-            .map(|kv| kv.encode_to_vec().into())
-            .collect(),
+        kvs: answer.kvs.iter().map(|kv| kv.encode_to_vec().into()).collect(),
         more: answer.more,
         count: answer.count,
     }

@@ -50,11 +50,7 @@ impl Printer for Protobuf {
     fn watch(&self, to: &mut Streams<'_>, response: &Watched) -> Outcome {
         let message = WatchResponse {
             header: Some(response.header),
-            events: response
-                .events
-                .iter()
-                .map(|event| event.encode_to_vec().into())
-                .collect(),
+            events: response.events.iter().map(|event| event.encode_to_vec().into()).collect(),
             compact_revision: response.compact_revision,
             canceled: response.is_canceled,
             ..WatchResponse::default()
@@ -93,10 +89,7 @@ impl Printer for Protobuf {
 
     fn done(&self, to: &mut Streams<'_>, done: &Done) -> Outcome {
         // All these answers have the header in the same field, and one of them has a version.
-        let message = DowngradeResponse {
-            header: done.header,
-            version: done.version.clone(),
-        };
+        let message = DowngradeResponse { header: done.header, version: done.version.clone() };
         encoded(to, &message)
     }
 

@@ -23,10 +23,7 @@ pub(super) struct Simple {
 
 impl Simple {
     pub(super) fn new(hex: bool) -> Self {
-        Simple {
-            hex,
-            values_only: false,
-        }
+        Simple { hex, values_only: false }
     }
 
     fn pair(&self, to: &mut Streams<'_>, kv: &KeyValue) -> Outcome {
@@ -113,15 +110,7 @@ impl Printer for Simple {
     }
 
     fn txn(&self, to: &mut Streams<'_>, answer: &TxnResponse) -> Outcome {
-        writeln!(
-            to.out,
-            "{}",
-            if answer.succeeded {
-                "SUCCESS"
-            } else {
-                "FAILURE"
-            }
-        )?;
+        writeln!(to.out, "{}", if answer.succeeded { "SUCCESS" } else { "FAILURE" })?;
         for op in &answer.responses {
             writeln!(to.out)?;
             match &op.response {
@@ -181,20 +170,12 @@ impl Printer for Simple {
         answer: &LeaseTimeToLiveResponse,
         keys: bool,
     ) -> Outcome {
-        let LeaseTimeToLiveResponse {
-            id,
-            ttl,
-            granted_ttl,
-            ..
-        } = answer;
+        let LeaseTimeToLiveResponse { id, ttl, granted_ttl, .. } = answer;
         if *granted_ttl == 0 && *ttl == -1 {
             writeln!(to.out, "lease {id:016x} already expired")?;
             return Ok(());
         }
-        write!(
-            to.out,
-            "lease {id:016x} granted with TTL({granted_ttl}s), remaining({ttl}s)"
-        )?;
+        write!(to.out, "lease {id:016x} granted with TTL({granted_ttl}s), remaining({ttl}s)")?;
         if keys {
             to.out.write_all(b", attached keys([")?;
             to.out.write_all(&answer.keys.join(&b' '))?;
@@ -222,10 +203,7 @@ impl Printer for Simple {
         let role = if member.is_learner { " as learner" } else { "" };
         let cluster = answer.header.map_or(0, |header| header.cluster_id);
         let id = member.id;
-        writeln!(
-            to.out,
-            "Member {id:16x} added{role} to cluster {cluster:16x}"
-        )?;
+        writeln!(to.out, "Member {id:16x} added{role} to cluster {cluster:16x}")?;
         Ok(())
     }
 
@@ -257,10 +235,9 @@ impl Printer for Simple {
 
     fn role_get(&self, to: &mut Streams<'_>, name: &str, answer: &AuthRoleGetResponse) -> Outcome {
         writeln!(to.out, "Role {name}")?;
-        for (title, other) in [
-            ("KV Read:", PermissionType::Read),
-            ("KV Write:", PermissionType::Write),
-        ] {
+        for (title, other) in
+            [("KV Read:", PermissionType::Read), ("KV Write:", PermissionType::Write)]
+        {
             writeln!(to.out, "{title}")?;
             if name == "root" && answer.perm.is_empty() {
                 writeln!(to.out, "\t[, <open ended>")?;
@@ -280,23 +257,14 @@ impl Printer for Simple {
     }
 
     fn endpoint_health(&self, to: &mut Streams<'_>, all: &[EndpointHealth]) -> Outcome {
-        for EndpointHealth {
-            endpoint,
-            took,
-            error,
-            ..
-        } in all
-        {
+        for EndpointHealth { endpoint, took, error, .. } in all {
             if error.is_empty() {
                 writeln!(
                     to.out,
                     "{endpoint} is healthy: successfully committed proposal: took = {took}"
                 )?;
             } else {
-                writeln!(
-                    to.err,
-                    "{endpoint} is unhealthy: failed to commit proposal: {error}"
-                )?;
+                writeln!(to.err, "{endpoint} is unhealthy: failed to commit proposal: {error}")?;
             }
         }
         Ok(())

@@ -16,14 +16,7 @@ impl Printer for Table {
     }
 
     fn member_list(&self, to: &mut Streams<'_>, answer: &MemberListResponse) -> Outcome {
-        let header = [
-            "ID",
-            "STATUS",
-            "NAME",
-            "PEER ADDRS",
-            "CLIENT ADDRS",
-            "IS LEARNER",
-        ];
+        let header = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
         boxed(to, &header, &member_rows(answer))
     }
 
@@ -79,11 +72,7 @@ impl Printer for Table {
     }
 
     fn endpoint_hashkv(&self, to: &mut Streams<'_>, all: &[EndpointHashKv]) -> Outcome {
-        boxed(
-            to,
-            &["ENDPOINT", "HASH", "HASH REVISION"],
-            &hashkv_rows(all),
-        )
+        boxed(to, &["ENDPOINT", "HASH", "HASH REVISION"], &hashkv_rows(all))
     }
 }
 
@@ -102,11 +91,7 @@ pub(super) fn member_rows(answer: &MemberListResponse) -> Vec<Vec<String>> {
         .members
         .iter()
         .map(|member| {
-            let status = if member.name.is_empty() {
-                "unstarted"
-            } else {
-                "started"
-            };
+            let status = if member.name.is_empty() { "unstarted" } else { "started" };
             vec![
                 format!("{:x}", member.id),
                 status.to_owned(),
@@ -132,10 +117,7 @@ pub(super) fn status_rows(all: &[EndpointStatus]) -> Vec<Vec<String>> {
                 status.storage_version.clone(),
                 human_size(status.db_size),
                 human_size(status.db_size_in_use),
-                format!(
-                    "{}%",
-                    percentage_not_in_use(status.db_size, status.db_size_in_use)
-                ),
+                format!("{}%", percentage_not_in_use(status.db_size, status.db_size_in_use)),
                 human_size(status.db_size_quota),
                 (status.leader == member_id).to_string(),
                 status.is_learner.to_string(),
@@ -164,10 +146,7 @@ pub(super) fn hashkv_rows(all: &[EndpointHashKv]) -> Vec<Vec<String>> {
 
 /// Returns 0 for an empty store, where etcdctl divides by zero.
 fn percentage_not_in_use(size: i64, in_use: i64) -> i64 {
-    in_use
-        .saturating_mul(100)
-        .checked_div(size)
-        .map_or(0, |used| 100 - used)
+    in_use.saturating_mul(100).checked_div(size).map_or(0, |used| 100 - used)
 }
 
 /// Formats a size. As in etcdctl, a negative one counts as a huge one.

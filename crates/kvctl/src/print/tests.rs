@@ -22,10 +22,7 @@ fn render(
     let mut out = Vec::new();
     let mut err = Vec::new();
     let printer = printer(format, hex).expect("format");
-    let mut to = Streams {
-        out: &mut out,
-        err: &mut err,
-    };
+    let mut to = Streams { out: &mut out, err: &mut err };
     print(&*printer, &mut to).expect("printed");
     assert!(err.is_empty(), "{}", String::from_utf8_lossy(&err));
     String::from_utf8_lossy(&out).into_owned()
@@ -55,10 +52,7 @@ fn get_answer() -> RangeResponse {
 fn get_in_every_format() {
     let get = |format, hex| render(format, hex, |printer, to| printer.get(to, &get_answer()));
     assert_eq!(get("simple", false), "key1\nover\n\u{fffd}\n");
-    assert_eq!(
-        get("simple", true),
-        "\\x6b\\x65\\x79\\x31\n\\x6f\\x76\\x65\\x72\\x0a\\xff\n"
-    );
+    assert_eq!(get("simple", true), "\\x6b\\x65\\x79\\x31\n\\x6f\\x76\\x65\\x72\\x0a\\xff\n");
     let json = "{\"header\":{\"cluster_id\":324952591200643719,\
         \"member_id\":3319814642761637952,\"revision\":5,\"raft_term\":2},\
         \"kvs\":[{\"key\":\"a2V5MQ==\",\"create_revision\":3,\"mod_revision\":5,\"version\":3,\
@@ -86,77 +80,35 @@ fn values_only_leaves_keys_out() {
     assert!(simple.print_values_only());
     let mut out = Vec::new();
     let mut err = Vec::new();
-    simple
-        .get(
-            &mut Streams {
-                out: &mut out,
-                err: &mut err,
-            },
-            &get_answer(),
-        )
-        .expect("printed");
+    simple.get(&mut Streams { out: &mut out, err: &mut err }, &get_answer()).expect("printed");
     assert_eq!(out, b"over\n\xff\n");
     for format in ["json", "fields", "table", "protobuf"] {
-        assert!(
-            !printer(format, false).expect("format").print_values_only(),
-            "{format}"
-        );
+        assert!(!printer(format, false).expect("format").print_values_only(), "{format}");
     }
 }
 
 #[test]
 fn put_and_del_print_what_was_there() {
-    let put = PutResponse {
-        header: Some(HEADER),
-        prev_kv: Some(pair(b"a", b"1")),
-    };
-    assert_eq!(
-        render("simple", false, |p, to| p.put(to, &put)),
-        "OK\na\n1\n"
-    );
+    let put = PutResponse { header: Some(HEADER), prev_kv: Some(pair(b"a", b"1")) };
+    assert_eq!(render("simple", false, |p, to| p.put(to, &put)), "OK\na\n1\n");
     let json = render("json", false, |p, to| p.put(to, &put));
-    assert!(
-        json.contains("\"prev_kv\":{\"key\":\"YQ==\",\"create_revision\":3"),
-        "{json}"
-    );
+    assert!(json.contains("\"prev_kv\":{\"key\":\"YQ==\",\"create_revision\":3"), "{json}");
     let fields = render("fields", false, |p, to| p.put(to, &put));
-    assert!(
-        fields.contains("\"PrevKey\" : \"a\"\n\"PrevCreateRevision\" : 3\n"),
-        "{fields}"
-    );
+    assert!(fields.contains("\"PrevKey\" : \"a\"\n\"PrevCreateRevision\" : 3\n"), "{fields}");
 
-    let del = DeleteRangeResponse {
-        header: Some(HEADER),
-        deleted: 1,
-        prev_kvs: vec![pair(b"a", b"1")],
-    };
-    assert_eq!(
-        render("simple", false, |p, to| p.del(to, &del)),
-        "1\na\n1\n"
-    );
+    let del =
+        DeleteRangeResponse { header: Some(HEADER), deleted: 1, prev_kvs: vec![pair(b"a", b"1")] };
+    assert_eq!(render("simple", false, |p, to| p.del(to, &del)), "1\na\n1\n");
     let fields = render("fields", false, |p, to| p.del(to, &del));
-    assert!(
-        fields.contains("\"Deleted\" : 1\n\"PrevKey\" : \"a\"\n"),
-        "{fields}"
-    );
+    assert!(fields.contains("\"Deleted\" : 1\n\"PrevKey\" : \"a\"\n"), "{fields}");
 }
 
 #[test]
 fn txn_in_every_format() {
-    let inner = Some(ResponseHeader {
-        revision: 5,
-        ..Default::default()
-    });
+    let inner = Some(ResponseHeader { revision: 5, ..Default::default() });
     let responses = [
-        Response::ResponsePut(PutResponse {
-            header: inner,
-            prev_kv: None,
-        }),
-        Response::ResponseRange(RangeResponse {
-            header: inner,
-            count: 0,
-            ..Default::default()
-        }),
+        Response::ResponsePut(PutResponse { header: inner, prev_kv: None }),
+        Response::ResponseRange(RangeResponse { header: inner, count: 0, ..Default::default() }),
         Response::ResponseDeleteRange(DeleteRangeResponse {
             header: inner,
             deleted: 2,
@@ -166,11 +118,7 @@ fn txn_in_every_format() {
     let answer = TxnResponse {
         header: Some(HEADER),
         succeeded: true,
-        responses: responses
-            .map(|response| ResponseOp {
-                response: Some(response),
-            })
-            .to_vec(),
+        responses: responses.map(|response| ResponseOp { response: Some(response) }).to_vec(),
     };
     let txn = |format| render(format, false, |p, to| p.txn(to, &answer));
     assert_eq!(txn("simple"), "SUCCESS\n\nOK\n\n\n2\n");
@@ -192,10 +140,7 @@ fn txn_in_every_format() {
 
 #[test]
 fn members_in_every_format() {
-    let header = ResponseHeader {
-        revision: 0,
-        ..HEADER
-    };
+    let header = ResponseHeader { revision: 0, ..HEADER };
     let member = Member {
         id: 3319814642761637952,
         name: "m1".into(),
@@ -203,10 +148,7 @@ fn members_in_every_format() {
         client_ur_ls: vec!["http://127.0.0.1:23790".into()],
         is_learner: false,
     };
-    let answer = MemberListResponse {
-        header: Some(header),
-        members: vec![member],
-    };
+    let answer = MemberListResponse { header: Some(header), members: vec![member] };
     let list = |format, hex| render(format, hex, |p, to| p.member_list(to, &answer));
     assert_eq!(
         list("simple", false),
@@ -252,10 +194,7 @@ fn endpoints_in_every_format() {
         downgrade_info: Some(Default::default()),
         ..Default::default()
     };
-    let all = [EndpointStatus {
-        endpoint: "127.0.0.1:23790".into(),
-        status,
-    }];
+    let all = [EndpointStatus { endpoint: "127.0.0.1:23790".into(), status }];
     let list = |format| render(format, false, |p, to| p.endpoint_status(to, &all));
     assert_eq!(
         list("simple"),
@@ -282,20 +221,14 @@ fn endpoints_in_every_format() {
         compact_revision: -1,
         hash_revision: 2,
     };
-    let all = [EndpointHashKv {
-        endpoint: "127.0.0.1:23790".into(),
-        hash,
-    }];
+    let all = [EndpointHashKv { endpoint: "127.0.0.1:23790".into(), hash }];
     let list = |format| render(format, false, |p, to| p.endpoint_hashkv(to, &all));
     assert_eq!(list("simple"), "127.0.0.1:23790, 3305255506, 2\n");
     assert!(
         list("json")
             .ends_with("\"hash\":3305255506,\"compact_revision\":-1,\"hash_revision\":2}}]\n")
     );
-    assert_eq!(
-        render("json", false, |p, to| p.endpoint_hashkv(to, &[])),
-        "null\n"
-    );
+    assert_eq!(render("json", false, |p, to| p.endpoint_hashkv(to, &[])), "null\n");
     assert_eq!(
         render("table", false, |p, to| p.endpoint_hashkv(to, &[])),
         "\
@@ -316,10 +249,7 @@ fn endpoints_in_every_format() {
         list("simple"),
         "a:1 is healthy: successfully committed proposal: took = 3.015442ms\n"
     );
-    assert_eq!(
-        list("json"),
-        "[{\"endpoint\":\"a:1\",\"health\":true,\"took\":\"3.015442ms\"}]\n"
-    );
+    assert_eq!(list("json"), "[{\"endpoint\":\"a:1\",\"health\":true,\"took\":\"3.015442ms\"}]\n");
     assert_eq!(
         list("fields"),
         "\"Endpoint\" : \"a:1\"\n\"Health\" : true\n\"Took\" : 3.015442ms\n\"Error\" : \n\n"
@@ -328,14 +258,8 @@ fn endpoints_in_every_format() {
 
 #[test]
 fn alarms_in_every_format() {
-    let alarm = AlarmMember {
-        member_id: 7,
-        alarm: AlarmType::Nospace.into(),
-    };
-    let answer = AlarmResponse {
-        header: Some(HEADER),
-        alarms: vec![alarm],
-    };
+    let alarm = AlarmMember { member_id: 7, alarm: AlarmType::Nospace.into() };
+    let answer = AlarmResponse { header: Some(HEADER), alarms: vec![alarm] };
     let list = |format| render(format, false, |p, to| p.alarm(to, &answer));
     assert_eq!(list("simple"), "memberID:7 alarm:NOSPACE\n");
     assert!(list("json").ends_with(",\"alarms\":[{\"memberID\":7,\"alarm\":1}]}\n"));
@@ -350,25 +274,12 @@ fn formats_refuse_what_etcdctl_refuses() {
         let mut out = Vec::new();
         let mut err = Vec::new();
         let printer = printer(format, false).expect("format");
-        print(
-            &*printer,
-            &mut Streams {
-                out: &mut out,
-                err: &mut err,
-            },
-        )
-        .expect_err("refused")
+        print(&*printer, &mut Streams { out: &mut out, err: &mut err }).expect_err("refused")
     };
     let failure = refused("table", |p, to| p.put(to, &PutResponse::default()));
-    assert_eq!(
-        failure,
-        Failure::bad_feature("table not supported as output format")
-    );
+    assert_eq!(failure, Failure::bad_feature("table not supported as output format"));
     let failure = refused("protobuf", |p, to| p.endpoint_health(to, &[]));
-    assert_eq!(
-        failure,
-        Failure::bad_feature("protobuf not supported as output format")
-    );
+    assert_eq!(failure, Failure::bad_feature("protobuf not supported as output format"));
     let failure = printer("bogus", false).err().expect("unknown");
     assert_eq!(failure, Failure::bad_feature("unsupported output format"));
 }
@@ -378,11 +289,7 @@ fn watch_in_every_format() {
     let response = Watched {
         header: HEADER,
         events: vec![
-            Event {
-                r#type: 0,
-                kv: Some(pair(b"a", b"1")),
-                prev_kv: Some(pair(b"a", b"0")),
-            },
+            Event { r#type: 0, kv: Some(pair(b"a", b"1")), prev_kv: Some(pair(b"a", b"0")) },
             Event {
                 r#type: 1,
                 kv: Some(KeyValue {
@@ -407,20 +314,10 @@ fn watch_in_every_format() {
          \"CompactRevision\":0,\"Canceled\":false,\"Created\":false,\"CancelReason\":\"\"}\n"
     );
     let fields = print("fields");
-    assert!(
-        fields.contains("\"RaftTerm\" : 2\n\"Type\" : PUT\n\"PrevKey\" : \"a\"\n"),
-        "{fields}"
-    );
-    assert!(
-        fields.contains("\"Type\" : DELETE\n\"Key\" : \"a\"\n"),
-        "{fields}"
-    );
-    let canceled = Watched {
-        header: HEADER,
-        compact_revision: 4,
-        is_canceled: true,
-        ..Watched::default()
-    };
+    assert!(fields.contains("\"RaftTerm\" : 2\n\"Type\" : PUT\n\"PrevKey\" : \"a\"\n"), "{fields}");
+    assert!(fields.contains("\"Type\" : DELETE\n\"Key\" : \"a\"\n"), "{fields}");
+    let canceled =
+        Watched { header: HEADER, compact_revision: 4, is_canceled: true, ..Watched::default() };
     let json = render("json", false, |p, to| p.watch(to, &canceled));
     assert!(
         json.ends_with(
@@ -432,10 +329,7 @@ fn watch_in_every_format() {
     let table = printer("table", false).expect("format");
     let mut out = Vec::new();
     let mut err = Vec::new();
-    let mut to = Streams {
-        out: &mut out,
-        err: &mut err,
-    };
+    let mut to = Streams { out: &mut out, err: &mut err };
     assert!(table.watch(&mut to, &response).is_err());
 }
 

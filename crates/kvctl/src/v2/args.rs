@@ -57,18 +57,9 @@ pub(super) fn parse(words: &[String], environment: &BTreeMap<String, String>) ->
             return Ok(parsed);
         }
     }
-    let ArgsParser {
-        mut words,
-        command,
-        in_member,
-        ..
-    } = reading;
+    let ArgsParser { mut words, command, in_member, .. } = reading;
     let Some(command) = command else {
-        return Ok(Parsed::Help(if in_member {
-            help::member()
-        } else {
-            help::root()
-        }));
+        return Ok(Parsed::Help(if in_member { help::member() } else { help::root() }));
     };
     words.command = command.name;
     for flag in GLOBALS {
@@ -77,9 +68,7 @@ pub(super) fn parse(words: &[String], environment: &BTreeMap<String, String>) ->
         }
         let name = flag.name.to_uppercase().replace('-', "_");
         let variables = [format!("KVCTL_{name}"), format!("ETCDCTL_{name}")];
-        let value = variables
-            .iter()
-            .find_map(|variable| environment.get(variable));
+        let value = variables.iter().find_map(|variable| environment.get(variable));
         if let Some(value) = value.filter(|value| !value.is_empty()) {
             if let Err(why) = check(flag, value) {
                 let variable = variables
@@ -123,18 +112,14 @@ impl ArgsParser {
             self.command = COMMANDS.iter().find(|command| command.name == word);
         }
         match self.command {
-            Some(command) if self.wants_help => Err(Failure {
-                code: super::failure::SUCCESS,
-                text: help::command(command),
-            }),
+            Some(command) if self.wants_help => {
+                Err(Failure { code: super::failure::SUCCESS, text: help::command(command) })
+            }
             Some(_) => Ok(true),
             None if UNBUILT.contains(&word) => Err(Failure::bad_args(format!(
                 "kvctl has no '{word}' for API 2; see kvctl's API 3 (KVCTL_API=3)"
             ))),
-            None => Err(Failure::new(
-                NO_TOPIC,
-                format!("No help topic for '{word}'\n"),
-            )),
+            None => Err(Failure::new(NO_TOPIC, format!("No help topic for '{word}'\n"))),
         }
     }
 
@@ -143,10 +128,7 @@ impl ArgsParser {
         word: &str,
         rest: &mut impl Iterator<Item = &'w String>,
     ) -> Result<(), Parsed> {
-        let named = word
-            .strip_prefix("--")
-            .or_else(|| word.strip_prefix('-'))
-            .unwrap_or_default();
+        let named = word.strip_prefix("--").or_else(|| word.strip_prefix('-')).unwrap_or_default();
         let (name, value) = match named.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (named, None),
@@ -202,20 +184,13 @@ fn check(flag: &Flag, value: &str) -> Result<(), String> {
         Kind::Text => true,
         Kind::Duration => duration::parse(value).is_ok(),
     };
-    if is_good {
-        Ok(())
-    } else {
-        Err("parse error".to_owned())
-    }
+    if is_good { Ok(()) } else { Err("parse error".to_owned()) }
 }
 
 impl Words {
     /// Reports whether a flag is set.
     pub(super) fn is(&self, flag: &str) -> bool {
-        self.flags
-            .get(flag)
-            .and_then(|value| parse_bool(value.as_bytes()))
-            .unwrap_or(false)
+        self.flags.get(flag).and_then(|value| parse_bool(value.as_bytes())).unwrap_or(false)
     }
 
     /// Returns the text of a flag; empty if it is not given.
@@ -230,10 +205,7 @@ impl Words {
 
     /// Returns the duration of a flag; `None` if it is 0.
     pub(super) fn duration(&self, flag: &str, default: Duration) -> Option<Duration> {
-        let duration = self
-            .flags
-            .get(flag)
-            .and_then(|value| duration::parse(value).ok());
+        let duration = self.flags.get(flag).and_then(|value| duration::parse(value).ok());
         Some(duration.unwrap_or(default)).filter(|duration| !duration.is_zero())
     }
 
@@ -249,8 +221,7 @@ impl Words {
     /// Errors: there is none.
     pub(super) fn key(&self) -> Outcome<&str> {
         let key = self.args.first();
-        key.map(String::as_str)
-            .ok_or_else(|| Failure::bad_args("key required"))
+        key.map(String::as_str).ok_or_else(|| Failure::bad_args("key required"))
     }
 
     /// Returns the second argument, or else the text of standard input.

@@ -107,10 +107,7 @@ impl Client {
             endpoints = from_flags(words);
         }
         endpoints.shuffle(&mut rand::rng());
-        let access = Access {
-            tls: tls(words)?,
-            authorization: authorization(words, to).await?,
-        };
+        let access = Access { tls: tls(words)?, authorization: authorization(words, to).await? };
         let client = Client {
             endpoints,
             pinned: 0,
@@ -143,10 +140,8 @@ impl Client {
             }
             match client.members(to).await {
                 Ok(members) => {
-                    let mut urls: Vec<String> = members
-                        .into_iter()
-                        .flat_map(|member| member.client_urls)
-                        .collect();
+                    let mut urls: Vec<String> =
+                        members.into_iter().flat_map(|member| member.client_urls).collect();
                     if urls.is_empty() {
                         let endpoints = client.endpoints.join(",");
                         return Err(Failure::new(
@@ -188,10 +183,7 @@ impl Client {
         once: bool,
         to: &mut Streams<'_>,
     ) -> Result<HttpResponse, Error> {
-        let deadline = self
-            .total
-            .filter(|_| !action.waits)
-            .map(|total| Instant::now() + total);
+        let deadline = self.total.filter(|_| !action.waits).map(|total| Instant::now() + total);
         let mut errors = Vec::new();
         for turn in 0..self.endpoints.len() {
             let place = (self.pinned + turn) % self.endpoints.len();
@@ -252,11 +244,7 @@ async fn discovered(words: &Words, to: &mut Streams<'_>) -> Outcome<Vec<String>>
     if domain.is_empty() {
         return Ok(Vec::new());
     }
-    let discovery = Discovery {
-        domain,
-        name: "",
-        is_insecure: words.is("insecure-discovery"),
-    };
+    let discovery = Discovery { domain, name: "", is_insecure: words.is("insecure-discovery") };
     let endpoints = discovery::endpoints(discovery, to).await;
     endpoints.map_err(|failure| Failure::bad_args(failure.message))
 }
@@ -270,11 +258,7 @@ fn from_flags(words: &Words) -> Vec<String> {
     let endpoints = list.unwrap_or(ENDPOINTS).split(',').map(|endpoint| {
         let endpoint = endpoint.trim().trim_end_matches('/');
         // Differs from etcdctl, which refuses an address without `http://`.
-        if endpoint.contains("://") {
-            endpoint.to_owned()
-        } else {
-            format!("http://{endpoint}")
-        }
+        if endpoint.contains("://") { endpoint.to_owned() } else { format!("http://{endpoint}") }
     });
     endpoints.collect()
 }
@@ -304,15 +288,13 @@ async fn authorization(words: &Words, to: &mut Streams<'_>) -> Outcome<Option<St
         "" => return Ok(None),
         user if user.contains(':') => user.to_owned(),
         name => {
-            let password = prompt::password("Password: ", to)
-                .await
-                .map_err(|failure| {
-                    if failure.message.is_empty() {
-                        Failure::new(failure.code, "")
-                    } else {
-                        Failure::bad_args(failure.message)
-                    }
-                })?;
+            let password = prompt::password("Password: ", to).await.map_err(|failure| {
+                if failure.message.is_empty() {
+                    Failure::new(failure.code, "")
+                } else {
+                    Failure::bad_args(failure.message)
+                }
+            })?;
             format!("{name}:{password}")
         }
     };

@@ -18,17 +18,11 @@ pub(super) struct NoAnswer {
 
 impl NoAnswer {
     pub(super) fn other(text: impl Into<String>) -> NoAnswer {
-        NoAnswer {
-            text: text.into(),
-            is_connection: false,
-        }
+        NoAnswer { text: text.into(), is_connection: false }
     }
 
     fn connection(text: impl Into<String>) -> NoAnswer {
-        NoAnswer {
-            text: text.into(),
-            is_connection: true,
-        }
+        NoAnswer { text: text.into(), is_connection: true }
     }
 }
 
@@ -54,12 +48,7 @@ pub(super) struct Action {
 
 impl Action {
     pub(super) fn new(method: Method, target: impl Into<String>) -> Action {
-        Action {
-            method,
-            target: target.into(),
-            body: None,
-            waits: false,
-        }
+        Action { method, target: target.into(), body: None, waits: false }
     }
 }
 
@@ -94,20 +83,14 @@ pub(super) async fn send(
         None => headers.await?,
     };
     let status = response.status();
-    let index = response
-        .headers()
-        .get("x-etcd-index")
-        .and_then(|value| value.to_str().ok()?.parse().ok());
+    let index =
+        response.headers().get("x-etcd-index").and_then(|value| value.to_str().ok()?.parse().ok());
     let body = response
         .into_body()
         .read(usize::MAX)
         .await
         .map_err(|error| NoAnswer::connection(error.to_string()))?;
-    Ok(HttpResponse {
-        status,
-        index: index.unwrap_or(0),
-        body,
-    })
+    Ok(HttpResponse { status, index: index.unwrap_or(0), body })
 }
 
 async fn exchange(
@@ -132,10 +115,7 @@ async fn exchange(
     let place = Endpoint::parse(endpoint).map_err(|error| NoAnswer::other(error.to_string()))?;
     let stream = connect_http1(&place, &access.tls).await.map_err(|error| {
         NoAnswer::connection(if is_unknown_name(&error) {
-            format!(
-                "dial tcp: lookup {}: no such host",
-                uri.host().unwrap_or_default()
-            )
+            format!("dial tcp: lookup {}: no such host", uri.host().unwrap_or_default())
         } else {
             format!("dial tcp {address}: connect: {}", go_words(&error))
         })
@@ -153,18 +133,14 @@ async fn exchange(
         request = request.header(header::CONTENT_TYPE, *kind);
         body = Bytes::from(content.clone());
     }
-    let request = request
-        .body(body)
-        .map_err(|error| NoAnswer::other(error.to_string()))?;
+    let request = request.body(body).map_err(|error| NoAnswer::other(error.to_string()))?;
     let response = http1::send(stream, request).await;
     response.map_err(|error| NoAnswer::connection(error.to_string()))
 }
 
 /// Reports whether the host's name is unknown. The system's resolver tells that by its text alone.
 fn is_unknown_name(error: &std::io::Error) -> bool {
-    error
-        .to_string()
-        .starts_with("failed to lookup address information")
+    error.to_string().starts_with("failed to lookup address information")
 }
 
 /// Returns the system's error in Go's words.

@@ -35,10 +35,7 @@ pub(super) async fn cluster_health(words: &Words, to: &mut Streams<'_>) -> Outco
         }
     };
     // `/health` needs no user.
-    let access = Access {
-        tls: client.tls().clone(),
-        authorization: None,
-    };
+    let access = Access { tls: client.tls().clone(), authorization: None };
     loop {
         let mut healthy = 0;
         for member in &members {
@@ -56,11 +53,7 @@ pub(super) async fn cluster_health(words: &Words, to: &mut Streams<'_>) -> Outco
         )?;
         to.out.flush()?;
         if !words.is("forever") {
-            return if all {
-                Ok(())
-            } else {
-                Err(Failure::new(CLUSTER_NOT_HEALTHY, ""))
-            };
+            return if all { Ok(()) } else { Err(Failure::new(CLUSTER_NOT_HEALTHY, "")) };
         }
         writeln!(to.out, "\nnext check after 10 second...\n")?;
         to.out.flush()?;
@@ -75,39 +68,26 @@ pub(super) async fn cluster_health(words: &Words, to: &mut Streams<'_>) -> Outco
 async fn is_healthy(member: &Member, access: &Access, to: &mut Streams<'_>) -> Outcome<bool> {
     let id = &member.id;
     if member.client_urls.is_empty() {
-        writeln!(
-            to.out,
-            "member {id} is unreachable: no available published client urls"
-        )?;
+        writeln!(to.out, "member {id} is unreachable: no available published client urls")?;
         return Ok(false);
     }
     for url in &member.client_urls {
         match health(url, access).await {
             Ok(true) => {
-                writeln!(
-                    to.out,
-                    "member {id} is healthy: got healthy result from {url}"
-                )?;
+                writeln!(to.out, "member {id} is healthy: got healthy result from {url}")?;
                 return Ok(true);
             }
             Ok(false) => {
-                writeln!(
-                    to.out,
-                    "member {id} is unhealthy: got unhealthy result from {url}"
-                )?;
+                writeln!(to.out, "member {id} is unhealthy: got unhealthy result from {url}")?;
                 return Ok(false);
             }
-            Err(error) => writeln!(
-                to.out,
-                "failed to check the health of member {id} on {url}: {error}"
-            )?,
+            Err(error) => {
+                writeln!(to.out, "failed to check the health of member {id} on {url}: {error}")?
+            }
         }
     }
     let urls = member.client_urls.join(" ");
-    writeln!(
-        to.out,
-        "member {id} is unreachable: [{urls}] are all unreachable"
-    )?;
+    writeln!(to.out, "member {id} is unreachable: [{urls}] are all unreachable")?;
     Ok(false)
 }
 

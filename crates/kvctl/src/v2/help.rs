@@ -6,15 +6,10 @@ use super::table::{COMMANDS, Command, Flag, GLOBALS, Kind, MEMBER_COMMANDS, MEMB
 
 /// Returns the help without a command.
 pub(super) fn root() -> String {
-    let mut rows: Vec<(String, &str)> = COMMANDS
-        .iter()
-        .map(|command| (command.name.to_owned(), command.help))
-        .collect();
+    let mut rows: Vec<(String, &str)> =
+        COMMANDS.iter().map(|command| (command.name.to_owned(), command.help)).collect();
     rows.push(("member".to_owned(), MEMBER_HELP));
-    rows.push((
-        "help, h".to_owned(),
-        "Shows a list of commands or help for one command",
-    ));
+    rows.push(("help, h".to_owned(), "Shows a list of commands or help for one command"));
     let mut options: Vec<_> = GLOBALS.iter().map(row).collect();
     options.push(("--help, -h".to_owned(), "show help".to_owned()));
     options.push(("--version, -v".to_owned(), "print the version".to_owned()));
@@ -29,9 +24,8 @@ pub(super) fn root() -> String {
 
 /// Returns the help of `member`.
 pub(super) fn member() -> String {
-    let rows = MEMBER_COMMANDS
-        .iter()
-        .map(|command| (command.name.replace("member ", ""), command.help));
+    let rows =
+        MEMBER_COMMANDS.iter().map(|command| (command.name.replace("member ", ""), command.help));
     format!(
         "NAME:\n   kvctl member - {MEMBER_HELP}\n\nUSAGE:\n   kvctl member command [command \
          options] [arguments...]\n\nCOMMANDS:\n{}\nOPTIONS:\n   --help, -h  show help\n   \n",
@@ -54,10 +48,7 @@ pub(super) fn command(command: &Command) -> String {
         text.push_str(&format!("\nDESCRIPTION:\n   {}\n", command.description));
     }
     if !command.flags.is_empty() {
-        text.push_str(&format!(
-            "\nOPTIONS:\n{}   \n",
-            table(command.flags.iter().map(row))
-        ));
+        text.push_str(&format!("\nOPTIONS:\n{}   \n", table(command.flags.iter().map(row))));
     }
     text
 }
@@ -86,7 +77,5 @@ fn row(flag: &Flag) -> (String, String) {
 fn table<T: AsRef<str>>(rows: impl IntoIterator<Item = (String, T)>) -> String {
     let rows: Vec<_> = rows.into_iter().collect();
     let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-    rows.iter()
-        .map(|(name, help)| format!("   {name:width$}  {}\n", help.as_ref()))
-        .collect()
+    rows.iter().map(|(name, help)| format!("   {name:width$}  {}\n", help.as_ref())).collect()
 }

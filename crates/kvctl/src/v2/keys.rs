@@ -38,10 +38,7 @@ async fn send(words: &Words, action: Action, once: bool, to: &mut Streams<'_>) -
     let reply = answer.and_then(|answer| print::read(&answer));
     match reply {
         Ok(Some(reply)) => Ok(reply),
-        Ok(None) => Err(Failure::error(
-            SERVER_ERROR,
-            "client: response body is empty",
-        )),
+        Ok(None) => Err(Failure::error(SERVER_ERROR, "client: response body is empty")),
         Err(error) => Err(error.into_failure(SERVER_ERROR)),
     }
 }
@@ -52,13 +49,7 @@ async fn read(words: &Words, key: &str, recursive: bool, to: &mut Streams<'_>) -
         ("sorted", words.is("sort").to_string()),
         ("quorum", words.is("quorum").to_string()),
     ];
-    send(
-        words,
-        Action::new(Method::GET, target(key, query)),
-        false,
-        to,
-    )
-    .await
+    send(words, Action::new(Method::GET, target(key, query)), false, to).await
 }
 
 /// `get KEY`.
@@ -81,11 +72,7 @@ pub(super) async fn ls(words: &Words, to: &mut Streams<'_>) -> Outcome {
     if !reply.node.dir {
         writeln!(to.out, "{}", reply.node.key)?;
     }
-    list(
-        reply.node.nodes.as_deref().unwrap_or_default(),
-        words.is("p"),
-        to,
-    )
+    list(reply.node.nodes.as_deref().unwrap_or_default(), words.is("p"), to)
 }
 
 fn list(nodes: &[Node], marks: bool, to: &mut Streams<'_>) -> Outcome {
@@ -131,10 +118,7 @@ fn compared<'a>(words: &Words, value: &str, index: &str) -> Vec<(&'a str, String
     }
     if words.number(index) != 0 {
         // As in etcdctl, a negative number becomes a very large one.
-        query.push((
-            "prevIndex",
-            (words.number(index).cast_unsigned()).to_string(),
-        ));
+        query.push(("prevIndex", (words.number(index).cast_unsigned()).to_string()));
     }
     query
 }

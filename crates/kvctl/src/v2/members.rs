@@ -34,10 +34,7 @@ pub(super) async fn list(words: &Words, to: &mut Streams<'_>) -> Outcome {
     let mut client = Client::new(words, to).await?;
     let members = client.members(to).await.map_err(bare)?;
     let leader = leader(&mut client, to).await.map_err(|error| {
-        Failure::new(
-            BAD_ARGS,
-            format!("Failed to get leader:  {}\n", error.text()),
-        )
+        Failure::new(BAD_ARGS, format!("Failed to get leader:  {}\n", error.text()))
     })?;
     for member in members {
         let Member { id, name, .. } = &member;
@@ -79,18 +76,10 @@ pub(super) async fn add(words: &Words, to: &mut Streams<'_>) -> Outcome {
     }
     let added: Member =
         serde_json::from_slice(&answer.body).map_err(|error| failure(error.to_string()))?;
-    writeln!(
-        to.out,
-        "Added member named {name} with ID {} to cluster",
-        added.id
-    )?;
+    writeln!(to.out, "Added member named {name} with ID {} to cluster", added.id)?;
     let mut initial = Vec::new();
     for member in client.members(to).await.map_err(bare)? {
-        let member_name = if member.id == added.id {
-            name
-        } else {
-            &member.name
-        };
+        let member_name = if member.id == added.id { name } else { &member.name };
         for url in &member.peer_urls {
             initial.push(format!("{member_name}={url}"));
         }
@@ -110,10 +99,7 @@ pub(super) async fn remove(words: &Words, to: &mut Streams<'_>) -> Outcome {
     };
     let mut client = Client::new(words, to).await?;
     let members = client.members(to).await.map_err(|error| {
-        failure(format!(
-            "Error while verifying ID against known members: {}",
-            error.text()
-        ))
+        failure(format!("Error while verifying ID against known members: {}", error.text()))
     })?;
     for member in members.iter().filter(|member| member.name == *id) {
         writeln!(
@@ -124,23 +110,16 @@ pub(super) async fn remove(words: &Words, to: &mut Streams<'_>) -> Outcome {
         )?;
     }
     if !members.iter().any(|member| member.id == *id) {
-        return Err(failure(format!(
-            "Couldn't find a member in the cluster with an ID of {id}."
-        )));
+        return Err(failure(format!("Couldn't find a member in the cluster with an ID of {id}.")));
     }
     let action = Action::new(Method::DELETE, format!("/v2/members/{}", path(id)));
     let removed = client.send(&action, false, to).await;
-    removed
-        .and_then(|answer| expect(&answer, &[204, 410]))
-        .map_err(|error| {
-            Failure::new(
-                BAD_ARGS,
-                format!(
-                    "Received an error trying to remove member {id}: {}",
-                    error.text()
-                ),
-            )
-        })?;
+    removed.and_then(|answer| expect(&answer, &[204, 410])).map_err(|error| {
+        Failure::new(
+            BAD_ARGS,
+            format!("Received an error trying to remove member {id}: {}", error.text()),
+        )
+    })?;
     writeln!(to.out, "Removed member {id} from cluster")?;
     Ok(())
 }

@@ -29,9 +29,7 @@ use failure::{Failure, Outcome};
 
 /// Reports whether the environment asks for API 2. `KVCTL_API` wins over `ETCDCTL_API`.
 pub(crate) fn is_wanted() -> bool {
-    let api = ["KVCTL_API", "ETCDCTL_API"]
-        .into_iter()
-        .find_map(std::env::var_os);
+    let api = ["KVCTL_API", "ETCDCTL_API"].into_iter().find_map(std::env::var_os);
     api.is_some_and(|api| api == "2")
 }
 
@@ -40,10 +38,8 @@ pub(crate) fn main(words: &[OsString], to: &mut Streams<'_>) -> u8 {
     let environment: BTreeMap<String, String> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    let words: Option<Vec<String>> = words
-        .iter()
-        .map(|word| word.to_str().map(str::to_owned))
-        .collect();
+    let words: Option<Vec<String>> =
+        words.iter().map(|word| word.to_str().map(str::to_owned)).collect();
     let outcome = match words {
         Some(words) => run(&words, &environment, to),
         None => Err(Failure::bad_args("the arguments are not UTF-8")),
@@ -80,9 +76,7 @@ fn run(words: &[String], environment: &BTreeMap<String, String>, to: &mut Stream
             return Err(Failure::new(failure::BAD_ARGS, format!("{message}\n")));
         }
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(command(&words, to))
 }
 

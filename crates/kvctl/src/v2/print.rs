@@ -52,15 +52,9 @@ pub(super) fn read(answer: &HttpResponse) -> Result<Option<Reply>, Error> {
         reply.index = answer.index;
         return Ok(Some(reply));
     }
-    let Refusal {
-        error_code,
-        message,
-        cause,
-        index,
-    } = serde_json::from_slice(&answer.body).map_err(refuse_reply)?;
-    Err(Error::other(format!(
-        "{error_code}: {message} ({cause}) [{index}]"
-    )))
+    let Refusal { error_code, message, cause, index } =
+        serde_json::from_slice(&answer.body).map_err(refuse_reply)?;
+    Err(Error::other(format!("{error_code}: {message} ({cause}) [{index}]")))
 }
 
 fn refuse_reply(_: serde_json::Error) -> Error {
@@ -78,14 +72,7 @@ pub(super) fn reply(words: &Words, reply: &Reply, to: &mut Streams<'_>) -> Outco
         "simple" if is_deletion => writeln!(to.out, "PrevNode.Value: {}", previous.value)?,
         "simple" => writeln!(to.out, "{}", reply.node.value)?,
         "extended" => {
-            let Node {
-                key,
-                created_index,
-                modified_index,
-                ttl,
-                value,
-                ..
-            } = &reply.node;
+            let Node { key, created_index, modified_index, ttl, value, .. } = &reply.node;
             writeln!(to.out, "Key: {key}\nCreated-Index: {created_index}")?;
             writeln!(to.out, "Modified-Index: {modified_index}")?;
             if reply.prev_node.is_some() {

@@ -39,13 +39,7 @@ const fn flag(
     default: &'static str,
     help: &'static str,
 ) -> Flag {
-    Flag {
-        name,
-        short,
-        kind,
-        default,
-        help,
-    }
+    Flag { name, short, kind, default, help }
 }
 
 const fn command(
@@ -54,13 +48,7 @@ const fn command(
     args: &'static str,
     flags: &'static [Flag],
 ) -> Command {
-    Command {
-        name,
-        help,
-        args,
-        description: "",
-        flags,
-    }
+    Command { name, help, args, description: "", flags }
 }
 
 use Kind::{Bool, Duration, Int, Text};

@@ -81,11 +81,7 @@ pub(super) async fn watch(words: &Words, to: &mut Streams<'_>) -> Outcome {
 /// Differs from etcdctl: without `--` the key comes first, as etcdctl's help says, where etcdctl
 /// takes the last word.
 pub(super) async fn exec_watch(words: &Words, to: &mut Streams<'_>) -> Outcome {
-    let Some((key, command)) = words
-        .args
-        .split_first()
-        .filter(|(_, rest)| !rest.is_empty())
-    else {
+    let Some((key, command)) = words.args.split_first().filter(|(_, rest)| !rest.is_empty()) else {
         return Err(Failure::bad_args("key and command to exec required"));
     };
     let program = &command[0];
@@ -101,10 +97,7 @@ pub(super) async fn exec_watch(words: &Words, to: &mut Streams<'_>) -> Outcome {
             let child = Command::new(program)
                 .args(args)
                 .env("ETCD_WATCH_ACTION", &reply.action)
-                .env(
-                    "ETCD_WATCH_MODIFIED_INDEX",
-                    reply.node.modified_index.to_string(),
-                )
+                .env("ETCD_WATCH_MODIFIED_INDEX", reply.node.modified_index.to_string())
                 .env("ETCD_WATCH_KEY", &reply.node.key)
                 .env("ETCD_WATCH_VALUE", &reply.node.value)
                 .stdin(Stdio::null())

@@ -49,9 +49,7 @@ pub fn init(settings: &LogSettings) -> Result<Guard, StartError> {
     let _already_set = tracing_subscriber::registry().with(layer).try_init();
     std::panic::set_hook(Box::new(|panic| {
         kvd_member::replica::health::count_panic();
-        let (file, line) = panic
-            .location()
-            .map_or(("", 0), |at| (at.file(), at.line()));
+        let (file, line) = panic.location().map_or(("", 0), |at| (at.file(), at.line()));
         let payload = panic.payload();
         let text = payload
             .downcast_ref::<&str>()
@@ -118,12 +116,8 @@ impl Lines {
             Level::INFO => ("info", Priority::Info),
             _ => ("debug", Priority::Debug),
         };
-        let head = Head {
-            time: SystemTime::now(),
-            level,
-            file: metadata.file(),
-            line: metadata.line(),
-        };
+        let head =
+            Head { time: SystemTime::now(), level, file: metadata.file(), line: metadata.line() };
         let text = fields.finish(self.format, &head);
         self.queue.push(Line { priority, text }, fatal);
     }

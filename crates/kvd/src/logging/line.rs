@@ -199,10 +199,7 @@ impl Visit for Fields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = format!("{value:?}");
         // A list of texts prints as JSON, and zap writes lists as lists.
-        let list = text
-            .starts_with('[')
-            .then(|| serde_json::from_str(&text).ok())
-            .flatten();
+        let list = text.starts_with('[').then(|| serde_json::from_str(&text).ok()).flatten();
         self.put(field, list.unwrap_or(Value::String(text)));
     }
 }
@@ -226,22 +223,11 @@ mod tests {
 
     #[test]
     fn plain_lines_are_for_people() {
-        let mut fields = Fields {
-            message: "slow disk: ".into(),
-            ..Fields::default()
-        };
-        for (name, value) in [
-            ("path", Value::from("/a\x1b[2J")),
-            ("seconds", Value::from(2)),
-        ] {
+        let mut fields = Fields { message: "slow disk: ".into(), ..Fields::default() };
+        for (name, value) in [("path", Value::from("/a\x1b[2J")), ("seconds", Value::from(2))] {
             fields.push(name, value);
         }
-        let head = Head {
-            time: SystemTime::now(),
-            level: "warn",
-            file: None,
-            line: None,
-        };
+        let head = Head { time: SystemTime::now(), level: "warn", file: None, line: None };
         let line = fields.finish(LogFormat::Plain, &head);
         let (time, rest) = line.split_once(' ').expect("a time");
         assert_eq!(time.len(), "03:04:05".len(), "{line}");
@@ -257,12 +243,7 @@ mod tests {
             fields.push(name, 4.into());
         }
         fields.note_left_out(1);
-        let head = Head {
-            time: SystemTime::now(),
-            level: "warn",
-            file: None,
-            line: None,
-        };
+        let head = Head { time: SystemTime::now(), level: "warn", file: None, line: None };
         let line = fields.finish(LogFormat::Json, &head);
         let object: serde_json::Map<String, Value> = serde_json::from_str(&line).unwrap();
         assert_eq!(object.len(), HEAD_KEYS.len() + names.len() + 1, "{line}");
@@ -272,14 +253,8 @@ mod tests {
 
     #[test]
     fn callers_are_short() {
-        assert_eq!(
-            caller(Some("crates/kvd/src/run.rs"), Some(7)),
-            "kvd/run.rs:7"
-        );
-        assert_eq!(
-            caller(Some("crates/setup/src/settings/types.rs"), None),
-            "settings/types.rs"
-        );
+        assert_eq!(caller(Some("crates/kvd/src/run.rs"), Some(7)), "kvd/run.rs:7");
+        assert_eq!(caller(Some("crates/setup/src/settings/types.rs"), None), "settings/types.rs");
         assert_eq!(caller(None, None), "");
     }
 }

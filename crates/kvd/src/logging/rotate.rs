@@ -49,10 +49,7 @@ impl Rotating {
         Ok(Rotating {
             size: file.metadata()?.len(),
             file,
-            old: Old {
-                path: path.to_owned(),
-                rotation,
-            },
+            old: Old { path: path.to_owned(), rotation },
             cleaning: None,
         })
     }
@@ -170,19 +167,9 @@ impl Old {
 
     /// Removes files that are too old or too many, and compresses the others.
     fn clean(&self) -> io::Result<()> {
-        let Rotation {
-            maxage,
-            maxbackups,
-            localtime,
-            compress,
-            ..
-        } = self.rotation;
+        let Rotation { maxage, maxbackups, localtime, compress, .. } = self.rotation;
         let maxbackups = usize::try_from(maxbackups).unwrap_or(0);
-        let now = if localtime {
-            Local::now().naive_local()
-        } else {
-            Utc::now().naive_utc()
-        };
+        let now = if localtime { Local::now().naive_local() } else { Utc::now().naive_utc() };
         for (place, (time, path)) in self.list()?.into_iter().enumerate() {
             let age = (now - time).to_std().unwrap_or_default();
             let is_old = maxage > 0 && age.as_secs() / DAY >= maxage.unsigned_abs();
@@ -218,12 +205,8 @@ mod tests {
     fn full_files_are_set_aside_compressed_and_removed() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("kvd.log");
-        let rotation = Rotation {
-            maxsize: 1,
-            maxbackups: 2,
-            compress: true,
-            ..Rotation::default()
-        };
+        let rotation =
+            Rotation { maxsize: 1, maxbackups: 2, compress: true, ..Rotation::default() };
         fs::write(folder.path().join("kvd-other.log"), "not ours").expect("write");
         let lines = |letter: u8| vec![letter; 700 * 1024];
         for letter in *b"abcd" {
@@ -231,10 +214,7 @@ mod tests {
             log.write(&lines(letter)).expect("write");
         }
         assert_eq!(fs::read(&path).expect("read"), lines(b'd'));
-        let old = Old {
-            path: path.clone(),
-            rotation,
-        };
+        let old = Old { path: path.clone(), rotation };
         let kept = old.list().expect("list");
         let contents: Vec<Vec<u8>> = kept
             .iter()

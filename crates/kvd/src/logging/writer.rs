@@ -60,10 +60,7 @@ fn join(lines: &[Line], is_journal: bool) -> String {
 pub fn print_fatal(reason: &str) {
     let lines: Vec<Line> = reason
         .split('\n')
-        .map(|line| Line {
-            priority: Priority::Critical,
-            text: format!("{line}\n"),
-        })
+        .map(|line| Line { priority: Priority::Critical, text: format!("{line}\n") })
         .collect();
     eprint!("{}", join(&lines, LogOutput::Stderr.is_journal()));
 }
@@ -159,10 +156,7 @@ pub(super) fn start(settings: &LogSettings) -> Result<(Queue, Guard), StartError
                     Some(rotation) => Rotating::open(path, rotation.clone()).map(Sink::Rotating),
                     None => append(path).map(Sink::File),
                 };
-                opened.map_err(|source| OpenError {
-                    path: path.clone(),
-                    source,
-                })?
+                opened.map_err(|source| OpenError { path: path.clone(), source })?
             }
         };
         let is_journal = output.is_journal();
@@ -171,11 +165,8 @@ pub(super) fn start(settings: &LogSettings) -> Result<(Queue, Guard), StartError
     let (sender, receiver) = channel();
     let (running, ended) = channel();
     let waiting = Arc::new(AtomicUsize::new(0));
-    let queue = Queue {
-        sender: sender.clone(),
-        waiting: Arc::clone(&waiting),
-        dropped: AtomicU64::new(0),
-    };
+    let queue =
+        Queue { sender: sender.clone(), waiting: Arc::clone(&waiting), dropped: AtomicU64::new(0) };
     std::thread::Builder::new()
         .name("kvd-log".into())
         .spawn(move || {

@@ -28,10 +28,8 @@ pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
     let wal_dir = wal_dir.unwrap_or(&own_wal);
     let member_dir = data_dir.join("member");
     for (path, _) in spare::damaged_files(&member_dir) {
-        let problem = format!(
-            "{} differs from its copy, from which a start restores it",
-            path.display()
-        );
+        let problem =
+            format!("{} differs from its copy, from which a start restores it", path.display());
         report.wrong("files", &problem)?;
     }
     if let Some(path) = spare::unreadable(&member_dir) {
@@ -59,10 +57,7 @@ pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
     if let Some(identity) = &identity {
         report.good(
             "identity",
-            &format!(
-                "member {:x} of cluster {:x}",
-                identity.member_id, identity.cluster_id
-            ),
+            &format!("member {:x} of cluster {:x}", identity.member_id, identity.cluster_id),
         )?;
         log = check_log(data_dir, wal_dir, identity, &mut report)?;
     }
@@ -145,10 +140,7 @@ fn check_log(
         return Ok(None);
     }
     if log.segments.is_empty() {
-        let text = format!(
-            "{}: the write-ahead log is missing; check --wal-dir",
-            dir.display()
-        );
+        let text = format!("{}: the write-ahead log is missing; check --wal-dir", dir.display());
         return report.wrong("log", &text).map(|()| None);
     }
     let mut text = format!(
@@ -212,11 +204,7 @@ fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_
         inspection.bytes,
         inspection.revision.main,
         inspection.engine,
-        if inspection.is_clean {
-            "closed in order"
-        } else {
-            "not closed in order"
-        }
+        if inspection.is_clean { "closed in order" } else { "not closed in order" }
     );
     report.good("store", &text)?;
     check_position(inspection.position.as_ref(), log, report)?;

@@ -24,17 +24,13 @@ pub(crate) fn wal(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
     let default_dir = data_dir.join("member").join("wal");
     let dir = wal_dir.unwrap_or(&default_dir);
     let mut outcome = Ok(());
-    let read = wal::inspect(
-        dir,
-        identity.cluster_id,
-        identity.member_id.0,
-        &mut |path, at, record| {
+    let read =
+        wal::inspect(dir, identity.cluster_id, identity.member_id.0, &mut |path, at, record| {
             if outcome.is_ok() {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
                 outcome = show(&name, at, record, out);
             }
-        },
-    );
+        });
     outcome?;
     read?;
     Ok(())
@@ -115,12 +111,7 @@ pub(crate) fn store(data_dir: &Path, out: &mut dyn Write) -> Outcome {
         }
     }
     for (table, key, value) in content.tables() {
-        writeln!(
-            out,
-            "{table:?} \"{}\" = \"{}\"",
-            key.escape_ascii(),
-            value.escape_ascii()
-        )?;
+        writeln!(out, "{table:?} \"{}\" = \"{}\"", key.escape_ascii(), value.escape_ascii())?;
     }
     drop(content);
     store.close();

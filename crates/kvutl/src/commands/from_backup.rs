@@ -22,10 +22,7 @@ use crate::failure::{BAD_ARGS, Failure, Outcome};
 
 /// Makes the runtime for the requests to a destination.
 pub(super) fn runtime() -> Outcome<Runtime> {
-    Ok(tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()?)
+    Ok(tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?)
 }
 
 pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
@@ -59,12 +56,7 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
             bump_revision: bump(&args.bump)?,
             ..new_member(Path::new(&args.url), member)?
         };
-        Ok(point::restore(
-            &history,
-            target,
-            &restore,
-            runtime.handle(),
-        )?)
+        Ok(point::restore(&history, target, &restore, runtime.handle())?)
     };
     let restored = match &args.to_file {
         Some(file) => to_file(&args.member, file, to_directory)?,
@@ -74,9 +66,7 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
     let has_others = cluster(&args.member.initial_cluster)?.len() > 1;
     if has_others && args.to_file.is_none() && args.log_index.is_none() {
         // Leases and users change without a new revision.
-        let Restored {
-            revision, index, ..
-        } = restored;
+        let Restored { revision, index, .. } = restored;
         let history = successor.map_or_else(String::new, |name| format!(" --history={name}"));
         writeln!(
             out,
@@ -92,9 +82,7 @@ fn to_file(
     file: &Path,
     to_directory: impl Fn(&NewMember) -> Outcome<Restored<Tables>>,
 ) -> Outcome<Restored<Tables>> {
-    let folder = file
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty());
+    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
     let scratch = tempfile::tempdir_in(folder.unwrap_or(Path::new(".")))?;
     let restored = to_directory(&NewMember {
         data_dir: Some(scratch.path().join("data")),
@@ -111,11 +99,7 @@ fn print(
     restored: &Restored<Tables>,
     out: &mut dyn Write,
 ) -> Outcome {
-    writeln!(
-        out,
-        "Restored revision {} of history {}",
-        restored.revision, history
-    )?;
+    writeln!(out, "Restored revision {} of history {}", restored.revision, history)?;
     if let Some(newest) = newest {
         let last = newest.revision;
         let time = time(newest.seconds);

@@ -26,27 +26,19 @@ pub(crate) struct HashKv {
 
 pub(crate) fn hash(path: &Path, revision: i64, timeout: Duration) -> Outcome<HashKv> {
     if path.is_dir() {
-        return hash_of(
-            &*store::ReadStore::open(path, Access::Read, timeout)?,
-            revision,
-        );
+        return hash_of(&*store::ReadStore::open(path, Access::Read, timeout)?, revision);
     }
     let file = SnapshotFile::open(path)?;
     let scratch = tempfile::tempdir()?;
     let dir = scratch.path().join("store");
-    let import = Import {
-        bump_revision: 0,
-        engine: EngineKind::default(),
-    };
+    let import = Import { bump_revision: 0, engine: EngineKind::default() };
     import.run(&mut file.database()?, &dir, Vec::new(), Position::default())?;
     hash_of(&store::open(&dir, Access::Read, timeout)?, revision)
 }
 
 fn hash_of(store: &Store, revision: i64) -> Outcome<HashKv> {
     // The hash is combined from stored checksums, so the scrub compares those with the bytes.
-    let hashed = store
-        .scrub(&mut || true)
-        .and_then(|()| store.hash_kv(revision));
+    let hashed = store.scrub(&mut || true).and_then(|()| store.hash_kv(revision));
     match hashed {
         Ok(hash) => Ok(HashKv {
             hash: hash.hash,

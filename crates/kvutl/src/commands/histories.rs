@@ -39,9 +39,7 @@ async fn delete(
 ) -> Outcome {
     let catalog = Catalog::read(repository, history).await?;
     let now = unix_seconds();
-    if let Some(written) = catalog
-        .last_written()
-        .filter(|written| !force && now - written < IN_USE)
+    if let Some(written) = catalog.last_written().filter(|written| !force && now - written < IN_USE)
     {
         return Err(Failure::new(format!(
             "history {history} has an upload from {}, so a cluster may still use it: add --force to delete \
@@ -50,8 +48,5 @@ async fn delete(
         )));
     }
     let objects = repository.delete_history(history, &catalog).await?;
-    Ok(writeln!(
-        out,
-        "Deleted history {history} with {objects} objects"
-    )?)
+    Ok(writeln!(out, "Deleted history {history} with {objects} objects")?)
 }

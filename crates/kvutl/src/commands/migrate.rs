@@ -103,10 +103,7 @@ fn tell_source(
     writeln!(out, "database: {path}, up to index {index}")?;
     let term = log.last_term.max(database.term);
     let last = log.last;
-    writeln!(
-        out,
-        "log: up to term {term}, index {last}; entries taken from it: {taken}"
-    )?;
+    writeln!(out, "log: up to term {term}, index {last}; entries taken from it: {taken}")?;
     Ok(())
 }
 

@@ -23,16 +23,9 @@ pub(crate) fn keep(command: &Command, run: impl FnOnce() -> Outcome) -> Outcome 
         dirs.filter_map(|dir| Some((dir.metadata().ok()?, dir.canonicalize().ok()?))),
     );
     let outcome = run();
-    for (owner, dir) in owners
-        .iter()
-        .filter(|(owner, dir)| owner.uid() != 0 && dir.exists())
-    {
+    for (owner, dir) in owners.iter().filter(|(owner, dir)| owner.uid() != 0 && dir.exists()) {
         hand_over(dir, owner).with_context(|| {
-            format!(
-                "cannot give {} to user {}: use chown -R",
-                dir.display(),
-                owner.uid()
-            )
+            format!("cannot give {} to user {}: use chown -R", dir.display(), owner.uid())
         })?;
     }
     outcome
@@ -46,9 +39,7 @@ fn written_dirs(command: &Command) -> Vec<PathBuf> {
         Command::Migrate(migrate) => &migrate.member,
         _ => return Vec::new(),
     };
-    let dirs = [restore::data_dir(member)]
-        .into_iter()
-        .chain(member.wal_dir.clone());
+    let dirs = [restore::data_dir(member)].into_iter().chain(member.wal_dir.clone());
     // A restore refuses any other directory, whose files must keep their owners.
     dirs.filter(|dir| is_empty(dir)).collect()
 }

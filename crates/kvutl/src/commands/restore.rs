@@ -36,10 +36,7 @@ pub(super) fn bump(args: &Bump) -> Outcome<u64> {
 
 /// The data directory to make.
 pub(crate) fn data_dir(member: &NewMember) -> PathBuf {
-    member
-        .data_dir
-        .clone()
-        .unwrap_or_else(|| PathBuf::from(format!("{}.etcd", member.name)))
+    member.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("{}.etcd", member.name)))
 }
 
 /// Returns the restore of `database` to the data directory of `member`.
@@ -86,10 +83,7 @@ pub(super) fn cluster(text: &str) -> Outcome<Cluster> {
                 "empty URL given for {entry:?}: members are written as name=URL"
             )));
         };
-        cluster
-            .entry(name.trim().to_owned())
-            .or_default()
-            .extend(peer_urls(url)?);
+        cluster.entry(name.trim().to_owned()).or_default().extend(peer_urls(url)?);
     }
     cluster.values_mut().for_each(|urls| urls.sort());
     Ok(cluster)
@@ -103,10 +97,7 @@ fn verify(name: &str, urls: &[String], cluster: &Cluster) -> Outcome {
             "couldn't find local name {name:?} in the initial cluster configuration"
         )));
     };
-    let missing: Vec<&String> = listed_urls
-        .iter()
-        .filter(|url| !urls.contains(url))
-        .collect();
+    let missing: Vec<&String> = listed_urls.iter().filter(|url| !urls.contains(url)).collect();
     if !missing.is_empty() {
         return Err(Failure::new(format!(
             "--initial-cluster has {} but missing from --initial-advertise-peer-urls={}",
@@ -114,11 +105,8 @@ fn verify(name: &str, urls: &[String], cluster: &Cluster) -> Outcome {
             urls.join(",")
         )));
     }
-    let missing: Vec<&str> = urls
-        .iter()
-        .filter(|url| !listed_urls.contains(url))
-        .map(String::as_str)
-        .collect();
+    let missing: Vec<&str> =
+        urls.iter().filter(|url| !listed_urls.contains(url)).map(String::as_str).collect();
     if !missing.is_empty() {
         return Err(Failure::new(format!(
             "--initial-advertise-peer-urls has {} but missing from --initial-cluster={}",

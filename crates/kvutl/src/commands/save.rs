@@ -26,11 +26,7 @@ pub(crate) fn run(args: &Save, timeout: Duration, out: &mut dyn Write) -> Outcom
     let applied = store.applied().map_or(0, |position| position.index);
     let path = &args.filename;
     let in_place = is_written_in_place(path);
-    let saved = if in_place {
-        save_into(&store, path)
-    } else {
-        save(&store, path)
-    };
+    let saved = if in_place { save_into(&store, path) } else { save(&store, path) };
     store.close();
     saved?;
     // A salvage may have lost the position.
@@ -56,11 +52,8 @@ pub(crate) fn run(args: &Save, timeout: Duration, out: &mut dyn Write) -> Outcom
 /// Saves a snapshot of the store in a data directory.
 pub(super) fn from_directory(data_dir: &Path, path: &Path) -> Outcome {
     let store = store::open_healthy(data_dir, Duration::ZERO)?;
-    let saved = if is_written_in_place(path) {
-        save_into(&store, path)
-    } else {
-        save(&store, path)
-    };
+    let saved =
+        if is_written_in_place(path) { save_into(&store, path) } else { save(&store, path) };
     store.close();
     saved
 }
@@ -90,9 +83,7 @@ fn save_into(store: &kvd_mvcc::Store, path: &Path) -> Outcome {
 /// Writes the database and its hash under a temporary name, so that an incomplete file never has
 /// the final name.
 fn save(store: &kvd_mvcc::Store, path: &Path) -> Outcome {
-    let saved = replace_with(path, PART, 0o600, NameSync::IfPossible, |file| {
-        write(store, file)
-    });
+    let saved = replace_with(path, PART, 0o600, NameSync::IfPossible, |file| write(store, file));
     Ok(saved.with_context(|| format!("cannot save {}", path.display()))?)
 }
 

@@ -36,10 +36,7 @@ impl Scratch {
         let folder = tempfile::tempdir()?;
         let store = folder.path().join("store");
         copy(&source, &store)?;
-        Ok(Some(Scratch {
-            _folder: folder,
-            store,
-        }))
+        Ok(Some(Scratch { _folder: folder, store }))
     }
 
     /// Builds a store from the remains of that in `data_dir`. Returns it with all that it lacks.
@@ -47,13 +44,7 @@ impl Scratch {
         let folder = tempfile::tempdir().context("rebuilding the store needs room in TMPDIR")?;
         let store = folder.path().join("store");
         let left_out = kvd_mvcc::rebuild(&store_dir(data_dir), &store)?;
-        Ok((
-            Scratch {
-                _folder: folder,
-                store,
-            },
-            left_out,
-        ))
+        Ok((Scratch { _folder: folder, store }, left_out))
     }
 
     pub(super) fn store(&self) -> &Path {

@@ -76,18 +76,14 @@ pub(super) fn salvage(data_dir: &Path, timeout: Duration) -> Outcome<(ReadStore,
     let (scratch, left_out) = Scratch::of_remains(data_dir)
         .map_err(|cause| Failure::new(format!("{failure}; cannot rebuild the store: {cause}")))?;
     tracing::warn!(%failure, "the store cannot be opened: saving the intact records of its segments");
-    let store = ReadStore {
-        store: open(scratch.store(), Access::Read, timeout)?,
-        _scratch: Some(scratch),
-    };
+    let store =
+        ReadStore { store: open(scratch.store(), Access::Read, timeout)?, _scratch: Some(scratch) };
     Ok((store, left_out))
 }
 
 fn refuse(damage: Option<Damage>) -> Outcome {
     damage.map_or(Ok(()), |damage| {
-        Err(Failure::new(format!(
-            "this member has found that {damage}; use another member"
-        )))
+        Err(Failure::new(format!("this member has found that {damage}; use another member")))
     })
 }
 
@@ -98,11 +94,7 @@ pub(super) fn open(dir: &Path, access: Access, timeout: Duration) -> Outcome<Sto
         .ok_or_else(|| Failure::new(format!("stat {}: no kvd store found", dir.display())))?;
     let started = Instant::now();
     loop {
-        let options = Options {
-            engine,
-            access,
-            ..Options::default()
-        };
+        let options = Options { engine, access, ..Options::default() };
         match kvd_mvcc::open(dir, options) {
             // Nothing is changed, so the writer is not needed.
             Ok((store, _)) => return Ok(store),

@@ -69,9 +69,7 @@ impl Cluster {
     /// Reads the members and versions from a database.
     pub(super) fn load(database: &Reader) -> Outcome<Cluster> {
         let mut cluster = Cluster {
-            version: database
-                .get(b"cluster", b"clusterVersion")?
-                .map(decode_text),
+            version: database.get(b"cluster", b"clusterVersion")?.map(decode_text),
             storage_version: database.get(b"meta", b"storageVersion")?.map(decode_text),
             ..Cluster::default()
         };
@@ -100,10 +98,7 @@ impl Cluster {
         }
         let is_promote = read::<Change>(&change.context)?.is_promote;
         let changed: Member = read(&change.context)?;
-        let member = self
-            .members
-            .entry(change.member_id)
-            .or_insert_with(|| changed.clone());
+        let member = self.members.entry(change.member_id).or_insert_with(|| changed.clone());
         if is_promote {
             member.is_learner = false;
         } else {

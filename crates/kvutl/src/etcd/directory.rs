@@ -81,12 +81,7 @@ impl Directory {
         }
         let written = log.range(v2.index);
         v2.writes = written.filter(|entry| changes_v2(entry)).count();
-        Ok(Directory {
-            database,
-            log,
-            v2,
-            _lock: lock,
-        })
+        Ok(Directory { database, log, v2, _lock: lock })
     }
 
     /// Returns the log entries that the database lacks.
@@ -155,12 +150,7 @@ impl Database {
                 path.display()
             ))
         })?;
-        Ok(Database {
-            path,
-            index,
-            term,
-            cluster,
-        })
+        Ok(Database { path, index, term, cluster })
     }
 }
 
@@ -213,10 +203,7 @@ impl V2 {
         let mut files = Vec::new();
         for entry in fs::read_dir(snap).with_context(|| snap.display().to_string())? {
             let path = entry?.path();
-            if path
-                .extension()
-                .is_some_and(|extension| extension == "snap")
-            {
+            if path.extension().is_some_and(|extension| extension == "snap") {
                 files.push(path);
             }
         }

@@ -45,12 +45,7 @@ pub fn log(data: &[u8]) {
 /// Writes a record as etcd does. `crc` is the checksum up to there. Returns the one after it.
 pub(super) fn frame(kind: i64, crc: u32, data: &[u8], out: &mut Vec<u8>) -> u32 {
     let crc = crc32c::crc32c_append(crc, data);
-    let record = Record {
-        kind,
-        crc,
-        data: Bytes::copy_from_slice(data),
-    }
-    .encode_to_vec();
+    let record = Record { kind, crc, data: Bytes::copy_from_slice(data) }.encode_to_vec();
     let padding = record.len().next_multiple_of(8) - record.len();
     let flags = if padding > 0 { 0x80 | padding } else { 0 };
     let length = record.len() as u64 | (flags as u64) << 56;
@@ -71,24 +66,14 @@ mod tests {
     /// Entries and snapshots with the numbers at which sums overflow.
     fn payload() -> impl Strategy<Value = (u8, Vec<u8>)> {
         let number = || prop_oneof![0..6_u64, Just(u64::MAX), Just(u64::MAX - 1), any::<u64>()];
-        let request = RaftRequest {
-            header: None,
-            request: Some(Request::Compaction(Default::default())),
-        };
-        let data = prop_oneof![
-            Just(Vec::new()),
-            Just(request.encode_to_vec()),
-            vec(any::<u8>(), 0..40)
-        ];
+        let request =
+            RaftRequest { header: None, request: Some(Request::Compaction(Default::default())) };
+        let data =
+            prop_oneof![Just(Vec::new()), Just(request.encode_to_vec()), vec(any::<u8>(), 0..40)];
         prop_oneof![
             (0..3_i32, number(), number(), data).prop_map(|(kind, term, index, data)| {
                 let data = data.into();
-                let entry = Entry {
-                    kind,
-                    term,
-                    index,
-                    data,
-                };
+                let entry = Entry { kind, term, index, data };
                 (2, entry.encode_to_vec())
             }),
             (number(), number())

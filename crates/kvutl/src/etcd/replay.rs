@@ -45,10 +45,7 @@ pub(crate) fn replay<T>(
     cluster: &mut Cluster,
     look: impl FnOnce(&Store) -> T,
 ) -> Outcome<T> {
-    let options = kvd_mvcc::Options {
-        engine,
-        ..kvd_mvcc::Options::default()
-    };
+    let options = kvd_mvcc::Options { engine, ..kvd_mvcc::Options::default() };
     let (store, mut writer) = kvd_mvcc::open(dir, options)?;
     drop_limits(&store, &mut writer, position);
     let applied = apply(&store, writer, position, entries, cluster);
@@ -100,13 +97,7 @@ fn apply(
             }
         }
         let Position { index, bytes } = position.clone();
-        applier.apply(
-            &committed,
-            kvd_raft::Position {
-                index: LogIndex(index),
-                bytes,
-            },
-        )?;
+        applier.apply(&committed, kvd_raft::Position { index: LogIndex(index), bytes })?;
     }
     Ok(store.flush()?)
 }

@@ -45,17 +45,10 @@ pub(super) fn command(entry: &Entry, cluster: &mut Cluster) -> Outcome<Option<Co
     let request = request.ok_or_else(|| unknown(entry, "holds an unknown request"))?;
     // etcd checks the caller of a compaction or alarm before it writes the entry, and not again.
     let is_checked = !matches!(request, Request::Compaction(_) | Request::Alarm(_));
-    let caller = (is_checked && !header.username.is_empty()).then_some(Caller {
-        user: header.username,
-        auth_revision: header.auth_revision,
-    });
+    let caller = (is_checked && !header.username.is_empty())
+        .then_some(Caller { user: header.username, auth_revision: header.auth_revision });
     let request = translate(request, entry, cluster)?;
-    Ok(request.map(|request| Command {
-        time: 0,
-        request_id: 0,
-        caller,
-        request: Some(request),
-    }))
+    Ok(request.map(|request| Command { time: 0, request_id: 0, caller, request: Some(request) }))
 }
 
 /// Reports whether an entry is a client's write of API version 2. Clients' keys are below `/1`;
@@ -135,24 +128,17 @@ fn translate(request: Request, entry: &Entry, cluster: &mut Cluster) -> Outcome<
 }
 
 fn remaining(request: LeaseCheckpointRequest) -> LeaseCheckpoint {
-    let leases = request.checkpoints.iter().map(|left| LeaseRemaining {
-        id: left.id,
-        remaining_ttl: left.remaining_ttl,
-    });
-    LeaseCheckpoint {
-        term: TERM,
-        leases: leases.collect(),
-        renewals: Renewals::Same as i32,
-    }
+    let leases = request
+        .checkpoints
+        .iter()
+        .map(|left| LeaseRemaining { id: left.id, remaining_ttl: left.remaining_ttl });
+    LeaseCheckpoint { term: TERM, leases: leases.collect(), renewals: Renewals::Same as i32 }
 }
 
 /// Replaces the password in a request by its hash. etcd 3.4 writes the password itself to its log;
 /// later versions write its hash.
 fn with_hash(mut request: AuthUserAddRequest, entry: &Entry) -> Outcome<AuthUserAddRequest> {
-    let has_password = !request
-        .options
-        .as_ref()
-        .is_some_and(|options| options.no_password);
+    let has_password = !request.options.as_ref().is_some_and(|options| options.no_password);
     if has_password && request.hashed_password.is_empty() {
         request.hashed_password = hash_salted(&request.password, salt(&request.name, entry))?;
     }

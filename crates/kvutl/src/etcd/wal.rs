@@ -68,9 +68,7 @@ impl Log {
     /// Errors: `dir` has no log, or a file is missing or damaged.
     pub(crate) fn read(dir: &Path, after: u64) -> Outcome<Log> {
         let files = files(dir)?;
-        let first = files
-            .iter()
-            .rposition(|file| file.first <= after.saturating_add(1));
+        let first = files.iter().rposition(|file| file.first <= after.saturating_add(1));
         let files = &files[first.unwrap_or(0)..];
         for pair in files.windows(2) {
             if pair[0].number + 1 != pair[1].number {
@@ -147,11 +145,7 @@ fn files(dir: &Path) -> Outcome<Vec<File>> {
         let numbers =
             numbers.and_then(|(number, first)| Some((parse_hex(number)?, parse_hex(first)?)));
         if let Some((number, first)) = numbers {
-            files.push(File {
-                path,
-                number,
-                first,
-            });
+            files.push(File { path, number, first });
         }
     }
     if files.is_empty() {
@@ -193,15 +187,11 @@ impl Reader {
             let broken = match frame(&bytes, at) {
                 Ok(Some((record, end))) => match self.checked(&record) {
                     Ok(()) => {
-                        self.record(record)
-                            .map_err(|what| damaged(path, at, &what))?;
+                        self.record(record).map_err(|what| damaged(path, at, &what))?;
                         at = end;
                         continue;
                     }
-                    Err(what) => Broken {
-                        what,
-                        may_be_torn: lacks_a_sector(&bytes, at, end),
-                    },
+                    Err(what) => Broken { what, may_be_torn: lacks_a_sector(&bytes, at, end) },
                 },
                 // If an earlier file is incomplete, the checksum in the next file does not match.
                 Ok(None) if !is_last || is_zero(&bytes[at..]) => return Ok(()),
@@ -321,11 +311,9 @@ fn frame(bytes: &Bytes, at: usize) -> Result<Option<(Record, usize)>, Broken> {
         });
     }
     let end = start + (record + padding) as usize;
-    let record =
-        Record::decode(bytes.slice(start..start + record as usize)).map_err(|error| Broken {
-            what: error.to_string(),
-            may_be_torn: lacks_a_sector(bytes, at, end),
-        })?;
+    let record = Record::decode(bytes.slice(start..start + record as usize)).map_err(|error| {
+        Broken { what: error.to_string(), may_be_torn: lacks_a_sector(bytes, at, end) }
+    })?;
     Ok(Some((record, end)))
 }
 
@@ -393,15 +381,9 @@ mod tests {
     impl Writer {
         /// Begins a file after one that ended with the checksum `crc`.
         fn after(crc: u32) -> Writer {
-            let mut writer = Writer {
-                bytes: Vec::new(),
-                crc,
-            };
+            let mut writer = Writer { bytes: Vec::new(), crc };
             writer.frame(CRC, &[]);
-            let metadata = Metadata {
-                member_id: 7,
-                cluster_id: 9,
-            };
+            let metadata = Metadata { member_id: 7, cluster_id: 9 };
             writer.frame(METADATA, &metadata.encode_to_vec());
             writer
         }
@@ -411,12 +393,7 @@ mod tests {
         }
 
         fn entry(&mut self, term: u64, index: u64) {
-            let entry = Entry {
-                kind: 0,
-                term,
-                index,
-                data: vec![0x5a; 1_000].into(),
-            };
+            let entry = Entry { kind: 0, term, index, data: vec![0x5a; 1_000].into() };
             self.frame(ENTRY, &entry.encode_to_vec());
         }
 
@@ -552,10 +529,7 @@ mod tests {
         let mut writer = Writer::after(0);
         writer.write(1, 1, 5);
         writer.snapshot(1, 3);
-        assert_eq!(
-            entries_after(&read(&[(0, &writer.bytes)], 0).unwrap(), 4),
-            [(1, 5)]
-        );
+        assert_eq!(entries_after(&read(&[(0, &writer.bytes)], 0).unwrap(), 4), [(1, 5)]);
         writer.snapshot(2, 20);
         let log = read(&[(0, &writer.bytes)], 0).unwrap();
         assert_eq!((log.received, log.last), (20, 20));

@@ -67,11 +67,7 @@ pub enum Use {
 impl Use {
     /// Returns the use of an answer with several pairs that takes so many bytes.
     pub fn of_answer(bytes: u64) -> Use {
-        if bytes <= PAGE_MAX {
-            Use::Page
-        } else {
-            Use::List
-        }
+        if bytes <= PAGE_MAX { Use::Page } else { Use::List }
     }
 }
 
@@ -197,9 +193,7 @@ impl Budget {
         let is_first = state.balance(Account::Held(Some(id), kind)) == 0 || kind == Use::Events;
         let held = state.balance(Account::Held(Some(id.whole()), kind));
         let kept_free = if is_first { held / CLIENT_FACTOR } else { held };
-        let needed = resident
-            .max(state.idle + state.shared)
-            .saturating_add(bytes);
+        let needed = resident.max(state.idle + state.shared).saturating_add(bytes);
         if needed.saturating_add(kept_free) <= self.limit {
             return Some(self.grant(&mut state, id, kind, bytes, Charge::Regular));
         }
@@ -247,11 +241,7 @@ impl Budget {
         for account in &accounts {
             *state.accounts.entry(*account).or_default() += bytes;
         }
-        Share {
-            budget: Arc::clone(self),
-            accounts,
-            bytes,
-        }
+        Share { budget: Arc::clone(self), accounts, bytes }
     }
 
     /// Returns the bytes of all shares.
@@ -402,9 +392,7 @@ mod tests {
         ] {
             let _other = budget.take(ClientId::of(1, 0), Use::List, held << 20);
             let start = tokio::time::Instant::now();
-            let share = budget
-                .share_for_list(ClientId::of(2, 0), wanted << 20)
-                .await;
+            let share = budget.share_for_list(ClientId::of(2, 0), wanted << 20).await;
             assert!(share.is_err_and(|error| error.to_string().contains(text)));
             assert_eq!(start.elapsed(), wait);
         }

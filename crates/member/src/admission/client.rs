@@ -33,18 +33,12 @@ impl ClientId {
 
     /// Returns the name of all connections of this client together.
     pub(crate) fn whole(self) -> ClientId {
-        ClientId {
-            connection: u64::MAX,
-            ..self
-        }
+        ClientId { connection: u64::MAX, ..self }
     }
 
     /// Returns a name that does not wait behind the other requests of this connection.
     pub fn urgent(self) -> ClientId {
-        ClientId {
-            connection: self.connection ^ 1 << 62,
-            ..self
-        }
+        ClientId { connection: self.connection ^ 1 << 62, ..self }
     }
 
     /// Makes a name from numbers.
@@ -83,16 +77,8 @@ mod tests {
             (id(None, None, here), id(None, None, there), false),
             (id(None, Some("a"), here), id(None, Some("a"), there), true),
             (id(None, Some("a"), here), id(None, Some("b"), here), false),
-            (
-                id(Some("u"), Some("a"), here),
-                id(Some("u"), None, there),
-                true,
-            ),
-            (
-                id(Some("u"), Some("a"), here),
-                id(Some("v"), Some("a"), here),
-                false,
-            ),
+            (id(Some("u"), Some("a"), here), id(Some("u"), None, there), true),
+            (id(Some("u"), Some("a"), here), id(Some("v"), Some("a"), here), false),
         ] {
             assert_ne!(one, other);
             assert_eq!(one.whole() == other.whole(), is_same, "{one:?} {other:?}");

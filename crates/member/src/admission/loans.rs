@@ -85,8 +85,7 @@ impl Lent {
     }
 
     fn overdue_since(&self) -> Option<Instant> {
-        self.idle_since
-            .filter(|since| self.value.is_some() && since.elapsed() >= PATIENCE)
+        self.idle_since.filter(|since| self.value.is_some() && since.elapsed() >= PATIENCE)
     }
 }
 
@@ -117,9 +116,7 @@ impl Claim {
         lent.value = None;
         tracing::warn!(
             address = self.address.map(tracing::field::display),
-            waited = lent
-                .idle_since
-                .map(|it| tracing::field::debug(it.elapsed())),
+            waited = lent.idle_since.map(|it| tracing::field::debug(it.elapsed())),
             error = self.resource.error().message(),
             "closed a slow client's stream"
         );
@@ -133,10 +130,7 @@ pub struct Loans(Arc<Mutex<Vec<Weak<Claim>>>>);
 impl Loans {
     /// Returns the lender for the client at `peer`.
     pub fn to(&self, peer: &PeerInfo) -> Lender {
-        Lender {
-            loans: self.clone(),
-            address: peer.address,
-        }
+        Lender { loans: self.clone(), address: peer.address }
     }
 
     /// Returns the overdue loans, those of the slowest clients first. Forgets those that have ended.
@@ -167,9 +161,7 @@ impl Loans {
 
     /// Returns the overdue loans that a compaction at `revision` waits for.
     pub fn blocking(&self, revision: i64) -> Vec<Arc<Claim>> {
-        self.overdue()
-            .filter(|claim| claim.resource.blocks_compaction(revision))
-            .collect()
+        self.overdue().filter(|claim| claim.resource.blocks_compaction(revision)).collect()
     }
 
     /// Returns all loans that a compaction at `revision` waits for, overdue or not.
@@ -266,9 +258,7 @@ impl Lender {
     /// Does the same for bytes. The connection gets short copies, because a slice would keep a whole piece.
     pub fn bytes(&self, memory: u64, pieces: Items<Bytes>) -> Items<Bytes> {
         let slices = pieces.map_ok(|piece| slices(piece, SHORT_ANSWER_BYTES).map(Ok));
-        let copies = slices
-            .try_flatten()
-            .map_ok(|slice| Bytes::copy_from_slice(&slice));
+        let copies = slices.try_flatten().map_ok(|slice| Bytes::copy_from_slice(&slice));
         self.items(memory, copies.boxed(), Bytes::len)
     }
 }
@@ -309,15 +299,11 @@ mod tests {
     async fn a_trickle_keeps_little_memory_but_not_much() {
         let loans = Loans::default();
         let lender = loans.to(&PeerInfo::default());
-        for (memory, bytes_per_second, is_kept) in [
-            (12 << 20, 70_000, false),
-            (1 << 20, 70_000, true),
-            (1 << 30, 300_000, true),
-        ] {
+        for (memory, bytes_per_second, is_kept) in
+            [(12 << 20, 70_000, false), (1 << 20, 70_000, true), (1 << 30, 300_000, true)]
+        {
             let mut stream =
-                lender.items(memory, stream::repeat(Ok(bytes_per_second)).boxed(), |it| {
-                    *it
-                });
+                lender.items(memory, stream::repeat(Ok(bytes_per_second)).boxed(), |it| *it);
             for _ in 0..10 {
                 stream.next().await;
                 tokio::time::sleep(Duration::from_secs(1)).await;

@@ -49,19 +49,12 @@ impl Missed {
         let mut salt = [0; 32];
         // Without randomness no token can be made, and each login reports that.
         let _failed = rand::fill(&mut salt);
-        Missed {
-            salt,
-            digests: Mutex::default(),
-        }
+        Missed { salt, digests: Mutex::default() }
     }
 
     fn digest(&self, password: &str, hash: &[u8]) -> [u8; 32] {
         let parts = Sha256::new().chain_update(self.salt).chain_update(hash);
-        parts
-            .chain_update([0])
-            .chain_update(password)
-            .finalize()
-            .into()
+        parts.chain_update([0]).chain_update(password).finalize().into()
     }
 
     fn keep(&self, digest: [u8; 32]) {
@@ -91,11 +84,7 @@ pub struct Passwords {
 impl Passwords {
     /// Uses `given_cost` for hashes, or the default if bcrypt does not support it, as in etcd.
     pub(crate) fn new(given_cost: u32) -> Passwords {
-        let cost = if COSTS.contains(&given_cost) {
-            given_cost
-        } else {
-            COST
-        };
+        let cost = if COSTS.contains(&given_cost) { given_cost } else { COST };
         if cost != given_cost {
             tracing::warn!(
                 min_cost = COSTS.start(),
@@ -105,11 +94,7 @@ impl Passwords {
                 "use default bcrypt cost instead of the invalid given cost"
             );
         }
-        Passwords {
-            cost,
-            places: Turns::for_each_cpu(),
-            missed: Arc::new(Missed::new()),
-        }
+        Passwords { cost, places: Turns::for_each_cpu(), missed: Arc::new(Missed::new()) }
     }
 
     /// Hashes a password for the log: bcrypt's text in base64.
@@ -138,9 +123,7 @@ impl Passwords {
         let stored = stored.filter(|hash| hash.starts_with("$2"));
         let Some(stored) = stored else {
             let nobody = nobody(self.cost);
-            let _compared = self
-                .run(client, move || bcrypt::verify(&password, &nobody))
-                .await?;
+            let _compared = self.run(client, move || bcrypt::verify(&password, &nobody)).await?;
             return Ok(false);
         };
         let missed = Arc::clone(&self.missed);
@@ -156,9 +139,7 @@ impl Passwords {
             }
         })
         .await?;
-        answered
-            .await
-            .map_err(|_| Error::Internal("a password was not compared".into()))
+        answered.await.map_err(|_| Error::Internal("a password was not compared".into()))
     }
 
     async fn run<T: Send + 'static>(
@@ -194,10 +175,7 @@ mod tests {
     const CHEAP: u32 = 4;
 
     async fn stored(passwords: &Passwords, password: &str) -> Option<bytes::Bytes> {
-        let hashed = passwords
-            .hash(ClientId::default(), password.into())
-            .await
-            .expect("hashed");
+        let hashed = passwords.hash(ClientId::default(), password.into()).await.expect("hashed");
         decode(&hashed).map(Into::into)
     }
 
@@ -213,11 +191,7 @@ mod tests {
         // As in etcd, an empty password is one.
         let empty = stored(&passwords, "").await;
         assert!(verify("", empty).await.expect("compared"));
-        assert!(
-            !verify("", Some(bytes::Bytes::new()))
-                .await
-                .expect("compared")
-        );
+        assert!(!verify("", Some(bytes::Bytes::new())).await.expect("compared"));
     }
 
     #[tokio::test]
@@ -247,29 +221,16 @@ mod tests {
             assert_eq!(is_missed(), missed, "{password}");
             drop(done);
         }
-        let next = passwords
-            .verify(ClientId::default(), "secret".into(), hash)
-            .await;
+        let next = passwords.verify(ClientId::default(), "secret".into(), hash).await;
         assert!(next.expect("compared") && !is_missed());
     }
 
     #[tokio::test]
     async fn long_passwords_are_refused_in_gos_words() {
         let passwords = Passwords::new(CHEAP);
-        assert!(
-            passwords
-                .hash(ClientId::default(), "x".repeat(72))
-                .await
-                .is_ok()
-        );
-        let error = passwords
-            .hash(ClientId::default(), "x".repeat(73))
-            .await
-            .expect_err("refused");
-        assert_eq!(
-            error.to_string(),
-            "bcrypt: password length exceeds 72 bytes"
-        );
+        assert!(passwords.hash(ClientId::default(), "x".repeat(72)).await.is_ok());
+        let error = passwords.hash(ClientId::default(), "x".repeat(73)).await.expect_err("refused");
+        assert_eq!(error.to_string(), "bcrypt: password length exceeds 72 bytes");
     }
 
     #[tokio::test]

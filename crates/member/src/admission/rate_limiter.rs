@@ -44,9 +44,7 @@ impl Bill {
             return Ok(());
         }
         let cost = Cost::Answer(bytes);
-        self.limiter
-            .throttle(&self.sender, cost, self.deadline)
-            .await?;
+        self.limiter.throttle(&self.sender, cost, self.deadline).await?;
         self.prepaid.store(bytes, Ordering::Relaxed);
         Ok(())
     }
@@ -55,9 +53,7 @@ impl Bill {
     ///
     /// Errors: `too many requests` if the client is shut out.
     pub async fn wait_until_paid(&self) -> Result<()> {
-        let Bill {
-            limiter, sender, ..
-        } = self;
+        let Bill { limiter, sender, .. } = self;
         while !limiter.pay(sender, Cost::Answer(0), RETRY).await {
             limiter.check_not_shut_out(|| sender.clone())?;
             sleep(RETRY).await;
@@ -117,8 +113,7 @@ impl RateLimiter {
     /// Charges the bytes of an answer to its receiver.
     pub fn charge_answer(&self, receiver: &Sender, bytes: u64) {
         let now = Instant::now().into_std();
-        self.limits
-            .reserve(receiver, Cost::Answer(bytes), now, Duration::MAX);
+        self.limits.reserve(receiver, Cost::Answer(bytes), now, Duration::MAX);
     }
 
     /// Refuses a sender that is shut out. It is for requests that are free otherwise.

@@ -22,11 +22,7 @@ struct Admitted {
 impl Turns {
     /// Makes turns for a total weight of `capacity`.
     pub(crate) fn new(capacity: u64) -> Arc<Turns> {
-        Arc::new(Turns(Mutex::new(Admitted {
-            capacity,
-            used: 0,
-            queue: FairQueue::new(),
-        })))
+        Arc::new(Turns(Mutex::new(Admitted { capacity, used: 0, queue: FairQueue::new() })))
     }
 
     /// Makes one place for each CPU.
@@ -64,11 +60,7 @@ impl Turns {
     fn begin(self: &Arc<Self>, admitted: &mut Admitted, weight: u64) -> Turn {
         let ahead = admitted.used;
         admitted.used += weight;
-        Turn {
-            turns: Some(Arc::clone(self)),
-            weight,
-            ahead,
-        }
+        Turn { turns: Some(Arc::clone(self)), weight, ahead }
     }
 
     /// Makes a change, then gives turns to waiters while there is room.

@@ -40,10 +40,7 @@ pub(crate) struct WriteWindow {
 
 impl WriteWindow {
     pub(crate) fn new() -> WriteWindow {
-        WriteWindow {
-            turns: Turns::new(WINDOW_MIN),
-            outdated_at: Mutex::new(Instant::now()),
-        }
+        WriteWindow { turns: Turns::new(WINDOW_MIN), outdated_at: Mutex::new(Instant::now()) }
     }
 
     /// Waits for the turn of a proposal of so many bytes. A heavy one takes long to apply.
@@ -108,9 +105,7 @@ mod tests {
         let [sync_millis, in_flight, peak] = [1, 0, 0].map(Cell::new);
         let flood = join_all((0..200).map(async |_| {
             let max_wait = Duration::from_secs(7);
-            while let Ok(_turn) = window
-                .enter(ClientId::default(), 100_000, false, max_wait)
-                .await
+            while let Ok(_turn) = window.enter(ClientId::default(), 100_000, false, max_wait).await
             {
                 in_flight.set(in_flight.get() + 1);
                 peak.set(peak.get().max(in_flight.get()));

@@ -122,10 +122,7 @@ fn compacts(raft: &RaftView, upstream: &UpstreamLink) -> bool {
 
 /// Compacts up to `revision`. Returns true if that succeeded, now or before.
 async fn compact(member: &MemberContext, revision: i64) -> bool {
-    let request = Request::Compaction(CompactionRequest {
-        revision,
-        physical: false,
-    });
+    let request = Request::Compaction(CompactionRequest { revision, physical: false });
     match member.propose(request).await {
         Ok(_) => {
             tracing::info!(revision, "completed auto compaction");
@@ -153,11 +150,7 @@ mod tests {
             schedule.note(revision);
             now += Schedule::tick(period);
             let due = schedule.due(now);
-            assert_eq!(
-                due.is_some(),
-                revision == 11,
-                "after {revision} ticks: {due:?}"
-            );
+            assert_eq!(due.is_some(), revision == 11, "after {revision} ticks: {due:?}");
         }
     }
 

@@ -130,20 +130,10 @@ impl Monitor {
             self.index_bytes = bytes;
         }
         let is_tight = !has_margin(self.index_bytes, bytes_max);
-        member
-            .requests
-            .index_is_tight
-            .store(is_tight, Ordering::Relaxed);
+        member.requests.index_is_tight.store(is_tight, Ordering::Relaxed);
         let is_full = self.index_bytes > bytes_max;
-        member
-            .requests
-            .index_is_full
-            .store(is_full, Ordering::Relaxed);
-        if is_full {
-            member.raise_no_space(&Full::Index, 0).await
-        } else {
-            Ok(())
-        }
+        member.requests.index_is_full.store(is_full, Ordering::Relaxed);
+        if is_full { member.raise_no_space(&Full::Index, 0).await } else { Ok(()) }
     }
 
     /// Returns the memory of the index that counts.
@@ -189,11 +179,7 @@ impl Monitor {
         member.propose(Request::Alarm(alarm)).await?;
         let member_id = format!("{member_id:x}");
         let size = member.store.size();
-        tracing::info!(
-            member_id,
-            size,
-            "space is available again: disarmed NOSPACE"
-        );
+        tracing::info!(member_id, size, "space is available again: disarmed NOSPACE");
         Ok(())
     }
 

@@ -61,9 +61,7 @@ async fn start_at_newest(member: &MemberContext) {
     }
     let mut level = PROTOCOL_LEVEL;
     while apply::protocol_level(&member.store) < level {
-        let standings = members::ask_all(member, Default::default())
-            .await
-            .unwrap_or_default();
+        let standings = members::ask_all(member, Default::default()).await.unwrap_or_default();
         let answers = standings.iter().flat_map(|it| &it.answer);
         level = answers.map(|it| it.protocol_level).fold(level, u32::min);
         if level < ROLLBACK_LEVEL {
@@ -168,12 +166,7 @@ async fn serve_requests(member: Arc<MemberContext>) {
 
 async fn propose_level(member: &MemberContext, standings: &[Standing], level: u32) -> Result<()> {
     let members = supporters(standings, level)?;
-    member
-        .propose(Request::SetProtocolLevel(SetProtocolLevel {
-            level,
-            members,
-        }))
-        .await?;
+    member.propose(Request::SetProtocolLevel(SetProtocolLevel { level, members })).await?;
     Ok(())
 }
 
@@ -203,9 +196,9 @@ fn supporters(standings: &[Standing], level: u32) -> Result<Vec<u64>> {
                     "member {name:?} supports level {}; update kvd on it",
                     answer.protocol_level
                 )),
-                Err(reason) => Err(format!(
-                    "member {name:?} did not answer ({reason}); start or remove it"
-                )),
+                Err(reason) => {
+                    Err(format!("member {name:?} did not answer ({reason}); start or remove it"))
+                }
             }
         })
         .collect::<Result<_, _>>()
@@ -220,16 +213,10 @@ mod tests {
     use super::*;
 
     fn standing(id: u64, level: Option<u32>) -> Standing {
-        let answer = level.map(|protocol_level| MemberStatus {
-            protocol_level,
-            ..MemberStatus::default()
-        });
+        let answer =
+            level.map(|protocol_level| MemberStatus { protocol_level, ..MemberStatus::default() });
         Standing {
-            member: Member {
-                id,
-                name: format!("m{id}"),
-                ..Member::default()
-            },
+            member: Member { id, name: format!("m{id}"), ..Member::default() },
             answer: answer.ok_or_else(|| "cannot connect".to_owned()),
             lacks_vote: false,
             asked: Default::default(),
@@ -241,10 +228,7 @@ mod tests {
         let with = |level| supporters(&[standing(1, Some(2)), standing(2, level)], 1);
         assert_eq!(with(Some(1)).expect("both support it"), [1, 2]);
         let refusal = |level| with(level).expect_err("m2 is in the way").to_string();
-        assert_eq!(
-            refusal(Some(0)),
-            "member \"m2\" supports level 0; update kvd on it"
-        );
+        assert_eq!(refusal(Some(0)), "member \"m2\" supports level 0; update kvd on it");
         assert_eq!(
             refusal(None),
             "member \"m2\" did not answer (cannot connect); start or remove it"

@@ -44,27 +44,18 @@ impl MemberContext {
         }
         self.check_reachable()?;
         let is_heavy =
-            matches!(
-                request,
-                command::Request::DeleteRange(_) | command::Request::Txn(_)
-            ) && !commands::is_small(&self.store, &self.leases, &request, &mut Work::new(false));
+            matches!(request, command::Request::DeleteRange(_) | command::Request::Txn(_))
+                && !commands::is_small(&self.store, &self.leases, &request, &mut Work::new(false));
         let window = &self.requests.window;
         let (turn, _round_trip) = window
-            .enter(
-                client,
-                request.encoded_len(),
-                is_heavy,
-                self.config.request_timeout(),
-            )
+            .enter(client, request.encoded_len(), is_heavy, self.config.request_timeout())
             .await?;
         match self.upstream.get() {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
                 upstream.write(caller, request).await
             }
             _ => {
-                let reply = self
-                    .propose_in_turn(caller.clone(), request, Some(turn))
-                    .await;
+                let reply = self.propose_in_turn(caller.clone(), request, Some(turn)).await;
                 reply.map_err(|error| self.hide_quota(caller.as_ref(), error))
             }
         }
@@ -84,8 +75,7 @@ impl MemberContext {
     pub fn may_read_prefix(&self, caller: Option<&Caller>, prefix: &[u8]) -> bool {
         let caller = caller.map(|caller| Caller::lasting(caller.user.clone()));
         let view = self.auth.view();
-        view.read(caller.as_ref(), prefix, &prefix_end(prefix))
-            .is_ok()
+        view.read(caller.as_ref(), prefix, &prefix_end(prefix)).is_ok()
     }
 
     /// Refuses a request while an alarm is active. Applying it would refuse it too, but only after it has

@@ -19,11 +19,7 @@ impl Clock {
         if self.second.swap(now, Ordering::Relaxed) != now {
             self.revision.store(revision, Ordering::Relaxed);
         }
-        if self.revision.load(Ordering::Relaxed) == revision {
-            now
-        } else {
-            0
-        }
+        if self.revision.load(Ordering::Relaxed) == revision { now } else { 0 }
     }
 }
 

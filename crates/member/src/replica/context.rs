@@ -188,11 +188,7 @@ impl MemberContext {
             raft: RaftView::new(&parts.node, parts.applied),
             rate_limiter: RateLimiter::new(parts.rate_limits, &parts.metrics),
             requests: Requests::new(parts.waiters, &parts.metrics, config.auth.bcrypt_cost),
-            budget: Budget::new(
-                config.memory_limit,
-                config.memory_available,
-                recent_private_bytes,
-            ),
+            budget: Budget::new(config.memory_limit, config.memory_available, recent_private_bytes),
             upstream: parts.upstream,
             cluster_id: parts.identity.cluster_id,
             member_id: parts.identity.member_id,
@@ -338,10 +334,7 @@ impl MemberContext {
         }
         let result = self.replicate(row, caller, request, turn).await;
         // An error of applying the request counts as success, because it went through the log.
-        let ok = !matches!(
-            result,
-            Err(Error::Proposal(_) | Error::Wire(WireError::Timeout))
-        );
+        let ok = !matches!(result, Err(Error::Proposal(_) | Error::Wire(WireError::Timeout)));
         let took = started.elapsed();
         self.requests.durations.observe(row, ok, took);
         result
@@ -438,10 +431,7 @@ impl MemberContext {
 
     /// Makes the address of a question to member `to`, which refuses one that is meant for another.
     pub(crate) fn address(&self, to: MemberId) -> LeaseAddress {
-        LeaseAddress {
-            cluster_id: self.cluster_id,
-            to: to.0,
-        }
+        LeaseAddress { cluster_id: self.cluster_id, to: to.0 }
     }
 
     /// Refuses a question that is meant for another member.

@@ -61,22 +61,14 @@ impl MemberContext {
         ] {
             metric.set(gauge(time.as_millis() as u64));
         }
-        metrics
-            .debugging_mvcc_current_revision
-            .set(self.store.current_revision());
-        metrics
-            .debugging_mvcc_compact_revision
-            .set(self.store.compacted_revision());
-        metrics
-            .debugging_auth_revision
-            .set(gauge(self.auth.view().revision()));
+        metrics.debugging_mvcc_current_revision.set(self.store.current_revision());
+        metrics.debugging_mvcc_compact_revision.set(self.store.compacted_revision());
+        metrics.debugging_auth_revision.set(gauge(self.auth.view().revision()));
         let lag = self.store.watch_lag();
         metrics.watch_lag_max.set(lag.max);
         for (revisions, watchers) in lag.watchers {
             let lagging = &metrics.watch_lagging;
-            lagging
-                .with_label_values(&[&revisions.to_string()])
-                .set(watchers);
+            lagging.with_label_values(&[&revisions.to_string()]).set(watchers);
         }
         let longest_turn = kvd_raft::longest_turn::get().as_micros();
         metrics.longest_turn.set(gauge(longest_turn as u64));
@@ -87,9 +79,7 @@ impl MemberContext {
             unknown.with_label_values(&[name]).set(1);
         }
         metrics.set_alarms(&self.alarms.active());
-        metrics
-            .protocol_level
-            .set(apply::protocol_level(&self.store).into());
+        metrics.protocol_level.set(apply::protocol_level(&self.store).into());
         if let Ok(quotas) = apply::quotas(&self.store) {
             let levels = quotas.iter().flat_map(|quota| quota.levels());
             let fullest = levels.map(|level| level.percent()).max();

@@ -70,10 +70,7 @@ impl MemberContext {
         let mut conditions = self.judge_figures().unwrap_or_else(|error| {
             vec![Condition::bad(
                 "store",
-                format!(
-                    "the records of {} cannot be read: {error}",
-                    self.config.name
-                ),
+                format!("the records of {} cannot be read: {error}", self.config.name),
                 check_remedy(&self.config.data_dir, self.config.wal_dir.as_deref()),
             )]
         });
@@ -99,12 +96,7 @@ impl MemberContext {
             )
         }));
         conditions.extend(certificate_files(name, &self.metrics));
-        conditions.extend(
-            self.reporters
-                .all()
-                .iter()
-                .flat_map(|reporter| reporter.conditions()),
-        );
+        conditions.extend(self.reporters.all().iter().flat_map(|reporter| reporter.conditions()));
         conditions
     }
 
@@ -188,16 +180,11 @@ impl MemberContext {
             alarms: Some(&self.alarms.active()),
             lagging_watchers: lagging.map(|(_, watchers)| watchers.unsigned_abs()),
             slow_reader: slowest.map(|claim| {
-                claim
-                    .address
-                    .map_or_else(|| "a Unix socket".to_owned(), |it| it.to_string())
+                claim.address.map_or_else(|| "a Unix socket".to_owned(), |it| it.to_string())
             }),
             syncs: self.reporters.times.syncs(&self.metrics),
             round_trips: self.reporters.times.round_trips(&self.metrics),
-            certificates: expiries
-                .into_iter()
-                .map(|(port, end)| (port, end - now))
-                .collect(),
+            certificates: expiries.into_iter().map(|(port, end)| (port, end - now)).collect(),
         };
         Ok(figures.conditions())
     }
@@ -235,7 +222,9 @@ fn certificate_files(name: &str, metrics: &Metrics) -> impl Iterator<Item = Cond
     failing.filter(|(_, is_failing)| *is_failing > 0).map(move |(port, _)| {
         Condition::bad(
             &format!("{port}_certificates"),
-            format!("{name} cannot use the changed TLS files of its {port} port, and keeps the old ones"),
+            format!(
+                "{name} cannot use the changed TLS files of its {port} port, and keeps the old ones"
+            ),
             "Correct the files. The member's log shows the reason.",
         )
     })
@@ -254,12 +243,8 @@ fn panics(name: &str) -> Condition {
     let panics = PANICS.load(Ordering::Relaxed);
     Condition::checked(
         "panics",
-        (panics > 0).then(|| {
-            format!(
-                "{name} has had {} since it started",
-                counted(panics, "panic")
-            )
-        }),
+        (panics > 0)
+            .then(|| format!("{name} has had {} since it started", counted(panics, "panic"))),
         "This is a bug in kvd. Report it with the \"panic:\" lines from the member's log.",
     )
 }

@@ -16,17 +16,10 @@ impl MemberContext {
     /// Errors: those of the store.
     pub async fn lease_at(&self, key: Bytes, revision: i64) -> Result<i64> {
         self.wait_readable(Freshness::Serializable).await?;
-        let options = RangeOptions {
-            revision,
-            ..RangeOptions::default()
-        };
-        let range = off_thread(&self.store, move |store| {
-            Ok(store.range(&key, &[], &options)?)
-        })
-        .await?;
+        let options = RangeOptions { revision, ..RangeOptions::default() };
+        let range =
+            off_thread(&self.store, move |store| Ok(store.range(&key, &[], &options)?)).await?;
         let pair = KeyValue::decode(range.kvs.into_iter().next().unwrap_or_default());
-        Ok(pair
-            .map_err(|error| Error::Internal(format!("a stored pair: {error}")))?
-            .lease)
+        Ok(pair.map_err(|error| Error::Internal(format!("a stored pair: {error}")))?.lease)
     }
 }

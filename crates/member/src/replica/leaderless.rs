@@ -26,19 +26,13 @@ pub struct Leaderless {
 impl Leaderless {
     /// Begins without a leader.
     pub(crate) fn new() -> Leaderless {
-        Leaderless {
-            since: Mutex::new(Some(Instant::now())),
-        }
+        Leaderless { since: Mutex::new(Some(Instant::now())) }
     }
 
     /// Notes that a leader was found or lost.
     pub fn note(&self, has_leader: bool) {
         let mut since = self.since.lock();
-        *since = if has_leader {
-            None
-        } else {
-            since.or_else(|| Some(Instant::now()))
-        };
+        *since = if has_leader { None } else { since.or_else(|| Some(Instant::now())) };
     }
 
     /// Returns the time of the loss. A loss that is not noted yet has just happened.

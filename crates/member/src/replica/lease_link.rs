@@ -51,10 +51,7 @@ pub(crate) enum Noted {
 impl LeaseLink {
     /// Makes a link whose questions run on the current runtime.
     pub(crate) fn new() -> LeaseLink {
-        LeaseLink {
-            runtime: Handle::current(),
-            waiting: Mutex::default(),
-        }
+        LeaseLink { runtime: Handle::current(), waiting: Mutex::default() }
     }
 
     pub(crate) fn runtime(&self) -> &Handle {

@@ -109,10 +109,7 @@ pub async fn read_off_thread<T: Send + 'static>(
     read: impl FnOnce(&Store) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let store = store.clone();
-    in_turn(client, limits::INLINE_RANGE_BYTES as u64, move || {
-        read(&store)
-    })
-    .await
+    in_turn(client, limits::INLINE_RANGE_BYTES as u64, move || read(&store)).await
 }
 
 impl MemberContext {

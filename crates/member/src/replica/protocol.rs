@@ -71,24 +71,20 @@ impl MemberContext {
         // Asks again and again, because a member may just be coming back.
         let reached = async {
             loop {
-                let applied = self
-                    .raft
-                    .wait_until(|| apply::protocol_level(&self.store) >= level);
+                let applied = self.raft.wait_until(|| apply::protocol_level(&self.store) >= level);
                 if let Ok(result) = timeout(limits::STANDING_FRESH, applied).await {
                     return result;
                 }
                 self.request_level(level);
             }
         };
-        timeout(limits::LEVEL_WAIT, reached)
-            .await
-            .unwrap_or_else(|_| {
-                let obstacle = self.level_requests.obstacle.lock().clone();
-                let obstacle =
-                    obstacle.unwrap_or_else(|| "the members did not answer in time".to_owned());
-                Err(Error::Refused(format!(
-                    "kvd: {name} needs protocol level {level} on all members: {obstacle}"
-                )))
-            })
+        timeout(limits::LEVEL_WAIT, reached).await.unwrap_or_else(|_| {
+            let obstacle = self.level_requests.obstacle.lock().clone();
+            let obstacle =
+                obstacle.unwrap_or_else(|| "the members did not answer in time".to_owned());
+            Err(Error::Refused(format!(
+                "kvd: {name} needs protocol level {level} on all members: {obstacle}"
+            )))
+        })
     }
 }

@@ -15,10 +15,7 @@ pub struct RaftView {
 
 impl RaftView {
     pub(crate) fn new(node: &Node, applied: watch::Receiver<LogIndex>) -> RaftView {
-        RaftView {
-            status: node.status(),
-            applied,
-        }
+        RaftView { status: node.status(), applied }
     }
 
     /// Subscribes to Raft's status of this member.

@@ -40,10 +40,7 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
             drop(claims);
             match off_thread(store, |store| Ok(store.compactable_bytes()?)).await {
                 Ok(bytes) if bytes < store.size() / WORTHWHILE_PART => futile = Some(revision),
-                Ok(_) => loans
-                    .blocking(revision)
-                    .iter()
-                    .for_each(|it| it.take_back()),
+                Ok(_) => loans.blocking(revision).iter().for_each(|it| it.take_back()),
                 Err(error) => {
                     tracing::debug!(%error, "a compaction was not measured; trying again")
                 }

@@ -20,10 +20,6 @@ impl Tie {
     /// Errors: [`WireError::CorruptCluster`].
     #[inline]
     pub fn check(&self) -> Result<(), WireError> {
-        if *self.is_on.borrow() {
-            Err(WireError::CorruptCluster)
-        } else {
-            Ok(())
-        }
+        if *self.is_on.borrow() { Err(WireError::CorruptCluster) } else { Ok(()) }
     }
 }

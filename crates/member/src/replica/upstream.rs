@@ -128,18 +128,13 @@ impl UpstreamLink {
         is_in_use: Arc<AtomicBool>,
         upstream: Weak<impl Upstream + 'static>,
     ) -> UpstreamLink {
-        UpstreamLink {
-            is_in_use,
-            upstream,
-        }
+        UpstreamLink { is_in_use, upstream }
     }
 
     /// Returns the other cluster if a request may concern it.
     #[inline]
     pub fn get(&self) -> Option<Arc<dyn Upstream>> {
-        self.is_in_use
-            .load(Ordering::Acquire)
-            .then(|| self.upstream.upgrade())?
+        self.is_in_use.load(Ordering::Acquire).then(|| self.upstream.upgrade())?
     }
 
     /// Returns the time for which a lease must not expire, because its holder renews it at a former owner of
@@ -165,8 +160,7 @@ impl UpstreamLink {
     /// Errors: those of [`Upstream::check_users_known`].
     #[inline]
     pub fn check_users_known(&self) -> Result<()> {
-        self.get()
-            .map_or(Ok(()), |upstream| upstream.check_users_known())
+        self.get().map_or(Ok(()), |upstream| upstream.check_users_known())
     }
 }
 

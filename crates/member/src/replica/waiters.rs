@@ -60,9 +60,7 @@ impl Hasher for IdHasher {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        bytes
-            .iter()
-            .for_each(|byte| self.write_u64(u64::from(*byte)));
+        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
     }
 
     fn write_u64(&mut self, id: u64) {
@@ -94,16 +92,7 @@ impl Waiters {
         let (sender, receiver) = oneshot::channel();
         let lane = Lane::of_this_thread(&LANE);
         self.shard(id).lock().insert(id, Waiter { sender, lane });
-        (
-            id,
-            PendingResult {
-                id,
-                receiver,
-                done: false,
-                turn: None,
-                waiters: self,
-            },
-        )
+        (id, PendingResult { id, receiver, done: false, turn: None, waiters: self })
     }
 
     /// Returns a new request ID without a caller.

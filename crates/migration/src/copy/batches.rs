@@ -24,10 +24,7 @@ impl Batches {
     pub(crate) fn after(revision: i64) -> Batches {
         Batches {
             full: VecDeque::new(),
-            open: FollowCopy {
-                after: revision,
-                ..FollowCopy::default()
-            },
+            open: FollowCopy { after: revision, ..FollowCopy::default() },
             open_bytes: 0,
             last: Revision::new(revision, 0),
         }
@@ -67,20 +64,15 @@ impl Batches {
         if is_done {
             self.close();
         }
-        let record = CopiedRecord {
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            pair,
-        };
+        let record = CopiedRecord { key: Bytes::copy_from_slice(key.as_bytes()), pair };
         self.last = key.revision();
         self.open_bytes += record.encoded_len();
         self.open.records.push(record);
     }
 
     fn close(&mut self) {
-        let next = FollowCopy {
-            after: self.last.main.max(self.open.compacted),
-            ..FollowCopy::default()
-        };
+        let next =
+            FollowCopy { after: self.last.main.max(self.open.compacted), ..FollowCopy::default() };
         self.full.push_back(std::mem::replace(&mut self.open, next));
         self.open_bytes = 0;
     }

@@ -27,10 +27,7 @@ pub(crate) fn find_break(
     store: &Store,
 ) -> Result<Option<i64>> {
     let copied = store.current_revision();
-    let options = RangeOptions {
-        revision: copied,
-        ..RangeOptions::default()
-    };
+    let options = RangeOptions { revision: copied, ..RangeOptions::default() };
     // An unfinished compaction leaves older records of a key, so only its last one counts.
     let mut misfits = HashMap::new();
     let mut previous = 0;
@@ -72,10 +69,7 @@ fn descends(pair: &KeyValue, store: &Store, options: &RangeOptions) -> Result<bo
 
 /// Returns the newest revision of an existing key.
 fn last_change(store: &Store) -> Result<i64> {
-    let options = RangeOptions {
-        keys_only: true,
-        ..RangeOptions::default()
-    };
+    let options = RangeOptions { keys_only: true, ..RangeOptions::default() };
     let mut pairs = store.range(b"\0", b"\0", &options)?.kvs.into_iter();
     pairs.try_fold(0, |last, pair| Ok(decode(pair)?.mod_revision.max(last)))
 }

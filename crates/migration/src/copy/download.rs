@@ -43,10 +43,7 @@ pub(crate) async fn read<T: Send + 'static>(
     let _copying = migration.member.space.copying(bytes);
     tracing::info!(bytes, "copying a snapshot of the source cluster");
     let folder = migration.member.config.member_dir();
-    let in_folder = |source| Error::Io {
-        path: folder.clone(),
-        source,
-    };
+    let in_folder = |source| Error::Io { path: folder.clone(), source };
     let created = tempfile::NamedTempFile::with_prefix_in(PREFIX, &folder);
     let (file, path) = created.map_err(in_folder)?.into_parts();
     let mut file = tokio::fs::File::from_std(file);
@@ -59,7 +56,5 @@ pub(crate) async fn read<T: Send + 'static>(
         file.verify_hash()?;
         reader(&file.database()?)
     });
-    reading
-        .await
-        .map_err(|error| Error::Internal(error.to_string()))?
+    reading.await.map_err(|error| Error::Internal(error.to_string()))?
 }

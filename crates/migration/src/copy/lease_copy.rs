@@ -54,10 +54,7 @@ pub(crate) async fn list_ids(client: &Client) -> Result<Vec<i64>> {
 pub(crate) async fn sample(client: &Client, ids: Vec<i64>) -> Result<Vec<Sample>> {
     let samples = stream::iter(ids).map(|id| async move {
         let asked_at = Instant::now();
-        let answer = client
-            .lease_time_to_live(id, false)
-            .await
-            .map_err(source_error)?;
+        let answer = client.lease_time_to_live(id, false).await.map_err(source_error)?;
         Ok(Sample {
             answer: LeaseTimeToLiveResponse { id, ..answer },
             asked_at,
@@ -69,32 +66,21 @@ pub(crate) async fn sample(client: &Client, ids: Vec<i64>) -> Result<Vec<Sample>
 
 /// Returns the record of a lease with its whole TTL.
 pub(crate) fn record(id: i64, ttl: i64) -> LeaseRecord {
-    LeaseRecord {
-        id,
-        ttl: ttl.max(ENDED_TTL),
-        remaining_ttl: 0,
-    }
+    LeaseRecord { id, ttl: ttl.max(ENDED_TTL), remaining_ttl: 0 }
 }
 
 /// Asks for the records of leases.
 pub(crate) async fn records(client: &Client, ids: Vec<i64>) -> Result<Vec<LeaseRecord>> {
     let samples = sample(client, ids).await?.into_iter();
-    Ok(samples
-        .map(|it| record(it.answer.id, it.answer.granted_ttl))
-        .collect())
+    Ok(samples.map(|it| record(it.answer.id, it.answer.granted_ttl)).collect())
 }
 
 /// Keeps the copied leases up to date. Never returns.
 pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     loop {
         let is_following = migration.following.state().phase() == Phase::Following;
-        let syncing = async {
-            sync(
-                migration,
-                source.nearest_member().await.map_err(source_error)?.0,
-            )
-            .await
-        };
+        let syncing =
+            async { sync(migration, source.nearest_member().await.map_err(source_error)?.0).await };
         let mut count = 0;
         if is_following {
             match syncing.await {
@@ -115,11 +101,8 @@ pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize
     // The list is local to the member. After this read it has all leases that were copied.
     divergence::confirm(migration, client).await?;
     let listed: HashSet<i64> = list_ids(client).await?.into_iter().collect();
-    let known: HashSet<i64> = stored
-        .iter()
-        .filter(|it| it.ttl > ENDED_TTL)
-        .map(|it| it.id)
-        .collect();
+    let known: HashSet<i64> =
+        stored.iter().filter(|it| it.ttl > ENDED_TTL).map(|it| it.id).collect();
     let mut granted = records(client, listed.difference(&known).copied().collect()).await?;
     granted.retain(|it| it.ttl > ENDED_TTL || !stored.contains(it));
     grant(migration, &granted).await?;
@@ -132,24 +115,10 @@ pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize
     }
     for ids in ended.chunks(BATCH) {
         let ended = ids.to_vec();
-        propose(
-            migration,
-            CopyLeases {
-                ended,
-                ..CopyLeases::default()
-            },
-        )
-        .await?;
+        propose(migration, CopyLeases { ended, ..CopyLeases::default() }).await?;
     }
     if !state.has_leases {
-        propose(
-            migration,
-            CopyLeases {
-                is_complete: true,
-                ..CopyLeases::default()
-            },
-        )
-        .await?;
+        propose(migration, CopyLeases { is_complete: true, ..CopyLeases::default() }).await?;
     }
     Ok(listed.len())
 }
@@ -165,10 +134,7 @@ pub(crate) async fn copy_attached(
         return Ok(());
     }
     // This member has encoded the pairs.
-    let pairs = copy
-        .records
-        .iter()
-        .filter_map(|it| KeyValue::decode(it.pair.clone()).ok());
+    let pairs = copy.records.iter().filter_map(|it| KeyValue::decode(it.pair.clone()).ok());
     let missing: BTreeSet<i64> = pairs
         .map(|pair| pair.lease)
         .filter(|id| *id != 0 && store.table_get(Table::Lease, &id.to_be_bytes()).is_none())
@@ -179,23 +145,12 @@ pub(crate) async fn copy_attached(
 async fn grant(migration: &Migration, records: &[LeaseRecord]) -> Result<()> {
     for batch in records.chunks(BATCH) {
         let granted = batch.to_vec();
-        propose(
-            migration,
-            CopyLeases {
-                granted,
-                ..CopyLeases::default()
-            },
-        )
-        .await?;
+        propose(migration, CopyLeases { granted, ..CopyLeases::default() }).await?;
     }
     Ok(())
 }
 
 /// Proposes a change. The log ignores it after the cutover.
 async fn propose(migration: &Migration, copy: CopyLeases) -> Result<()> {
-    migration
-        .member
-        .propose(Request::CopyLeases(copy))
-        .await
-        .map(drop)
+    migration.member.propose(Request::CopyLeases(copy)).await.map(drop)
 }

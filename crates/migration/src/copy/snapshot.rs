@@ -55,9 +55,8 @@ enum ReadOutcome {
 pub(crate) async fn copy(migration: &Migration, client: &Client, is_whole: bool) -> Result<bool> {
     let (sender, mut batches) = mpsc::channel(BATCHES_AHEAD);
     let store = migration.member.store.clone();
-    let reading = download::read(migration, client, move |file| {
-        read(file, &store, is_whole, &sender)
-    });
+    let reading =
+        download::read(migration, client, move |file| read(file, &store, is_whole, &sender));
     let proposing = async move {
         while let Some(batch) = batches.recv().await {
             if !propose_copy(migration, &batch).await? {
@@ -102,11 +101,8 @@ fn read(
     {
         return Ok(ReadOutcome::Diverged(revision));
     }
-    let mut gone = if compacted > copied {
-        deleted_keys(file, store, compacted)?
-    } else {
-        HashSet::new()
-    };
+    let mut gone =
+        if compacted > copied { deleted_keys(file, store, compacted)? } else { HashSet::new() };
     // Old releases of etcd also remove the deletions of the compacted revision itself.
     let deleted_at = (compacted - 1).max(copied + 1);
     let mut to_log = Sender {
@@ -122,9 +118,7 @@ fn read(
         let key = RevKey::decode(&key)?;
         let main = key.revision().main;
         if v2::is_reserved(&key_of(&(key, pair.clone()))?) {
-            return Err(failed(
-                "it has keys of API version 2, which cannot be followed",
-            ));
+            return Err(failed("it has keys of API version 2, which cannot be followed"));
         }
         if main > deleted_at {
             to_log.delete(&mut gone, deleted_at)?;
@@ -144,8 +138,7 @@ fn read(
 
 /// Returns the records of a snapshot, in order.
 pub(crate) fn records(file: &Reader) -> Result<Cursor<'_>> {
-    file.bucket(b"key")?
-        .ok_or_else(|| failed("the snapshot of the source cluster has no keys"))
+    file.bucket(b"key")?.ok_or_else(|| failed("the snapshot of the source cluster has no keys"))
 }
 
 /// Returns the revision of the last compaction, finished or not, or 0.
@@ -175,10 +168,7 @@ fn deleted_keys(file: &Reader, store: &Store, compacted: i64) -> Result<HashSet<
 
 /// Returns all keys of the copy.
 fn keys(store: &Store) -> Result<HashSet<Bytes>> {
-    let options = RangeOptions {
-        keys_only: true,
-        ..RangeOptions::default()
-    };
+    let options = RangeOptions { keys_only: true, ..RangeOptions::default() };
     let pairs = store.range(b"\0", b"\0", &options)?.kvs;
     pairs.into_iter().map(decode_key).collect()
 }
@@ -207,15 +197,8 @@ impl Sender<'_> {
     fn delete(&mut self, gone: &mut HashSet<Bytes>, revision: i64) -> Result<()> {
         for key in std::mem::take(gone) {
             let last = self.batches.last();
-            let sub = if last.main == revision {
-                last.sub + 1
-            } else {
-                0
-            };
-            let deletion = KeyValue {
-                key,
-                ..KeyValue::default()
-            };
+            let sub = if last.main == revision { last.sub + 1 } else { 0 };
+            let deletion = KeyValue { key, ..KeyValue::default() };
             let at = Revision::new(revision, sub).tombstone_key();
             self.add(at, deletion.encode_to_vec().into())?;
         }
@@ -231,8 +214,6 @@ impl Sender<'_> {
 
     fn send(&self, batch: FollowCopy) -> Result<()> {
         // The receiver is gone if a step has failed.
-        self.to
-            .blocking_send(batch)
-            .map_err(|_| failed("the copy was interrupted"))
+        self.to.blocking_send(batch).map_err(|_| failed("the copy was interrupted"))
     }
 }

@@ -152,10 +152,7 @@ async fn have_same_rights(migration: &Migration, client: &Client) -> Result<bool
     for name in &users {
         sleep(LISTING_PAUSE).await;
         let granted = client.user_get(name).await.map_err(source_error)?.roles;
-        if view
-            .user(name)
-            .is_none_or(|user| user.record().roles != granted)
-        {
+        if view.user(name).is_none_or(|user| user.record().roles != granted) {
             return Ok(false);
         }
     }
@@ -163,10 +160,7 @@ async fn have_same_rights(migration: &Migration, client: &Client) -> Result<bool
     for name in roles.iter().filter(|name| *name != ROOT_ROLE) {
         sleep(LISTING_PAUSE).await;
         let permissions = client.role_get(name).await.map_err(source_error)?.perm;
-        if view
-            .role(name)
-            .is_none_or(|role| role.key_permission != permissions)
-        {
+        if view.role(name).is_none_or(|role| role.key_permission != permissions) {
             return Ok(false);
         }
     }
@@ -227,9 +221,7 @@ pub(crate) async fn are_current(migration: &Migration, client: &Client) -> Resul
         Ok(status) => {
             let view = migration.member.auth.view();
             let revision = status.auth_revision.max(1);
-            Ok(Some(
-                (status.enabled, revision) == (view.is_enabled(), view.revision()),
-            ))
+            Ok(Some((status.enabled, revision) == (view.is_enabled(), view.revision())))
         }
         Err(error) if error.code() == Some(Code::Unimplemented) => Ok(None),
         Err(error) => Err(source_error(error)),
@@ -298,12 +290,7 @@ pub(crate) async fn check(
             attached.0.insert(lease, keys);
         }
     }
-    Ok(commands::permit(
-        &migration.member.auth.view(),
-        &attached,
-        request,
-        caller,
-    )?)
+    Ok(commands::permit(&migration.member.auth.view(), &attached, request, caller)?)
 }
 
 /// Refuses a renewal that the caller may not make.

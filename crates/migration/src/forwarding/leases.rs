@@ -41,11 +41,7 @@ pub(crate) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Optio
     migration.notes.add_renewal(id);
     let answer = client.lease_renew(id).await;
     migration.notes.add_renewal(id);
-    unless_cut_over(
-        migration,
-        answer.map(|answer| Some(answer.ttl).filter(|ttl| *ttl > 0)),
-    )
-    .await
+    unless_cut_over(migration, answer.map(|answer| Some(answer.ttl).filter(|ttl| *ttl > 0))).await
 }
 
 /// Refuses a renewal that the caller may not make, if the source cluster manages the leases.
@@ -79,11 +75,7 @@ pub(crate) async fn time_to_live(
     let answer = client.lease_time_to_live(id, keys).await;
     let remaining = answer.map(|answer| match answer.ttl {
         -1 => TimeToLive::Unknown,
-        ttl => TimeToLive::Known {
-            ttl,
-            granted_ttl: answer.granted_ttl,
-            keys: answer.keys,
-        },
+        ttl => TimeToLive::Known { ttl, granted_ttl: answer.granted_ttl, keys: answer.keys },
     });
     unless_cut_over(migration, remaining).await
 }

@@ -81,10 +81,7 @@ impl Notes {
         let mut in_flight = self.in_flight.lock();
         let number = in_flight.last_key_value().map_or(0, |(last, _)| last + 1);
         in_flight.insert(number, Instant::now());
-        InFlight {
-            notes: Arc::clone(self),
-            number,
-        }
+        InFlight { notes: Arc::clone(self), number }
     }
 
     /// Returns the age of the oldest write that would fail if the source cluster stopped, if there is one.
@@ -101,19 +98,14 @@ impl Notes {
 
     /// Returns the revisions of the last forwarded writes.
     pub(crate) fn forwarded_revisions(&self) -> Vec<i64> {
-        self.recent_forwarded()
-            .iter()
-            .map(|(_, revision)| *revision)
-            .collect()
+        self.recent_forwarded().iter().map(|(_, revision)| *revision).collect()
     }
 
     /// Forgets the old forwarded writes, and returns the others.
     fn recent_forwarded(&self) -> MutexGuard<'_, VecDeque<(Instant, i64)>> {
         let mut forwarded = self.forwarded.lock();
         while forwarded.len() >= FORWARDED_MAX
-            || forwarded
-                .front()
-                .is_some_and(|(time, _)| time.elapsed() > FORWARDED_AGE_MAX)
+            || forwarded.front().is_some_and(|(time, _)| time.elapsed() > FORWARDED_AGE_MAX)
         {
             forwarded.pop_front();
         }
@@ -131,9 +123,7 @@ impl Notes {
     /// Returns the age of the last forwarded renewal of each lease, in milliseconds.
     pub(crate) fn forwarded_renewals(&self) -> HashMap<i64, u64> {
         let renewals = self.renewals.lock();
-        let ages = renewals
-            .iter()
-            .map(|(id, time)| (*id, millis(time.elapsed())));
+        let ages = renewals.iter().map(|(id, time)| (*id, millis(time.elapsed())));
         ages.collect()
     }
 
@@ -141,11 +131,8 @@ impl Notes {
     pub(crate) fn sweep_renewals(&self) {
         let mut renewals = self.renewals.lock();
         let now = Instant::now();
-        let age_max = if renewals.len() > RENEWALS_MAX / 2 {
-            FORWARDED_AGE_MAX
-        } else {
-            RENEWAL_AGE_MAX
-        };
+        let age_max =
+            if renewals.len() > RENEWALS_MAX / 2 { FORWARDED_AGE_MAX } else { RENEWAL_AGE_MAX };
         renewals.retain(|_, time| now - *time < age_max);
     }
 

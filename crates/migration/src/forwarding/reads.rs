@@ -57,12 +57,9 @@ pub(crate) async fn wait_for_own_writes(migration: &Migration) -> Result<()> {
     }
     divergence::check(migration)?;
     let revision = migration.notes.revision.load(Ordering::Acquire);
-    timeout(
-        migration.member.config.request_timeout(),
-        wait_for_revision(migration, revision),
-    )
-    .await
-    .map_err(|_| WireError::Timeout)?
+    timeout(migration.member.config.request_timeout(), wait_for_revision(migration, revision))
+        .await
+        .map_err(|_| WireError::Timeout)?
 }
 
 /// Waits until the copy has `revision`, or this cluster has taken over.

@@ -26,11 +26,7 @@ pub(crate) async fn log_in(
     name: &str,
     password: &str,
 ) -> Result<Routed<String>> {
-    let Some(source) = migration
-        .source
-        .as_ref()
-        .filter(|source| !source.is_read_only)
-    else {
+    let Some(source) = migration.source.as_ref().filter(|source| !source.is_read_only) else {
         return Ok(Routed::Here);
     };
     let is_cut_off = users::is_locked(migration) || divergence::known(migration).is_some();

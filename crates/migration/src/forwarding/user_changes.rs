@@ -42,9 +42,8 @@ pub(crate) fn change_users<'a>(
         let _in_flight = migration.notes.begin_write();
         users::check(migration, &source.client, caller, request).await?;
         account::check_change(source, request)?;
-        let sending = tokens::as_caller(migration, &source.client, caller, |client| {
-            send(client, request)
-        });
+        let sending =
+            tokens::as_caller(migration, &source.client, caller, |client| send(client, request));
         let Some(header) = sending.await.map_err(refusal)? else {
             return Err(WireError::NotWhileFollowing.into());
         };
@@ -65,10 +64,7 @@ async fn is_following(migration: &Migration) -> Result<bool> {
     migration.member.read_barrier().await?;
     let mut states = migration.following.subscribe();
     let decided = states.wait_for(|state| state.phase() != Phase::Fencing);
-    if timeout(migration.member.config.request_timeout(), decided)
-        .await
-        .is_err()
-    {
+    if timeout(migration.member.config.request_timeout(), decided).await.is_err() {
         return Err(WireError::Timeout.into());
     }
     migration.check_has_copy()?;

@@ -56,10 +56,7 @@ pub(crate) async fn write(
                 return Err(WireError::StillCopying.into());
             }
             Phase::None | Phase::Open => {
-                let here = migration
-                    .member
-                    .propose_as(caller.clone(), request.clone())
-                    .await;
+                let here = migration.member.propose_as(caller.clone(), request.clone()).await;
                 // This cluster was given back, and this member has learned it by the refusal.
                 if !matches!(here, Err(Error::Wire(WireError::NotWhileFollowing))) {
                     return here;
@@ -128,10 +125,7 @@ async fn forward(
         _ => 0,
     };
     divergence::check_answer(migration, &header, floor).await?;
-    migration
-        .notes
-        .revision
-        .fetch_max(revision, Ordering::AcqRel);
+    migration.notes.revision.fetch_max(revision, Ordering::AcqRel);
     if compacted > 0 {
         // The caller may wait until the history is gone here, too. The leader compacts later if this fails.
         let here = async {
@@ -165,9 +159,7 @@ async fn send_and_note(
         Ok((header, applied))
     });
     // It has panicked or the member stops. The write may have taken effect.
-    sending
-        .await
-        .unwrap_or(Err(kvd_client::Error::DeadlineExceeded))
+    sending.await.unwrap_or(Err(kvd_client::Error::DeadlineExceeded))
 }
 
 /// Returns the first key that a request puts. It is empty if there is none at the top level.
@@ -208,9 +200,8 @@ async fn send(client: Client, request: Request) -> kvd_client::Result<(ResponseH
             (header, Applied::Compacted { revision })
         }
         Request::LeaseGrant(grant) => {
-            let LeaseGrantResponse {
-                header, id, ttl, ..
-            } = client.lease_grant(grant.ttl, grant.id).await?;
+            let LeaseGrantResponse { header, id, ttl, .. } =
+                client.lease_grant(grant.ttl, grant.id).await?;
             (header, Applied::LeaseGranted { id, ttl })
         }
         Request::LeaseRevoke(revoke) => {

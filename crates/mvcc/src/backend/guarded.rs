@@ -70,11 +70,7 @@ impl Backend for Guarded {
         let is_in_order = pairs.is_sorted_by(|(left, _), (right, _)| left < right)
             && pairs.first().is_none_or(|(key, _)| from <= &key[..])
             && pairs.last().is_none_or(|(key, _)| &key[..] < to);
-        if is_in_order {
-            Ok(pairs)
-        } else {
-            Err(Error::corrupt(PLACE, "keys are out of order"))
-        }
+        if is_in_order { Ok(pairs) } else { Err(Error::corrupt(PLACE, "keys are out of order")) }
     }
 
     fn size(&self) -> Result<u64> {
@@ -121,7 +117,5 @@ pub(super) fn panicked(message: &str) -> Error {
 /// Returns the message of a panic.
 pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    formatted
-        .or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or("no message")
+    formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }

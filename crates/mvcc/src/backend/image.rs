@@ -52,13 +52,12 @@ impl Image {
         }
         let storage = InMemoryBackend::new();
         if let Some((_, bytes)) = self.0.iter().find(|(name, _)| name == Path::new(FILE)) {
-            storage
-                .set_len(bytes.len() as u64)
-                .and_then(|()| storage.write(0, bytes))
-                .map_err(|error| Error::Engine {
+            storage.set_len(bytes.len() as u64).and_then(|()| storage.write(0, bytes)).map_err(
+                |error| Error::Engine {
                     action: "copy its file into memory",
                     message: error.to_string(),
-                })?;
+                },
+            )?;
         }
         let cache_bytes = options.engine_cache_bytes;
         let engine = Guarded::open(|| Ok(Box::new(Redb::open_storage(storage, cache_bytes)?)))?;

@@ -24,9 +24,7 @@ struct MemoryContent {
 
 impl Default for Memory {
     fn default() -> Self {
-        Memory {
-            state: RwLock::new(Some(MemoryContent::default())),
-        }
+        Memory { state: RwLock::new(Some(MemoryContent::default())) }
     }
 }
 
@@ -53,14 +51,7 @@ impl Backend for Memory {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self
-            .state
-            .read()
-            .as_ref()
-            .ok_or(Error::Closed)?
-            .pairs
-            .get(key)
-            .cloned())
+        Ok(self.state.read().as_ref().ok_or(Error::Closed)?.pairs.get(key).cloned())
     }
 
     fn scan(&self, from: &[u8], to: &[u8], page: Page) -> Result<Vec<(Bytes, Bytes)>> {

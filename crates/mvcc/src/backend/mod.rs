@@ -102,17 +102,11 @@ pub struct Page {
 
 impl Page {
     /// The page of a long scan.
-    pub(crate) const USUAL: Page = Page {
-        pairs: 1000,
-        bytes: 4 << 20,
-    };
+    pub(crate) const USUAL: Page = Page { pairs: 1000, bytes: 4 << 20 };
 
     /// A page of up to `pairs` pairs of any size.
     pub fn pairs(pairs: usize) -> Self {
-        Page {
-            pairs,
-            bytes: usize::MAX,
-        }
+        Page { pairs, bytes: usize::MAX }
     }
 
     /// Returns true if a page with `pairs` pairs and `bytes` bytes has room for another pair.
@@ -217,11 +211,7 @@ pub(crate) fn is_damage(error: &io::Error, is_read: bool) -> bool {
     use io::ErrorKind::{InvalidData, InvalidInput, NotFound, UnexpectedEof};
     // sled passes the system's error on as text.
     let is_unreadable = is_read && error.to_string().contains("(os error 5)");
-    is_unreadable
-        || matches!(
-            error.kind(),
-            InvalidData | InvalidInput | NotFound | UnexpectedEof
-        )
+    is_unreadable || matches!(error.kind(), InvalidData | InvalidInput | NotFound | UnexpectedEof)
 }
 
 /// Converts the error of reading an engine's file, which must exist.

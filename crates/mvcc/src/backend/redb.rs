@@ -41,9 +41,7 @@ pub struct Redb {
 
 impl fmt::Debug for Redb {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Redb")
-            .field("file", &self.file)
-            .finish_non_exhaustive()
+        f.debug_struct("Redb").field("file", &self.file).finish_non_exhaustive()
     }
 }
 
@@ -69,11 +67,7 @@ impl Redb {
 
     /// Creates the tables if they are missing, so that reads can rely on them.
     fn with_table(file: Option<PathBuf>, cache_bytes: usize, database: Database) -> Result<Self> {
-        let engine = Redb {
-            file,
-            cache_bytes,
-            database: RwLock::new(Some(database)),
-        };
+        let engine = Redb { file, cache_bytes, database: RwLock::new(Some(database)) };
         let exists = engine.with("open", |database| {
             let read = database.begin_read()?;
             match read.open_table(REST) {
@@ -132,9 +126,7 @@ impl Backend for Redb {
             let read = database.begin_read()?;
             let pairs = read.open_table(PAIRS)?;
             let value = pairs.get(key)?;
-            value
-                .map(|value| join_pieces(&read, key, value.value()))
-                .transpose()
+            value.map(|value| join_pieces(&read, key, value.value())).transpose()
         })
     }
 
@@ -187,10 +179,7 @@ impl Backend for Redb {
     fn shrink(&self) -> Result<()> {
         self.flush()?;
         let mut database = self.database.write();
-        let compacted = database
-            .as_mut()
-            .ok_or(Error::Closed)?
-            .compact(CompactionMode::Balanced);
+        let compacted = database.as_mut().ok_or(Error::Closed)?.compact(CompactionMode::Balanced);
         compacted.map_err(|error| failed("shrink", error.into()))?;
         drop(database);
         self.flush()
@@ -218,13 +207,7 @@ fn failed(action: &'static str, error: ::redb::Error) -> Error {
         | Redb::TableIsMultimap(_)
         | Redb::TableTypeMismatch(_)
         | Redb::TypeDefinitionChanged(_)) => Error::corrupt(FILE, error.to_string()),
-        Redb::Io(error) => Error::Engine {
-            action,
-            message: format!("redb: {error}"),
-        },
-        error => Error::Engine {
-            action,
-            message: format!("redb: {error}"),
-        },
+        Redb::Io(error) => Error::Engine { action, message: format!("redb: {error}") },
+        error => Error::Engine { action, message: format!("redb: {error}") },
     }
 }

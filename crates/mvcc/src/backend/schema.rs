@@ -111,10 +111,7 @@ pub(crate) fn is_record(key: &[u8]) -> bool {
 fn decode_record_key(key: &[u8]) -> Result<RevKey> {
     match key.split_first() {
         Some((&RECORD, rest)) => RevKey::decode(rest),
-        _ => Err(Error::corrupt(
-            "the records",
-            format!("key {key:02x?} is not a record's"),
-        )),
+        _ => Err(Error::corrupt("the records", format!("key {key:02x?} is not a record's"))),
     }
 }
 
@@ -137,15 +134,9 @@ pub(crate) fn current_name(key: &[u8]) -> Option<Bytes> {
 
 /// Decodes the key of a table's entry.
 pub(crate) fn decode_table_key(key: &Bytes) -> Result<(Table, Bytes)> {
-    let table = key
-        .get(1)
-        .and_then(|&number| Table::from_number(number))
-        .ok_or_else(|| {
-            Error::corrupt(
-                "the tables",
-                format!("key {key:02x?} has no table that this release knows"),
-            )
-        })?;
+    let table = key.get(1).and_then(|&number| Table::from_number(number)).ok_or_else(|| {
+        Error::corrupt("the tables", format!("key {key:02x?} has no table that this release knows"))
+    })?;
     Ok((table, key.slice(2..)))
 }
 
@@ -182,11 +173,8 @@ pub(crate) fn decode_digests(value: &[u8], durable: &mut DurablePosition) -> boo
         return false;
     };
     durable.records.sum = numbers.get_u64();
-    durable.entries = Digest {
-        count: numbers.get_u64(),
-        bytes: numbers.get_u64(),
-        sum: numbers.get_u64(),
-    };
+    durable.entries =
+        Digest { count: numbers.get_u64(), bytes: numbers.get_u64(), sum: numbers.get_u64() };
     true
 }
 
@@ -235,16 +223,9 @@ pub(crate) fn decode_position(value: &Bytes) -> Result<DurablePosition> {
     };
     Ok(DurablePosition {
         revision: Revision::new(number(8)? as i64, number(16)? as i64),
-        records: Digest {
-            count: number(24)?,
-            bytes: number(32)?,
-            sum: 0,
-        },
+        records: Digest { count: number(24)?, bytes: number(32)?, sum: 0 },
         entries: Digest::default(),
-        position: Position {
-            index: number(0)?,
-            bytes: value.slice(POSITION_LEN..),
-        },
+        position: Position { index: number(0)?, bytes: value.slice(POSITION_LEN..) },
     })
 }
 
@@ -265,22 +246,14 @@ pub(crate) fn unseal(key: &[u8], sealed: &Bytes) -> Result<Bytes> {
 
 /// Does the same as [`unseal`] for borrowed bytes.
 fn check<'a>(key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8]> {
-    let stored = sealed
-        .first_chunk::<CRC>()
-        .map(|bytes| u32::from_be_bytes(*bytes));
+    let stored = sealed.first_chunk::<CRC>().map(|bytes| u32::from_be_bytes(*bytes));
     match stored {
         Some(crc) if crc == checksum(key, &sealed[CRC..]) => Ok(&sealed[CRC..]),
         Some(crc) => Err(Error::corrupt(
             describe(key),
-            format!(
-                "the crc is {:08x}, but {crc:08x} was written",
-                checksum(key, &sealed[CRC..])
-            ),
+            format!("the crc is {:08x}, but {crc:08x} was written", checksum(key, &sealed[CRC..])),
         )),
-        None => Err(Error::corrupt(
-            describe(key),
-            format!("only {} bytes", sealed.len()),
-        )),
+        None => Err(Error::corrupt(describe(key), format!("only {} bytes", sealed.len()))),
     }
 }
 
@@ -327,37 +300,21 @@ mod tests {
         let sealed = seal(b"ka", b"value");
         assert_eq!(&unseal(b"ka", &sealed).expect("its own key")[..], b"value");
         assert!(matches!(unseal(b"kb", &sealed), Err(Error::Corrupt { .. })));
-        assert!(matches!(
-            unseal(b"ka", &sealed.slice(..3)),
-            Err(Error::Corrupt { .. })
-        ));
+        assert!(matches!(unseal(b"ka", &sealed.slice(..3)), Err(Error::Corrupt { .. })));
         let mut flipped = sealed.to_vec();
         flipped[6] ^= 1;
-        assert!(matches!(
-            unseal(b"ka", &flipped.into()),
-            Err(Error::Corrupt { .. })
-        ));
+        assert!(matches!(unseal(b"ka", &flipped.into()), Err(Error::Corrupt { .. })));
     }
 
     #[test]
     fn position_round_trip() {
         let durable = DurablePosition {
-            position: Position {
-                index: 7,
-                bytes: Bytes::from_static(b"abc"),
-            },
+            position: Position { index: 7, bytes: Bytes::from_static(b"abc") },
             revision: Revision::new(5, 1),
-            records: Digest {
-                count: 9,
-                bytes: 1000,
-                sum: 0,
-            },
+            records: Digest { count: 9, bytes: 1000, sum: 0 },
             entries: Digest::default(),
         };
-        assert_eq!(
-            decode_position(&encode_position(&durable)).expect("valid"),
-            durable
-        );
+        assert_eq!(decode_position(&encode_position(&durable)).expect("valid"), durable);
         assert!(decode_position(&Bytes::from_static(b"short")).is_err());
     }
 

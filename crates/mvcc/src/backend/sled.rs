@@ -134,11 +134,8 @@ impl Sled {
     }
 
     fn open_handles(&self) -> Result<Handles> {
-        self.add_missing_log()
-            .map_err(|source| Error::io(self.dir.join(METADATA), source))?;
-        let readers = available_parallelism()
-            .map_or(1, usize::from)
-            .min(READERS_MAX);
+        self.add_missing_log().map_err(|source| Error::io(self.dir.join(METADATA), source))?;
+        let readers = available_parallelism().map_or(1, usize::from).min(READERS_MAX);
         let config = ::sled::Config::new()
             .path(&self.dir)
             .cache_capacity_bytes(self.cache_bytes / readers)
@@ -155,11 +152,7 @@ impl Sled {
             }
         })?;
         let readers = (0..readers).map(|_| Mutex::new(db.clone())).collect();
-        Ok(Handles {
-            writer: Mutex::new(db),
-            readers,
-            next: AtomicUsize::new(0),
-        })
+        Ok(Handles { writer: Mutex::new(db), readers, next: AtomicUsize::new(0) })
     }
 
     /// Calls sled and converts its error or panic.
@@ -347,10 +340,7 @@ fn failed(action: &'static str, error: &io::Error) -> Error {
     if text.contains("corrupt") || is_damage(error, matches!(action, "open" | "read" | "scan")) {
         return Error::corrupt("sled's files", format!("{text} (on {action})"));
     }
-    Error::Engine {
-        action,
-        message: format!("sled: {text}"),
-    }
+    Error::Engine { action, message: format!("sled: {text}") }
 }
 
 pub(super) fn size_of_dir(dir: &Path) -> io::Result<u64> {

@@ -43,12 +43,10 @@ impl Worker {
     fn start() -> Result<Worker> {
         let (jobs, queue) = mpsc::channel::<Job>();
         let (sender, task) = mpsc::channel();
-        let spawned = thread::Builder::new()
-            .name("mvcc-engine".into())
-            .spawn(move || {
-                let _caller_waits = sender.send(fs::canonicalize("/proc/thread-self").ok());
-                queue.into_iter().for_each(|job| job());
-            });
+        let spawned = thread::Builder::new().name("mvcc-engine".into()).spawn(move || {
+            let _caller_waits = sender.send(fs::canonicalize("/proc/thread-self").ok());
+            queue.into_iter().for_each(|job| job());
+        });
         spawned.map_err(|error| Error::io("thread mvcc-engine", error))?;
         let task = task.recv().ok().flatten();
         Ok(Worker { jobs, task })
@@ -58,9 +56,7 @@ impl Worker {
     fn cpu_time(&self) -> Option<Duration> {
         let stat = fs::read_to_string(self.task.as_ref()?.join("stat")).ok()?;
         let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
-        times
-            .map(|ticks| Some(TICK * ticks.parse::<u32>().ok()?))
-            .sum()
+        times.map(|ticks| Some(TICK * ticks.parse::<u32>().ok()?)).sum()
     }
 }
 
@@ -84,9 +80,7 @@ impl Watchdog {
         let worker = idle.map_or_else(Worker::start, Ok)?;
         let (sender, result) = mpsc::sync_channel(1);
         // Either error means that the worker has panicked, which the wait below notices.
-        let _panicked = worker
-            .jobs
-            .send(Box::new(move || drop(sender.send(call()))));
+        let _panicked = worker.jobs.send(Box::new(move || drop(sender.send(call()))));
         let mut first_time = None;
         while !self.is_stuck.load(Ordering::Relaxed) {
             match result.recv_timeout(POLL) {
@@ -160,11 +154,7 @@ impl Backend for Watched {
     }
 
     fn get_each(&self, keys: &[Bytes], each: &mut dyn FnMut(usize, &[u8])) -> Result<()> {
-        for (number, keys) in keys
-            .chunks(VALUES_AT_ONCE)
-            .map(<[Bytes]>::to_vec)
-            .enumerate()
-        {
+        for (number, keys) in keys.chunks(VALUES_AT_ONCE).map(<[Bytes]>::to_vec).enumerate() {
             let values: Vec<Option<Bytes>> =
                 self.call(move |engine| keys.iter().map(|key| engine.get(key)).collect())?;
             for (place, value) in (number * VALUES_AT_ONCE..).zip(values) {

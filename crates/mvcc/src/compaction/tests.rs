@@ -23,10 +23,7 @@ fn open(dir: &tempfile::TempDir) -> (Store, Writer) {
 fn records(store: &Store) -> Vec<(RevKey, Bytes)> {
     let mut content = store.content().expect("starts");
     let pages = std::iter::repeat_with(|| content.next_records().expect("reads"));
-    pages
-        .take_while(|page| !page.is_empty())
-        .flatten()
-        .collect()
+    pages.take_while(|page| !page.is_empty()).flatten().collect()
 }
 
 /// Returns the records that must remain after a compaction at `at`. No revision changes a key twice.
@@ -54,8 +51,7 @@ fn compactions_leave_the_visible_records_and_hash_as_a_full_scan_does() {
             let mut txn = writer.txn();
             if random.random_ratio(1, 50) {
                 let end = format!("{:04}", number + random.random_range(1..200));
-                txn.delete_range(&key, end.as_bytes(), false)
-                    .expect("deletes");
+                txn.delete_range(&key, end.as_bytes(), false).expect("deletes");
             } else {
                 txn.put(key, vec![0; number % 50].into(), 0).expect("puts");
             }
@@ -77,11 +73,7 @@ fn compactions_leave_the_visible_records_and_hash_as_a_full_scan_does() {
                 hash = crc32c::crc32c_append(hash, &record.1);
             }
         }
-        assert_eq!(
-            store.hash_kv(at).expect("hashes").hash,
-            hash,
-            "round {round}"
-        );
+        assert_eq!(store.hash_kv(at).expect("hashes").hash, hash, "round {round}");
         if round % 7 == 3 {
             store.defragment().expect("rewrites");
         } else if round % 7 == 5 {

@@ -57,10 +57,7 @@ impl Index {
             return Some(weight);
         }
         weight.visited += [left.min(EDGE_KEYS), left].into_iter().find(|visited| {
-            let most = CountLimits {
-                visited: *visited,
-                ..CountLimits::default()
-            };
+            let most = CountLimits { visited: *visited, ..CountLimits::default() };
             state.count(range, resume.as_deref(), at, most).1.is_none()
         })?;
         Some(weight)

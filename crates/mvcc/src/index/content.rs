@@ -102,16 +102,10 @@ impl IndexContent {
 
     pub(super) fn check(&self, requested: i64) -> Result<()> {
         if requested > self.current {
-            return Err(Error::FutureRevision {
-                requested,
-                current: self.current,
-            });
+            return Err(Error::FutureRevision { requested, current: self.current });
         }
         if requested < self.compacted {
-            return Err(Error::Compacted {
-                requested,
-                compacted: self.compacted,
-            });
+            return Err(Error::Compacted { requested, compacted: self.compacted });
         }
         Ok(())
     }

@@ -42,10 +42,7 @@ fn count(index: &Index, query: &FolderQuery) -> Result<Folders> {
                 counted.next = Some(key.to_vec().into());
                 return false;
             }
-            counted.folders.push(Folder {
-                name: name.to_vec().into(),
-                ..Folder::default()
-            });
+            counted.folders.push(Folder { name: name.to_vec().into(), ..Folder::default() });
         }
         if let Some(folder) = counted.folders.last_mut() {
             folder.keys += u64::from(state.is_some());
@@ -101,32 +98,16 @@ mod tests {
                 .collect()
         };
         let pair = |length| kvd_pair(b"a/1", length);
-        assert_eq!(
-            summary(&first),
-            [("a/".into(), 2, pair(1)), ("b".into(), 1, 0)]
-        );
-        assert_eq!(
-            (first.revision, first.next.as_deref()),
-            (3, Some(&b"c/1"[..]))
-        );
-        let rest = FolderQuery {
-            key: "c/1".into(),
-            ..all.clone()
-        };
+        assert_eq!(summary(&first), [("a/".into(), 2, pair(1)), ("b".into(), 1, 0)]);
+        assert_eq!((first.revision, first.next.as_deref()), (3, Some(&b"c/1"[..])));
+        let rest = FolderQuery { key: "c/1".into(), ..all.clone() };
         let last = store.folders(&rest).expect("a page");
         assert_eq!(summary(&last), [("c/".into(), 0, pair(3))]);
         assert_eq!(last.next, None);
-        let query = FolderQuery {
-            revision: 2,
-            ..rest
-        };
+        let query = FolderQuery { revision: 2, ..rest };
         let before = store.folders(&query).expect("a page");
         assert_eq!(summary(&before), [("c/".into(), 1, 0)]);
-        let containing = FolderQuery {
-            depth: 0,
-            containing: "/2".into(),
-            ..all
-        };
+        let containing = FolderQuery { depth: 0, containing: "/2".into(), ..all };
         let matching = store.folders(&containing).expect("a page");
         assert_eq!(summary(&matching), [("a/2".into(), 1, 0)]);
     }
@@ -140,8 +121,7 @@ mod tests {
             let mut txn = writer.txn();
             for size in sizes {
                 let key = format!("{size:05}");
-                txn.put(key.into(), vec![b'x'; size].into(), lease)
-                    .expect("a put");
+                txn.put(key.into(), vec![b'x'; size].into(), lease).expect("a put");
             }
             txn.end();
             let all = FolderQuery {
@@ -153,11 +133,7 @@ mod tests {
             };
             let page = store.folders(&all).expect("a page");
             let lengths: Vec<_> = page.folders.iter().map(|one| one.value_bytes).collect();
-            assert_eq!(
-                lengths,
-                sizes.map(|size| Some(size as u64)),
-                "lease {lease}"
-            );
+            assert_eq!(lengths, sizes.map(|size| Some(size as u64)), "lease {lease}");
         }
     }
 

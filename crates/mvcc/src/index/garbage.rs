@@ -91,11 +91,9 @@ impl Index {
                 return None;
             }
             let mut state = self.state.write();
-            resume = state
-                .keys
-                .compact(at, resume.as_deref(), SLICE / 4, |entry| {
-                    compacted.compact_key(entry, at, &mut removed)
-                });
+            resume = state.keys.compact(at, resume.as_deref(), SLICE / 4, |entry| {
+                compacted.compact_key(entry, at, &mut removed)
+            });
             drop(state);
             if removed.len() >= RUN_RECORDS || resume.is_none() {
                 compacted.garbage.add_run(std::mem::take(&mut removed));
@@ -113,10 +111,7 @@ impl Index {
         let mut resume: Option<Key> = None;
         loop {
             let start = resume.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            let most = CountLimits {
-                counted: count + 1,
-                visited: SLICE,
-            };
+            let most = CountLimits { counted: count + 1, visited: SLICE };
             let (counted, last) =
                 (self.state.read().keys).count((start, Bound::Unbounded), at, most);
             count -= counted;

@@ -49,10 +49,7 @@ impl KeyState {
     /// Returns the length of the value in the encoded pair, which also has this key and lease.
     pub(crate) fn value_length(&self, key: &[u8], lease: i64) -> u64 {
         let numbers = [self.created, self.modified.main, self.version, lease];
-        let numbers: u64 = numbers
-            .map(|it| head_bytes(it.cast_unsigned()))
-            .iter()
-            .sum();
+        let numbers: u64 = numbers.map(|it| head_bytes(it.cast_unsigned())).iter().sum();
         let key = key.len() as u64;
         let field = u64::from(self.length).saturating_sub(head_bytes(key) + key + numbers);
         let mut lengths = (2..=6).filter_map(|head| field.checked_sub(head));
@@ -129,10 +126,7 @@ impl KeyIndex {
             Form::One(put, fate) => (put.key_state(), put.key_state(), 1, fate),
             Form::Two(puts, fate) => (puts.older(), puts.newer.key_state(), 2, fate),
             Form::Tombstone(tombstone) => {
-                return read(Changes {
-                    tombstones: &[*tombstone],
-                    ..Changes::default()
-                });
+                return read(Changes { tombstones: &[*tombstone], ..Changes::default() });
             }
             Form::Many(history) => return read(history.changes()),
         };
@@ -161,12 +155,8 @@ impl KeyIndex {
     pub(crate) fn put(&mut self, revision: Revision, lease: i64, length: u32) {
         if let Form::One(put, Fate::Live { .. }) = &self.0 {
             let older = put.key_state();
-            let newer = KeyState {
-                modified: revision,
-                version: older.version + 1,
-                length,
-                ..older
-            };
+            let newer =
+                KeyState { modified: revision, version: older.version + 1, length, ..older };
             if let Some(puts) = TwoPuts::new(older, newer) {
                 self.0 = Form::Two(Box::new(puts), Fate::live(lease));
                 return;

@@ -46,11 +46,7 @@ struct Tally {
 
 impl Default for Tally {
     fn default() -> Self {
-        Tally {
-            live: 0,
-            changed: 0,
-            compaction_due: i64::MAX,
-        }
+        Tally { live: 0, changed: 0, compaction_due: i64::MAX }
     }
 }
 
@@ -119,10 +115,7 @@ pub(crate) struct CountLimits {
 impl Default for CountLimits {
     /// No limits.
     fn default() -> Self {
-        CountLimits {
-            counted: i64::MAX,
-            visited: usize::MAX,
-        }
+        CountLimits { counted: i64::MAX, visited: usize::MAX }
     }
 }
 
@@ -145,10 +138,7 @@ pub(crate) struct KeyTree {
 
 impl Default for KeyTree {
     fn default() -> Self {
-        KeyTree {
-            root: Node::Leaf(Vec::new()),
-            tally: Tally::default(),
-        }
+        KeyTree { root: Node::Leaf(Vec::new()), tally: Tally::default() }
     }
 }
 
@@ -198,13 +188,7 @@ impl KeyTree {
     /// Counts the keys in `span` that exist at revision `at`, up to the limits in `most`. If they end
     /// it early, it also returns the key after which to continue.
     pub(crate) fn count(&self, span: Span<'_>, at: i64, most: CountLimits) -> (i64, Option<Key>) {
-        let mut count = Count {
-            at,
-            most,
-            counted: 0,
-            visited: 0,
-            last: None,
-        };
+        let mut count = Count { at, most, counted: 0, visited: 0, last: None };
         count.add(&self.root, self.tally, span);
         (count.counted, count.last)
     }
@@ -281,9 +265,7 @@ impl TreeLoader {
         }
         let root = match self.levels.pop() {
             Some(children) if children.len() > 1 => Node::Inner(children),
-            top => top
-                .and_then(|mut it| it.pop())
-                .map_or_else(Node::default, |only| only.node),
+            top => top.and_then(|mut it| it.pop()).map_or_else(Node::default, |only| only.node),
         };
         let tally = root.tally();
         KeyTree { root, tally }
@@ -399,9 +381,8 @@ impl Node {
         let mut last = None;
         match self {
             Node::Leaf(entries) => {
-                let from = after.map_or(0, |after| {
-                    entries.partition_point(|(key, _)| **key <= *after)
-                });
+                let from =
+                    after.map_or(0, |after| entries.partition_point(|(key, _)| **key <= *after));
                 *left = left.saturating_sub(entries.len() - from);
                 if *left == 0 {
                     last = entries.last().map(|(key, _)| key.clone());
@@ -490,9 +471,7 @@ impl Count {
         match node {
             Node::Leaf(entries) => {
                 let entries = within(entries, span);
-                let existing = entries
-                    .iter()
-                    .filter(|(_, entry)| entry.get(self.at).is_some());
+                let existing = entries.iter().filter(|(_, entry)| entry.get(self.at).is_some());
                 self.counted += existing.count() as i64;
                 self.visited += entries.len();
                 if self.visited >= self.most.visited {
@@ -522,10 +501,7 @@ fn search(entries: &[(Key, KeyIndex)], key: &[u8]) -> Result<usize, usize> {
 
 /// Returns the place of the child that has `key`, or would have it.
 fn child_of(children: &[Child], key: &[u8]) -> usize {
-    let next = children
-        .iter()
-        .skip(1)
-        .position(|child| *child.first > *key);
+    let next = children.iter().skip(1).position(|child| *child.first > *key);
     next.unwrap_or(children.len() - 1)
 }
 

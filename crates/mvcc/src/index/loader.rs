@@ -54,9 +54,6 @@ impl IndexLoader {
     /// Returns the content.
     pub(crate) fn finish(mut self) -> IndexContent {
         self.end_key();
-        IndexContent {
-            keys: self.tree.finish(),
-            ..self.content
-        }
+        IndexContent { keys: self.tree.finish(), ..self.content }
     }
 }

@@ -64,9 +64,7 @@ impl Meter {
 
 /// Returns the length of a key and its value, or 0 if it does not exist.
 fn size(key: &[u8], latest: Previous) -> u64 {
-    latest.map_or(0, |(state, lease)| {
-        key.len() as u64 + state.value_length(key, lease)
-    })
+    latest.map_or(0, |(state, lease)| key.len() as u64 + state.value_length(key, lease))
 }
 
 impl Meters {

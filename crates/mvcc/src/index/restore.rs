@@ -45,11 +45,7 @@ pub(crate) fn resume(state: &mut IndexContent, tables: &Entries) -> Result<Optio
     }
     let unfinished = scheduled.filter(|scheduled| *scheduled > state.compacted());
     let previous = state.compacted();
-    Ok(unfinished.map(|revision| Job {
-        revision,
-        previous,
-        previous_finished: false,
-    }))
+    Ok(unfinished.map(|revision| Job { revision, previous, previous_finished: false }))
 }
 
 /// Adds a record, which must be the newest.

@@ -25,10 +25,7 @@ fn index(keys: usize) -> Index {
 #[test]
 fn a_compaction_that_overtakes_a_visit_is_told() {
     let index = index(SLICE + 1);
-    let all = VisitLimits {
-        visited: None,
-        counted: None,
-    };
+    let all = VisitLimits { visited: None, counted: None };
     thread::scope(|scope| {
         let mut compaction = None;
         let visited = index.visit(KeyRange::new(b"0", b"\0"), 2, all, false, |_, _, _| {
@@ -41,13 +38,7 @@ fn a_compaction_that_overtakes_a_visit_is_told() {
                 thread
             });
         });
-        let is_refused = matches!(
-            visited,
-            Err(Error::Compacted {
-                requested: 2,
-                compacted: 3
-            })
-        );
+        let is_refused = matches!(visited, Err(Error::Compacted { requested: 2, compacted: 3 }));
         assert!(is_refused, "{visited:?}");
     });
 }
@@ -73,8 +64,7 @@ impl Walked {
     fn delete(&mut self, (from, to): (&[u8], &[u8]), mut revision: Revision) -> Revision {
         let mut keys = Vec::new();
         let range = KeyRange::new(from, to);
-        self.index
-            .visit_latest(range, None, |key, _, _| keys.push(key.to_vec()));
+        self.index.visit_latest(range, None, |key, _, _| keys.push(key.to_vec()));
         self.index.delete(keys.iter().map(Vec::as_slice), revision);
         for key in keys {
             let changes = self.changes.get_mut(&key).expect("a key that was put");
@@ -86,15 +76,10 @@ impl Walked {
 
     /// Compares a visit with the walk.
     fn check(&self, (from, to): (&[u8], &[u8]), at: i64, limit: usize, hold: bool) {
-        let keys = self
-            .changes
-            .range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)));
+        let keys = self.changes.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)));
         let existing = keys.filter(|(_, changes)| Self::exists(changes, at));
         let expected: Vec<_> = existing.map(|(key, _)| key.clone()).collect();
-        let most = VisitLimits {
-            visited: Some(limit),
-            counted: None,
-        };
+        let most = VisitLimits { visited: Some(limit), counted: None };
         let mut keys = Vec::new();
         let range = KeyRange::new(from, to);
         let visited = self
@@ -110,10 +95,8 @@ impl Walked {
 #[test]
 fn counts_are_those_of_a_walk_after_any_changes() {
     let random = &mut StdRng::seed_from_u64(seed());
-    let mut walked = Walked {
-        index: Index::new(IndexContent::default()),
-        changes: BTreeMap::new(),
-    };
+    let mut walked =
+        Walked { index: Index::new(IndexContent::default()), changes: BTreeMap::new() };
     let mut compacted = 1;
     let key = |random: &mut StdRng| random.random_range(0..3000_u32).to_be_bytes();
     for main in 2..1500 {
@@ -148,10 +131,7 @@ fn counts_are_those_of_a_walk_after_any_changes() {
             walked.check(span, current, limit, false);
             walked.check(span, old, limit, random.random());
             walked.check((b"\0", b"\x01"), old, 0, false);
-            let live = walked
-                .changes
-                .values()
-                .filter(|one| Walked::exists(one, current));
+            let live = walked.changes.values().filter(|one| Walked::exists(one, current));
             assert_eq!(walked.index.live(), live.count() as i64, "at {current}");
         }
         if main % 16 == 0 {
@@ -159,14 +139,8 @@ fn counts_are_those_of_a_walk_after_any_changes() {
         }
         if random.random_ratio(1, 50) && main > compacted + 1 {
             compacted = random.random_range(compacted + 1..=main);
-            walked
-                .index
-                .begin_compaction(compacted)
-                .expect("a newer revision");
-            walked
-                .index
-                .compact(compacted, || false)
-                .expect("not stopped");
+            walked.index.begin_compaction(compacted).expect("a newer revision");
+            walked.index.compact(compacted, || false).expect("not stopped");
         }
     }
 }

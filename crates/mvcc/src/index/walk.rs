@@ -83,10 +83,7 @@ impl<'a> Walk<'a> {
                 count != limit
             })
         } else {
-            let most = CountLimits {
-                counted: self.counted - count,
-                visited: slice,
-            };
+            let most = CountLimits { counted: self.counted - count, visited: slice };
             let (rest, last) = state.count(range, resume, at, most);
             count += rest;
             last

@@ -41,11 +41,8 @@ pub(crate) fn read_engine(engine: &dyn Backend) -> Result<Stored> {
 
 /// Returns the intact entries of a damaged engine, as far as a scan gets.
 pub(crate) fn read_remains(engine: &dyn Backend) -> Stored {
-    let mut verifier = Verifier {
-        stored: Stored::default(),
-        has_digests: false,
-        entries: Digest::default(),
-    };
+    let mut verifier =
+        Verifier { stored: Stored::default(), has_digests: false, entries: Digest::default() };
     let scanned = backend::each_page(engine, schema::ALL_BOUNDS, |pairs| {
         for (key, sealed) in &pairs {
             if let Err(error) = verifier.add_entry(key, sealed) {
@@ -120,9 +117,7 @@ pub(crate) fn read_position(engine: &dyn Backend) -> Result<Option<(DurablePosit
 
 fn read_unsealed(engine: &dyn Backend, key: &[u8]) -> Result<Option<Bytes>> {
     let sealed = engine.get(key)?;
-    sealed
-        .map(|sealed| schema::unseal(key, &sealed))
-        .transpose()
+    sealed.map(|sealed| schema::unseal(key, &sealed)).transpose()
 }
 
 /// Checks that lookups find the pairs that a scan has found. A damaged inner page misleads only lookups.
@@ -153,10 +148,7 @@ impl Verifier {
     fn begin(engine: &dyn Backend) -> Result<Verifier> {
         let (durable, has_digests) = read_position(engine)?.unzip();
         Ok(Verifier {
-            stored: Stored {
-                durable,
-                ..Stored::default()
-            },
+            stored: Stored { durable, ..Stored::default() },
             has_digests: has_digests.unwrap_or(false),
             entries: Digest::default(),
         })
@@ -198,8 +190,7 @@ impl Verifier {
             None if self.entries.count > 0 => return Err(wrong_position()),
             None => {}
             Some(durable) => {
-                self.entries
-                    .expect(durable.entries, || "the tables".to_owned())?;
+                self.entries.expect(durable.entries, || "the tables".to_owned())?;
             }
         }
         Ok(self.stored)

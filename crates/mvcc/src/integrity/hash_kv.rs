@@ -54,20 +54,14 @@ pub(crate) struct Checksum {
 impl Checksum {
     /// Returns the checksum with which a [`HashKv`] begins.
     pub(crate) fn of_bucket() -> Checksum {
-        Checksum {
-            crc: crc32c::crc32c(BUCKET),
-            bytes: BUCKET.len() as u64,
-        }
+        Checksum { crc: crc32c::crc32c(BUCKET), bytes: BUCKET.len() as u64 }
     }
 
     /// Returns the checksum of these records followed by `record`.
     pub(crate) fn and_record(self, record: Summary) -> Checksum {
         // The record's crc includes a prefix, which cancels because the operation is linear.
         let crc = self.crc ^ schema::record_prefix_crc();
-        Checksum { crc, ..self }.and(Checksum {
-            crc: record.crc,
-            bytes: record.digest().bytes,
-        })
+        Checksum { crc, ..self }.and(Checksum { crc: record.crc, bytes: record.digest().bytes })
     }
 
     /// Returns the checksum of these records followed by those of `next`.
@@ -100,10 +94,6 @@ impl CompactionHashes {
 
     /// Returns the hash of the compaction at `revision`.
     pub(crate) fn get(&self, revision: i64) -> Option<HashKv> {
-        self.0
-            .lock()
-            .iter()
-            .find(|hash| hash.revision == revision)
-            .copied()
+        self.0.lock().iter().find(|hash| hash.revision == revision).copied()
     }
 }

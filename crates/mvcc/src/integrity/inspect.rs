@@ -69,16 +69,8 @@ pub fn inspect(dir: &Path) -> Result<Inspection> {
 fn lock_store(dir: &Path) -> Result<(Directory, Condition, Options)> {
     let engine = directory::engine_of(dir)?
         .ok_or_else(|| Error::corrupt(dir.display().to_string(), "the directory has no store"))?;
-    let access = if directory::needs_conversion(dir)? {
-        Access::Write
-    } else {
-        Access::Read
-    };
-    let options = Options {
-        engine,
-        access,
-        ..Options::default()
-    };
+    let access = if directory::needs_conversion(dir)? { Access::Write } else { Access::Read };
+    let options = Options { engine, access, ..Options::default() };
     let (directory, condition) = Directory::open_with(dir, &options)?;
     Ok((directory, condition, options))
 }
@@ -121,25 +113,17 @@ impl Recheck {
     ///
     /// Errors: [`Error::Corrupt`] if patches cannot help; faults of this machine.
     pub fn run(&mut self, dir: &Path, engine: EngineKind) -> Result<Vec<Summary>> {
-        let options = Options {
-            engine,
-            access: Access::Read,
-            ..Options::default()
-        };
+        let options = Options { engine, access: Access::Read, ..Options::default() };
         let (mut directory, condition) = Directory::open_with(dir, &options)?;
         directory.check(engine)?;
         let files = directory.generation_dir();
         reload_engine(&files, &mut || true)?;
         let image = Image::read(&files)?;
         if self.damaged_engine.as_ref() == Some(&image) {
-            return Err(Error::corrupt(
-                "the engine's files",
-                "they have not changed",
-            ));
+            return Err(Error::corrupt("the engine's files", "they have not changed"));
         }
-        let opened = image
-            .open(&options)
-            .and_then(|it| engine_check::read_engine(&*it).map(|_| it));
+        let opened =
+            image.open(&options).and_then(|it| engine_check::read_engine(&*it).map(|_| it));
         self.damaged_engine = matches!(opened, Err(Error::Corrupt { .. })).then_some(image);
         let (generation, _) = open_current(&mut directory, condition, opened?.into(), &options)?;
         let segments = generation.segments;

@@ -93,9 +93,7 @@ impl Store {
             return Ok(None);
         };
         let from = Revision::new(mark.compacted + 1, 0);
-        let history = parts
-            .records
-            .sum(from, Revision::new(mark.revision, i64::MAX));
+        let history = parts.records.sum(from, Revision::new(mark.revision, i64::MAX));
         // Without this, a compaction or a snapshot may have changed the records during the sum.
         let is_current = parts.index.compacted_after_install() == mark.compacted
             && parts.marks.get(index).is_some();

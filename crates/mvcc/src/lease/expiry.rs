@@ -32,10 +32,7 @@ impl Expiry {
     /// Creates an empty set of deadlines. `interval` is the time between two checkpoints of a
     /// lease.
     pub fn new(interval: Duration) -> Expiry {
-        Expiry {
-            interval,
-            ..Expiry::default()
-        }
+        Expiry { interval, ..Expiry::default() }
     }
 
     /// Sets the deadline of a lease that was granted or renewed at `now`.
@@ -101,9 +98,7 @@ impl Expiry {
 
     /// Returns true if a checkpoint of the lease was returned since the last [`Self::cleared`].
     pub fn is_checkpointed(&self, id: i64) -> bool {
-        self.entries
-            .get(&id)
-            .is_some_and(|entry| entry.checkpointed)
+        self.entries.get(&id).is_some_and(|entry| entry.checkpointed)
     }
 
     /// Notes that the lease has no checkpoint in force.
@@ -165,11 +160,7 @@ mod tests {
         assert!(expiry.take_expired(start + SECOND, 10, SECOND).is_empty());
         assert_eq!(expiry.take_expired(start + 3 * SECOND, 10, SECOND), [1]);
         expiry.remove(1);
-        assert!(
-            expiry
-                .take_expired(start + 99 * SECOND, 10, SECOND)
-                .is_empty()
-        );
+        assert!(expiry.take_expired(start + 99 * SECOND, 10, SECOND).is_empty());
     }
 
     #[test]

@@ -36,11 +36,7 @@ impl Lease {
 
     /// Seconds that a new leader must grant the lease if it knows only the replicated state.
     pub fn ttl_to_grant(&self) -> i64 {
-        if self.remaining_ttl > 0 {
-            self.remaining_ttl
-        } else {
-            self.granted_ttl
-        }
+        if self.remaining_ttl > 0 { self.remaining_ttl } else { self.granted_ttl }
     }
 
     /// The attached keys, in byte order.
@@ -63,14 +59,7 @@ impl Lessor {
         if self.leases.contains_key(&id) {
             return false;
         }
-        self.leases.insert(
-            id,
-            Lease {
-                granted_ttl,
-                remaining_ttl,
-                keys: BTreeSet::new(),
-            },
-        );
+        self.leases.insert(id, Lease { granted_ttl, remaining_ttl, keys: BTreeSet::new() });
         true
     }
 
@@ -133,11 +122,7 @@ mod tests {
     use super::*;
 
     fn change(key: &'static str, from: i64, to: i64) -> LeaseChange {
-        LeaseChange {
-            key: Bytes::from_static(key.as_bytes()),
-            from,
-            to,
-        }
+        LeaseChange { key: Bytes::from_static(key.as_bytes()), from, to }
     }
 
     fn keys(lessor: &Lessor, id: i64) -> Vec<&[u8]> {

@@ -98,11 +98,9 @@ fn convert(
 
 fn check_room(dir: &Path, needed: u64) -> Result<()> {
     match free_bytes(dir)? {
-        free if free < needed => Err(Error::NoRoom {
-            action: "convert the store to format 3",
-            needed,
-            free,
-        }),
+        free if free < needed => {
+            Err(Error::NoRoom { action: "convert the store to format 3", needed, free })
+        }
         _ => Ok(()),
     }
 }

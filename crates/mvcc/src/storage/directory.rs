@@ -124,11 +124,7 @@ impl Directory {
             generation: 0,
             _lock: match File::open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-                file => Some(lock(
-                    file.map_err(io_at(&path))?,
-                    &path,
-                    File::try_lock_shared,
-                )?),
+                file => Some(lock(file.map_err(io_at(&path))?, &path, File::try_lock_shared)?),
             },
         })
     }
@@ -144,10 +140,7 @@ impl Directory {
             return Err(error);
         }
         let numbers = directory.generations()?;
-        let current = directory
-            .read_current()
-            .ok()
-            .filter(|it| numbers.contains(it));
+        let current = directory.read_current().ok().filter(|it| numbers.contains(it));
         directory.generation = current
             .or(numbers.into_iter().min())
             .ok_or_else(|| directory.damaged("db", "empty"))?;
@@ -157,9 +150,7 @@ impl Directory {
     fn generations(&self) -> Result<Vec<u64>> {
         let db = self.path("db");
         let names = fs::read_dir(&db).map_err(io_at(&db))?.flatten();
-        Ok(names
-            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-            .collect())
+        Ok(names.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
     }
 
     fn condition(&self) -> Result<Condition> {
@@ -178,11 +169,7 @@ impl Directory {
     pub(crate) fn lock(root: &Path) -> Result<Self> {
         create_dir(root)?;
         let path = root.join("LOCK");
-        let file = File::options()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(&path);
+        let file = File::options().create(true).truncate(false).write(true).open(&path);
         Ok(Directory {
             root: root.to_owned(),
             generation: 0,
@@ -297,10 +284,7 @@ impl Directory {
         let db = self.path("db");
         for entry in fs::read_dir(&db).map_err(io_at(&db))? {
             let path = entry.map_err(io_at(&db))?.path();
-            let name = path
-                .file_name()
-                .and_then(|name| name.to_str())
-                .unwrap_or_default();
+            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let number = name.strip_suffix(".clean").unwrap_or(name).parse::<u64>();
             if name == REPLACEMENT || number.is_ok_and(|number| number != self.generation) {
                 tracing::info!(path = %path.display(), "removing an unused generation");
@@ -318,11 +302,7 @@ impl Directory {
     /// creation starts again, and a missing file in any other case is damage.
     fn create(&mut self, engine: EngineKind) -> Result<()> {
         self.generation = 1;
-        if let Some(parent) = self
-            .root
-            .parent()
-            .filter(|parent| parent.parent().is_some())
-        {
+        if let Some(parent) = self.root.parent().filter(|parent| parent.parent().is_some()) {
             sync_dir(parent)?;
         }
         self.replace("CREATING", "")?;
@@ -365,11 +345,7 @@ impl Directory {
         let version = version_of(text).ok_or_else(|| self.damaged("FORMAT", "unknown format"))?;
         if version > FORMAT {
             let place = self.root.display().to_string();
-            return Err(Error::NewerFormat {
-                place,
-                found: version,
-                supported: FORMAT,
-            });
+            return Err(Error::NewerFormat { place, found: version, supported: FORMAT });
         }
         let name = text
             .lines()
@@ -388,9 +364,7 @@ impl Directory {
     fn read_current(&self) -> Result<u64> {
         let text =
             read(&self.path("CURRENT"))?.ok_or_else(|| self.damaged("CURRENT", "missing"))?;
-        text.trim()
-            .parse()
-            .map_err(|_| self.damaged("CURRENT", "not the number of a generation"))
+        text.trim().parse().map_err(|_| self.damaged("CURRENT", "not the number of a generation"))
     }
 
     /// Replaces a small file by a new, synced one.
@@ -454,9 +428,7 @@ pub fn engine_of(root: &Path) -> Result<Option<EngineKind>> {
         .find_map(|line| line.strip_prefix("engine "))
         .and_then(|engine| engine.parse().ok());
     let place = path.display().to_string();
-    engine
-        .map(Some)
-        .ok_or_else(|| Error::corrupt(place, "the engine is missing or unknown"))
+    engine.map(Some).ok_or_else(|| Error::corrupt(place, "the engine is missing or unknown"))
 }
 
 /// Returns the engine's files and folders in the directory of a generation, or none if that is missing.
@@ -487,9 +459,7 @@ fn lock(
                 thread::sleep(LOCK_PAUSE);
             }
             Err(TryLockError::WouldBlock) => {
-                return Err(Error::Locked {
-                    path: path.to_owned(),
-                });
+                return Err(Error::Locked { path: path.to_owned() });
             }
             Err(TryLockError::Error(error)) => return Err(Error::io(path, error)),
         }
@@ -505,11 +475,7 @@ fn read(path: &Path) -> Result<Option<String>> {
 }
 
 pub(crate) fn create_dir(path: &Path) -> Result<()> {
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
-        .map_err(io_at(path))
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_at(path))
 }
 
 pub(crate) fn remove_dir(path: &Path) -> Result<()> {

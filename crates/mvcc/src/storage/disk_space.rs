@@ -19,9 +19,7 @@ impl DiskSpace {
     pub fn of(path: &Path) -> io::Result<DiskSpace> {
         let counts = rustix::fs::statvfs(path)?;
         let size = Some(counts.f_blocks.saturating_mul(counts.f_frsize)).filter(|size| *size > 0);
-        let free = size.map_or(u64::MAX, |_| {
-            counts.f_bavail.saturating_mul(counts.f_frsize)
-        });
+        let free = size.map_or(u64::MAX, |_| counts.f_bavail.saturating_mul(counts.f_frsize));
         Ok(DiskSpace { size, free })
     }
 }

@@ -23,10 +23,7 @@ use crate::storage::pipeline::{Control, WriteBack};
 use crate::storage::tail::{ChunkLimit, Tail};
 
 /// Maximum size of one write.
-const CHUNK: ChunkLimit = ChunkLimit {
-    changes: 4000,
-    bytes: 1 << 20,
-};
+const CHUNK: ChunkLimit = ChunkLimit { changes: 4000, bytes: 1 << 20 };
 /// Amount of waiting changes at which the thread writes without a request.
 const WRITE_CHANGES: usize = 1000;
 const WRITE_BYTES: usize = 1 << 20;
@@ -106,9 +103,7 @@ impl WriteBack {
                 return Ok(());
             }
             if let Some(message) = &control.failure {
-                return Err(Error::Failed {
-                    message: message.clone(),
-                });
+                return Err(Error::Failed { message: message.clone() });
             }
             if control.ended {
                 return Err(Error::Closed);
@@ -177,11 +172,8 @@ impl WriteBack {
                 continue;
             }
             let first = *since.get_or_insert_with(Instant::now);
-            let trickle = if written > control.durable_count {
-                None
-            } else {
-                self.tail.read().trickle()
-            };
+            let trickle =
+                if written > control.durable_count { None } else { self.tail.read().trickle() };
             let deadline = flush_deadline(first, trickle, self.options.flush_interval);
             if Instant::now() >= deadline {
                 return Task::Flush;

@@ -182,12 +182,8 @@ impl Generation {
             self.pending.insert(schema::segment_key(id), entry);
         }
         let (mut batch, entries) = self.take_pending()?;
-        let durable = DurablePosition {
-            position,
-            revision,
-            records: self.segments.digest(),
-            entries,
-        };
+        let durable =
+            DurablePosition { position, revision, records: self.segments.digest(), entries };
         schema::put_position(&mut batch, &durable);
         self.engine.write(&batch)?;
         self.engine.flush()?;
@@ -199,11 +195,7 @@ impl Generation {
 
     /// Returns the pending changes as a batch, and the digest of the engine's entries after it.
     fn take_pending(&mut self) -> Result<(Batch, Digest)> {
-        let mut digest = self
-            .committed
-            .as_ref()
-            .map(|it| it.entries)
-            .unwrap_or_default();
+        let mut digest = self.committed.as_ref().map(|it| it.entries).unwrap_or_default();
         let keys: Vec<Bytes> = self.pending.keys().cloned().collect();
         let mut batch = Batch::default();
         // A damaged entry spoils the digest, and the next check finds that.

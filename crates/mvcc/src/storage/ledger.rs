@@ -50,10 +50,7 @@ impl LedgerContent {
 impl Ledger {
     /// Replaces everything. Afterwards no unit is open.
     pub(crate) fn replace(&self, entries: Entries, applied: Option<Position>) {
-        let mut state = LedgerContent {
-            applied,
-            ..LedgerContent::default()
-        };
+        let mut state = LedgerContent { applied, ..LedgerContent::default() };
         for (table, key, value) in entries {
             state.change(table, key, Some(value));
         }
@@ -70,9 +67,7 @@ impl Ledger {
     pub(crate) fn scan(&self, table: Table) -> Vec<(Bytes, Bytes)> {
         let state = self.state.lock();
         let entries = state.tables.get(&table).into_iter().flatten();
-        entries
-            .map(|(key, value)| (key.clone(), value.clone()))
-            .collect()
+        entries.map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
     /// Returns the last entry of `table` whose key begins with `prefix`.
@@ -80,11 +75,9 @@ impl Ledger {
         let state = self.state.lock();
         let entries = state.tables.get(&table)?;
         let end = [prefix, &[0xff; 16]].concat();
-        let (key, value) = entries
-            .range::<[u8], _>((Bound::Unbounded, Bound::Included(&end[..])))
-            .next_back()?;
-        key.starts_with(prefix)
-            .then(|| (key.clone(), value.clone()))
+        let (key, value) =
+            entries.range::<[u8], _>((Bound::Unbounded, Bound::Included(&end[..]))).next_back()?;
+        key.starts_with(prefix).then(|| (key.clone(), value.clone()))
     }
 
     /// Sets a value.
@@ -94,9 +87,7 @@ impl Ledger {
 
     /// Removes a value.
     pub(crate) fn remove(&self, table: Table, key: &[u8]) {
-        self.state
-            .lock()
-            .change(table, Bytes::copy_from_slice(key), None);
+        self.state.lock().change(table, Bytes::copy_from_slice(key), None);
     }
 
     /// Returns the tables' part of the logical digest.
@@ -147,9 +138,7 @@ impl Ledger {
             return (Entries::new(), state.applied.clone(), result);
         }
         let tables = state.tables.iter().flat_map(|(table, entries)| {
-            entries
-                .iter()
-                .map(|(key, value)| (*table, key.clone(), value.clone()))
+            entries.iter().map(|(key, value)| (*table, key.clone(), value.clone()))
         });
         (tables.collect(), state.applied.clone(), result)
     }
@@ -166,10 +155,7 @@ mod tests {
     #[test]
     fn a_snapshot_waits_for_the_end_of_an_open_unit() {
         let ledger = Ledger::default();
-        let position = |index| Position {
-            index,
-            ..Position::default()
-        };
+        let position = |index| Position { index, ..Position::default() };
         let set = |name, value| ledger.set(Table::Meta, Bytes::from_static(name), value);
         ledger.open_unit();
         set(b"a", Bytes::from_static(b"1"));
@@ -178,9 +164,7 @@ mod tests {
             scope.spawn(|| {
                 let sender = sender;
                 // `locked` reads the same unit as the tables, because the writer cannot open the next one.
-                sender
-                    .send(ledger.committed(|| ledger.state.is_locked()))
-                    .expect("received");
+                sender.send(ledger.committed(|| ledger.state.is_locked())).expect("received");
             });
             // It must not arrive before the end of the unit. A slow machine cannot make this fail.
             let early = taken.recv_timeout(Duration::from_millis(100));

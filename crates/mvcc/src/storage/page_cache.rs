@@ -49,8 +49,7 @@ fn read_file(path: &Path, pause: Pause<'_>) -> io::Result<bool> {
     let mut piece = vec![0; length.min(PIECE_BYTES) as usize];
     for offset in (0..length).step_by(PIECE_BYTES as usize) {
         evict(&file, offset, PIECE_BYTES)?;
-        file.read_at(&mut piece, offset)
-            .or_else(|_| file.read_at(&mut piece, offset))?;
+        file.read_at(&mut piece, offset).or_else(|_| file.read_at(&mut piece, offset))?;
         if !pause() {
             return Ok(false);
         }
@@ -62,10 +61,5 @@ fn read_file(path: &Path, pause: Pause<'_>) -> io::Result<bool> {
 pub(crate) fn evict(file: &File, offset: u64, length: u64) -> io::Result<()> {
     let start = offset - offset % PIECE_BYTES;
     let length = (offset + length).next_multiple_of(PIECE_BYTES) - start;
-    Ok(fadvise(
-        file,
-        start,
-        NonZeroU64::new(length),
-        Advice::DontNeed,
-    )?)
+    Ok(fadvise(file, start, NonZeroU64::new(length), Advice::DontNeed)?)
 }

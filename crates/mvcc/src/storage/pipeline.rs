@@ -160,9 +160,7 @@ impl WriteBack {
             flush_room: AtomicU64::new(0),
             directory: Mutex::new(Some(directory)),
             segments: RwLock::new(generation.segments.clone()),
-            tail: RwLock::new(Tail::after(
-                &generation.committed.clone().unwrap_or_default(),
-            )),
+            tail: RwLock::new(Tail::after(&generation.committed.clone().unwrap_or_default())),
             cache: Cache::with(
                 cache_bytes / USUAL_VALUE,
                 cache_bytes as u64,
@@ -221,8 +219,7 @@ impl WriteBack {
             self.cache.clear();
             tail.closed_count()
         };
-        self.purgeable
-            .store(durable.position.index, Ordering::Release);
+        self.purgeable.store(durable.position.index, Ordering::Release);
         self.control.lock().durable_count = count;
         self.progress.notify_all();
         self.update_sizes(generation)
@@ -276,14 +273,10 @@ impl WriteBack {
     /// Updates the sizes that need no system call.
     pub(crate) fn update_segment_sizes(&self, generation: &Generation) {
         let segments = &generation.segments;
-        self.tombstone_bytes
-            .store(segments.tombstone_bytes(), Ordering::Relaxed);
-        self.segment_bytes
-            .store(segments.bytes(), Ordering::Relaxed);
-        self.live_bytes
-            .store(segments.live_bytes(), Ordering::Relaxed);
-        self.flush_room
-            .store(generation.uncommitted_bytes as u64, Ordering::Relaxed);
+        self.tombstone_bytes.store(segments.tombstone_bytes(), Ordering::Relaxed);
+        self.segment_bytes.store(segments.bytes(), Ordering::Relaxed);
+        self.live_bytes.store(segments.live_bytes(), Ordering::Relaxed);
+        self.flush_room.store(generation.uncommitted_bytes as u64, Ordering::Relaxed);
     }
 
     /// Number of bytes in the segments and the engine.

@@ -183,10 +183,7 @@ impl Records {
         }
         let position = generation.committed.clone().map(|it| it.position);
         let write_back = Arc::new(WriteBack::new(directory, generation, options.clone())?);
-        let records = Records {
-            _closer: Arc::new(Closer(write_back.clone())),
-            write_back,
-        };
+        let records = Records { _closer: Arc::new(Closer(write_back.clone())), write_back };
         records.spawn("mvcc-flush", |it| it.run_flush_thread())?;
         if options.access == Access::Write {
             records.spawn("mvcc-rewrite", WriteBack::run_rewrite_thread)?;
@@ -247,9 +244,7 @@ impl Records {
             return Ok(Some(value));
         }
         let mut stored = None;
-        self.get_stored(&[revision], |_, pair| {
-            stored = Some(Bytes::copy_from_slice(pair))
-        })?;
+        self.get_stored(&[revision], |_, pair| stored = Some(Bytes::copy_from_slice(pair)))?;
         if let Some(value) = &stored {
             self.write_back.cache.insert(revision, value.clone());
         }
@@ -336,9 +331,7 @@ impl Records {
                 }
             }
             let stored: Vec<Revision> = missing.iter().map(|place| revisions[*place]).collect();
-            self.get_stored(&stored, |index, record| {
-                each(missing[index], &Record::Lent(record))
-            })?;
+            self.get_stored(&stored, |index, record| each(missing[index], &Record::Lent(record)))?;
         }
         Ok(())
     }
@@ -352,18 +345,11 @@ impl Records {
         to: Revision,
         limit: usize,
     ) -> Result<Vec<(RevKey, Bytes)>> {
-        let page = Page {
-            pairs: limit.min(Page::USUAL.pairs),
-            ..Page::USUAL
-        };
+        let page = Page { pairs: limit.min(Page::USUAL.pairs), ..Page::USUAL };
         let stored = |segments: &Segments, from| {
-            let records = self
-                .write_back
-                .read_mended(segments, || segments.scan(from, to, page))?;
-            Ok(records
-                .into_iter()
-                .map(|(summary, pair)| (summary.key, pair))
-                .collect())
+            let records =
+                self.write_back.read_mended(segments, || segments.scan(from, to, page))?;
+            Ok(records.into_iter().map(|(summary, pair)| (summary.key, pair)).collect())
         };
         self.page((from, to), page.pairs, stored, |record| record)
     }
@@ -376,12 +362,9 @@ impl Records {
         page: Page,
     ) -> Result<Vec<(Summary, Bytes)>> {
         let stored = |segments: &Segments, from| {
-            self.write_back
-                .read_mended(segments, || segments.scan(from, to, page))
+            self.write_back.read_mended(segments, || segments.scan(from, to, page))
         };
-        self.page((from, to), page.pairs, stored, |(key, pair)| {
-            (Summary::of(key, &pair), pair)
-        })
+        self.page((from, to), page.pairs, stored, |(key, pair)| (Summary::of(key, &pair), pair))
     }
 
     /// Returns the summaries of the first records with `from <= revision <= to`, in order. Only an empty
@@ -389,9 +372,8 @@ impl Records {
     pub(crate) fn summaries(&self, from: Revision, to: Revision) -> Vec<Summary> {
         let stored =
             |it: &Segments, from| Ok::<_, Infallible>(it.summaries(from, to, ASKED_AT_ONCE));
-        let Ok(summaries) = self.page((from, to), ASKED_AT_ONCE, stored, |(key, pair)| {
-            Summary::of(key, &pair)
-        });
+        let Ok(summaries) =
+            self.page((from, to), ASKED_AT_ONCE, stored, |(key, pair)| Summary::of(key, &pair));
         summaries
     }
 
@@ -525,24 +507,12 @@ impl Records {
         write_back.installs_waiting.fetch_add(1, Ordering::AcqRel);
         let rebuild = self.write_back.rebuild_guard();
         write_back.installs_waiting.fetch_sub(1, Ordering::AcqRel);
-        let dir = write_back
-            .directory
-            .lock()
-            .as_ref()
-            .ok_or(Error::Closed)?
-            .next_generation()?;
+        let dir = write_back.directory.lock().as_ref().ok_or(Error::Closed)?.next_generation()?;
         let options = &write_back.options;
-        let files = NextFiles {
-            dir: Some(dir.clone()),
-            _rebuild: rebuild,
-        };
+        let files = NextFiles { dir: Some(dir.clone()), _rebuild: rebuild };
         let mut generation = Generation::create(&dir, open_engine(&dir, options)?, options)?;
         let tables = snapshot_file::load(snapshot, &mut generation, Some(position))?;
-        Ok(Prepared {
-            files,
-            generation,
-            tables,
-        })
+        Ok(Prepared { files, generation, tables })
     }
 
     /// Replaces the whole content by the prepared one. A crash leaves either the old content or the

@@ -26,10 +26,7 @@ use crate::storage::records::Records;
 use crate::storage::segments::{SegmentSize, Segments};
 
 /// The records that are copied and synced at once. A long sync would delay those of the log.
-const STEP: Page = Page {
-    pairs: 8192,
-    bytes: 1 << 20,
-};
+const STEP: Page = Page { pairs: 8192, bytes: 1 << 20 };
 /// Time until a rewrite is tried again after it has failed.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -100,9 +97,7 @@ impl WriteBack {
             return Ok(false);
         }
         let free = self.segments().free_bytes()?;
-        let capacity = size
-            .saturating_add(free)
-            .min(self.quota.load(Ordering::Relaxed));
+        let capacity = size.saturating_add(free).min(self.quota.load(Ordering::Relaxed));
         // The engine moves its entries, and a full disk would fail the store.
         Ok(size > capacity / 2 && free > 4 * (peak - freed) + STEP.bytes as u64)
     }
@@ -119,9 +114,7 @@ impl WriteBack {
         let sizes = segments.sizes();
         let damaged = {
             let damage = segments.damage.lock();
-            let number = sizes
-                .iter()
-                .position(|size| damage.segments.contains(&size.id));
+            let number = sizes.iter().position(|size| damage.segments.contains(&size.id));
             number.filter(|_| damage.wanted.is_empty())
         };
         if let Some(number) = damaged
@@ -198,11 +191,7 @@ impl WriteBack {
         let action = "rewrite a segment";
         let needed = room(&sizes[numbers.clone()]);
         if free < needed {
-            return Err(Error::NoRoom {
-                action,
-                needed,
-                free,
-            });
+            return Err(Error::NoRoom { action, needed, free });
         }
         if sizes[number].is_open {
             // Locked, so that no commit follows a failed sync.
@@ -256,9 +245,7 @@ impl WriteBack {
             }
             let started = Instant::now();
             let records = self.read_mended(segments, || segments.scan(from, last, STEP))?;
-            next = records
-                .last()
-                .and_then(|(last, _)| last.key.revision().next());
+            next = records.last().and_then(|(last, _)| last.key.revision().next());
             copy.append_hashed(&records, usize::MAX)?;
             copy.sync()?;
             if pace == Pace::Background {

@@ -130,13 +130,8 @@ impl Segments {
         if !options.patches.is_empty() {
             // The owner knows of this damage.
             damage.findings.clear();
-            let patched = options
-                .patches
-                .iter()
-                .filter_map(|(key, _)| find(&segments, key));
-            damage
-                .segments
-                .extend(patched.map(|(number, _)| segments[number].file.id));
+            let patched = options.patches.iter().filter_map(|(key, _)| find(&segments, key));
+            damage.segments.extend(patched.map(|(number, _)| segments[number].file.id));
         }
         *opened.damage.lock() = damage;
         opened.appender.lock().keys = keys;
@@ -173,9 +168,7 @@ impl Segments {
     /// Errors: [`Error::Corrupt`] if one is out of order or is no pair; faults of the disk. The caller must
     /// write nothing more after an error.
     pub(crate) fn append(&self, records: &[(RevKey, Bytes)]) -> Result<()> {
-        let hashed = records
-            .iter()
-            .map(|(key, pair)| (Summary::of(*key, pair), pair.clone()));
+        let hashed = records.iter().map(|(key, pair)| (Summary::of(*key, pair), pair.clone()));
         self.append_hashed(&Vec::from_iter(hashed), SYNC_BYTES)
     }
 
@@ -249,9 +242,7 @@ impl Segments {
             encoded.extend_from_slice(pair);
             last = Some(key.revision());
             if encoded.len() >= WRITE_BYTES {
-                added
-                    .file
-                    .write(added.end - encoded.len() as u64, &encoded)?;
+                added.file.write(added.end - encoded.len() as u64, &encoded)?;
                 encoded.clear();
             }
         }
@@ -260,9 +251,7 @@ impl Segments {
 
     /// Returns the size at which a segment is full.
     pub(crate) fn bytes_limit(&self) -> u64 {
-        (self.bytes() / PARTS)
-            .max(self.bytes_min)
-            .clamp(1, SEGMENT_BYTES_MAX)
+        (self.bytes() / PARTS).max(self.bytes_min).clamp(1, SEGMENT_BYTES_MAX)
     }
 
     /// Writes the footer of the open segment, if there is one, and syncs its file.
@@ -324,9 +313,7 @@ impl Segments {
         let mut list = self.list.write();
         debug_assert!(are_in_order(&list.segments), "a start accepts the manifest");
         debug_assert!(
-            list.segments
-                .iter()
-                .all(|it| !list.replaced.contains(&it.file.id)),
+            list.segments.iter().all(|it| !list.replaced.contains(&it.file.id)),
             "the manifest keeps each segment that is in use"
         );
         let segments = list.segments.iter_mut();
@@ -374,12 +361,7 @@ impl Segments {
 
     /// Returns the size of each segment, in order of revision.
     pub(crate) fn sizes(&self) -> Vec<SegmentSize> {
-        self.list
-            .read()
-            .segments
-            .iter()
-            .map(Segment::size)
-            .collect()
+        self.list.read().segments.iter().map(Segment::size).collect()
     }
 
     /// Returns the number of free bytes on the disk.
@@ -414,12 +396,8 @@ impl Segments {
         if sum_digests(originals) != sum_digests(copies) {
             return false;
         }
-        debug_assert!(
-            originals.iter().map(|it| &it.file.id).eq(ids),
-            "they are neighbours"
-        );
-        list.segments
-            .splice(start..start + ids.len(), copies.drain(..));
+        debug_assert!(originals.iter().map(|it| &it.file.id).eq(ids), "they are neighbours");
+        list.segments.splice(start..start + ids.len(), copies.drain(..));
         debug_assert!(are_in_order(&list.segments));
         list.replaced.extend(ids);
         self.damage.lock().retain(&list.segments);

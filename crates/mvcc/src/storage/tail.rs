@@ -113,10 +113,7 @@ impl Chunk {
 impl Tail {
     /// Creates an empty tail that follows the stored content.
     pub(crate) fn after(durable: &DurablePosition) -> Self {
-        Tail {
-            revision: durable.revision,
-            ..Tail::default()
-        }
+        Tail { revision: durable.revision, ..Tail::default() }
     }
 
     /// Adds changes of the writer to the open unit. [`commit`](Tail::commit) closes it.
@@ -124,11 +121,7 @@ impl Tail {
     /// Panics if a revision is not above all earlier ones. The writer numbers them correctly.
     pub(crate) fn stage(&mut self, records: Vec<(RevKey, Bytes)>, tables: Vec<TableChange>) {
         for (key, value) in records {
-            assert!(
-                key.revision() > self.revision,
-                "{key:?} after {}",
-                self.revision
-            );
+            assert!(key.revision() > self.revision, "{key:?} after {}", self.revision);
             self.revision = key.revision();
             self.open.bytes += cost(&value);
             self.open.records += 1;
@@ -169,10 +162,7 @@ impl Tail {
     /// Adds changes that are not the writer's, and returns true if they have closed a unit. Deletions never
     /// wait for the open unit. Tables join it if there is one, to keep their order with the writer's.
     pub(crate) fn append(&mut self, aside: CompactionChanges) -> bool {
-        let mut unit = Pending {
-            deletes: aside.deletes,
-            ..Pending::default()
-        };
+        let mut unit = Pending { deletes: aside.deletes, ..Pending::default() };
         if self.open.is_empty() && !self.is_split {
             unit.bytes = table_bytes(&aside.tables);
             unit.tables = aside.tables;
@@ -212,10 +202,7 @@ impl Tail {
 
     /// Returns the encoded pair of `key`, if it is in the tail.
     pub(crate) fn get(&self, key: &RevKey) -> Option<Bytes> {
-        let at = self
-            .records
-            .binary_search_by(|(other, _)| other.cmp(key))
-            .ok()?;
+        let at = self.records.binary_search_by(|(other, _)| other.cmp(key)).ok()?;
         Some(self.records[at].1.clone())
     }
 
@@ -226,13 +213,8 @@ impl Tail {
 
     /// Returns up to `limit` records with `from <= revision <= to`, in order.
     pub(crate) fn scan(&self, from: Revision, to: Revision, limit: usize) -> Vec<(RevKey, Bytes)> {
-        let start = self
-            .records
-            .partition_point(|(key, _)| key.revision() < from);
-        let within = self
-            .records
-            .range(start..)
-            .take_while(|(key, _)| key.revision() <= to);
+        let start = self.records.partition_point(|(key, _)| key.revision() < from);
+        let within = self.records.range(start..).take_while(|(key, _)| key.revision() <= to);
         within.take(limit).cloned().collect()
     }
 
@@ -344,10 +326,7 @@ impl Tail {
 const SPARE_RECORDS: usize = 16_384;
 
 fn table_bytes(tables: &[TableChange]) -> usize {
-    tables
-        .iter()
-        .map(|change| change.key.len() + change.value.as_ref().map_or(0, cost))
-        .sum()
+    tables.iter().map(|change| change.key.len() + change.value.as_ref().map_or(0, cost)).sum()
 }
 
 fn cost(value: &Bytes) -> usize {

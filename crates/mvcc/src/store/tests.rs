@@ -37,12 +37,7 @@ impl Runner {
 
     fn with_cache(cache_bytes: usize) -> Self {
         let dir = TempDir::new().expect("a directory");
-        let mut runner = Runner {
-            dir,
-            open: None,
-            index: 0,
-            cache_bytes,
-        };
+        let mut runner = Runner { dir, open: None, index: 0, cache_bytes };
         runner.reopen().expect("opens");
         runner
     }
@@ -65,10 +60,7 @@ impl Runner {
 
     fn commit(&mut self) {
         self.index += 1;
-        let position = Position {
-            index: self.index,
-            bytes: Bytes::new(),
-        };
+        let position = Position { index: self.index, bytes: Bytes::new() };
         self.writer().commit(position);
     }
 
@@ -85,16 +77,8 @@ fn show(kv: &Bytes) -> Outcome<String> {
     let kv = KeyValue::decode(kv.clone())?;
     let key = kv.key.escape_ascii();
     let value = kv.value.escape_ascii();
-    let KeyValue {
-        create_revision,
-        mod_revision,
-        version,
-        lease,
-        ..
-    } = kv;
-    Ok(format!(
-        "{key}={value} c={create_revision} m={mod_revision} v={version} l={lease}"
-    ))
+    let KeyValue { create_revision, mod_revision, version, lease, .. } = kv;
+    Ok(format!("{key}={value} c={create_revision} m={mod_revision} v={version} l={lease}"))
 }
 
 fn show_all(result: &RangeResult) -> Outcome<String> {
@@ -102,20 +86,12 @@ fn show_all(result: &RangeResult) -> Outcome<String> {
     for kv in &result.kvs {
         writeln!(output, "{}", show(kv)?)?;
     }
-    writeln!(
-        output,
-        "count={} revision={}",
-        result.count, result.revision
-    )?;
+    writeln!(output, "count={} revision={}", result.count, result.revision)?;
     Ok(output)
 }
 
 fn unescape(text: &str) -> Vec<u8> {
-    if text == "NUL" {
-        vec![0]
-    } else {
-        text.as_bytes().to_vec()
-    }
+    if text == "NUL" { vec![0] } else { text.as_bytes().to_vec() }
 }
 
 /// `key=value` puts, `-key` deletes, `?key` reads.
@@ -146,12 +122,8 @@ impl goldenscript::Runner for Runner {
             "txn" => {
                 let is_lease = |arg: &goldenscript::Argument| arg.key.as_deref() == Some("lease");
                 let lease = args.lookup_parse("lease")?.unwrap_or(0);
-                let changes: Vec<_> = command
-                    .args
-                    .iter()
-                    .filter(|arg| !is_lease(arg))
-                    .cloned()
-                    .collect();
+                let changes: Vec<_> =
+                    command.args.iter().filter(|arg| !is_lease(arg)).cloned().collect();
                 let mut txn = self.writer().txn();
                 write!(output, "{}", change(&mut txn, &changes, lease)?)?;
                 let revision = txn.end();
@@ -161,10 +133,7 @@ impl goldenscript::Runner for Runner {
             // delete key [range_end]: deletes a range and prints the deleted pairs.
             "delete" => {
                 let key = unescape(&args.next_pos().ok_or("key not given")?.value);
-                let end = args
-                    .next_pos()
-                    .map(|arg| unescape(&arg.value))
-                    .unwrap_or_default();
+                let end = args.next_pos().map(|arg| unescape(&arg.value)).unwrap_or_default();
                 let mut txn = self.writer().txn();
                 let (deleted, prev) = txn.delete_range(&key, &end, true)?;
                 let detached = format!("{:?}", txn.detached());
@@ -172,10 +141,7 @@ impl goldenscript::Runner for Runner {
                 for kv in prev {
                     writeln!(output, "{}", show(&kv)?)?;
                 }
-                writeln!(
-                    output,
-                    "deleted {deleted} detached {detached} revision {revision}"
-                )?;
+                writeln!(output, "deleted {deleted} detached {detached} revision {revision}")?;
                 self.commit();
             }
             // get key [range_end] [rev=N] [limit=N] [keys] [count]
@@ -222,10 +188,7 @@ impl goldenscript::Runner for Runner {
                 let keys = store.keys_count();
                 let leased = store.leased_keys();
                 let index = store.applied().map(|position| position.index);
-                writeln!(
-                    output,
-                    "current={current} compacted={compacted} keys={keys}"
-                )?;
+                writeln!(output, "current={current} compacted={compacted} keys={keys}")?;
                 writeln!(output, "leased={leased:?} applied={index:?}")?;
             }
             "reopen" => self.reopen()?,
@@ -248,10 +211,7 @@ fn scripts() {
 }
 
 fn in_memory() -> Options {
-    Options {
-        engine: EngineKind::Memory,
-        ..Options::default()
-    }
+    Options { engine: EngineKind::Memory, ..Options::default() }
 }
 
 fn memory() -> (TempDir, Store, Writer) {
@@ -266,10 +226,7 @@ fn put(writer: &mut Writer, key: &str, value: &str) -> i64 {
     let value = Bytes::from(value.to_owned());
     txn.put(key, value, 0).expect("puts");
     let revision = txn.end();
-    writer.commit(Position {
-        index: revision.unsigned_abs(),
-        bytes: Bytes::new(),
-    });
+    writer.commit(Position { index: revision.unsigned_abs(), bytes: Bytes::new() });
     revision
 }
 
@@ -294,10 +251,7 @@ impl Steps {
 /// Requests a compaction and starts its job.
 fn compact(writer: &mut Writer, revision: i64) {
     writer.compact(revision).expect("is new");
-    writer.commit(Position {
-        index: 100 + revision.unsigned_abs(),
-        bytes: Bytes::new(),
-    });
+    writer.commit(Position { index: 100 + revision.unsigned_abs(), bytes: Bytes::new() });
 }
 
 /// Returns the number of records after all requested deletions.
@@ -329,28 +283,10 @@ fn a_transaction_is_invisible_before_its_end() {
     let options = RangeOptions::default();
     let range = || store.range(b"\0", b"\0", &options).expect("reads");
     assert_eq!(range().count, 1);
-    assert_eq!(
-        KeyValue::decode(range().kvs[0].clone())
-            .expect("a pair")
-            .value,
-        "old"
-    );
+    assert_eq!(KeyValue::decode(range().kvs[0].clone()).expect("a pair").value, "old");
     assert_eq!(txn.range(b"\0", b"\0", &options).expect("reads").count, 2);
-    let future = store.range(
-        b"a",
-        b"",
-        &RangeOptions {
-            revision: 3,
-            ..options
-        },
-    );
-    assert!(matches!(
-        future,
-        Err(Error::FutureRevision {
-            requested: 3,
-            current: 2
-        })
-    ));
+    let future = store.range(b"a", b"", &RangeOptions { revision: 3, ..options });
+    assert!(matches!(future, Err(Error::FutureRevision { requested: 3, current: 2 })));
     assert_eq!(txn.end(), 3);
     assert_eq!((range().count, range().revision), (2, 3));
 }
@@ -361,11 +297,7 @@ fn no_limit_is_too_large() {
     put(&mut writer, "a", "old");
     let txn = writer.txn();
     for keys_only in [false, true] {
-        let options = RangeOptions {
-            limit: usize::MAX,
-            keys_only,
-            ..RangeOptions::default()
-        };
+        let options = RangeOptions { limit: usize::MAX, keys_only, ..RangeOptions::default() };
         let settled = store.range(b"\0", b"\0", &options).expect("reads");
         let pending = txn.range(b"\0", b"\0", &options).expect("reads");
         assert_eq!((settled.kvs.len(), pending.kvs.len()), (1, 1));
@@ -378,18 +310,12 @@ fn a_range_of_many_slices_counts_and_limits_exactly() {
     let (_dir, store, mut writer) = memory();
     let mut txn = writer.txn();
     for key in 0..10_000 {
-        txn.put(format!("{key:05}").into(), "v".into(), 0)
-            .expect("puts");
+        txn.put(format!("{key:05}").into(), "v".into(), 0).expect("puts");
     }
     txn.end();
     let range = |key: &str, end: &str, limit| {
-        let options = RangeOptions {
-            limit,
-            ..RangeOptions::default()
-        };
-        let range = store
-            .range(key.as_bytes(), end.as_bytes(), &options)
-            .expect("reads");
+        let options = RangeOptions { limit, ..RangeOptions::default() };
+        let range = store.range(key.as_bytes(), end.as_bytes(), &options).expect("reads");
         (range.kvs.len(), range.count)
     };
     assert_eq!(range("0", "\0", 0), (10_000, 10_000));
@@ -423,11 +349,7 @@ fn a_long_list_is_read_piece_by_piece() {
     assert_eq!(range(RangeOptions::default()).kvs, pairs);
 
     let list = |whole_bytes, limit| {
-        let options = ListOptions {
-            whole_bytes,
-            limit,
-            ..ListOptions::default()
-        };
+        let options = ListOptions { whole_bytes, limit, ..ListOptions::default() };
         store.list(b"\0", b"\0", &options).expect("lists")
     };
     let Listing::Whole(whole) = list(1 << 20, 10) else {
@@ -546,10 +468,7 @@ fn no_compaction_outlives_the_content_that_a_snapshot_replaces() {
 #[test]
 fn a_snapshot_has_nothing_that_a_finished_compaction_removed() {
     let dir = TempDir::new().expect("a directory");
-    let options = Options {
-        flush_interval: Duration::from_secs(3600),
-        ..in_memory()
-    };
+    let options = Options { flush_interval: Duration::from_secs(3600), ..in_memory() };
     let (store, mut writer) = open(dir.path(), options).expect("opens");
     for value in ["1", "2", "3"] {
         put(&mut writer, "a", value);
@@ -596,10 +515,7 @@ fn an_installed_snapshot_replaces_everything() {
     }
     from_writer.compact(3).expect("is new");
     from_writer.table_put(Table::Alarm, "k".into(), "v".into());
-    from_writer.commit(Position {
-        index: 40,
-        bytes: "p".into(),
-    });
+    from_writer.commit(Position { index: 40, bytes: "p".into() });
     let dir = TempDir::new().expect("a directory");
     let file = dir.path().join("snapshot");
     let position = save(&from, &file);
@@ -608,14 +524,9 @@ fn an_installed_snapshot_replaces_everything() {
     put(&mut writer, "b", "mine");
     writer.install(&file, position.clone()).expect("installs");
     assert_eq!(store.applied(), Some(position));
-    assert_eq!(
-        (store.current_revision(), store.compacted_revision()),
-        (4, 3)
-    );
+    assert_eq!((store.current_revision(), store.compacted_revision()), (4, 3));
     assert_eq!(store.table_get(Table::Alarm, b"k"), Some("v".into()));
-    let range = store
-        .range(b"\0", b"\0", &RangeOptions::default())
-        .expect("reads");
+    let range = store.range(b"\0", b"\0", &RangeOptions::default()).expect("reads");
     assert_eq!((range.count, range.kvs.len()), (1, 1));
     store.wait_compacted(3);
     assert_eq!(put(&mut writer, "b", "new"), 5);
@@ -629,17 +540,11 @@ fn a_bounded_count_stops_at_its_bound_but_not_before_the_limit() {
     let (_dir, store, mut writer) = memory();
     let mut txn = writer.txn();
     for key in 0..100 {
-        txn.put(format!("{key:02}").into(), "v".into(), 0)
-            .expect("puts");
+        txn.put(format!("{key:02}").into(), "v".into(), 0).expect("puts");
     }
     txn.end();
     let read = |limit, count_max, count_only| {
-        let options = RangeOptions {
-            limit,
-            count_max,
-            count_only,
-            ..RangeOptions::default()
-        };
+        let options = RangeOptions { limit, count_max, count_only, ..RangeOptions::default() };
         let range = store.range(b"01", b"90", &options).expect("reads");
         (range.kvs.len(), range.count)
     };

@@ -36,11 +36,7 @@ impl Builder {
             let place = dir.display().to_string();
             return Err(Error::corrupt(place, "the directory already has a store"));
         }
-        let options = Options {
-            engine,
-            engine_cache_bytes,
-            ..Options::default()
-        };
+        let options = Options { engine, engine_cache_bytes, ..Options::default() };
         let files = directory.generation_dir();
         Ok(Builder {
             generation: Generation::create(&files, open_engine(&files, &options)?, &options)?,

@@ -139,18 +139,12 @@ impl Content {
     /// snapshot has replaced the content, so that the rest is gone.
     pub fn next_records(&mut self) -> Result<Vec<(RevKey, Bytes)>> {
         let page = self.next_page(Page::USUAL.bytes)?;
-        Ok(page
-            .into_iter()
-            .map(|(summary, pair)| (summary.key, pair))
-            .collect())
+        Ok(page.into_iter().map(|(summary, pair)| (summary.key, pair)).collect())
     }
 
     /// The same as [`next_records`](Content::next_records), with checksums. Reads about `bytes` at most.
     pub(crate) fn next_page(&mut self, bytes: usize) -> Result<Vec<(Summary, Bytes)>> {
-        let limits = Page {
-            pairs: RECORDS_AT_ONCE,
-            bytes,
-        };
+        let limits = Page { pairs: RECORDS_AT_ONCE, bytes };
         let Some(from) = self.next else {
             return Ok(Vec::new());
         };

@@ -140,18 +140,12 @@ mod tests {
     use crate::{EngineKind, Options, Position, RangeOptions, Revision, Store};
 
     fn opened(dir: &tempfile::TempDir) -> (Store, Writer) {
-        let options = Options {
-            engine: EngineKind::Redb,
-            ..Options::default()
-        };
+        let options = Options { engine: EngineKind::Redb, ..Options::default() };
         crate::open(dir.path(), options).expect("opens")
     }
 
     fn commit(writer: &mut Writer, index: u64) {
-        writer.commit(Position {
-            index,
-            ..Position::default()
-        });
+        writer.commit(Position { index, ..Position::default() });
     }
 
     /// A history with deletions, transactions, leases and a compaction.
@@ -159,8 +153,7 @@ mod tests {
         for round in 0..40_u64 {
             let key = |n: u64| Bytes::from(format!("k{}", n % 7));
             let mut txn = writer.txn();
-            txn.put(key(round), format!("v{round}").into(), (round % 3) as i64)
-                .expect("put");
+            txn.put(key(round), format!("v{round}").into(), (round % 3) as i64).expect("put");
             txn.put(key(round + 1), "x".into(), 0).expect("put");
             txn.end();
             if round % 5 == 4 {
@@ -253,10 +246,7 @@ mod tests {
         let there = copy.range(b"", b"\0", &everything).expect("reads").kvs;
         let gone = there.iter().map(name).filter(|key| !kept.contains(key));
         let gone = (1000..).zip(gone).map(|(sub, key)| {
-            let deletion = KeyValue {
-                key,
-                ..KeyValue::default()
-            };
+            let deletion = KeyValue { key, ..KeyValue::default() };
             let at = Revision::new(compacted, sub).tombstone_key();
             (at, Bytes::from(deletion.encode_to_vec()))
         });
@@ -272,17 +262,7 @@ mod tests {
         );
         let hash = |store: &Store| store.hash_history(0).unwrap().hash;
         assert_eq!(hash(&copy), hash(&source));
-        assert!(
-            copy.range(
-                b"",
-                b"\0",
-                &RangeOptions {
-                    revision: copied,
-                    ..everything
-                }
-            )
-            .is_err()
-        );
+        assert!(copy.range(b"", b"\0", &RangeOptions { revision: copied, ..everything }).is_err());
     }
 
     #[test]

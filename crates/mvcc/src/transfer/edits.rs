@@ -95,8 +95,7 @@ struct Kept {
 
 impl Kept {
     fn has_gap(&self) -> bool {
-        self.backed_up
-            .is_some_and(|backed_up| (1..self.removed).contains(&backed_up))
+        self.backed_up.is_some_and(|backed_up| (1..self.removed).contains(&backed_up))
     }
 
     /// Adds the time of a new revision, unless one of the same second is there.
@@ -116,11 +115,7 @@ impl Kept {
 impl Edits {
     /// Keeps nothing if `is_on` is false.
     pub(crate) fn new(is_on: bool) -> Edits {
-        Edits {
-            is_on,
-            is_paused: AtomicBool::new(false),
-            state: Mutex::default(),
-        }
+        Edits { is_on, is_paused: AtomicBool::new(false), state: Mutex::default() }
     }
 
     /// Forgets everything except how far the backup is. The store has the content of log index `index`, and
@@ -173,20 +168,10 @@ impl Edits {
         }
         let mut state = self.state.lock();
         state.note_revision(revision);
-        let Kept {
-            open,
-            closed,
-            bytes,
-            complete_after,
-            ..
-        } = &mut *state;
+        let Kept { open, closed, bytes, complete_after, .. } = &mut *state;
         for edit in open.drain(..) {
             *bytes += edit.size();
-            closed.push_back(TableEdit {
-                index,
-                revision,
-                ..edit
-            });
+            closed.push_back(TableEdit { index, revision, ..edit });
         }
         while *bytes > BYTES_MAX
             && let Some(edit) = closed.pop_front()
@@ -271,25 +256,18 @@ mod tests {
 
     fn put(writer: &mut Writer, index: u64) {
         let mut txn = writer.txn();
-        txn.put("k".into(), Bytes::from(index.to_string()), 0)
-            .expect("put");
+        txn.put("k".into(), Bytes::from(index.to_string()), 0).expect("put");
         txn.end();
         let value = Bytes::from(index.to_string());
         writer.table_put(Table::Lease, "l".into(), value);
         writer.end_command(index);
-        writer.commit(Position {
-            index,
-            ..Position::default()
-        });
+        writer.commit(Position { index, ..Position::default() });
     }
 
     fn compact(writer: &mut Writer, revision: i64) {
         writer.compact(revision).expect("is new");
         writer.end_command(5);
-        writer.commit(Position {
-            index: 5,
-            ..Position::default()
-        });
+        writer.commit(Position { index: 5, ..Position::default() });
     }
 
     fn wait_awaited(store: &Store) {
@@ -327,27 +305,18 @@ mod tests {
     #[test]
     fn changes_are_kept_until_they_are_backed_up_and_a_compaction_waits_for_that() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let options = Options {
-            is_backed_up: true,
-            ..Options::default()
-        };
+        let options = Options { is_backed_up: true, ..Options::default() };
         let (store, mut writer) = open(dir.path(), options).expect("open");
         (1..=4).for_each(|index| put(&mut writer, index));
         let edits = store.changes(0, 2).expect("changes").edits.expect("kept");
-        let stamps: Vec<_> = edits
-            .iter()
-            .map(|edit| (edit.index, edit.revision))
-            .collect();
+        let stamps: Vec<_> = edits.iter().map(|edit| (edit.index, edit.revision)).collect();
         assert_eq!(stamps, [(3, 4), (4, 5)]);
         store.note_backup(2, 3);
         assert!(store.changes(3, 2).expect("changes").edits.is_some());
 
         compact(&mut writer, 5);
         wait_awaited(&store);
-        assert_eq!(
-            revisions(&store, 3),
-            [(4, 0), (5, 0)].map(|(a, b)| Revision::new(a, b))
-        );
+        assert_eq!(revisions(&store, 3), [(4, 0), (5, 0)].map(|(a, b)| Revision::new(a, b)));
         store.note_backup(5, 5);
         store.wait_compacted(5);
         assert!(matches!(store.changes(3, 2), Err(Error::Compacted { .. })));
@@ -359,10 +328,7 @@ mod tests {
     #[test]
     fn a_compaction_that_waited_for_the_backup_waits_again_after_a_restart() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let options = Options {
-            is_backed_up: true,
-            ..Options::default()
-        };
+        let options = Options { is_backed_up: true, ..Options::default() };
         let (store, mut writer) = open(dir.path(), options.clone()).expect("open");
         (1..=4).for_each(|index| put(&mut writer, index));
         store.note_backup(2, 3);

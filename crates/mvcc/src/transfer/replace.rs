@@ -26,10 +26,7 @@ impl Replacement {
         let directory = Directory::lock(dir)?;
         // The copy of a killed process takes the room for this one.
         directory.discard_replacement()?;
-        Ok(Replacement {
-            directory,
-            options: options.clone(),
-        })
+        Ok(Replacement { directory, options: options.clone() })
     }
 
     /// Writes the chunks of a [`SnapshotReader`](crate::SnapshotReader) to new files. Returns the position of
@@ -58,10 +55,7 @@ impl Replacement {
         let (generation, _) = Generation::open(&dir, open_engine(&dir, options)?, options)?;
         generation.segments.check_strictly()?;
         generation.engine.close()?;
-        if generation
-            .committed
-            .is_some_and(|it| it.position == *position)
-        {
+        if generation.committed.is_some_and(|it| it.position == *position) {
             Ok(())
         } else {
             Err(engine_check::wrong_position())

@@ -63,10 +63,7 @@ impl Frame {
     pub(crate) fn with_capacity(bytes: usize) -> Frame {
         let mut bytes = BytesMut::with_capacity(HEAD_BYTES + bytes);
         bytes.put_bytes(0, HEAD_BYTES);
-        Frame {
-            bytes,
-            entries_crc: 0,
-        }
+        Frame { bytes, entries_crc: 0 }
     }
 
     pub(crate) fn entries_bytes(&self) -> usize {
@@ -113,11 +110,7 @@ impl Frames {
         let length = frame.entries_bytes() as u32;
         let mut head = &mut frame.bytes[..HEAD_BYTES];
         head.put_u32(1 + length);
-        head.put_u32(combine(
-            seed(self.count, kind),
-            frame.entries_crc,
-            length.into(),
-        ));
+        head.put_u32(combine(seed(self.count, kind), frame.entries_crc, length.into()));
         head.put_u8(kind);
         let before = crc32c::crc32c_append(self.stream_crc, &frame.bytes[..HEAD_BYTES]);
         self.stream_crc = combine(before, frame.entries_crc, length.into());
@@ -157,11 +150,7 @@ pub(crate) fn load(
     let mut tables = Entries::new();
     let mut last_logged = Instant::now();
     loop {
-        let ReadFrame {
-            kind,
-            body,
-            records,
-        } = source.frame()?;
+        let ReadFrame { kind, body, records } = source.frame()?;
         let Digest { count, bytes, .. } = generation.segments.digest();
         if last_logged.elapsed() >= PROGRESS {
             last_logged = Instant::now();
@@ -212,11 +201,7 @@ impl<'a> Source<'a> {
             let place = PLACE.to_owned();
             let found = version.into();
             let supported = VERSION.into();
-            return Err(Error::NewerFormat {
-                place,
-                found,
-                supported,
-            });
+            return Err(Error::NewerFormat { place, found, supported });
         }
         Ok(source)
     }
@@ -260,11 +245,7 @@ impl<'a> Source<'a> {
             return Err(self.corrupt("the head is not the first frame"));
         }
         self.frames += 1;
-        Ok(ReadFrame {
-            kind,
-            body,
-            records,
-        })
+        Ok(ReadFrame { kind, body, records })
     }
 
     fn tables(&self, mut body: Bytes, tables: &mut Entries) -> Result<()> {
@@ -291,26 +272,15 @@ impl<'a> Source<'a> {
     }
 
     fn check_end(&mut self, mut body: Bytes, records: u64, tables: &Entries) -> Result<()> {
-        let expected = (
-            self.number(&mut body)?,
-            self.number(&mut body)?,
-            self.number(&mut body)?,
-        );
+        let expected = (self.number(&mut body)?, self.number(&mut body)?, self.number(&mut body)?);
         let counted = (records, tables.len() as u64, self.frames - 1);
         if expected != counted {
             let problem =
                 format!("(records, tables, frames) are {counted:?} instead of {expected:?}");
             return Err(self.corrupt(problem));
         }
-        let more = self
-            .file
-            .read(&mut [0])
-            .map_err(|error| Error::io(PLACE, error))?;
-        if more != 0 {
-            Err(self.corrupt("the file continues after the end frame"))
-        } else {
-            Ok(())
-        }
+        let more = self.file.read(&mut [0]).map_err(|error| Error::io(PLACE, error))?;
+        if more != 0 { Err(self.corrupt("the file continues after the end frame")) } else { Ok(()) }
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> Result<()> {
@@ -323,14 +293,11 @@ impl<'a> Source<'a> {
     }
 
     fn number(&self, body: &mut Bytes) -> Result<u64> {
-        body.try_get_u64()
-            .map_err(|_| self.corrupt("a frame is cut short"))
+        body.try_get_u64().map_err(|_| self.corrupt("a frame is cut short"))
     }
 
     fn bytes(&self, body: &mut Bytes) -> Result<Bytes> {
-        let length = body
-            .try_get_u32()
-            .map_err(|_| self.corrupt("a frame is cut short"))?;
+        let length = body.try_get_u32().map_err(|_| self.corrupt("a frame is cut short"))?;
         self.take(body, length as usize)
     }
 

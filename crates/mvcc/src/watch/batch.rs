@@ -35,10 +35,7 @@ impl Batch {
     /// Returns a batch for a single revision. Once its events take `bytes` of memory, watchers with more
     /// events get them from the store.
     pub(crate) fn within(bytes: usize) -> Batch {
-        Batch {
-            parts: HashMap::new(),
-            bytes_left: Some(bytes),
-        }
+        Batch { parts: HashMap::new(), bytes_left: Some(bytes) }
     }
 
     /// Adds each record for every watcher of `group` that wants it and has not received it.
@@ -99,11 +96,7 @@ impl Batch {
                 Part::Stored(events) => (watcher, Delivery::Stored { id, events }, 0),
                 Part::InMemory(events) => {
                     let bytes = events.iter().map(|event| event.as_bytes().len()).sum();
-                    let delivery = Delivery::Events {
-                        id,
-                        revision,
-                        events: events.into(),
-                    };
+                    let delivery = Delivery::Events { id, revision, events: events.into() };
                     (watcher, delivery, bytes)
                 }
             }

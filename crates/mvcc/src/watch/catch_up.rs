@@ -39,17 +39,15 @@ const RETRY: Duration = Duration::from_millis(100);
 
 /// Starts the thread. [`super::Hub::stop`] ends it.
 pub(crate) fn spawn(parts: Arc<StoreParts>) -> Result<JoinHandle<()>> {
-    let spawned = thread::Builder::new()
-        .name("mvcc-watch".into())
-        .spawn(move || {
-            let ended = catch_panic("watch", || {
-                run(&parts);
-                Ok(())
-            });
-            if let (Err(error), Some(on_fault)) = (ended, &parts.options.on_fault) {
-                on_fault(&error);
-            }
+    let spawned = thread::Builder::new().name("mvcc-watch".into()).spawn(move || {
+        let ended = catch_panic("watch", || {
+            run(&parts);
+            Ok(())
         });
+        if let (Err(error), Some(on_fault)) = (ended, &parts.options.on_fault) {
+            on_fault(&error);
+        }
+    });
     spawned.map_err(|source| Error::io("the watch thread", source))
 }
 
@@ -78,11 +76,7 @@ struct Slice {
 
 impl Slice {
     fn whole(records: Vec<(RevKey, Bytes)>, end: i64) -> Slice {
-        Slice {
-            records,
-            end,
-            rest: None,
-        }
+        Slice { records, end, rest: None }
     }
 }
 
@@ -214,11 +208,7 @@ fn finish_revision(
         records.truncate(whole);
         return Ok(Slice::whole(records, last.main - 1));
     }
-    let mut slice = Slice {
-        records,
-        end: last.main,
-        rest: last.next(),
-    };
+    let mut slice = Slice { records, end: last.main, rest: last.next() };
     let mut count = 0;
     let mut bytes = 0;
     while slice.rest.is_some() && count <= SLICE_RECORDS && bytes <= SLICE_BYTES {
@@ -297,10 +287,7 @@ fn cancel(
         return;
     }
     let serial = watcher.serial;
-    let delivery = Delivery::Compacted {
-        id: watcher.id,
-        compact_revision,
-    };
+    let delivery = Delivery::Compacted { id: watcher.id, compact_revision };
     parts.hub.remove(watcher);
     let item = QueuedDelivery { serial, delivery };
     watcher.outbox.push_and_wake(item, 0, WhenFull::Accept);

@@ -35,11 +35,7 @@ impl Event {
         let revision = record.revision().main as u64;
         let deletion = record.is_tombstone();
         // A tombstone's record has only the key. Its event also has the revision.
-        let extra = if deletion {
-            1 + encoded_len_varint(revision)
-        } else {
-            0
-        };
+        let extra = if deletion { 1 + encoded_len_varint(revision) } else { 0 };
         let length = kv.len() + extra;
         let mut encoded = BytesMut::with_capacity(length + 16);
         if deletion {
@@ -52,12 +48,7 @@ impl Event {
             encoded.put_u8(MOD_REVISION_TAG);
             encode_varint(revision, &mut encoded);
         }
-        Event {
-            record,
-            kv,
-            encoded: encoded.freeze(),
-            with_prev: OnceLock::new(),
-        }
+        Event { record, kv, encoded: encoded.freeze(), with_prev: OnceLock::new() }
     }
 
     /// The key that changed.
@@ -132,9 +123,7 @@ pub(crate) fn record_key(record: &[u8]) -> &[u8] {
         return &[];
     };
     let length = decode_varint(&mut rest).ok();
-    length
-        .and_then(|length| rest.get(..usize::try_from(length).ok()?))
-        .unwrap_or_default()
+    length.and_then(|length| rest.get(..usize::try_from(length).ok()?)).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -154,16 +143,10 @@ mod tests {
             value: vec![b'v'; 500].into(),
             lease: 7,
         };
-        let prev = KeyValue {
-            mod_revision: 299,
-            ..kv.clone()
-        };
+        let prev = KeyValue { mod_revision: 299, ..kv.clone() };
         let event = Event::new(Revision::new(300, 1).key(), kv.encode_to_vec().into());
-        let mut message = mvccpb::Event {
-            r#type: EventType::Put as i32,
-            kv: Some(kv.clone()),
-            prev_kv: None,
-        };
+        let mut message =
+            mvccpb::Event { r#type: EventType::Put as i32, kv: Some(kv.clone()), prev_kv: None };
         assert_eq!(event.encoded(), message.encode_to_vec());
         assert_eq!(event.key(), kv.key);
         message.prev_kv = Some(prev.clone());
@@ -174,11 +157,7 @@ mod tests {
         let event = Event::new(Revision::new(300, 1).tombstone_key(), record);
         let message = mvccpb::Event {
             r#type: EventType::Delete as i32,
-            kv: Some(KeyValue {
-                key: kv.key.clone(),
-                mod_revision: 300,
-                ..KeyValue::default()
-            }),
+            kv: Some(KeyValue { key: kv.key.clone(), mod_revision: 300, ..KeyValue::default() }),
             prev_kv: None,
         };
         assert_eq!(event.encoded(), message.encode_to_vec());

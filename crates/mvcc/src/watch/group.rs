@@ -28,9 +28,7 @@ impl Group {
             Keys::One(key) => place(self.keys.entry(key.clone()).or_default(), watcher),
             Keys::Range(start, end) => match self.ranges.get_mut(start, end) {
                 Some(watchers) => place(watchers, watcher),
-                None => self
-                    .ranges
-                    .insert(start.clone(), end.clone(), vec![Arc::clone(&watcher)]),
+                None => self.ranges.insert(start.clone(), end.clone(), vec![Arc::clone(&watcher)]),
             },
         }
     }
@@ -66,10 +64,9 @@ impl Group {
         if let Some(watchers) = self.keys.get(key) {
             watchers.iter().for_each(&mut each);
         }
-        self.ranges
-            .each_holding(key, &mut |watchers: &Vec<Arc<Watcher>>| {
-                watchers.iter().for_each(&mut each);
-            });
+        self.ranges.each_holding(key, &mut |watchers: &Vec<Arc<Watcher>>| {
+            watchers.iter().for_each(&mut each);
+        });
     }
 
     /// Calls `each` with every watcher.

@@ -195,11 +195,8 @@ impl Hub {
             if watcher.next() <= revision && watcher.wants(*record) {
                 let events = shared
                     .get_or_insert_with(|| Arc::new([Arc::new(Event::new(*record, kv.clone()))]));
-                let delivery = Delivery::Events {
-                    id: watcher.id,
-                    revision,
-                    events: Arc::clone(events),
-                };
+                let delivery =
+                    Delivery::Events { id: watcher.id, revision, events: Arc::clone(events) };
                 if !self.deliver(watcher, delivery, events[0].as_bytes().len(), wakes) {
                     late.push(Arc::clone(watcher));
                 }
@@ -246,10 +243,7 @@ impl Hub {
         wakes: &mut Heaps<Waker>,
     ) -> bool {
         let serial = watcher.serial;
-        match watcher
-            .outbox
-            .push(QueuedDelivery { serial, delivery }, bytes, WhenFull::Refuse)
-        {
+        match watcher.outbox.push(QueuedDelivery { serial, delivery }, bytes, WhenFull::Refuse) {
             Pushed::Refused => false,
             Pushed::Queued(waiter) => {
                 if let Some(waiter) = waiter {
@@ -340,9 +334,7 @@ impl Hub {
         watcher.set_place(SyncState::Behind);
         watcher.outbox.behind.fetch_add(1, Ordering::Relaxed);
         self.counters.slow.fetch_add(1, Ordering::Relaxed);
-        self.behind
-            .lock()
-            .insert(watcher.serial, Arc::clone(&watcher));
+        self.behind.lock().insert(watcher.serial, Arc::clone(&watcher));
         let mut arrivals = self.arrivals.lock();
         arrivals.watchers.push(watcher);
         drop(arrivals);
@@ -432,10 +424,7 @@ impl Hub {
         for (serial, watcher) in self.behind.lock().iter() {
             oldest.entry(*serial).or_insert_with(|| watcher.next());
         }
-        let mut lag = WatchLag {
-            max: 0,
-            watchers: LAG_STEPS.map(|step| (step, 0)),
-        };
+        let mut lag = WatchLag { max: 0, watchers: LAG_STEPS.map(|step| (step, 0)) };
         for first in oldest.into_values() {
             let lacks = revision - first + 1;
             lag.max = lag.max.max(lacks);

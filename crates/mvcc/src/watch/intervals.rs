@@ -45,10 +45,7 @@ pub(crate) struct Intervals<T> {
 
 impl<T> Default for Intervals<T> {
     fn default() -> Self {
-        Intervals {
-            root: None,
-            inserted: 0,
-        }
+        Intervals { root: None, inserted: 0 }
     }
 }
 
@@ -60,11 +57,7 @@ impl<T> Intervals<T> {
             if (&node.start, &node.end) == (start, end) {
                 return Some(&mut node.value);
             }
-            link = if node.is_before(start, end) {
-                &mut node.right
-            } else {
-                &mut node.left
-            };
+            link = if node.is_before(start, end) { &mut node.right } else { &mut node.left };
         }
         None
     }
@@ -146,11 +139,7 @@ fn remove<T>(link: &mut Link<T>, start: &Bytes, end: &End) -> Option<T> {
         *link = merge(node.left.take(), node.right.take());
         return Some(node.value);
     }
-    let child = if node.is_before(start, end) {
-        &mut node.right
-    } else {
-        &mut node.left
-    };
+    let child = if node.is_before(start, end) { &mut node.right } else { &mut node.left };
     let removed = remove(child, start, end);
     node.refresh();
     removed

@@ -212,13 +212,10 @@ impl Outbox {
         filter: impl Fn(i64) -> bool,
     ) -> Vec<Arc<Event>> {
         let queue = self.queue.lock();
-        let events = queue
-            .items
-            .iter()
-            .flat_map(|(item, _)| match &item.delivery {
-                Delivery::Events { id, events, .. } if filter(*id) => &events[..],
-                _ => &[],
-            });
+        let events = queue.items.iter().flat_map(|(item, _)| match &item.delivery {
+            Delivery::Events { id, events, .. } if filter(*id) => &events[..],
+            _ => &[],
+        });
         events.take(limit).cloned().collect()
     }
 

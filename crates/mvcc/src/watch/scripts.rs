@@ -57,10 +57,7 @@ impl goldenscript::Runner for GroupRunner {
                 self.group.insert(watcher);
             }
             "remove" => {
-                let watcher = self
-                    .watchers
-                    .get(&first.parse()?)
-                    .ok_or("no such watcher")?;
+                let watcher = self.watchers.get(&first.parse()?).ok_or("no such watcher")?;
                 self.group.remove(watcher);
             }
             "who" => {
@@ -94,21 +91,13 @@ impl HubRunner {
             ..Options::default()
         };
         let (store, writer) = crate::open(&dir.path().join("store"), options).expect("opens");
-        HubRunner {
-            stream: store.watch_stream(),
-            store,
-            writer,
-            units: 0,
-            _dir: dir,
-        }
+        HubRunner { stream: store.watch_stream(), store, writer, units: 0, _dir: dir }
     }
 
     /// Returns the next delivery, or `None` if there is none within the deadline.
     fn next(&self) -> Option<Delivery> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
-            .build()
-            .expect("a runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
         runtime.block_on(async {
             let next = tokio::time::timeout(DEADLINE, self.stream.next());
             next.await.ok().flatten()
@@ -133,10 +122,7 @@ impl HubRunner {
     fn compact(&mut self, revision: i64) -> Result<(), Box<dyn Error>> {
         self.writer.compact(revision)?;
         self.units += 1;
-        self.writer.commit(Position {
-            index: self.units,
-            bytes: Bytes::new(),
-        });
+        self.writer.commit(Position { index: self.units, bytes: Bytes::new() });
         self.store.wait_compacted(revision);
         Ok(())
     }
@@ -151,18 +137,13 @@ fn show(event: &Event) -> String {
 fn tell(delivery: Option<Delivery>) -> String {
     match delivery {
         None => "nothing".to_owned(),
-        Some(Delivery::Events {
-            id,
-            revision,
-            events,
-        }) => {
+        Some(Delivery::Events { id, revision, events }) => {
             let events: Vec<String> = events.iter().map(|event| show(event)).collect();
             format!("{id}: {} (revision {revision})", events.join(" "))
         }
-        Some(Delivery::Compacted {
-            id,
-            compact_revision,
-        }) => format!("{id}: over, compacted at {compact_revision}"),
+        Some(Delivery::Compacted { id, compact_revision }) => {
+            format!("{id}: over, compacted at {compact_revision}")
+        }
         Some(Delivery::Stored { id, events }) => format!("{id}: {} stored", events.remaining()),
         Some(Delivery::Progress { id, revision }) => format!("progress of {id:?}: {revision}"),
     }
@@ -219,11 +200,7 @@ impl goldenscript::Runner for HubRunner {
             }
             "stats" => {
                 let stats = self.store.watch_stats();
-                writeln!(
-                    output,
-                    "watchers={} pending={}",
-                    stats.watchers, stats.pending
-                )?;
+                writeln!(output, "watchers={} pending={}", stats.watchers, stats.pending)?;
             }
             name => return Err(format!("unknown command {name}").into()),
         }
@@ -232,13 +209,9 @@ impl goldenscript::Runner for HubRunner {
 }
 
 fn scripts(folder: &str) -> Vec<PathBuf> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("src/testscripts")
-        .join(folder);
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/testscripts").join(folder);
     let entries = std::fs::read_dir(dir).expect("the scripts are there");
-    entries
-        .map(|entry| entry.expect("readable").path())
-        .collect()
+    entries.map(|entry| entry.expect("readable").path()).collect()
 }
 
 #[test]

@@ -84,11 +84,7 @@ impl StoredEvents {
                 message: "some of them were compacted: watch again".into(),
             })?;
             for (record, kv) in page {
-                let is_ignored = if record.is_tombstone() {
-                    self.no_delete
-                } else {
-                    self.no_put
-                };
+                let is_ignored = if record.is_tombstone() { self.no_delete } else { self.no_put };
                 if !is_ignored && self.keys.contains(record_key(&kv)) {
                     events.push(Arc::new(Event::new(record, kv)));
                 }

@@ -151,10 +151,7 @@ impl WatchStream {
     /// Requests [`Delivery::Progress`] for the whole stream. Does nothing if one of its watchers is
     /// behind or there is none.
     pub fn request_progress_all(&self) {
-        let live = self
-            .watchers
-            .values()
-            .filter(|watcher| watcher.place() != SyncState::Gone);
+        let live = self.watchers.values().filter(|watcher| watcher.place() != SyncState::Gone);
         if let Some(start) = live.map(|watcher| watcher.start).max() {
             let newest = self.newest;
             let of_all = StreamState { start, newest };
@@ -218,10 +215,7 @@ pub(crate) fn encode_with_prev(
     if let Some(encoded) = event.cached_with_prev() {
         return Ok(encoded);
     }
-    let options = RangeOptions {
-        bytes_max,
-        ..RangeOptions::default()
-    };
+    let options = RangeOptions { bytes_max, ..RangeOptions::default() };
     let key = event.key();
     let range = KeyRange::new(&key, &[]);
     let view = View::At(event.mod_revision() - 1);

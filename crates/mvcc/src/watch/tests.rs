@@ -38,10 +38,8 @@ fn open(dir: &tempfile::TempDir, engine: EngineKind) -> (Store, Writer) {
 }
 
 fn block<T>(future: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .build()
-        .expect("a runtime");
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
     runtime.block_on(async {
         let answer = tokio::time::timeout(DEADLINE, future).await;
         answer.expect("an answer before the deadline")
@@ -50,12 +48,8 @@ fn block<T>(future: impl Future<Output = T>) -> T {
 
 fn put(writer: &mut Writer, key: &str, value: &str) -> i64 {
     let mut txn = writer.txn();
-    txn.put(
-        Bytes::copy_from_slice(key.as_bytes()),
-        Bytes::copy_from_slice(value.as_bytes()),
-        0,
-    )
-    .expect("a put");
+    txn.put(Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(value.as_bytes()), 0)
+        .expect("a put");
     txn.end()
 }
 
@@ -68,10 +62,7 @@ fn one(key: &str, start_revision: i64) -> WatchOptions {
 }
 
 fn range(key: &str, end: &str, start_revision: i64) -> WatchOptions {
-    WatchOptions {
-        range_end: Bytes::copy_from_slice(end.as_bytes()),
-        ..one(key, start_revision)
-    }
+    WatchOptions { range_end: Bytes::copy_from_slice(end.as_bytes()), ..one(key, start_revision) }
 }
 
 /// Returns (revision, key, deleted) of the next events.
@@ -109,19 +100,10 @@ fn ids_and_ranges_are_checked_as_etcd_does() {
     let (_dir, store, _writer) = store();
     let mut stream = store.watch_stream();
     let mut id = |options| stream.watch(options).map(|made| made.id);
-    assert_eq!(
-        id(WatchOptions {
-            id: 1,
-            ..one("k", 0)
-        }),
-        Ok(1)
-    );
+    assert_eq!(id(WatchOptions { id: 1, ..one("k", 0) }), Ok(1));
     assert_eq!(id(one("k", 0)), Ok(0));
     assert_eq!(id(one("k", 0)), Ok(2));
-    let twice = WatchOptions {
-        id: 2,
-        ..one("k", 0)
-    };
+    let twice = WatchOptions { id: 2, ..one("k", 0) };
     assert_eq!(id(twice), Err(WatchError::DuplicateId));
     assert_eq!(id(range("b", "b", 0)), Err(WatchError::EmptyRange));
     assert_eq!(id(range("b", "a", 0)), Err(WatchError::EmptyRange));
@@ -176,11 +158,7 @@ fn a_revision_with_thousands_of_changes_is_told_whole() {
     let deletions = keys().map(|key| (3, key, true));
     let last = (4, "k".to_owned(), false);
     let expected: Vec<_> = puts.chain(deletions).chain([last]).collect();
-    assert!(
-        events == expected,
-        "{} events, or in another order",
-        events.len()
-    );
+    assert!(events == expected, "{} events, or in another order", events.len());
 }
 
 /// More than a client's queue can hold.
@@ -251,13 +229,7 @@ fn a_future_start_is_silent_until_then() {
     stream.request_progress_all();
     assert_eq!(next_events(&stream).1, [(4, "k".into(), false)]);
     let progress = block(stream.next()).expect("open");
-    assert!(matches!(
-        progress,
-        Delivery::Progress {
-            id: None,
-            revision: 4
-        }
-    ));
+    assert!(matches!(progress, Delivery::Progress { id: None, revision: 4 }));
 }
 
 #[test]
@@ -281,21 +253,12 @@ fn a_watcher_that_starts_in_compacted_history_is_ended() {
         put(&mut writer, "k", "v");
     }
     writer.compact(6).expect("compacts");
-    writer.commit(Position {
-        index: 1,
-        bytes: Bytes::new(),
-    });
+    writer.commit(Position { index: 1, bytes: Bytes::new() });
     store.wait_compacted(6);
     let mut stream = store.watch_stream();
     stream.watch(one("k", 5)).expect("watches");
     let ended = block(stream.next()).expect("open");
-    assert!(matches!(
-        ended,
-        Delivery::Compacted {
-            id: 0,
-            compact_revision: 6
-        }
-    ));
+    assert!(matches!(ended, Delivery::Compacted { id: 0, compact_revision: 6 }));
     stream.watch(one("k", 6)).expect("watches");
     let (id, events) = next_events(&stream);
     let revisions: Vec<i64> = events.iter().map(|event| event.0).collect();
@@ -320,11 +283,7 @@ fn a_client_that_does_not_read_falls_behind_and_loses_nothing() {
     assert!(stats.pending < PUTS, "{stats:?} is not bounded");
     let lag = store.watch_lag();
     assert_eq!(lag.max, PUTS);
-    assert!(
-        lag.watchers
-            .iter()
-            .all(|(step, watchers)| *watchers == i64::from(PUTS >= *step))
-    );
+    assert!(lag.watchers.iter().all(|(step, watchers)| *watchers == i64::from(PUTS >= *step)));
     let mut expected = 2;
     while expected < 2 + PUTS {
         for (revision, _, _) in next_events(&slow).1 {
@@ -334,11 +293,7 @@ fn a_client_that_does_not_read_falls_behind_and_loses_nothing() {
     }
     put(&mut writer, "k", "v");
     assert_eq!(next_events(&slow).1, [(2 + PUTS, "k".into(), false)]);
-    assert_eq!(
-        store.watch_stats().pending,
-        1,
-        "what the quick one has not read"
-    );
+    assert_eq!(store.watch_stats().pending, 1, "what the quick one has not read");
     assert_eq!(store.watch_lag().max, 1);
 }
 
@@ -356,10 +311,7 @@ fn an_installed_snapshot_loses_no_event() {
         if let Some(revision) = compacted {
             writer.compact(revision).expect("compacts");
         }
-        let position = Position {
-            index: 9,
-            bytes: Bytes::new(),
-        };
+        let position = Position { index: 9, bytes: Bytes::new() };
         writer.commit(position.clone());
         from.wait_compacted(compacted.unwrap_or(-1));
         let file = dir.path().join("snapshot");
@@ -392,10 +344,7 @@ fn an_installed_snapshot_loses_no_event() {
                     let revisions = events.iter().map(|event| event.mod_revision());
                     histories[usize::from(id == 1)].extend(revisions);
                 }
-                Delivery::Compacted {
-                    id,
-                    compact_revision,
-                } => over = Some((id, compact_revision)),
+                Delivery::Compacted { id, compact_revision } => over = Some((id, compact_revision)),
                 other => unreachable!("{other:?}"),
             }
         }
@@ -416,10 +365,7 @@ fn the_previous_pair_is_that_of_the_previous_revision() {
     stream.watch(one("k", 0)).expect("watches");
     put(&mut writer, "k", "1");
     put(&mut writer, "k", "2");
-    writer
-        .txn()
-        .delete_range(b"k", b"", false)
-        .expect("deletes");
+    writer.txn().delete_range(b"k", b"", false).expect("deletes");
     let mut before = Vec::new();
     for _ in 0..3 {
         let Some(Delivery::Events { events, .. }) = block(stream.next()) else {
@@ -486,11 +432,7 @@ fn ranges_are_found_as_by_looking_at_all_of_them() {
     let mut model: BTreeMap<(Bytes, End), u32> = BTreeMap::new();
     for step in 0..3000 {
         let start = key(&mut rng);
-        let end = if rng.random_bool(0.1) {
-            End::Unbounded
-        } else {
-            End::Before(key(&mut rng))
-        };
+        let end = if rng.random_bool(0.1) { End::Unbounded } else { End::Before(key(&mut rng)) };
         let is_there = model.contains_key(&(start.clone(), end.clone()));
         assert_eq!(ranges.get_mut(&start, &end).is_some(), is_there);
         if is_there {
@@ -510,10 +452,7 @@ fn ranges_are_found_as_by_looking_at_all_of_them() {
                     End::Before(end) => probe < *end,
                 }
         };
-        let expected = model
-            .iter()
-            .filter(|(range, _)| holds(range))
-            .map(|(_, value)| *value);
+        let expected = model.iter().filter(|(range, _)| holds(range)).map(|(_, value)| *value);
         assert_eq!(values, expected.collect::<Vec<_>>());
     }
 }

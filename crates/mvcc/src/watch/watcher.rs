@@ -100,10 +100,6 @@ impl Watcher {
 
     /// Returns true if the watcher's filters accept the event of this record.
     pub(crate) fn wants(&self, record: RevKey) -> bool {
-        if record.is_tombstone() {
-            !self.no_delete
-        } else {
-            !self.no_put
-        }
+        if record.is_tombstone() { !self.no_delete } else { !self.no_put }
     }
 }

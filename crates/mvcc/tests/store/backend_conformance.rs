@@ -35,9 +35,7 @@ fn key(number: u32) -> Bytes {
 }
 
 fn everything(engine: &dyn Backend) -> Vec<(Bytes, Bytes)> {
-    engine
-        .scan(b"", b"\xff", Page::pairs(usize::MAX))
-        .expect("scan")
+    engine.scan(b"", b"\xff", Page::pairs(usize::MAX)).expect("scan")
 }
 
 /// Creates a batch of random changes, and applies the same changes to the model.
@@ -50,11 +48,7 @@ fn random_batch(rng: &mut StdRng, model: &mut Model, keys: u32) -> Batch {
             batch.delete(key);
         } else {
             // Engines may store long values in several pieces.
-            let most = if rng.random_range(0..20) == 0 {
-                20_000
-            } else {
-                600
-            };
+            let most = if rng.random_range(0..20) == 0 { 20_000 } else { 600 };
             let value = vec![rng.random(); rng.random_range(0..most)];
             model.insert(key.clone(), value.clone().into());
             batch.put(key, value);
@@ -89,10 +83,7 @@ fn engines_agree_with_a_plain_map() {
                 engine = open(kind, dir.path());
             }
             let random_key = key(rng.random_range(0..2100));
-            assert_eq!(
-                engine.get(&random_key).expect("get"),
-                model.get(&random_key).cloned()
-            );
+            assert_eq!(engine.get(&random_key).expect("get"), model.get(&random_key).cloned());
             let from = key(rng.random_range(0..2100));
             let to = key(rng.random_range(0..2100));
             let limit = rng.random_range(1..300);
@@ -111,17 +102,12 @@ fn engines_agree_with_a_plain_map() {
             let each = &mut |place: usize, value: &[u8]| pairs.push((place, value.to_vec()));
             engine.get_each(&keys, each).expect("get each");
             let places = keys.iter().enumerate();
-            let expected: Vec<_> = places
-                .filter_map(|(place, key)| Some((place, model.get(key)?.to_vec())))
-                .collect();
+            let expected: Vec<_> =
+                places.filter_map(|(place, key)| Some((place, model.get(key)?.to_vec()))).collect();
             assert_eq!(pairs, expected, "{kind}");
         }
         assert!(engine.size().expect("size") > 0);
-        assert_eq!(
-            everything(&*engine),
-            model.into_iter().collect::<Vec<_>>(),
-            "{kind}"
-        );
+        assert_eq!(everything(&*engine), model.into_iter().collect::<Vec<_>>(), "{kind}");
     }
 }
 
@@ -156,23 +142,9 @@ fn pages_end_by_pairs_or_bytes_and_never_empty_before_the_end() {
             let page = Page { pairs, bytes };
             engine.scan(b"", b"\xff", page).expect("scan").len()
         };
-        assert_eq!(
-            (page(10, usize::MAX), page(1000, 5000), page(1000, 1)),
-            (10, 5, 1),
-            "{kind}"
-        );
-        assert!(
-            engine
-                .scan(b"z", b"a", Page::pairs(9))
-                .expect("scan")
-                .is_empty()
-        );
-        assert!(
-            engine
-                .scan(b"key 9", b"key 9", Page::pairs(9))
-                .expect("scan")
-                .is_empty()
-        );
+        assert_eq!((page(10, usize::MAX), page(1000, 5000), page(1000, 1)), (10, 5, 1), "{kind}");
+        assert!(engine.scan(b"z", b"a", Page::pairs(9)).expect("scan").is_empty());
+        assert!(engine.scan(b"key 9", b"key 9", Page::pairs(9)).expect("scan").is_empty());
     }
 }
 
@@ -241,10 +213,7 @@ fn readers_continue_while_one_thread_writes() {
                         let value = engine.get(&key(reader)).expect("get").expect("there");
                         assert!(number(&value) >= last);
                         last = number(&value);
-                        let page = Page {
-                            pairs: 5,
-                            bytes: usize::MAX,
-                        };
+                        let page = Page { pairs: 5, bytes: usize::MAX };
                         assert_eq!(engine.scan(&key(3), &key(9), page).expect("scan").len(), 5);
                     }
                 });
@@ -257,12 +226,7 @@ fn readers_continue_while_one_thread_writes() {
             }
             done.store(true, Ordering::Relaxed);
         });
-        assert!(
-            everything(&*engine)
-                .iter()
-                .all(|(_, value)| number(value) == 19),
-            "{kind}"
-        );
+        assert!(everything(&*engine).iter().all(|(_, value)| number(value) == 19), "{kind}");
     }
 }
 
@@ -329,9 +293,7 @@ fn a_full_disk_is_an_error_and_tears_no_batch() {
         let storage = FailingStorage::default();
         storage.left.store(-1, Ordering::SeqCst);
         let engine = Redb::open_storage(storage.clone(), CACHE).expect("open");
-        storage
-            .left
-            .store(rng.random_range(0..400), Ordering::SeqCst);
+        storage.left.store(rng.random_range(0..400), Ordering::SeqCst);
         let mut flushed = None;
         let mut written = None;
         let mut failed = None;
@@ -363,16 +325,10 @@ fn a_full_disk_is_an_error_and_tears_no_batch() {
         numbers.dedup();
         assert!(numbers.len() <= 1, "torn: {numbers:?}");
         let survivor = numbers.first().map(|number| {
-            std::str::from_utf8(number)
-                .expect("text")
-                .parse::<u32>()
-                .expect("a number")
+            std::str::from_utf8(number).expect("text").parse::<u32>().expect("a number")
         });
         // A failed flush may still have reached the disk.
-        assert!(
-            survivor >= flushed && survivor <= written,
-            "{flushed:?} {survivor:?} {written:?}"
-        );
+        assert!(survivor >= flushed && survivor <= written, "{flushed:?} {survivor:?} {written:?}");
     }
 }
 
@@ -404,10 +360,8 @@ fn damaged_sled_files_are_an_error_not_a_panic() {
             Ok(pairs.len())
         });
         println!("{} byte {at}: {outcome:?}", file.display());
-        let answered = matches!(
-            outcome,
-            Ok(0..=500) | Err(Error::Engine { .. } | Error::Corrupt { .. })
-        );
+        let answered =
+            matches!(outcome, Ok(0..=500) | Err(Error::Engine { .. } | Error::Corrupt { .. }));
         assert!(answered, "{outcome:?}");
     }
 }

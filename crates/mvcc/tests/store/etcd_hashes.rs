@@ -58,15 +58,7 @@ fn key(i: i64) -> &'static str {
     match i {
         i if i % (CYCLE * 2) == 30 => "zenek",
         i if i % CYCLE == 30 => "xavery",
-        i => [
-            "alice",
-            "bob",
-            "celine",
-            "dominik",
-            "eve",
-            "frederica",
-            "gorge",
-        ][(i % 7) as usize],
+        i => ["alice", "bob", "celine", "dominik", "eve", "frederica", "gorge"][(i % 7) as usize],
     }
 }
 
@@ -75,10 +67,7 @@ fn put_all(writer: &mut Writer, from: i64, count: i64) -> Result<(), Box<dyn Err
         let mut txn = writer.txn();
         txn.put(Bytes::from(key(i)), Bytes::from(i.to_string()), 0)?;
         let revision = txn.end();
-        writer.commit(Position {
-            index: revision.unsigned_abs(),
-            bytes: Bytes::new(),
-        });
+        writer.commit(Position { index: revision.unsigned_abs(), bytes: Bytes::new() });
     }
     Ok(())
 }
@@ -91,10 +80,7 @@ fn hash_and_compact(
     let hash = store.hash_kv(revision)?;
     writer.compact(hash.revision)?;
     let index = hash.current_revision.unsigned_abs();
-    writer.commit(Position {
-        index,
-        bytes: Bytes::new(),
-    });
+    writer.commit(Position { index, bytes: Bytes::new() });
     Ok((hash.hash, hash.compact_revision, hash.revision))
 }
 
@@ -104,28 +90,17 @@ fn check(
     revision: impl Fn(i64, i64) -> i64,
 ) -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
-    let options = Options {
-        engine: EngineKind::Memory,
-        ..Options::default()
-    };
+    let options = Options { engine: EngineKind::Memory, ..Options::default() };
     let (store, mut writer) = kvd_mvcc::open(dir.path(), options)?;
     let mut hashes = Vec::new();
     let mut first = 0;
     while first < REVISIONS {
         put_all(&mut writer, first, CYCLE)?;
-        hashes.push(hash_and_compact(
-            &store,
-            &mut writer,
-            revision(first, CYCLE),
-        )?);
+        hashes.push(hash_and_compact(&store, &mut writer, revision(first, CYCLE))?);
         first += CYCLE;
     }
     put_all(&mut writer, first, REVISIONS)?;
-    hashes.push(hash_and_compact(
-        &store,
-        &mut writer,
-        revision(first, REVISIONS),
-    )?);
+    hashes.push(hash_and_compact(&store, &mut writer, revision(first, REVISIONS))?);
     assert_eq!(hashes, expected);
     store.close();
     Ok(())

@@ -57,30 +57,17 @@ struct Model {
 
 impl Model {
     fn new() -> Self {
-        Model {
-            current: 1,
-            compacted: -1,
-            ..Model::default()
-        }
+        Model { current: 1, compacted: -1, ..Model::default() }
     }
 
     fn push(&mut self, main: i64, sub: i64, key: &'static str, put: Option<(Bytes, i64)>) {
         self.present.insert(self.log.len());
-        self.log.push(Change {
-            main,
-            sub,
-            key,
-            put,
-        });
+        self.log.push(Change { main, sub, key, put });
     }
 
     fn get(&self, key: &str, at: i64) -> Option<KeyValue> {
         let mut kv: Option<KeyValue> = None;
-        for change in self
-            .log
-            .iter()
-            .filter(|change| change.key == key && change.main <= at)
-        {
+        for change in self.log.iter().filter(|change| change.key == key && change.main <= at) {
             kv = change.put.as_ref().map(|(value, lease)| KeyValue {
                 key: Bytes::from_static(change.key.as_bytes()),
                 create_revision: kv.as_ref().map_or(change.main, |kv| kv.create_revision),
@@ -99,32 +86,21 @@ impl Model {
             "\0" => candidate >= key,
             end => candidate >= key && candidate < end,
         };
-        KEYS.iter()
-            .filter(|key| inside(key))
-            .filter_map(|key| self.get(key, at))
-            .collect()
+        KEYS.iter().filter(|key| inside(key)).filter_map(|key| self.get(key, at)).collect()
     }
 
     /// Returns the newest change of each key at or below `at`, if `counts` accepts it.
     fn newest(&self, at: i64, counts: impl Fn(&Change) -> bool) -> BTreeSet<usize> {
         let newest = |key: &&str| {
-            self.log
-                .iter()
-                .rposition(|change| change.key == *key && change.main <= at)
+            self.log.iter().rposition(|change| change.key == *key && change.main <= at)
         };
-        KEYS.iter()
-            .filter_map(newest)
-            .filter(|place| counts(&self.log[*place]))
-            .collect()
+        KEYS.iter().filter_map(newest).filter(|place| counts(&self.log[*place])).collect()
     }
 
     /// Returns the puts that are visible at `at`. etcd's hash leaves out keys that `at` has deleted before.
     fn hashed(&self, at: i64) -> BTreeSet<usize> {
         self.newest(at, |change| {
-            let mut same = self
-                .log
-                .iter()
-                .filter(|it| it.key == change.key && it.main == at);
+            let mut same = self.log.iter().filter(|it| it.key == change.key && it.main == at);
             change.put.is_some() && same.all(|it| it.put.is_some())
         })
     }
@@ -143,10 +119,7 @@ impl Model {
                 Some(_) => self.at(*place),
                 None => {
                     let key = Bytes::from_static(change.key.as_bytes());
-                    KeyValue {
-                        key,
-                        ..KeyValue::default()
-                    }
+                    KeyValue { key, ..KeyValue::default() }
                 }
             };
             hash = crc32c::crc32c_append(hash, &record.encode_to_vec());
@@ -163,33 +136,21 @@ impl Model {
     /// Returns the pair that the put at `place` created.
     fn at(&self, place: usize) -> KeyValue {
         let change = &self.log[place];
-        let until = Model {
-            log: self.log[..=place].to_vec(),
-            ..Model::default()
-        };
+        let until = Model { log: self.log[..=place].to_vec(), ..Model::default() };
         until.get(change.key, change.main).expect("it is a put")
     }
 
     fn hash_kv(&self, revision: i64) -> HashKv {
         if let Some(hash) = self.hashes.get(&revision) {
-            return HashKv {
-                current_revision: self.current,
-                ..*hash
-            };
+            return HashKv { current_revision: self.current, ..*hash };
         }
-        let revision = if revision == 0 {
-            self.current
-        } else {
-            revision
-        };
+        let revision = if revision == 0 { self.current } else { revision };
         let keep = self.hashed(revision);
         self.hash(self.compacted, revision, &keep)
     }
 
     fn compact(&mut self, revision: i64) {
-        let kept = self.newest(revision, |change| {
-            change.put.is_some() || change.main == revision
-        });
+        let kept = self.newest(revision, |change| change.put.is_some() || change.main == revision);
         let hash = self.hash(self.compacted, revision, &kept);
         self.hashes.insert(revision, hash);
         while self.hashes.len() > 10 {
@@ -198,8 +159,7 @@ impl Model {
         let kept = self.hashed(revision);
         let log = &self.log;
         self.present.extend(&kept);
-        self.present
-            .retain(|place| log[*place].main > revision || kept.contains(place));
+        self.present.retain(|place| log[*place].main > revision || kept.contains(place));
         self.compacted = revision;
     }
 }
@@ -223,14 +183,7 @@ impl History {
         };
         let dir = directory()?;
         let rng = StdRng::seed_from_u64(seed);
-        let mut history = History {
-            rng,
-            dir,
-            engine,
-            open: None,
-            model: Model::new(),
-            index: 0,
-        };
+        let mut history = History { rng, dir, engine, open: None, model: Model::new(), index: 0 };
         history.reopen()?;
         Ok(history)
     }
@@ -271,18 +224,11 @@ impl History {
         assert_eq!(self.store().compacted_revision(), model.compacted);
         let live = model.range("", "\0", model.current);
         assert_eq!(self.store().keys_count(), live.len() as u64);
-        let leased: Vec<_> = live
-            .iter()
-            .filter(|kv| kv.lease != 0)
-            .map(|kv| (kv.key.clone(), kv.lease))
-            .collect();
+        let leased: Vec<_> =
+            live.iter().filter(|kv| kv.lease != 0).map(|kv| (kv.key.clone(), kv.lease)).collect();
         assert_eq!(self.store().leased_keys(), leased);
         self.check_range()?;
-        if self.rng.random_range(0..4) == 0 {
-            self.check_hash()
-        } else {
-            Ok(())
-        }
+        if self.rng.random_range(0..4) == 0 { self.check_hash() } else { Ok(()) }
     }
 
     fn bounds(&mut self) -> (&'static str, &'static str) {
@@ -296,11 +242,7 @@ impl History {
         let deletes = self.rng.random_bool(0.4).then(|| self.bounds());
         let puts: Vec<_> = (0..self.rng.random_range(0..4))
             .map(|_| {
-                let lease = if self.rng.random_bool(0.3) {
-                    self.rng.random_range(1..4)
-                } else {
-                    0
-                };
+                let lease = if self.rng.random_bool(0.3) { self.rng.random_range(1..4) } else { 0 };
                 let value = self.rng.random_range(0..1000).to_string();
                 (KEYS[self.rng.random_range(0..KEYS.len())], value, lease)
             })
@@ -324,10 +266,7 @@ impl History {
                 .collect();
             assert_eq!(txn.detached(), leased);
             for KeyValue { key, .. } in &before {
-                let key = KEYS
-                    .iter()
-                    .find(|name| name.as_bytes() == key)
-                    .expect("known");
+                let key = KEYS.iter().find(|name| name.as_bytes() == key).expect("known");
                 model.push(main, sub, key, None);
                 sub += 1;
             }
@@ -351,10 +290,7 @@ impl History {
         let index = self.index;
         let (_, writer) = self.open.as_mut().expect("open");
         writer.table_put(Table::Cluster, "index".into(), index.to_string().into());
-        writer.commit(Position {
-            index,
-            bytes: Bytes::new(),
-        });
+        writer.commit(Position { index, bytes: Bytes::new() });
     }
 
     fn compact(&mut self) -> Outcome {
@@ -398,17 +334,10 @@ impl History {
             }
             range => range?,
         };
-        let at = if options.revision <= 0 {
-            model.current
-        } else {
-            options.revision
-        };
+        let at = if options.revision <= 0 { model.current } else { options.revision };
         assert!(at <= model.current && at >= model.compacted);
         let mut expected = model.range(key, end, at);
-        assert_eq!(
-            (range.count, range.revision),
-            (expected.len() as i64, model.current)
-        );
+        assert_eq!((range.count, range.revision), (expected.len() as i64, model.current));
         match options.limit {
             _ if options.count_only => expected.clear(),
             0 => {}
@@ -449,14 +378,7 @@ fn put(
     assert_eq!(txn.get(key.as_bytes())?, before);
     let previous = txn
         .put(Bytes::from_static(key.as_bytes()), value.clone(), lease)?
-        .map(|prev| {
-            (
-                prev.create_revision,
-                prev.mod_revision,
-                prev.version,
-                prev.lease,
-            )
-        });
+        .map(|prev| (prev.create_revision, prev.mod_revision, prev.version, prev.lease));
     let before = before.map(|kv| (kv.create_revision, kv.mod_revision, kv.version, kv.lease));
     assert_eq!(previous, before);
     model.push(main, sub, key, Some((value, lease)));
@@ -482,11 +404,7 @@ fn run(seed: u64) -> Outcome {
 /// Returns a directory in memory if the system has one, because syncs would take most of the time.
 fn directory() -> std::io::Result<tempfile::TempDir> {
     let memory = std::path::Path::new("/dev/shm");
-    if memory.is_dir() {
-        tempfile::tempdir_in(memory)
-    } else {
-        tempfile::tempdir()
-    }
+    if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }
 }
 
 /// Prints the seed if a history panics.
@@ -495,10 +413,7 @@ struct Named(u64);
 impl Drop for Named {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!(
-                "replay: KVD_SEED={} cargo test -p kvd-mvcc --test store histories",
-                self.0
-            );
+            eprintln!("replay: KVD_SEED={} cargo test -p kvd-mvcc --test store histories", self.0);
         }
     }
 }

@@ -35,11 +35,7 @@ fn options(engine: EngineKind) -> Options {
 /// Returns the number of keys that the entry at `index` puts. Some entries are longer than a batch
 /// of the flush thread.
 fn puts(index: u64) -> u64 {
-    if index.is_multiple_of(50) {
-        6000
-    } else {
-        index % 9 + 1
-    }
+    if index.is_multiple_of(50) { 6000 } else { index % 9 + 1 }
 }
 
 fn key(index: u64, nth: u64) -> Bytes {
@@ -57,22 +53,14 @@ fn apply(writer: &mut Writer, index: u64) {
         txn.put(key(index, nth), value(index, nth), 0).expect("put");
     }
     if index.is_multiple_of(13) {
-        txn.delete_range(&key(index, 0), b"", false)
-            .expect("delete");
+        txn.delete_range(&key(index, 0), b"", false).expect("delete");
     }
     let revision = txn.end();
-    writer.table_put(
-        Table::Alarm,
-        Bytes::from_static(b"index"),
-        index.to_string().into(),
-    );
+    writer.table_put(Table::Alarm, Bytes::from_static(b"index"), index.to_string().into());
     if index.is_multiple_of(37) {
         writer.compact(revision - 20).expect("compact");
     }
-    writer.commit(Position {
-        index,
-        bytes: Bytes::from(format!("entry {index}")),
-    });
+    writer.commit(Position { index, bytes: Bytes::from(format!("entry {index}")) });
 }
 
 /// Returns the pairs after the entries up to `index`.
@@ -92,40 +80,24 @@ fn model(index: u64) -> BTreeMap<Bytes, Bytes> {
 fn check(store: &Store, flushed: u64) -> u64 {
     let applied = store.applied();
     let index = applied.as_ref().map_or(0, |position| position.index);
-    assert!(
-        index >= flushed,
-        "applied {index}, though {flushed} was flushed"
-    );
-    assert_eq!(
-        store.current_revision(),
-        index as i64 + 1,
-        "one revision an entry"
-    );
+    assert!(index >= flushed, "applied {index}, though {flushed} was flushed");
+    assert_eq!(store.current_revision(), index as i64 + 1, "one revision an entry");
     let table = store.table_get(Table::Alarm, b"index");
     if let Some(position) = applied {
         assert_eq!(position.bytes, format!("entry {index}"));
         assert_eq!(table, Some(index.to_string().into()));
         // The entry at index 37 n creates revision 37 n + 1, and compacts 20 revisions below it.
-        let compacted = if index < 37 {
-            -1
-        } else {
-            (index / 37 * 37) as i64 + 1 - 20
-        };
+        let compacted = if index < 37 { -1 } else { (index / 37 * 37) as i64 + 1 - 20 };
         assert_eq!(store.compacted_revision(), compacted);
     }
-    let result = store
-        .range(b"\0", b"\0", &RangeOptions::default())
-        .expect("range");
+    let result = store.range(b"\0", b"\0", &RangeOptions::default()).expect("range");
     let mut pairs = BTreeMap::new();
     for pair in result.kvs {
         let pair = <kvd_api::pb::mvccpb::KeyValue as prost::Message>::decode(pair).expect("pair");
         pairs.insert(pair.key, pair.value);
     }
     assert_eq!(pairs.len(), model(index).len());
-    assert!(
-        pairs == model(index),
-        "another content than that of entry {index}"
-    );
+    assert!(pairs == model(index), "another content than that of entry {index}");
     index
 }
 
@@ -147,10 +119,7 @@ fn child() {
         apply(&mut writer, index);
         if index.is_multiple_of(11) {
             store.flush().expect("flush");
-            println!(
-                "flushed {index} {}",
-                store.purgeable_index().load(Ordering::SeqCst)
-            );
+            println!("flushed {index} {}", store.purgeable_index().load(Ordering::SeqCst));
         }
     }
 }
@@ -186,20 +155,14 @@ fn run_and_kill(rng: &mut StdRng, dir: &Path, engine: EngineKind) -> u64 {
     let reader = thread::spawn(move || {
         for line in lines.map_while(Result::ok) {
             if line.starts_with("opened") || line.starts_with("flushed") {
-                let numbers: Vec<u64> = line
-                    .split(' ')
-                    .skip(1)
-                    .map(|number| number.parse().expect("number"))
-                    .collect();
-                send.send((numbers[0], numbers[1]))
-                    .expect("the parent listens");
+                let numbers: Vec<u64> =
+                    line.split(' ').skip(1).map(|number| number.parse().expect("number")).collect();
+                send.send((numbers[0], numbers[1])).expect("the parent listens");
             }
         }
     });
     // Waits until the store is open, and then for a random time.
-    let (mut flushed, _) = receive
-        .recv_timeout(Duration::from_secs(60))
-        .expect("opened");
+    let (mut flushed, _) = receive.recv_timeout(Duration::from_secs(60)).expect("opened");
     let until = Instant::now() + Duration::from_micros(rng.random_range(0..600_000));
     let take = |(index, purgeable): (u64, u64), flushed: &mut u64| {
         // Equal if a compaction or a rewrite has committed the same position again.
@@ -212,9 +175,7 @@ fn run_and_kill(rng: &mut StdRng, dir: &Path, engine: EngineKind) -> u64 {
     child.kill().expect("kill");
     child.wait().expect("wait");
     reader.join().expect("no panic");
-    receive
-        .iter()
-        .for_each(|numbers| take(numbers, &mut flushed));
+    receive.iter().for_each(|numbers| take(numbers, &mut flushed));
     flushed
 }
 

@@ -51,10 +51,7 @@ impl fmt::Debug for Recorder {
 
 impl Recorder {
     fn over(bytes: Vec<u8>) -> Self {
-        Recorder {
-            bytes: Arc::new(Mutex::new(bytes)),
-            ..Recorder::default()
-        }
+        Recorder { bytes: Arc::new(Mutex::new(bytes)), ..Recorder::default() }
     }
 
     fn record(&self, event: Event) {
@@ -75,9 +72,8 @@ impl redb::StorageBackend for Recorder {
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let bytes = self.bytes.lock().expect("no panic");
         let end = offset as usize + out.len();
-        let content = bytes
-            .get(offset as usize..end)
-            .ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
+        let content =
+            bytes.get(offset as usize..end).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         out.copy_from_slice(content);
         Ok(())
     }
@@ -115,27 +111,17 @@ fn apply(image: &mut Vec<u8>, event: &Event) {
 /// un-synced write, and each un-synced resize, survives with probability `keep`.
 fn image(rng: &mut StdRng, events: &[Event], cut: usize, keep: f64) -> Vec<u8> {
     let events = &events[..cut];
-    let synced = events
-        .iter()
-        .rposition(|event| matches!(event, Event::Sync))
-        .unwrap_or(0);
+    let synced = events.iter().rposition(|event| matches!(event, Event::Sync)).unwrap_or(0);
     let mut image = Vec::new();
-    events[..synced]
-        .iter()
-        .for_each(|event| apply(&mut image, event));
+    events[..synced].iter().for_each(|event| apply(&mut image, event));
     for event in &events[synced..] {
         match event {
             Event::Write(offset, data) => {
                 let mut at = 0;
                 while at < data.len() {
-                    let end = data
-                        .len()
-                        .min((offset + at) / BLOCK * BLOCK + BLOCK - offset);
+                    let end = data.len().min((offset + at) / BLOCK * BLOCK + BLOCK - offset);
                     if rng.random_bool(keep) {
-                        apply(
-                            &mut image,
-                            &Event::Write(offset + at, data[at..end].to_vec()),
-                        );
+                        apply(&mut image, &Event::Write(offset + at, data[at..end].to_vec()));
                     }
                     at = end;
                 }
@@ -256,9 +242,10 @@ fn model_at(number: u32) -> Vec<(Bytes, Bytes)> {
 }
 
 fn position_of(engine: &Redb) -> u32 {
-    engine.get(POSITION).expect("get").map_or(0, |bytes| {
-        u32::from_be_bytes(bytes[..].try_into().expect("4 bytes"))
-    })
+    engine
+        .get(POSITION)
+        .expect("get")
+        .map_or(0, |bytes| u32::from_be_bytes(bytes[..].try_into().expect("4 bytes")))
 }
 
 /// A sync fails and the process ends. The next process continues with the content of the page cache
@@ -299,18 +286,14 @@ fn data_lost_by_a_failed_sync_is_written_again() {
             engine.write(&batch(number, &mut unused)).expect("write");
             engine.flush().expect("flush");
         }
-        engine
-            .write(&batch(last + 1, &mut unused))
-            .expect("write what is lost");
+        engine.write(&batch(last + 1, &mut unused)).expect("write what is lost");
         let mut after = pages.lock().expect("no panic");
         after.write_back([0.0, 0.5, 1.0][round % 3]);
         let disk = Recorder::over(after.disk.clone());
         drop(after);
         let engine = Redb::open_storage(disk, CACHE)
             .unwrap_or_else(|error: Error| panic!("round {round}, after the power cut: {error}"));
-        let kept = engine
-            .scan(b"", b"\xff", Page::pairs(usize::MAX))
-            .expect("scan");
+        let kept = engine.scan(b"", b"\xff", Page::pairs(usize::MAX)).expect("scan");
         let position = position_of(&engine);
         assert!((last..=last + 1).contains(&position), "round {round}");
         assert_eq!(kept, model_at(position), "round {round}: torn");
@@ -341,33 +324,21 @@ fn a_power_cut_leaves_whole_batches_up_to_the_last_flush_or_later() {
     }
     let events = recorder.events.lock().expect("no panic").clone();
     let at_cut = |list: &[(usize, u32)], cut: usize| {
-        list.iter()
-            .filter(|(count, _)| *count <= cut)
-            .map(|(_, number)| *number)
-            .max()
+        list.iter().filter(|(count, _)| *count <= cut).map(|(_, number)| *number).max()
     };
     let is_sync = |at: &usize| matches!(events[*at], Event::Sync);
-    let syncs: Vec<usize> = (created..events.len())
-        .filter(is_sync)
-        .map(|at| at - 4)
-        .collect();
+    let syncs: Vec<usize> = (created..events.len()).filter(is_sync).map(|at| at - 4).collect();
     let mut later = 0;
     for round in 0..120 {
         // Half of the cuts are near a sync, where errors are most likely.
         let near = syncs[rng.random_range(0..syncs.len())] + rng.random_range(0..8);
         let anywhere = rng.random_range(created..=events.len());
-        let cut = if round % 8 < 4 {
-            anywhere
-        } else {
-            near.clamp(created, events.len())
-        };
+        let cut = if round % 8 < 4 { anywhere } else { near.clamp(created, events.len()) };
         let keep = [0.0, 0.5, 0.95, 1.0][round % 4];
         let disk = Recorder::over(image(&mut rng, &events, cut, keep));
         let engine = Redb::open_storage(disk, CACHE)
             .unwrap_or_else(|error: Error| panic!("cut at {cut}, keep {keep}: {error}"));
-        let pairs = engine
-            .scan(b"", b"\xff", Page::pairs(usize::MAX))
-            .expect("scan");
+        let pairs = engine.scan(b"", b"\xff", Page::pairs(usize::MAX)).expect("scan");
         let position = position_of(&engine);
         let least = at_cut(&flushed, cut);
         let most = at_cut(&begun, cut);
@@ -379,21 +350,10 @@ fn a_power_cut_leaves_whole_batches_up_to_the_last_flush_or_later() {
         assert_eq!(pairs, model_at(position), "cut at {cut}, keep {keep}: torn");
         later += u32::from(position > least);
         // The database can still be used.
-        engine
-            .write(&batch(position + 1, &mut unused))
-            .expect("write");
+        engine.write(&batch(position + 1, &mut unused)).expect("write");
         engine.flush().expect("flush");
-        let pairs = engine
-            .scan(b"", b"\xff", Page::pairs(usize::MAX))
-            .expect("scan");
-        assert_eq!(
-            pairs,
-            model_at(position + 1),
-            "cut at {cut}, keep {keep}: after more writes"
-        );
+        let pairs = engine.scan(b"", b"\xff", Page::pairs(usize::MAX)).expect("scan");
+        assert_eq!(pairs, model_at(position + 1), "cut at {cut}, keep {keep}: after more writes");
     }
-    println!(
-        "{} events, {later} images held more than the last flush",
-        events.len()
-    );
+    println!("{} events, {later} images held more than the last flush", events.len());
 }

@@ -26,20 +26,14 @@ fn write(mut writer: Writer) -> Result<(), Error> {
         if revision % 5 == 0 {
             writer.compact(revision - 1)?;
         }
-        writer.commit(Position {
-            index: revision.unsigned_abs(),
-            bytes: Bytes::new(),
-        });
+        writer.commit(Position { index: revision.unsigned_abs(), bytes: Bytes::new() });
     }
     Ok(())
 }
 
 /// Reads everything once at `revision`. All values must have the same revision.
 fn read(store: &Store, revision: i64) -> Result<(), Box<dyn StdError + Send + Sync>> {
-    let options = RangeOptions {
-        revision,
-        ..RangeOptions::default()
-    };
+    let options = RangeOptions { revision, ..RangeOptions::default() };
     let range = match store.range(b"\0", b"\0", &options) {
         Err(Error::Compacted { .. }) if revision > 0 => return Ok(()),
         range => range?,
@@ -51,20 +45,10 @@ fn read(store: &Store, revision: i64) -> Result<(), Box<dyn StdError + Send + Sy
     };
     assert_eq!(range.count, KEYS);
     assert_eq!(range.kvs.len() as i64, KEYS);
-    assert_eq!(
-        first.mod_revision,
-        if revision > 0 {
-            revision
-        } else {
-            range.revision
-        }
-    );
+    assert_eq!(first.mod_revision, if revision > 0 { revision } else { range.revision });
     for kv in mains {
         let kv = kv?;
-        assert_eq!(
-            (kv.mod_revision, kv.value),
-            (first.mod_revision, first.value.clone())
-        );
+        assert_eq!((kv.mod_revision, kv.value), (first.mod_revision, first.value.clone()));
     }
     Ok(())
 }

@@ -18,10 +18,7 @@ fn remove_logs(dir: &Path) {
     let mut removed = 0;
     for entry in fs::read_dir(dir.join("metadata")).expect("the metadata") {
         let path = entry.expect("an entry").path();
-        if path
-            .file_name()
-            .is_some_and(|name| name.to_string_lossy().starts_with("log_"))
-        {
+        if path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("log_")) {
             fs::remove_file(path).expect("removed");
             removed += 1;
         }

@@ -37,10 +37,7 @@ pub(super) struct ClientSocket<S> {
 impl<S: Watched> ClientSocket<S> {
     /// Takes a stream that the current runtime watches.
     pub(super) fn new(stream: S) -> ClientSocket<S> {
-        ClientSocket {
-            stream: Some(stream),
-            runtime: Handle::current().id(),
-        }
+        ClientSocket { stream: Some(stream), runtime: Handle::current().id() }
     }
 
     fn here(&mut self) -> io::Result<Pin<&mut S>> {

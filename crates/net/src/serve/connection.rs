@@ -116,9 +116,7 @@ impl Options {
 
     /// Returns true if HTTP/2 connections have to wait for the member's start.
     fn holds_http2(&self) -> bool {
-        self.opening
-            .as_ref()
-            .is_some_and(|opening| !opening.is_open())
+        self.opening.as_ref().is_some_and(|opening| !opening.is_open())
     }
 
     /// Returns the ticket if a connection keeps it until its first request.
@@ -178,12 +176,7 @@ pub(super) async fn run<G: Serve, H: Serve>(
         (Protocol::Tls, Some(secure)) => {
             // Boxed, so that connections without TLS do not carry its state.
             let stream: Box<dyn Connection> = Box::new(Rewind::new(first_bytes, stream));
-            let handshake = Handshake {
-                secure,
-                options,
-                address,
-                ticket,
-            };
+            let handshake = Handshake { secure, options, address, ticket };
             Box::pin(handshake.run(stream, services, stop)).await;
         }
         (Protocol::Tls, None) => {
@@ -223,12 +216,7 @@ impl Handshake<'_> {
         services: Services<G, H>,
         stop: &Stop,
     ) {
-        let Handshake {
-            secure,
-            options,
-            address,
-            ticket,
-        } = self;
+        let Handshake { secure, options, address, ticket } = self;
         let live = &secure.live;
         let Stop { drain, cut } = stop.child();
         let closing = Closing { drain, cut };
@@ -257,10 +245,8 @@ impl Handshake<'_> {
                 return refusal::slow_handshake(address, live, error);
             }
         };
-        let stop = Stop {
-            drain: accepted.closing.drain.clone(),
-            cut: accepted.closing.cut.clone(),
-        };
+        let stop =
+            Stop { drain: accepted.closing.drain.clone(), cut: accepted.closing.cut.clone() };
         let limit = options.first_bytes_timeout;
         let greeting = greet(&mut accepted.stream, limit, &stop, &ticket).await;
         let Some((protocol, first_bytes)) = greeting else {
@@ -304,10 +290,7 @@ impl<S: Connection> SniffedConnection<S> {
             Protocol::Tls | Protocol::Unknown => false,
         };
         if !is_served {
-            return debug!(
-                ?protocol,
-                "connection closed: it speaks no protocol of this port"
-            );
+            return debug!(?protocol, "connection closed: it speaks no protocol of this port");
         }
         if protocol == Protocol::Http2 && !opened(options, &self.stop).await {
             return;
@@ -375,13 +358,7 @@ impl SniffedConnection<Box<dyn Connection>> {
         services: Services<G, H>,
         options: &Options,
     ) -> Result<(), BoxError> {
-        let SniffedConnection {
-            stream,
-            peer,
-            ticket,
-            stop,
-            ..
-        } = self;
+        let SniffedConnection { stream, peer, ticket, stop, .. } = self;
         let protocols = options.protocols;
         let (first_request, requested) = oneshot::channel::<()>();
         let evicted = evicted(ticket.as_ref());
@@ -410,9 +387,7 @@ impl SniffedConnection<Box<dyn Connection>> {
         });
         // hyper's own time limit for heads is not set, because it also ends idle connections.
         let mut builder = hyper::server::conn::http1::Builder::new();
-        builder
-            .half_close(true)
-            .max_buf_size(options.head_bytes_max as usize);
+        builder.half_close(true).max_buf_size(options.head_bytes_max as usize);
         let mut connection = hangup::overheard(stream, hung_up, |stream| {
             let connection = builder.serve_connection(TokioIo::new(stream), service);
             connection.with_upgrades()
@@ -421,13 +396,9 @@ impl SniffedConnection<Box<dyn Connection>> {
             stop.drain.cancelled().await;
             tokio::time::sleep(LINGER).await;
         };
-        until_stopped(
-            Pin::new(&mut connection),
-            drained,
-            &stop.cut,
-            silent,
-            |mut connection| connection.connection().graceful_shutdown(),
-        )
+        until_stopped(Pin::new(&mut connection), drained, &stop.cut, silent, |mut connection| {
+            connection.connection().graceful_shutdown()
+        })
         .await?;
         connection.websocket(stop.cut.cancelled()).await;
         Ok(())

@@ -70,11 +70,7 @@ fn protocol_of(read: &[u8]) -> Option<Protocol> {
         return (common == TLS_HANDSHAKE.len()).then_some(Protocol::Tls);
     }
     // HTTP/1 begins with a method in capital letters.
-    Some(if read[0].is_ascii_uppercase() {
-        Protocol::Http1
-    } else {
-        Protocol::Unknown
-    })
+    Some(if read[0].is_ascii_uppercase() { Protocol::Http1 } else { Protocol::Unknown })
 }
 
 #[cfg(test)]

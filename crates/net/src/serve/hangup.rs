@@ -84,16 +84,8 @@ pub(super) fn overheard<S, C>(
         reader: Waker::noop().clone(),
     }));
     let (open, closed) = oneshot::channel();
-    let listened = HangupStream {
-        input: Arc::clone(&input),
-        _open: open,
-    };
-    HangupConnection {
-        input,
-        connection: Box::pin(connect(listened)),
-        hung_up,
-        closed,
-    }
+    let listened = HangupStream { input: Arc::clone(&input), _open: open };
+    HangupConnection { input, connection: Box::pin(connect(listened)), hung_up, closed }
 }
 
 impl<S, C> HangupConnection<S, C> {
@@ -104,12 +96,7 @@ impl<S, C> HangupConnection<S, C> {
     /// Waits for the end of the websocket that the connection may have become. After `cut` it reads
     /// an end of the stream.
     pub(super) async fn websocket(self, cut: impl Future<Output = ()>) {
-        let HangupConnection {
-            input,
-            connection,
-            closed,
-            ..
-        } = self;
+        let HangupConnection { input, connection, closed, .. } = self;
         drop(connection);
         tokio::select! {
             // The sender is dropped with the stream and never sends.

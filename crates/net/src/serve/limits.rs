@@ -42,16 +42,10 @@ pub type Connections = Arc<Semaphore>;
 /// Errors: the limit leaves nothing for connections.
 pub fn connections() -> Result<Connections, TooLow> {
     let limit = getrlimit(Resource::Nofile);
-    let highest = Rlimit {
-        current: limit.maximum,
-        maximum: limit.maximum,
-    };
+    let highest = Rlimit { current: limit.maximum, maximum: limit.maximum };
     let raised = setrlimit(Resource::Nofile, highest).is_ok();
     let limit = if raised { limit.maximum } else { limit.current }.unwrap_or(u64::MAX);
-    let left = limit
-        .checked_sub(RESERVED)
-        .filter(|left| *left > 0)
-        .ok_or(TooLow { limit })?;
+    let left = limit.checked_sub(RESERVED).filter(|left| *left > 0).ok_or(TooLow { limit })?;
     let permits = usize::try_from(left - (left / 8).min(SEGMENTS))
         .unwrap_or(usize::MAX)
         .min(Semaphore::MAX_PERMITS);

@@ -99,11 +99,7 @@ impl Listener {
                 tls: url.scheme().is_tls(),
                 bound,
             }),
-            Err(source) => Err(BindError {
-                url: url.clone(),
-                flag,
-                source,
-            }),
+            Err(source) => Err(BindError { url: url.clone(), flag, source }),
         }
     }
 
@@ -208,10 +204,7 @@ fn address_of(url: &Url) -> io::Result<SocketAddr> {
         .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "ports end at 65535"))?;
     let host = if host.is_empty() { "::" } else { host };
     let addresses: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
-    let best = addresses
-        .iter()
-        .find(|address| address.is_ipv4())
-        .or(addresses.first());
+    let best = addresses.iter().find(|address| address.is_ipv4()).or(addresses.first());
     best.copied()
         .ok_or_else(|| io::Error::new(io::ErrorKind::AddrNotAvailable, "name has no address"))
 }

@@ -79,9 +79,7 @@ impl Load {
         let now = ThreadCounters {
             at,
             cpu_time: cpu_time(ClockId::ThreadCPUTime),
-            waits: threads
-                .map(|thread| metrics.worker_park_count(thread))
-                .sum(),
+            waits: threads.map(|thread| metrics.worker_park_count(thread)).sum(),
         };
         THREAD.set(Some(now));
         if before.is_some_and(|before| is_overworked(before, now)) {
@@ -92,8 +90,7 @@ impl Load {
 
     /// Begins a sample of the process. Returns its CPU time since the last one began.
     fn begin_sample(&self) -> Duration {
-        self.sampled_at
-            .store(self.start.elapsed().as_nanos() as u64, Ordering::Relaxed);
+        self.sampled_at.store(self.start.elapsed().as_nanos() as u64, Ordering::Relaxed);
         let now = cpu_time(ClockId::ProcessCPUTime).as_nanos() as u64;
         Duration::from_nanos(now.saturating_sub(self.cpu_time.swap(now, Ordering::Relaxed)))
     }
@@ -115,11 +112,8 @@ mod tests {
 
     #[test]
     fn a_thread_is_overworked_if_it_mostly_computes_or_never_waits() {
-        let before = ThreadCounters {
-            at: Instant::now(),
-            cpu_time: Duration::from_secs(3),
-            waits: 7,
-        };
+        let before =
+            ThreadCounters { at: Instant::now(), cpu_time: Duration::from_secs(3), waits: 7 };
         let later = |percent, waits| ThreadCounters {
             at: before.at + SHORT_SAMPLE,
             cpu_time: before.cpu_time + SHORT_SAMPLE * percent / 100,

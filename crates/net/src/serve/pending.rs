@@ -33,10 +33,7 @@ pub(super) struct Ticket {
 
 impl Pending {
     pub(super) fn new(places: usize) -> Arc<Pending> {
-        Arc::new(Pending {
-            places: places.max(1),
-            waiting: Mutex::default(),
-        })
+        Arc::new(Pending { places: places.max(1), waiting: Mutex::default() })
     }
 
     /// Takes a place. Evicts the oldest connection if there are too many.
@@ -51,11 +48,7 @@ impl Pending {
         {
             oldest.cancel();
         }
-        Ticket {
-            number,
-            eviction,
-            pending: Arc::clone(self),
-        }
+        Ticket { number, eviction, pending: Arc::clone(self) }
     }
 }
 

@@ -98,11 +98,7 @@ pub(super) async fn handshake(mut rejected: Box<Rejected>, from: Option<SocketAd
     count(Some(live), "handshake");
     if rejected.has_ended {
         // As in etcd, probes that only connect are not logged.
-        debug!(
-            "remote-addr" = text(from),
-            error = rejected.error,
-            "{message}"
-        );
+        debug!("remote-addr" = text(from), error = rejected.error, "{message}");
     } else if may_write() {
         warn!(
             "remote-addr" = text(from),
@@ -123,10 +119,7 @@ pub(super) fn slow_handshake(from: Option<SocketAddr>, live: &Live, error: &str)
     count(Some(live), "timeout");
     if may_write() {
         let port = live.port().name();
-        warn!(
-            "remote-addr" = text(from),
-            port, error, "rejected connection"
-        );
+        warn!("remote-addr" = text(from), port, error, "rejected connection");
     }
 }
 

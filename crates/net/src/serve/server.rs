@@ -74,10 +74,7 @@ impl Serving {
         let cut = self.connections.len();
         self.stop.cut.cancel();
         if timeout(CUT, self.connections.wait()).await.is_err() {
-            warn!(
-                connections = self.connections.len(),
-                "connections did not close in time"
-            );
+            warn!(connections = self.connections.len(), "connections did not close in time");
         }
         cut
     }
@@ -128,13 +125,7 @@ pub fn start<G: Serve, H: Serve>(
         };
         acceptors.push(tokio::spawn(acceptor.run()));
     }
-    Ok(Serving {
-        accepting,
-        acceptors,
-        stop,
-        connections,
-        addresses,
-    })
+    Ok(Serving { accepting, acceptors, stop, connections, addresses })
 }
 
 /// Calls [`start`] for the client port. The code of connections is thus compiled once, in this crate.
@@ -164,10 +155,7 @@ pub fn start_routers(
 /// A listener that the runtime watches.
 enum Socket {
     Tcp(TcpListener),
-    Unix(
-        UnixListener,
-        #[expect(dead_code, reason = "removes the file when dropped")] SocketFile,
-    ),
+    Unix(UnixListener, #[expect(dead_code, reason = "removes the file when dropped")] SocketFile),
 }
 
 /// A connection on its way to another runtime.
@@ -294,9 +282,7 @@ fn log_loss(error: io::Error) {
 /// Sets the options of an accepted connection.
 fn prepare(stream: std::net::TcpStream) -> io::Result<std::net::TcpStream> {
     stream.set_nodelay(true)?;
-    let keepalive = TcpKeepalive::new()
-        .with_time(TCP_KEEPALIVE)
-        .with_interval(TCP_KEEPALIVE);
+    let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE);
     SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
     Ok(stream)
 }

@@ -120,11 +120,7 @@ pub struct Services<G, H> {
 impl<S: Clone> Services<S, S> {
     /// Makes one service answer all requests.
     pub fn alike(service: S) -> Services<S, S> {
-        Services {
-            grpc: service.clone(),
-            http: service,
-            short: None,
-        }
+        Services { grpc: service.clone(), http: service, short: None }
     }
 }
 
@@ -159,9 +155,9 @@ impl<G: Serve, H: Serve> Future for Reply<G, H> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Poll::Ready(Ok(match self.get_mut() {
-            Reply::Grpc(reply) => ready!(reply.as_mut().poll(context))?
-                .map(GrpcBody::new)
-                .map(Either::Left),
+            Reply::Grpc(reply) => {
+                ready!(reply.as_mut().poll(context))?.map(GrpcBody::new).map(Either::Left)
+            }
             Reply::Http(reply) => ready!(reply.as_mut().poll(context))?.map(Either::Right),
         }))
     }

@@ -15,9 +15,6 @@ impl Stop {
     /// Returns the signals for one connection. Each poll of a connection locks its signals, so
     /// connections do not share them.
     pub(super) fn child(&self) -> Stop {
-        Stop {
-            drain: self.drain.child_token(),
-            cut: self.cut.child_token(),
-        }
+        Stop { drain: self.drain.child_token(), cut: self.cut.child_token() }
     }
 }

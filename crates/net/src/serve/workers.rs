@@ -49,9 +49,8 @@ impl Workers {
         for index in 0..count {
             let stop = stop.clone();
             let (sender, receiver) = sync_channel(1);
-            let thread = std::thread::Builder::new()
-                .name(format!("clients-{index}"))
-                .spawn(move || {
+            let thread =
+                std::thread::Builder::new().name(format!("clients-{index}")).spawn(move || {
                     let runtime = Builder::new_current_thread().enable_all().build();
                     let handle = runtime.as_ref().map(|runtime| runtime.handle().clone());
                     let sent = sender.send(
@@ -64,11 +63,7 @@ impl Workers {
             threads.push(thread);
             handles.push(receiver.recv().map_err(io::Error::other)??);
         }
-        Ok(Workers {
-            runtimes: Arc::new(Runtimes::new(handles, consensus_runtime)),
-            threads,
-            stop,
-        })
+        Ok(Workers { runtimes: Arc::new(Runtimes::new(handles, consensus_runtime)), threads, stop })
     }
 
     /// Serves connections on a runtime that runs and outlives this.
@@ -125,12 +120,7 @@ pub(super) struct Runtimes {
 
 impl Runtimes {
     fn new(handles: Vec<Handle>, consensus_runtime: Option<Handle>) -> Runtimes {
-        Runtimes {
-            handles,
-            next: AtomicUsize::new(0),
-            consensus_runtime,
-            load: Load::new(),
-        }
+        Runtimes { handles, next: AtomicUsize::new(0), consensus_runtime, load: Load::new() }
     }
 
     /// Returns the runtime that accepts connections.
@@ -199,9 +189,7 @@ impl Future for MigratingConnection {
         if let (Some(consensus_runtime), ThreadKind::Consensus) =
             (&self.runtimes.consensus_runtime, self.place)
         {
-            self.runtimes
-                .load
-                .observe(consensus_runtime, *turn_began.insert(Instant::now()));
+            self.runtimes.load.observe(consensus_runtime, *turn_began.insert(Instant::now()));
         }
         let place = self.runtimes.place(self.place);
         if place != self.place

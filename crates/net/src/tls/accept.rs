@@ -135,12 +135,7 @@ impl Live {
             }
         };
         let Some(certificates) = stream.get_ref().1.peer_certificates() else {
-            return Ok(Accepted {
-                stream,
-                common_name: None,
-                closing,
-                open: Guard(None),
-            });
+            return Ok(Accepted { stream, common_name: None, closing, open: Guard(None) });
         };
         let reject = |certificate: &Certificate, error| {
             Box::new(Rejected::of_certificate(certificate, &server_name, error))
@@ -149,9 +144,7 @@ impl Live {
             let error = "x509: malformed certificate".to_owned();
             return Err(reject(&Certificate::default(), error));
         };
-        let remote = client
-            .from
-            .map_or_else(|| "@".to_owned(), |address| address.to_string());
+        let remote = client.from.map_or_else(|| "@".to_owned(), |address| address.to_string());
         let open = Open::new(certificates, End::Client, remote, closing.clone());
         let registration = self.registry.add(open);
         // The files may have changed during the handshake, before the registry knew the connection.

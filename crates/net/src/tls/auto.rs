@@ -42,9 +42,7 @@ const BACK: Duration = Duration::from_secs(60);
 pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, Error> {
     let years = u32::try_from(years).unwrap_or(u32::MAX);
     if years == 0 {
-        return Err(unusable(
-            "selfSignedCertValidity is invalid,it should be greater than 0",
-        ));
+        return Err(unusable("selfSignedCertValidity is invalid,it should be greater than 0"));
     }
     let cert_path = dir.join("cert.pem");
     let key_path = dir.join("key.pem");
@@ -75,10 +73,7 @@ fn is_usable(cert_path: &Path, key_path: &Path) -> Result<bool, Error> {
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
-    fs::read(path).map_err(|source| Error::Read {
-        path: path.to_owned(),
-        source,
-    })
+    fs::read(path).map_err(|source| Error::Read { path: path.to_owned(), source })
 }
 
 /// Returns the end of a certificate in seconds since 1970, or `None` if it or its key is damaged.
@@ -108,14 +103,10 @@ fn generate(
     params.not_before = (now - BACK).into();
     params.not_after = end.into();
     params.distinguished_name = DistinguishedName::new();
-    params
-        .distinguished_name
-        .push(DnType::OrganizationName, "kvd");
+    params.distinguished_name.push(DnType::OrganizationName, "kvd");
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![
-        ExtendedKeyUsagePurpose::ServerAuth,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    ];
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     for host in hosts {
         params.subject_alt_names.push(match host.parse::<IpAddr>() {
             Ok(address) => SanType::IpAddress(address),

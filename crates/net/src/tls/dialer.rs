@@ -77,12 +77,8 @@ impl PeerDialer {
         let dialer = self.clone();
         let place = place.clone();
         Box::pin(async move {
-            let connecting = dialer.connect(
-                MemberId::NONE,
-                &place.url,
-                Some(place.address),
-                Hints::default(),
-            );
+            let connecting =
+                dialer.connect(MemberId::NONE, &place.url, Some(place.address), Hints::default());
             connecting.await.map_err(|error| named(&place.url, &error))
         })
     }
@@ -93,9 +89,7 @@ impl PeerDialer {
         loop {
             let generation = self.live.generation();
             let Err(error) = self.test_members().await else {
-                self.live
-                    .usable_generation
-                    .store(generation, Ordering::Release);
+                self.live.usable_generation.store(generation, Ordering::Release);
                 return;
             };
             if log_limit.allows("kept") {
@@ -112,9 +106,8 @@ impl PeerDialer {
     async fn test_members(&self) -> io::Result<()> {
         for (url, address) in self.live.registry.members() {
             let greeting = async {
-                let mut connection = self
-                    .connect(MemberId::NONE, &url, address, Hints::default())
-                    .await?;
+                let mut connection =
+                    self.connect(MemberId::NONE, &url, address, Hints::default()).await?;
                 // In TLS 1.3 only an answer shows that this member's certificate was accepted.
                 connection.write_all(HTTP2_PREFACE).await?;
                 connection.flush().await?;
@@ -139,8 +132,7 @@ impl PeerDialer {
             return self.connect(to, url, None, hints).await;
         };
         let place = finder.find(url.to_owned()).await?;
-        self.connect(to, &place.url, Some(place.address), Hints::default())
-            .await
+        self.connect(to, &place.url, Some(place.address), Hints::default()).await
     }
 
     async fn connect(
@@ -173,12 +165,10 @@ impl PeerDialer {
             None => tasks::spawn_blocking(move || material.dialling()).await?,
         };
         let dialling = result.map_err(io::Error::other)?;
-        let stream = PlainDialer::connect(plain, hints)
-            .await
-            .map_err(|error| match address {
-                Some(address) => named(&address.to_string(), &error),
-                None => error,
-            })?;
+        let stream = PlainDialer::connect(plain, hints).await.map_err(|error| match address {
+            Some(address) => named(&address.to_string(), &error),
+            None => error,
+        })?;
         let connecting = TlsConnector::from(dialling.config).connect(name.clone(), stream);
         let stream = match timeout(HANDSHAKE, connecting).await {
             Ok(Ok(stream)) => stream,
@@ -214,9 +204,7 @@ impl PeerDialer {
 
 /// Explains an answer that is not TLS: most likely the member's listener has none.
 fn explained(error: io::Error) -> io::Error {
-    let inner = error
-        .get_ref()
-        .and_then(|e| e.downcast_ref::<rustls::Error>());
+    let inner = error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
     match inner {
         Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
             io::Error::new(
@@ -266,11 +254,7 @@ impl Dialer for PeerDialer {
 /// Puts the URL in front of the error, unless it is there already.
 fn named(url: &str, error: &io::Error) -> io::Error {
     let reason = error.to_string();
-    let text = if reason.starts_with(url) {
-        reason
-    } else {
-        format!("{url}: {reason}")
-    };
+    let text = if reason.starts_with(url) { reason } else { format!("{url}: {reason}") };
     io::Error::new(error.kind(), text)
 }
 
@@ -301,9 +285,7 @@ impl AsyncRead for Watched {
     ) -> Poll<io::Result<()>> {
         self.check(context)?;
         // In TLS 1.3 the refusal of this member's certificate comes after the handshake.
-        Pin::new(&mut self.stream)
-            .poll_read(context, buffer)
-            .map_err(kvd_tls::explain_io)
+        Pin::new(&mut self.stream).poll_read(context, buffer).map_err(kvd_tls::explain_io)
     }
 }
 

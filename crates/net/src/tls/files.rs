@@ -61,10 +61,7 @@ fn read(path: &Option<PathBuf>, reader: Reader) -> Result<Option<Vec<u8>>, Error
     let Some(path) = path else { return Ok(None) };
     match reader(path) {
         Ok(bytes) => Ok(Some(bytes)),
-        Err(source) => Err(Error::Read {
-            path: path.clone(),
-            source: explain(path, source),
-        }),
+        Err(source) => Err(Error::Read { path: path.clone(), source: explain(path, source) }),
     }
 }
 
@@ -86,12 +83,7 @@ impl FileStamps {
             &options.trusted_ca_file,
             &options.crl_file,
         ];
-        FileStamps(
-            files
-                .iter()
-                .map(|path| path.as_deref().and_then(mark))
-                .collect(),
-        )
+        FileStamps(files.iter().map(|path| path.as_deref().and_then(mark)).collect())
     }
 }
 
@@ -127,10 +119,9 @@ pub(super) fn key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, Err
     }
     match PrivateKeyDer::from_pem_slice(pem) {
         Ok(key) => Ok(key),
-        Err(PemError::NoItemsFound) => Err(bad_file(
-            path,
-            "tls: failed to find any PEM data in key input",
-        )),
+        Err(PemError::NoItemsFound) => {
+            Err(bad_file(path, "tls: failed to find any PEM data in key input"))
+        }
         Err(error) => Err(damaged(path, &error)),
     }
 }

@@ -78,9 +78,7 @@ struct UnusableFiles {
 
 impl fmt::Debug for Live {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Live")
-            .field("port", &self.port)
-            .finish_non_exhaustive()
+        f.debug_struct("Live").field("port", &self.port).finish_non_exhaustive()
     }
 }
 
@@ -154,10 +152,7 @@ impl Live {
             let gauge = &self.metrics.tls_certificate_expiry;
             gauge.with_label_values(&labels).set(*not_after);
         }
-        self.metrics
-            .tls_reload_failing
-            .with_label_values(&[self.port.name()])
-            .set(0);
+        self.metrics.tls_reload_failing.with_label_values(&[self.port.name()]).set(0);
     }
 
     /// Reloads changed files, and closes connections that are no longer accepted. `grace`: time for
@@ -185,15 +180,8 @@ impl Live {
             }
         };
         if contents == reading.contents {
-            if reading
-                .trouble
-                .take()
-                .is_some_and(|trouble| trouble.is_said)
-            {
-                info!(
-                    port = self.port.name(),
-                    "the TLS files match those in use again"
-                );
+            if reading.trouble.take().is_some_and(|trouble| trouble.is_said) {
+                info!(port = self.port.name(), "the TLS files match those in use again");
             }
             self.show();
             return false;
@@ -224,14 +212,8 @@ impl Live {
 
     fn changed(&self) {
         self.show();
-        self.metrics
-            .tls_reloads
-            .with_label_values(&[self.port.name(), "success"])
-            .inc();
-        info!(
-            port = self.port.name(),
-            "the TLS files have changed; new connections use them"
-        );
+        self.metrics.tls_reloads.with_label_values(&[self.port.name(), "success"]).inc();
+        info!(port = self.port.name(), "the TLS files have changed; new connections use them");
     }
 
     /// Stores the error of files that cannot be used, and logs it if it lasts.
@@ -244,21 +226,14 @@ impl Live {
         if lasts && !was_said {
             let labels = [self.port.name(), "failure"];
             self.metrics.tls_reloads.with_label_values(&labels).inc();
-            self.metrics
-                .tls_reload_failing
-                .with_label_values(&[self.port.name()])
-                .set(1);
+            self.metrics.tls_reload_failing.with_label_values(&[self.port.name()]).set(1);
             error!(
                 port = self.port.name(),
                 error = why,
                 "the TLS files have changed and cannot be used; keeping the previous ones"
             );
         }
-        reading.trouble = Some(UnusableFiles {
-            contents,
-            why,
-            is_said: lasts,
-        });
+        reading.trouble = Some(UnusableFiles { contents, why, is_said: lasts });
     }
 
     /// Checks an open connection against the current CAs and revocation list.
@@ -283,17 +258,13 @@ impl Live {
             End::Member(..) => grace,
         };
         let invalid =
-            self.registry
-                .sweep(all, now, |open| self.recheck(&material, open, now), grace);
+            self.registry.sweep(all, now, |open| self.recheck(&material, open, now), grace);
         for (open, error) in &invalid {
             if matches!(open.end, End::Member(..)) {
                 // New requests use a new connection. Open ones may finish on the old one.
                 self.generation.fetch_add(1, Ordering::AcqRel);
             }
-            self.metrics
-                .tls_closed
-                .with_label_values(&[self.port.name()])
-                .inc();
+            self.metrics.tls_closed.with_label_values(&[self.port.name()]).inc();
             warn!(
                 port = self.port.name(),
                 "remote-addr" = open.remote,

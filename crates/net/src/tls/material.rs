@@ -148,13 +148,8 @@ impl Material {
             roots,
             identity: as_client.or(as_server),
         };
-        let material = Material {
-            server,
-            client_verifier,
-            dialling: OnceLock::new(),
-            parts,
-            expiries,
-        };
+        let material =
+            Material { server, client_verifier, dialling: OnceLock::new(), parts, expiries };
         if material.parts.roots.is_some() || options.is_self_signed {
             // A certificate for other members must be usable too, so this is checked now.
             let dialling = material.parts.dialling()?;
@@ -185,11 +180,7 @@ fn system_roots() -> Result<Arc<Roots>, Error> {
     static SYSTEM: OnceLock<Result<Arc<Roots>, String>> = OnceLock::new();
     let roots = SYSTEM.get_or_init(|| Roots::of_system().map(Arc::new));
     roots.clone().map_err(|why| {
-        let why = if why.is_empty() {
-            why
-        } else {
-            format!(" ({why})")
-        };
+        let why = if why.is_empty() { why } else { format!(" ({why})") };
         unusable(format!(
             "the system has no trusted certificates, and no CA file was given: set \
              --trusted-ca-file or --peer-trusted-ca-file{why}"
@@ -271,9 +262,6 @@ impl Parts {
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
         config.resumption = rustls::client::Resumption::disabled();
-        Ok(Dialling {
-            config: Arc::new(config),
-            trust,
-        })
+        Ok(Dialling { config: Arc::new(config), trust })
     }
 }

@@ -36,9 +36,7 @@ impl Protocol {
         let low = version_named(min)?;
         let high = version_named(max)?;
         if high.is_some_and(|high| low.unwrap_or_default() > high) {
-            return Err(format!(
-                "min version ({min}) is greater than max version ({max})"
-            ));
+            return Err(format!("min version ({min}) is greater than max version ({max})"));
         }
         if low == Some(Version::Tls13) && !names.is_empty() {
             return Err("cipher suites cannot be configured when only TLS1.3 is enabled".into());
@@ -101,9 +99,7 @@ fn version_named(name: &str) -> Result<Option<Version>, String> {
         "" => Ok(None),
         "TLS1.2" => Ok(Some(Version::Tls12)),
         "TLS1.3" => Ok(Some(Version::Tls13)),
-        other => Err(format!(
-            "unexpected TLS version {other:?} (must be one of: TLS1.2, TLS1.3)"
-        )),
+        other => Err(format!("unexpected TLS version {other:?} (must be one of: TLS1.2, TLS1.3)")),
     }
 }
 
@@ -179,12 +175,7 @@ mod tests {
                 &[][..],
                 "unexpected TLS version \"TLS1.1\" (must be one of: TLS1.2, TLS1.3)",
             ),
-            (
-                "TLS1.3",
-                "TLS1.2",
-                &[],
-                "min version (TLS1.3) is greater than max version (TLS1.2)",
-            ),
+            ("TLS1.3", "TLS1.2", &[], "min version (TLS1.3) is greater than max version (TLS1.2)"),
             (
                 "TLS1.3",
                 "",
@@ -201,10 +192,7 @@ mod tests {
 
     #[test]
     fn suites_narrow_tls_1_2_and_leave_1_3_alone() {
-        let names = [
-            "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
-            "TLS_RSA_WITH_AES_128_CBC_SHA",
-        ];
+        let names = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_RSA_WITH_AES_128_CBC_SHA"];
         let (protocol, left_out) = parse("TLS1.2", "", &names).expect("parse");
         assert_eq!(left_out, ["TLS_RSA_WITH_AES_128_CBC_SHA"]);
         assert_eq!(protocol.versions().len(), 2);

@@ -52,10 +52,8 @@ impl Open {
         remote: String,
         closing: Closing,
     ) -> Open {
-        let chain: Vec<CertificateDer<'static>> = certificates
-            .iter()
-            .map(|certificate| certificate.clone().into_owned())
-            .collect();
+        let chain: Vec<CertificateDer<'static>> =
+            certificates.iter().map(|certificate| certificate.clone().into_owned()).collect();
         Open {
             not_after: next_expiry(&chain, i64::MIN),
             opened: unix_seconds(),
@@ -121,16 +119,9 @@ impl Registry {
         let mut state = self.state.lock();
         state.next += 1;
         let id = state.next;
-        let entry = Entry {
-            due: open.not_after,
-            open: Arc::new(open),
-            cut_at: None,
-        };
+        let entry = Entry { due: open.not_after, open: Arc::new(open), cut_at: None };
         state.open.insert(id, entry);
-        Registration {
-            id,
-            state: Arc::clone(&self.state),
-        }
+        Registration { id, state: Arc::clone(&self.state) }
     }
 
     /// Returns the URL and address of each member to which this one has an accepted connection.

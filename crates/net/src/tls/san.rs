@@ -24,11 +24,7 @@ const RESOLVE: Duration = Duration::from_secs(5);
 /// Errors: the difference, in etcd's words.
 pub(super) async fn check(certificate: &Certificate, address: IpAddr) -> Result<(), String> {
     let address = address.to_canonical();
-    let Certificate {
-        addresses,
-        dns_names,
-        ..
-    } = certificate;
+    let Certificate { addresses, dns_names, .. } = certificate;
     if addresses.is_empty() && dns_names.is_empty() {
         return Ok(());
     }
@@ -37,10 +33,7 @@ pub(super) async fn check(certificate: &Certificate, address: IpAddr) -> Result<
     }
     if dns_names.is_empty() {
         let names: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        return Err(format!(
-            "x509: certificate is valid for {}, not {address}",
-            names.join(", ")
-        ));
+        return Err(format!("x509: certificate is valid for {}, not {address}", names.join(", ")));
     }
     let why = match tokio::time::timeout(RESOLVE, leads_to(dns_names, address)).await {
         Ok(Ok(true)) => return Ok(()),
@@ -50,9 +43,7 @@ pub(super) async fn check(certificate: &Certificate, address: IpAddr) -> Result<
     };
     let names: Vec<String> = dns_names.iter().map(|name| format!("{name:?}")).collect();
     let quoted = names.join(" ");
-    Err(format!(
-        "tls: \"{address}\" does not match any of DNSNames [{quoted}]{why}"
-    ))
+    Err(format!("tls: \"{address}\" does not match any of DNSNames [{quoted}]{why}"))
 }
 
 /// Lookups of names by address, shared between handshakes.
@@ -71,9 +62,7 @@ async fn leads_to(names: &[String], address: IpAddr) -> Result<bool, String> {
     while let Some(resolved) = resolving.next().await {
         match resolved {
             Ok(addresses) => {
-                let mut addresses = addresses
-                    .iter()
-                    .map(|resolved| resolved.ip().to_canonical());
+                let mut addresses = addresses.iter().map(|resolved| resolved.ip().to_canonical());
                 if addresses.any(|resolved| resolved == address) {
                     return Ok(true);
                 }
@@ -137,18 +126,14 @@ mod tests {
             assert_eq!(outcome, Ok(()), "{addresses:?} {names:?}");
         }
         let mapped: IpAddr = "::ffff:127.0.0.1".parse().unwrap();
-        assert_eq!(
-            check(&certificate(&["127.0.0.1"], &[]), mapped).await,
-            Ok(())
-        );
+        assert_eq!(check(&certificate(&["127.0.0.1"], &[]), mapped).await, Ok(()));
         let wrong = check(&certificate(&["10.0.0.1"], &[]), here).await;
         assert_eq!(
             wrong.expect_err("wrong"),
             "x509: certificate is valid for 10.0.0.1, not 127.0.0.1"
         );
-        let wrong = check(&certificate(&["10.0.0.1"], &["other.invalid"]), here)
-            .await
-            .expect_err("wrong");
+        let wrong =
+            check(&certificate(&["10.0.0.1"], &["other.invalid"]), here).await.expect_err("wrong");
         assert!(
             wrong.starts_with(
                 "tls: \"127.0.0.1\" does not match any of DNSNames [\"other.invalid\"]"

@@ -62,9 +62,7 @@ impl Rules {
     fn check(&self, leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<(), Error> {
         let certificate = read_certificate(leaf)?;
         if !self.revoked.is_empty() {
-            let mut revoked = self
-                .is_revoked(&certificate)
-                .then(|| certificate.serial.clone());
+            let mut revoked = self.is_revoked(&certificate).then(|| certificate.serial.clone());
             for other in others {
                 let other = read_certificate(other)?;
                 revoked = revoked.or_else(|| self.is_revoked(&other).then_some(other.serial));
@@ -80,10 +78,7 @@ impl Rules {
             return Err(refuse(Refusal::Names));
         }
         if !self.allowed_hostnames.is_empty()
-            && !self
-                .allowed_hostnames
-                .iter()
-                .any(|name| has_name(leaf, name))
+            && !self.allowed_hostnames.iter().any(|name| has_name(leaf, name))
         {
             return Err(refuse(Refusal::Names));
         }
@@ -121,11 +116,7 @@ impl ClientVerifier {
         rules: Arc<Rules>,
         provider: &CryptoProvider,
     ) -> ClientVerifier {
-        ClientVerifier {
-            roots,
-            rules,
-            algorithms: provider.signature_verification_algorithms,
-        }
+        ClientVerifier { roots, rules, algorithms: provider.signature_verification_algorithms }
     }
 
     /// Checks the certificates of an open connection again, as of `time` in seconds since 1970.
@@ -134,9 +125,7 @@ impl ClientVerifier {
         certificates: &[CertificateDer<'_>],
         time: i64,
     ) -> Result<(), Error> {
-        let (leaf, others) = certificates
-            .split_first()
-            .ok_or(Error::NoCertificatesPresented)?;
+        let (leaf, others) = certificates.split_first().ok_or(Error::NoCertificatesPresented)?;
         let verified = self.verify_client_cert(leaf, others, to_unix_time(time));
         verified.map(drop)
     }
@@ -157,8 +146,7 @@ impl ClientCertVerifier for ClientVerifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.roots
-            .verify(leaf, others, Purpose::Client, now, &self.algorithms)?;
+        self.roots.verify(leaf, others, Purpose::Client, now, &self.algorithms)?;
         self.rules.check(leaf, others)?;
         Ok(ClientCertVerified::assertion())
     }
@@ -195,9 +183,9 @@ pub(super) fn server_trust(
 ) -> Result<ServerTrust, String> {
     match roots {
         None => Ok(ServerTrust::anyone(provider)),
-        Some(roots) => ServerTrust::new(roots, provider, move |leaf, others| {
-            rules.check(leaf, others)
-        }),
+        Some(roots) => {
+            ServerTrust::new(roots, provider, move |leaf, others| rules.check(leaf, others))
+        }
     }
 }
 
@@ -208,9 +196,7 @@ pub(super) fn verify_again(
     name: &ServerName<'_>,
     time: i64,
 ) -> Result<(), Error> {
-    let (leaf, others) = certificates
-        .split_first()
-        .ok_or(Error::NoCertificatesPresented)?;
+    let (leaf, others) = certificates.split_first().ok_or(Error::NoCertificatesPresented)?;
     let verified = trust.verify_server_cert(leaf, others, name, &[], to_unix_time(time));
     verified.map(drop)
 }

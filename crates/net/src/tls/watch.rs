@@ -30,19 +30,15 @@ impl Watch {
         let (stop, stopped) = channel();
         let interval = (bound / 4).clamp(INTERVAL_MIN, INTERVAL_MAX);
         let grace = (bound / 2).min(GRACE_MAX);
-        let thread = std::thread::Builder::new()
-            .name("kvd-tls-watch".to_owned())
-            .spawn(move || {
+        let thread =
+            std::thread::Builder::new().name("kvd-tls-watch".to_owned()).spawn(move || {
                 while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(interval) {
                     for live in &ports {
                         live.reload_if_changed(grace);
                     }
                 }
             })?;
-        Ok(Watch {
-            stop: Some(stop),
-            thread: Some(thread),
-        })
+        Ok(Watch { stop: Some(stop), thread: Some(thread) })
     }
 }
 

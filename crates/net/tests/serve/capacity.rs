@@ -31,9 +31,7 @@ async fn connections_are_spread_over_the_cores() {
 
 /// Asks on an open connection which thread answers.
 fn thread_of(stream: &mut TcpStream) -> String {
-    stream
-        .write_all(b"GET /thread HTTP/1.1\r\nhost: x\r\n\r\n")
-        .expect("write");
+    stream.write_all(b"GET /thread HTTP/1.1\r\nhost: x\r\n\r\n").expect("write");
     let mut answer = [0; 1024];
     let length = stream.read(&mut answer).expect("read");
     let answer = String::from_utf8_lossy(&answer[..length]);
@@ -124,11 +122,7 @@ fn secure() -> (Secure, tempfile::TempDir) {
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_and_half_open_connections_do_not_keep_others_out() {
     let (secure, _folder) = secure();
-    let options = Options {
-        tls: Some(secure),
-        pending_max: 3,
-        ..Options::default()
-    };
+    let options = Options { tls: Some(secure), pending_max: 3, ..Options::default() };
     let gate = Gate::default();
     let (serving, _cores) = serve("https://127.0.0.1:0", options.clone(), &gate, 1000);
     let address = serving.addresses()[0];
@@ -137,9 +131,7 @@ async fn silent_and_half_open_connections_do_not_keep_others_out() {
     for count in 0..6 {
         let mut stream = TcpStream::connect(address).expect("connect");
         if count % 2 == 0 {
-            stream
-                .write_all(b"\x16\x03\x01\x02\x00\x01")
-                .expect("write");
+            stream.write_all(b"\x16\x03\x01\x02\x00\x01").expect("write");
         }
         stream.set_nonblocking(true).expect("not blocking");
         held.push(stream);
@@ -155,16 +147,10 @@ async fn silent_and_half_open_connections_do_not_keep_others_out() {
     .await;
     // Who asks in plain HTTP is answered at once.
     let answer = blocking(move || get_once(address, "/hello")).await;
-    assert!(
-        answer.contains("Client sent an HTTP request to an HTTPS server."),
-        "{answer}"
-    );
+    assert!(answer.contains("Client sent an HTTP request to an HTTPS server."), "{answer}");
 
-    let quick = Options {
-        handshake_timeout: Duration::from_millis(100),
-        pending_max: 100,
-        ..options
-    };
+    let quick =
+        Options { handshake_timeout: Duration::from_millis(100), pending_max: 100, ..options };
     let (serving, _cores) = serve("https://127.0.0.1:0", quick, &gate, 1000);
     let mut slow = TcpStream::connect(serving.addresses()[0]).expect("connect");
     slow.write_all(b"\x16\x03\x01\x02\x00\x01").expect("write");
@@ -175,18 +161,12 @@ async fn silent_and_half_open_connections_do_not_keep_others_out() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_of_peers_that_ask_nothing_do_not_keep_others_out() {
-    let options = Options {
-        pending_max: 2,
-        pending_until_request: true,
-        ..Options::default()
-    };
+    let options = Options { pending_max: 2, pending_until_request: true, ..Options::default() };
     let (serving, _cores) = serve("http://127.0.0.1:0", options, &Gate::default(), 4);
     let address = serving.addresses()[0];
     let ask = |stream: &mut TcpStream| {
         stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
-        stream
-            .write_all(b"GET /hello HTTP/1.1\r\nhost: x\r\n\r\n")
-            .expect("write");
+        stream.write_all(b"GET /hello HTTP/1.1\r\nhost: x\r\n\r\n").expect("write");
         let mut answer = [0; 1024];
         let mut read = 0;
         while !answer[..read].ends_with(b"hello") {
@@ -215,10 +195,7 @@ async fn connections_of_peers_that_ask_nothing_do_not_keep_others_out() {
 #[tokio::test(flavor = "multi_thread")]
 async fn random_bytes_on_a_tls_port_harm_nobody() {
     let (secure, _folder) = secure();
-    let options = Options {
-        tls: Some(secure),
-        ..Options::default()
-    };
+    let options = Options { tls: Some(secure), ..Options::default() };
     let gate = Gate::default();
     let (serving, _cores) = serve("https://127.0.0.1:0", options, &gate, 1000);
     let address = serving.addresses()[0];
@@ -241,10 +218,5 @@ async fn random_bytes_on_a_tls_port_harm_nobody() {
 
 #[test]
 fn the_descriptor_limit_bounds_connections() {
-    assert!(
-        limits::connections()
-            .expect("enough for a test")
-            .available_permits()
-            > 0
-    );
+    assert!(limits::connections().expect("enough for a test").available_permits() > 0);
 }

@@ -37,25 +37,14 @@ async fn unix_sockets_serve_replace_stale_files_and_go_away() {
 fn listeners_name_the_url_and_say_what_to_do() {
     let bind = |url: &str| {
         let url = Url::parse(url).expect("url");
-        Listener::bind(&url, "listen-peer-urls", false)
-            .expect_err("refused")
-            .to_string()
+        Listener::bind(&url, "listen-peer-urls", false).expect_err("refused").to_string()
     };
     let holder = listen("http://127.0.0.1:0");
     let port = holder.local_address().expect("address").port();
     let taken = bind(&format!("http://localhost:{port}"));
-    assert!(
-        taken.starts_with(&format!("cannot listen on http://localhost:{port}")),
-        "{taken}"
-    );
-    assert!(
-        taken.contains("(--listen-peer-urls)") && taken.contains("stop it"),
-        "{taken}"
-    );
-    assert!(
-        bind("http://192.0.2.1:0").contains("no interface"),
-        "foreign address"
-    );
+    assert!(taken.starts_with(&format!("cannot listen on http://localhost:{port}")), "{taken}");
+    assert!(taken.contains("(--listen-peer-urls)") && taken.contains("stop it"), "{taken}");
+    assert!(bind("http://192.0.2.1:0").contains("no interface"), "foreign address");
     assert!(bind("http://127.0.0.1:99999").contains("65535"));
     assert!(bind("unix:///does/not/exist/kvd.sock").contains("create it"));
 }

@@ -42,12 +42,7 @@ impl Gate {
 
 fn services(gate: &Gate) -> Services<Routes, Router> {
     let (_, health) = tonic_health::server::health_reporter();
-    let thread = || async {
-        std::thread::current()
-            .name()
-            .unwrap_or("unnamed")
-            .to_owned()
-    };
+    let thread = || async { std::thread::current().name().unwrap_or("unnamed").to_owned() };
     let wait = |gate: Gate| async move {
         gate.entered.notify_one();
         gate.open.notified().await;
@@ -66,11 +61,7 @@ fn services(gate: &Gate) -> Services<Routes, Router> {
         .route("/thread", get(thread))
         .route("/slow", get(slow))
         .route("/unread", post(unread));
-    Services {
-        grpc: Routes::new(health),
-        http,
-        short: None,
-    }
+    Services { grpc: Routes::new(health), http, short: None }
 }
 
 fn listen(url: &str) -> Listener {
@@ -81,14 +72,8 @@ fn listen(url: &str) -> Listener {
 fn serve(url: &str, options: Options, gate: &Gate, permits: usize) -> (Serving, Workers) {
     let workers = Workers::start(Some(2), None).expect("workers");
     let limit = Arc::new(Semaphore::new(permits));
-    let serving = start(
-        vec![listen(url)],
-        &services(gate),
-        options,
-        &workers,
-        &limit,
-    )
-    .expect("start");
+    let serving =
+        start(vec![listen(url)], &services(gate), options, &workers, &limit).expect("start");
     (serving, workers)
 }
 
@@ -120,11 +105,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 
 async fn check_health(address: SocketAddr) -> Result<i32, String> {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
-    let channel = endpoint
-        .expect("endpoint")
-        .connect()
-        .await
-        .map_err(|e| e.to_string())?;
+    let channel = endpoint.expect("endpoint").connect().await.map_err(|e| e.to_string())?;
     let reply = HealthClient::new(channel)
         .check(HealthCheckRequest::default())
         .await
@@ -142,9 +123,7 @@ async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 
 /// Asks for `/hello` on an open connection and reads until the answer is whole.
 fn ask(stream: &mut TcpStream) -> String {
-    stream
-        .write_all(b"GET /hello HTTP/1.1\r\nhost: x\r\n\r\n")
-        .expect("write");
+    stream.write_all(b"GET /hello HTTP/1.1\r\nhost: x\r\n\r\n").expect("write");
     let mut answer = Vec::new();
     let mut piece = [0; 512];
     while !answer.ends_with(b"hello") {

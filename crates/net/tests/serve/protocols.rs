@@ -19,24 +19,17 @@ use super::{
 async fn http1_grpc_and_plain_http2_share_a_port() {
     let (serving, _cores, address) = serve_here(Options::default());
     let answer = blocking(move || get_once(address, "/hello")).await;
-    assert!(
-        answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with("hello"),
-        "{answer}"
-    );
+    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with("hello"), "{answer}");
     assert_eq!(check_health(address).await, Ok(1));
 
-    let stream = tokio::net::TcpStream::connect(address)
-        .await
-        .expect("connect");
+    let stream = tokio::net::TcpStream::connect(address).await.expect("connect");
     let io = hyper_util::rt::TokioIo::new(stream);
     let executor = hyper_util::rt::TokioExecutor::new();
-    let (mut sender, connection) = hyper::client::conn::http2::handshake(executor, io)
-        .await
-        .expect("handshake");
+    let (mut sender, connection) =
+        hyper::client::conn::http2::handshake(executor, io).await.expect("handshake");
     let driver = tokio::spawn(connection);
-    let request = http::Request::get(format!("http://{address}/hello"))
-        .body(String::new())
-        .expect("request");
+    let request =
+        http::Request::get(format!("http://{address}/hello")).body(String::new()).expect("request");
     let answer = sender.send_request(request).await.expect("answer");
     assert_eq!(answer.status(), 200);
     drop(sender);
@@ -81,9 +74,7 @@ async fn requests_that_are_given_up_at_once_do_not_cost_the_connection() {
         let mut stream = TcpStream::connect(address).expect("connect");
         stream.write_all(&frames).expect("write");
         let answered = 1001_u32.to_be_bytes();
-        read_until(&mut stream, |head| {
-            head[3] == HEADERS && head[5..] == answered
-        });
+        read_until(&mut stream, |head| head[3] == HEADERS && head[5..] == answered);
     })
     .await;
     assert_eq!(serving.stop(PATIENCE).await, 0);
@@ -172,10 +163,7 @@ async fn short_calls_are_grpc() {
             short: Some(Arc::new(move |_| Some(Box::new(echo)))),
             ..services(&Gate::default())
         };
-        let options = Options {
-            protocols,
-            ..Options::default()
-        };
+        let options = Options { protocols, ..Options::default() };
         let workers = Workers::start(Some(1), None).expect("workers");
         let limit = Arc::new(Semaphore::new(10));
         let listeners = vec![listen("http://127.0.0.1:0")];
@@ -189,25 +177,15 @@ async fn short_calls_are_grpc() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_listener_may_speak_one_protocol_only() {
-    let grpc = Options {
-        protocols: Protocols::GrpcOnly,
-        ..Options::default()
-    };
+    let grpc = Options { protocols: Protocols::GrpcOnly, ..Options::default() };
     let (serving, _cores, address) = serve_here(grpc);
     assert_eq!(check_health(address).await, Ok(1));
     assert_eq!(blocking(move || get_once(address, "/hello")).await, "");
     serving.stop(PATIENCE).await;
 
-    let http = Options {
-        protocols: Protocols::HttpOnly,
-        ..Options::default()
-    };
+    let http = Options { protocols: Protocols::HttpOnly, ..Options::default() };
     let (serving, _cores, address) = serve_here(http);
-    assert!(
-        blocking(move || get_once(address, "/hello"))
-            .await
-            .ends_with("hello")
-    );
+    assert!(blocking(move || get_once(address, "/hello")).await.ends_with("hello"));
     assert!(check_health(address).await.is_err());
     serving.stop(PATIENCE).await;
 }
@@ -226,26 +204,15 @@ async fn garbage_closes_the_connection_and_nothing_else() {
         let answer = blocking(move || talk(address, garbage)).await;
         assert!(!answer.contains("200 OK"), "{answer}");
     }
-    assert!(
-        blocking(move || get_once(address, "/hello"))
-            .await
-            .ends_with("hello")
-    );
-    until("the end of bad connections", || {
-        serving.open_connections() == 0
-    })
-    .await;
+    assert!(blocking(move || get_once(address, "/hello")).await.ends_with("hello"));
+    until("the end of bad connections", || serving.open_connections() == 0).await;
     serving.stop(PATIENCE).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_say_nothing_or_stop_in_the_head_are_closed() {
     let short = Duration::from_millis(100);
-    let options = Options {
-        first_bytes_timeout: short,
-        head_timeout: short,
-        ..Options::default()
-    };
+    let options = Options { first_bytes_timeout: short, head_timeout: short, ..Options::default() };
     let (serving, _cores, address) = serve_here(options);
     for part in [&b""[..], b"PRI * HT", b"GET / HTTP/1.1\r\nhost: "] {
         let before = Instant::now();
@@ -258,11 +225,7 @@ async fn clients_that_say_nothing_or_stop_in_the_head_are_closed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_that_was_idle_is_used_again() {
     let short = Duration::from_millis(50);
-    let options = Options {
-        first_bytes_timeout: short,
-        head_timeout: short,
-        ..Options::default()
-    };
+    let options = Options { first_bytes_timeout: short, head_timeout: short, ..Options::default() };
     let (serving, _cores, address) = serve_here(options);
     blocking(move || {
         let mut stream = TcpStream::connect(address).expect("connect");
@@ -288,9 +251,7 @@ async fn who_has_closed_its_half_of_the_connection_is_answered() {
         stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
         let request = b"GET /slow HTTP/1.1\r\nhost: x\r\n\r\n";
         stream.write_all(request).expect("write");
-        stream
-            .shutdown(std::net::Shutdown::Write)
-            .expect("shutdown");
+        stream.shutdown(std::net::Shutdown::Write).expect("shutdown");
         let mut answer = String::new();
         stream.read_to_string(&mut answer).expect("read");
         answer
@@ -299,10 +260,7 @@ async fn who_has_closed_its_half_of_the_connection_is_answered() {
     gate.open.notify_one();
     let answer = answer.await.expect("join");
     assert!(answer.ends_with("finished"), "{answer}");
-    until("the end of the connection", || {
-        serving.open_connections() == 0
-    })
-    .await;
+    until("the end of the connection", || serving.open_connections() == 0).await;
     serving.stop(PATIENCE).await;
 }
 

@@ -31,10 +31,7 @@ async fn stopping_finishes_what_is_in_flight_and_takes_no_more() {
     let address = serving.addresses()[0];
     let request = gate.hold_request(address).await;
     let stopping = tokio::spawn(serving.stop(PATIENCE));
-    until("the end of listening", || {
-        TcpStream::connect(address).is_err()
-    })
-    .await;
+    until("the end of listening", || TcpStream::connect(address).is_err()).await;
     assert!(!stopping.is_finished());
     gate.open.notify_one();
     assert!(request.await.expect("join").ends_with("finished"));
@@ -49,11 +46,7 @@ async fn stopping_cuts_what_does_not_finish_in_time() {
     let request = gate.hold_request(address).await;
     let before = Instant::now();
     assert_eq!(serving.stop(Duration::from_millis(100)).await, 1);
-    assert!(
-        before.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        before.elapsed()
-    );
+    assert!(before.elapsed() < Duration::from_secs(5), "{:?}", before.elapsed());
     assert_eq!(request.await.expect("join"), "");
 }
 
@@ -61,21 +54,10 @@ async fn stopping_cuts_what_does_not_finish_in_time() {
 async fn idle_grpc_clients_do_not_hold_up_a_stop() {
     let (serving, _cores, address) = serve_here(Options::default());
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
-    let channel = endpoint
-        .expect("endpoint")
-        .connect()
-        .await
-        .expect("connect");
+    let channel = endpoint.expect("endpoint").connect().await.expect("connect");
     let mut client = HealthClient::new(channel);
-    client
-        .check(HealthCheckRequest::default())
-        .await
-        .expect("check");
+    client.check(HealthCheckRequest::default()).await.expect("check");
     let before = Instant::now();
     assert_eq!(serving.stop(PATIENCE).await, 0);
-    assert!(
-        before.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        before.elapsed()
-    );
+    assert!(before.elapsed() < Duration::from_secs(5), "{:?}", before.elapsed());
 }

@@ -41,9 +41,7 @@ pub(crate) fn config(options: &Options) -> Result<Config> {
         quorum_loss_probe_interval: None,
         ..Config::default()
     };
-    config
-        .validate()
-        .map_err(|error| Error::Unusable(format!("option election: {error}")))
+    config.validate().map_err(|error| Error::Unusable(format!("option election: {error}")))
 }
 
 fn to_millis(duration: Duration) -> u64 {

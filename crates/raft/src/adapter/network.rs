@@ -164,9 +164,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             result = sending => result.map_err(StreamingError::from),
             closed = cancel => Err(closed.into()),
         };
-        self.peer
-            .events()
-            .snapshot_sent(self.peer.id, started.elapsed(), result.is_ok());
+        self.peer.events().snapshot_sent(self.peer.id, started.elapsed(), result.is_ok());
         result
     }
 
@@ -216,9 +214,7 @@ async fn check_level(peer: &Peer, level: u32) -> Result<(), RPCError<TypeConfig>
 /// Refuses to lead a peer to which no entries can be sent, so that it can follow another member.
 fn check_entries_pass(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
     if peer.failures.is_blocked(Purpose::Append) {
-        return Err(Unreachable::from_string(
-            "the connection for entries cannot be opened",
-        ));
+        return Err(Unreachable::from_string("the connection for entries cannot be opened"));
     }
     Ok(())
 }
@@ -226,9 +222,7 @@ fn check_entries_pass(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
 /// Refuses to send data to a peer that has a [backlog](crate::transport::append::backlog).
 fn check_backlog(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
     if peer.backlog.is_outstanding() {
-        return Err(Unreachable::from_string(
-            "the member has not answered earlier requests",
-        ));
+        return Err(Unreachable::from_string("the member has not answered earlier requests"));
     }
     Ok(())
 }
@@ -244,11 +238,7 @@ impl Network {
         let message = self.peer.request(codec::vote_request_out(request, kind));
         let call = client.request_vote(message);
         let limits = self.peer.limits;
-        let limit = if kind == codec::VoteKind::PreVote {
-            limits.answer()
-        } else {
-            limits.vote()
-        };
+        let limit = if kind == codec::VoteKind::PreVote { limits.answer() } else { limits.vote() };
         let started = Instant::now();
         let reply = self.peer.call_within(limit, call).await?;
         if reply.granted && kind == codec::VoteKind::Vote {

@@ -87,10 +87,7 @@ pub(crate) struct Callback<T> {
 impl<T> Callback<T> {
     /// Creates a callback for when the entry is applied on this member, or cannot be.
     pub(crate) fn on_complete(call: impl FnOnce(T) + Send + 'static) -> Callback<T> {
-        Callback {
-            on_commit: None,
-            on_complete: Box::new(call),
-        }
+        Callback { on_commit: None, on_complete: Box::new(call) }
     }
 
     /// Adds a callback for when a quorum has the entry, before it is applied.

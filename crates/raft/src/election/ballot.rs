@@ -70,10 +70,7 @@ impl Ballot {
     /// majority.
     fn decide(&self, count: &Count) -> Option<bool> {
         let sets = self.membership.get_joint_config();
-        if sets
-            .iter()
-            .all(|set| 2 * count_in_set(set, &count.agreeing) > set.len())
-        {
+        if sets.iter().all(|set| 2 * count_in_set(set, &count.agreeing) > set.len()) {
             return Some(true);
         }
         sets.iter()
@@ -98,9 +95,7 @@ mod tests {
         let ids = sets.iter().flat_map(|set| set.iter());
         let nodes: BTreeMap<MemberId, PeerNode> =
             ids.map(|id| (MemberId(*id), PeerNode::default())).collect();
-        let sets = sets
-            .iter()
-            .map(|set| set.iter().copied().map(MemberId).collect());
+        let sets = sets.iter().map(|set| set.iter().copied().map(MemberId).collect());
         let membership = Membership::new(sets.collect(), nodes).expect("valid");
         let (ballot, mut outcome) = Ballot::new(Arc::new(StoredMembership::new(None, membership)));
         for (voter, answer) in answers {
@@ -114,30 +109,16 @@ mod tests {
         use VoterAnswer::{Abstains, Agrees, VotedLater};
         let three: &[&[u64]] = &[&[1, 2, 3]];
         assert_eq!(result(three, &[(1, Agrees)]), None);
-        assert_eq!(
-            result(three, &[(1, Agrees), (1, Agrees)]),
-            None,
-            "one voter counts once"
-        );
+        assert_eq!(result(three, &[(1, Agrees), (1, Agrees)]), None, "one voter counts once");
         assert_eq!(result(three, &[(1, Agrees), (3, Agrees)]), Some(true));
-        assert_eq!(
-            result(three, &[(1, Agrees), (9, Agrees)]),
-            None,
-            "9 does not vote"
-        );
+        assert_eq!(result(three, &[(1, Agrees), (9, Agrees)]), None, "9 does not vote");
         assert_eq!(result(three, &[(1, Agrees), (2, VotedLater)]), Some(false));
         assert_eq!(result(three, &[(1, Agrees), (2, Abstains)]), None);
         assert_eq!(result(three, &[(2, Abstains), (3, Abstains)]), Some(false));
         let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 4, 5]];
         assert_eq!(result(joint, &[(1, Agrees), (2, Agrees)]), None);
-        assert_eq!(
-            result(joint, &[(1, Agrees), (2, Agrees), (5, Agrees)]),
-            Some(true)
-        );
+        assert_eq!(result(joint, &[(1, Agrees), (2, Agrees), (5, Agrees)]), Some(true));
         assert_eq!(result(joint, &[(4, Abstains), (5, Abstains)]), Some(false));
-        assert_eq!(
-            result(&[&[1, 2]], &[(1, Agrees), (2, Abstains)]),
-            Some(false)
-        );
+        assert_eq!(result(&[&[1, 2]], &[(1, Agrees), (2, Abstains)]), Some(false));
     }
 }

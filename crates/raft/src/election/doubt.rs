@@ -120,19 +120,12 @@ async fn resolve(context: &NodeContext) -> io::Result<()> {
             }
         }
         if let Some(doubt) = context.log.doubt() {
-            publish(
-                context,
-                format!("{}; {}", describe(doubt), round.obstacle(doubt)),
-            );
+            publish(context, format!("{}; {}", describe(doubt), round.obstacle(doubt)));
             tokio::time::sleep(PAUSE).await;
         }
         previous = round;
     }
-    context
-        .log
-        .memberships
-        .resume()
-        .map_err(wal::Error::into_io)
+    context.log.memberships.resume().map_err(wal::Error::into_io)
 }
 
 fn publish(context: &NodeContext, doubt: String) {
@@ -150,10 +143,7 @@ fn publish(context: &NodeContext, doubt: String) {
 
 /// Makes sure that this member grants no further vote in `term`, and follows no leader of an earlier one.
 async fn spend_vote(context: &NodeContext, term: u64) -> io::Result<()> {
-    let request = VoteRequest::new(
-        vote_in(wal::Vote::spent(term)),
-        Some(id_in(Doubt::ANY_TERM)),
-    );
+    let request = VoteRequest::new(vote_in(wal::Vote::spent(term)), Some(id_in(Doubt::ANY_TERM)));
     // openraft refuses only if it has a vote in this term or a later one.
     let reply = context.vote_despite_lease(request).await;
     reply.map(drop).map_err(io::Error::other)
@@ -189,11 +179,7 @@ async fn ask_voters(context: &NodeContext, previous: &Round) -> Round {
             memberships.merge(&theirs);
         }
     }
-    Round {
-        asker,
-        answers,
-        memberships,
-    }
+    Round { asker, answers, memberships }
 }
 
 async fn ask(

@@ -163,11 +163,7 @@ async fn is_gone(context: &NodeContext, leader: &Vote, limits: Limits) -> bool {
     let Some(peer) = peer.filter(|_| context.contact.is_closed()) else {
         return is_silent();
     };
-    let limit = if is_silent() {
-        STAGGER + 2 * round_trip
-    } else {
-        limits.round_trip_max()
-    };
+    let limit = if is_silent() { STAGGER + 2 * round_trip } else { limits.round_trip_max() };
     let reach = prober::reach(context, &peer, limit).await;
     let age = context.contact.age().unwrap_or_default();
     let has_ended = reach == Reach::Refuses || peer.has_restarted_within(age);
@@ -186,10 +182,7 @@ fn predecessors(
     let mut voters = Vec::from_iter(membership.voter_ids());
     voters.retain(|id| *id != leader.leader_id.voted_for);
     voters.sort_unstable();
-    if voters
-        .iter()
-        .all(|id| context.election_timeout_of(*id).is_some())
-    {
+    if voters.iter().all(|id| context.election_timeout_of(*id).is_some()) {
         voters.sort_by_cached_key(|id| context.election_timeout_of(*id));
     }
     let me = context.options.member_id;
@@ -221,10 +214,7 @@ async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMem
         {
             *context.failover.granted.lock() = Some((leader.leader_id.term + 1, Instant::now()));
             let old_leader = format!("{old:x}");
-            tracing::info!(
-                old_leader,
-                "a majority has lost the leader: starting an election"
-            );
+            tracing::info!(old_leader, "a majority has lost the leader: starting an election");
             // The voters ignore their lease in the election of a transfer. openraft compares the vote first.
             let request = TransferLeaderRequest::new(leader, me, None);
             if let Err(error) = context.raft().handle_transfer_leader(request).await {
@@ -278,10 +268,7 @@ async fn ask_voters(
 }
 
 async fn ask_voter(context: &NodeContext, id: MemberId, request: pb::VoteRequest) -> VoterAnswer {
-    let Some(peer) = context
-        .peer(id)
-        .filter(|it| !it.failures.is_blocked(Purpose::Append))
-    else {
+    let Some(peer) = context.peer(id).filter(|it| !it.failures.is_blocked(Purpose::Append)) else {
         return VoterAnswer::Abstains;
     };
     let mut client = peer.client(Purpose::Control);

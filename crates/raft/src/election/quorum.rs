@@ -36,11 +36,7 @@ pub(crate) struct Quorum {
 impl Quorum {
     /// Checks if a quorum answers this member, and stops or starts its heartbeats.
     pub(crate) fn check(&mut self, context: &NodeContext) {
-        self.missing = if leads_alone(context) {
-            self.missing.saturating_add(1)
-        } else {
-            0
-        };
+        self.missing = if leads_alone(context) { self.missing.saturating_add(1) } else { 0 };
         let is_silent = self.missing >= FAILED_CHECKS_MIN;
         if context.pause_heartbeats(is_silent) == is_silent {
             return;

@@ -55,19 +55,12 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
 /// Returns a voter that would serve more members, if this member leads.
 fn successor(context: &NodeContext) -> Option<MemberId> {
     let me = context.options.member_id;
-    let progress = context
-        .raft()
-        .metrics()
-        .borrow_watched()
-        .replication
-        .clone()?;
+    let progress = context.raft().metrics().borrow_watched().replication.clone()?;
     let voters = context.status.borrow().voters.clone();
     let others = voters.iter().filter(|id| context.peers.is_connected(**id));
     let mut peers = Vec::from_iter(others.filter_map(|id| context.peer(*id)));
     peers.sort_by_cached_key(|peer| transfer::preference(context, peer.id));
-    let reports = peers
-        .iter()
-        .filter_map(|peer| Some((peer.id, peer.unreachable_members()?)));
+    let reports = peers.iter().filter_map(|peer| Some((peer.id, peer.unreachable_members()?)));
     let reports: Reports = reports.chain([(me, Vec::new())]).collect();
     // A member that is catching up cannot be elected.
     let newest = peers.iter().map(|peer| progress.get(&peer.id)).max()?;
@@ -119,23 +112,11 @@ mod tests {
             (MemberId(3), vec![MemberId(1)]),
         ]);
         let slow = [(MemberId(2), false), (MemberId(3), false)];
-        assert_eq!(
-            choose(&reports, 3, (MemberId(1), false), slow.into_iter()),
-            Some(MemberId(3))
-        );
-        assert_eq!(
-            choose(&reports, 3, (MemberId(1), true), slow.into_iter()),
-            None
-        );
+        assert_eq!(choose(&reports, 3, (MemberId(1), false), slow.into_iter()), Some(MemberId(3)));
+        assert_eq!(choose(&reports, 3, (MemberId(1), true), slow.into_iter()), None);
         let mixed = [(MemberId(2), true), (MemberId(3), false)];
-        assert_eq!(
-            choose(&reports, 3, (MemberId(1), false), mixed.into_iter()),
-            Some(MemberId(2))
-        );
+        assert_eq!(choose(&reports, 3, (MemberId(1), false), mixed.into_iter()), Some(MemberId(2)));
         reports.insert(MemberId(3), vec![]);
-        assert_eq!(
-            choose(&reports, 3, (MemberId(1), false), slow.into_iter()),
-            None
-        );
+        assert_eq!(choose(&reports, 3, (MemberId(1), false), slow.into_iter()), None);
     }
 }

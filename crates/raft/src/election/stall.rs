@@ -84,10 +84,7 @@ async fn hand_over(context: &NodeContext) {
     match transfer::transfer_leadership(context, Some(successor)).await {
         Ok(leader) => {
             let new_leader = format!("{leader:x}");
-            tracing::info!(
-                new_leader,
-                "leadership handed over because the disk is stalling"
-            );
+            tracing::info!(new_leader, "leadership handed over because the disk is stalling");
         }
         Err(Error::NotLeader { .. } | Error::Stopped { .. }) => {}
         Err(error) => {

@@ -82,9 +82,7 @@ pub(crate) async fn transfer_leadership(
                 Some(leader) if status.running && leader == me => return Err(Error::Timeout),
                 Some(leader) if status.running => return Ok(leader),
                 _ => {
-                    return Err(Error::Stopped {
-                        fault: status.fault.clone(),
-                    });
+                    return Err(Error::Stopped { fault: status.fault.clone() });
                 }
             },
             Ok(Err(_)) => return Err(context.stopped()),
@@ -104,11 +102,7 @@ pub(crate) fn reaches_majority(context: &NodeContext, peer: &Peer) -> bool {
 /// Returns a key that is greater for a voter with a shorter election timeout. Operators set a long timeout on
 /// a member that should not lead. A timeout that is unknown counts as this member's.
 pub(crate) fn preference(context: &NodeContext, id: MemberId) -> Reverse<Duration> {
-    Reverse(
-        context
-            .election_timeout_of(id)
-            .unwrap_or(context.options.election),
-    )
+    Reverse(context.election_timeout_of(id).unwrap_or(context.options.election))
 }
 
 fn check_target(context: &NodeContext, target: MemberId) -> Result<()> {
@@ -116,9 +110,7 @@ fn check_target(context: &NodeContext, target: MemberId) -> Result<()> {
     if is_voter && target != context.options.member_id {
         Ok(())
     } else {
-        Err(Error::Membership(format!(
-            "member {target:x} cannot take over"
-        )))
+        Err(Error::Membership(format!("member {target:x} cannot take over")))
     }
 }
 
@@ -139,12 +131,7 @@ fn best_successor(
     }
     let best = voters()
         .filter(|id| !tried.contains(id))
-        .max_by_key(|id| {
-            (
-                preference(context, *id),
-                progress.get(id).copied().flatten(),
-            )
-        })
+        .max_by_key(|id| (preference(context, *id), progress.get(id).copied().flatten()))
         .ok_or_else(|| Error::Membership("no other voter is running".into()))?;
     tried.insert(best);
     Ok(best)

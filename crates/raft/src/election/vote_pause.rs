@@ -32,9 +32,7 @@ impl VotePause {
 
     /// Pauses for one to three times `took`.
     pub(crate) fn extend(&self, took: Duration) {
-        let pause = took
-            .min(VOTE_TIME_MAX)
-            .mul_f64(rand::random_range(1.0..3.0));
+        let pause = took.min(VOTE_TIME_MAX).mul_f64(rand::random_range(1.0..3.0));
         self.pause_for(pause);
     }
 

@@ -32,8 +32,7 @@ impl Laggards {
     /// Takes the progress of all current laggards. Returns the last entry that may be purged in spite of
     /// them, or `None` if the log is kept for none.
     pub(super) fn purge_limit(&mut self, followers: &[Progress], now: Instant) -> Option<u64> {
-        self.0
-            .retain(|id, _| followers.iter().any(|it| it.id == *id));
+        self.0.retain(|id, _| followers.iter().any(|it| it.id == *id));
         let kept = followers.iter().filter(|follower| {
             let laggard = self.0.entry(follower.id).or_insert(Laggard {
                 matched: follower.matched,
@@ -86,12 +85,7 @@ mod tests {
         let mut laggards = Laggards::default();
         (0..300).find(|second| {
             let (matched, lag) = at(*second);
-            let follower = Progress {
-                id: MemberId(1),
-                matched,
-                lag,
-                is_connected,
-            };
+            let follower = Progress { id: MemberId(1), matched, lag, is_connected };
             let now = start + Duration::from_secs(*second);
             laggards.purge_limit(&[follower], now) != Some(matched)
         })
@@ -108,11 +102,7 @@ mod tests {
     #[test]
     fn the_log_is_kept_for_a_follower_that_gains_ground_between_bursts() {
         let bursts = |s| {
-            if s < 15 {
-                10 * s
-            } else {
-                1_000 - s + s / 100 * 50
-            }
+            if s < 15 { 10 * s } else { 1_000 - s + s / 100 * 50 }
         };
         assert_eq!(abandoned_after(true, |s| (s / 15, bursts(s))), None);
     }

@@ -104,18 +104,10 @@ pub fn seed_log(
         }),
     )?;
     let voted = durable.recv().map_err(|_| Error::Stopped { fault: None })?;
-    voted.map_err(|error| Error::Stopped {
-        fault: Some(error.to_string()),
-    })?;
-    wal.purge(wal::LogId {
-        term: TERM,
-        index: last.index,
-    })?;
+    voted.map_err(|error| Error::Stopped { fault: Some(error.to_string()) })?;
+    wal.purge(wal::LogId { term: TERM, index: last.index })?;
     wal.close()?;
-    Ok(Position {
-        index: LogIndex(last.index),
-        bytes: PositionEncoder::new(&stored).encode(&last),
-    })
+    Ok(Position { index: LogIndex(last.index), bytes: PositionEncoder::new(&stored).encode(&last) })
 }
 
 #[cfg(test)]

@@ -31,10 +31,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let mut state = self.0.lock().expect("the state");
         let (last_log_id, last_membership) = state.applied.clone();
-        let meta = SnapshotMeta {
-            last_log_id,
-            last_membership,
-        };
+        let meta = SnapshotMeta { last_log_id, last_membership };
         state.snapshot = Some(meta.clone());
         Ok(Snapshot { meta, snapshot: () })
     }
@@ -75,10 +72,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let state = self.0.lock().expect("the state");
-        Ok(state
-            .snapshot
-            .clone()
-            .map(|meta| Snapshot { meta, snapshot: () }))
+        Ok(state.snapshot.clone().map(|meta| Snapshot { meta, snapshot: () }))
     }
 }
 
@@ -107,16 +101,12 @@ impl StoreBuilder<TypeConfig, LogStore, Machine> for Builder {
 
 #[tokio::test]
 async fn openrafts_suite_passes_with_entries_in_memory() {
-    Suite::test_all(Builder { cached: true })
-        .await
-        .expect("the suite");
+    Suite::test_all(Builder { cached: true }).await.expect("the suite");
 }
 
 #[tokio::test]
 async fn openrafts_suite_passes_with_entries_in_files() {
-    Suite::test_all(Builder { cached: false })
-        .await
-        .expect("the suite");
+    Suite::test_all(Builder { cached: false }).await.expect("the suite");
 }
 
 fn commands(fill: u8, length: usize) -> EntryPayload {
@@ -127,10 +117,7 @@ fn commands(fill: u8, length: usize) -> EntryPayload {
 }
 
 fn entry(term: u64, index: u64, payload: EntryPayload) -> Entry {
-    Entry {
-        log_id: log_id(term, index),
-        payload,
-    }
+    Entry { log_id: log_id(term, index), payload }
 }
 
 /// Appends entries, and returns the outcome after the callback.
@@ -161,22 +148,13 @@ async fn every_kind_of_entry_and_the_vote_survive_a_restart() {
     append(&mut store, entries.clone()).await.expect("durable");
     let vote = Vote::new_committed(2, MemberId(9));
     store.save_vote(&vote).await.expect("durable");
-    store
-        .save_committed(Some(log_id(1, 1)))
-        .await
-        .expect("noted");
+    store.save_committed(Some(log_id(1, 1))).await.expect("noted");
     store.close().expect("closed");
 
     let mut store = LogStore::open(options(&disk)).expect("the log again");
-    assert_eq!(
-        store.try_get_log_entries(..).await.expect("entries"),
-        entries
-    );
+    assert_eq!(store.try_get_log_entries(..).await.expect("entries"), entries);
     assert_eq!(store.read_vote().await.expect("a vote"), Some(vote));
-    assert_eq!(
-        store.read_committed().await.expect("a position"),
-        Some(log_id(1, 1))
-    );
+    assert_eq!(store.read_committed().await.expect("a position"), Some(log_id(1, 1)));
 }
 
 #[tokio::test]
@@ -184,21 +162,12 @@ async fn a_bounded_read_stops_at_its_bytes_and_a_stream_does_not() {
     let mut options = options(&SimDisk::new());
     options.read_bytes_max = 1000;
     let mut store = LogStore::open(options).expect("a fresh log");
-    let entries: Vec<Entry> = (0..50)
-        .map(|index| entry(1, index, commands(1, 300)))
-        .collect();
+    let entries: Vec<Entry> = (0..50).map(|index| entry(1, index, commands(1, 300))).collect();
     append(&mut store, entries.clone()).await.expect("durable");
-    let read = store
-        .limited_get_log_entries(10, 50)
-        .await
-        .expect("entries");
+    let read = store.limited_get_log_entries(10, 50).await.expect("entries");
     assert_eq!(read, entries[10..13]);
-    let streamed: Vec<Entry> = store
-        .entries_stream(10..)
-        .await
-        .try_collect()
-        .await
-        .expect("entries");
+    let streamed: Vec<Entry> =
+        store.entries_stream(10..).await.try_collect().await.expect("entries");
     assert_eq!(streamed, entries[10..]);
 }
 
@@ -209,49 +178,28 @@ async fn a_stream_ends_with_an_error_when_the_leader_changes() {
     let mut store = LogStore::open(options).expect("a fresh log");
     let vote = Vote::new_committed(1, MemberId(5));
     store.save_vote(&vote).await.expect("durable");
-    append(
-        &mut store,
-        (0..3)
-            .map(|index| entry(1, index, commands(1, 10)))
-            .collect(),
-    )
-    .await
-    .expect("durable");
-    let mut reader = store.clone();
-    let mut stream = reader.leader_bounded_stream(vote.leader_id, 0..3).await;
-    assert_eq!(
-        stream.next().await.expect("one").expect("an entry").log_id,
-        log_id(1, 0)
-    );
-    store
-        .save_vote(&Vote::new(2, MemberId(6)))
+    append(&mut store, (0..3).map(|index| entry(1, index, commands(1, 10))).collect())
         .await
         .expect("durable");
+    let mut reader = store.clone();
+    let mut stream = reader.leader_bounded_stream(vote.leader_id, 0..3).await;
+    assert_eq!(stream.next().await.expect("one").expect("an entry").log_id, log_id(1, 0));
+    store.save_vote(&Vote::new(2, MemberId(6))).await.expect("durable");
     let end = stream.next().await.expect("an end");
-    assert!(
-        matches!(end, Err(LeaderBoundedStreamError::LeaderChanged(_))),
-        "{end:?}"
-    );
+    assert!(matches!(end, Err(LeaderBoundedStreamError::LeaderChanged(_))), "{end:?}");
 }
 
 #[tokio::test]
 async fn after_a_failed_sync_everything_fails_and_the_fault_is_known() {
     let disk = SimDisk::new();
     let mut store = LogStore::open(options(&disk)).expect("a fresh log");
-    append(&mut store, vec![entry(1, 0, EntryPayload::Blank)])
-        .await
-        .expect("durable");
+    append(&mut store, vec![entry(1, 0, EntryPayload::Blank)]).await.expect("durable");
     disk.inject(FaultPoint::Sync, 0, Fault::Errno(5));
     let error = append(&mut store, vec![entry(1, 1, EntryPayload::Blank)]).await;
     assert!(error.is_err());
     disk.heal();
     let error = append(&mut store, vec![entry(1, 2, EntryPayload::Blank)]).await;
-    assert!(
-        error
-            .expect_err("still failed")
-            .to_string()
-            .contains("cannot sync")
-    );
+    assert!(error.expect_err("still failed").to_string().contains("cannot sync"));
     assert!(store.save_vote(&Vote::new(2, MemberId(1))).await.is_err());
     assert!(store.fault().expect("a fault").contains("sync"));
     assert!(store.close().is_err());
@@ -282,9 +230,7 @@ async fn a_vote_counts_only_when_it_is_on_the_disk() {
 async fn log_of_term_3(disk: &SimDisk) -> LogStore {
     let mut store = LogStore::open(options(disk)).expect("a fresh log");
     let entries = (0..3).map(|index| entry(1 + index, index, EntryPayload::Blank));
-    append(&mut store, entries.collect())
-        .await
-        .expect("durable");
+    append(&mut store, entries.collect()).await.expect("durable");
     store
 }
 
@@ -299,9 +245,7 @@ async fn replaced_entries_that_came_back_give_way_to_what_the_store_has() {
         let at = (Some(applied), Some(applied));
         assert_eq!((state.last_purged_log_id, state.last_log_id), at);
         let next = entry(5, applied.index + 1, EntryPayload::Blank);
-        append(&mut store, vec![next.clone()])
-            .await
-            .expect("durable");
+        append(&mut store, vec![next.clone()]).await.expect("durable");
         store.close().expect("closed");
         let mut store = LogStore::open(options(&disk)).expect("the log again");
         store.reconcile(Some(applied)).expect("nothing to do");
@@ -337,34 +281,19 @@ async fn appending_waits_while_too_much_is_queued() {
     let mut options = options(&disk);
     options.queue_bytes_max = 100;
     let mut store = LogStore::open(options).expect("a fresh log");
-    disk.inject(
-        FaultPoint::Sync,
-        0,
-        Fault::Stall(std::time::Duration::from_millis(100)),
-    );
+    disk.inject(FaultPoint::Sync, 0, Fault::Stall(std::time::Duration::from_millis(100)));
     let first = vec![entry(1, 0, commands(1, 500))];
-    store
-        .append(first, IOFlushed::noop())
-        .await
-        .expect("queued");
+    store.append(first, IOFlushed::noop()).await.expect("queued");
     let started = std::time::Instant::now();
-    append(&mut store, vec![entry(1, 1, commands(1, 500))])
-        .await
-        .expect("durable");
-    assert!(
-        started.elapsed() >= std::time::Duration::from_millis(150),
-        "it did not wait"
-    );
+    append(&mut store, vec![entry(1, 1, commands(1, 500))]).await.expect("durable");
+    assert!(started.elapsed() >= std::time::Duration::from_millis(150), "it did not wait");
 }
 
 #[tokio::test]
 #[should_panic(expected = "the term goes back from 3 to 2")]
 async fn the_term_does_not_go_back() {
     let mut store = log_of_term_3(&SimDisk::new()).await;
-    store
-        .save_vote(&Vote::new(3, MemberId(1)))
-        .await
-        .expect("durable");
+    store.save_vote(&Vote::new(3, MemberId(1))).await.expect("durable");
     drop(store.save_vote(&Vote::new(2, MemberId(1))).await);
 }
 
@@ -374,10 +303,7 @@ async fn the_commit_index_does_not_go_back() {
     let newer = log_id(3, 2);
     let older = log_id(4, 1);
     store.save_committed(Some(newer)).await.expect("saved");
-    let error = store
-        .save_committed(Some(older))
-        .await
-        .expect_err("refused");
+    let error = store.save_committed(Some(older)).await.expect_err("refused");
     assert!(error.to_string().contains("from 2 to 1"), "{error}");
     assert_eq!(store.read_committed().await.expect("read"), Some(newer));
 }
@@ -387,20 +313,13 @@ async fn purged_entries_are_neither_read_nor_skipped() {
     let mut options = wal::Options::new("/log", 1, 1);
     options.disk = Arc::new(SimDisk::new());
     let mut log = LogStore::open(options).expect("an empty log");
-    log.save_vote(&Vote::new_committed(3, MemberId(1)))
-        .await
-        .expect("saved");
+    log.save_vote(&Vote::new_committed(3, MemberId(1))).await.expect("saved");
     log.purge(log_id(2, 4)).await.expect("purged");
     for index in 4..9 {
-        log.append_and_sync(log_id(3, index), EntryPayload::Blank)
-            .await
-            .expect("written");
+        log.append_and_sync(log_id(3, index), EntryPayload::Blank).await.expect("written");
     }
     let entries = log.limited_get_log_entries(3, 9).await.expect("readable");
-    assert!(
-        entries.is_empty(),
-        "entry 3 was purged, so no entry can follow 2"
-    );
+    assert!(entries.is_empty(), "entry 3 was purged, so no entry can follow 2");
     let entries = log.limited_get_log_entries(5, 9).await.expect("readable");
     assert!(entries.iter().map(|entry| entry.log_id.index).eq(5..9));
 }

@@ -61,9 +61,7 @@ impl Basis {
             Precondition::CommittedLeaderId {
                 committed_leader_id: CommittedLeaderId::from(self.term),
             },
-            Precondition::LastMembershipLogId {
-                last_membership_log_id: self.log_id,
-            },
+            Precondition::LastMembershipLogId { last_membership_log_id: self.log_id },
         ]
     }
 }
@@ -81,10 +79,7 @@ fn current(context: &NodeContext) -> (Basis, StoredMembership) {
     let receiver = context.raft().server_metrics();
     let metrics = receiver.borrow_watched();
     let stored = metrics.membership_config.as_ref().clone();
-    let basis = Basis {
-        term: metrics.vote.leader_id.term,
-        log_id: *stored.log_id(),
-    };
+    let basis = Basis { term: metrics.vote.leader_id.term, log_id: *stored.log_id() };
     (basis, stored)
 }
 
@@ -107,9 +102,7 @@ async fn wait_for_due_vote(context: &NodeContext, index: LogIndex) {
         |metrics| {
             let stored = &metrics.membership_config;
             let membership = stored.membership();
-            stored
-                .log_id()
-                .is_some_and(|id| LogIndex(id.index) >= index)
+            stored.log_id().is_some_and(|id| LogIndex(id.index) >= index)
                 && *stored.log_id() <= metrics.local_committed
                 && (pending(membership).is_empty() || next_vote_raises_quorum(membership))
         },
@@ -126,10 +119,7 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
         return Err(Error::Superseded);
     }
     let membership = stored.membership();
-    let adds_voter = matches!(
-        change,
-        Change::Add(Member { voter: true, .. }) | Change::Promote(_)
-    );
+    let adds_voter = matches!(change, Change::Add(Member { voter: true, .. }) | Change::Promote(_));
     if adds_voter {
         settle_pending_vote(context, &stored).await?;
     }
@@ -165,17 +155,11 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
             append(context, basis, proposed).await
         }
         Change::Promote(id) => {
-            let node = PeerNode {
-                learner: false,
-                ..find_node(membership, id)?
-            };
+            let node = PeerNode { learner: false, ..find_node(membership, id)? };
             set_node(context, basis, id, node).await
         }
         Change::Update { id, peer_urls } => {
-            let node = PeerNode {
-                peer_urls,
-                ..find_node(membership, id)?
-            };
+            let node = PeerNode { peer_urls, ..find_node(membership, id)? };
             set_node(context, basis, id, node).await
         }
     }
@@ -204,11 +188,7 @@ async fn settle_pending_vote(context: &NodeContext, stored: &StoredMembership) -
 /// Counts this leader, and the voters that are connected and have the entry of `stored`.
 fn count_active_voters(context: &NodeContext, stored: &StoredMembership) -> usize {
     let receiver = context.raft().metrics();
-    let progress = receiver
-        .borrow_watched()
-        .replication
-        .clone()
-        .unwrap_or_default();
+    let progress = receiver.borrow_watched().replication.clone().unwrap_or_default();
     let active = stored.voter_ids().filter(|id| {
         *id == context.options.member_id
             || context.peers.is_connected(*id) && progress.get(id) >= Some(stored.log_id())
@@ -222,10 +202,7 @@ pub(crate) async fn give_vote(
     stored: &StoredMembership,
     id: MemberId,
 ) -> Result<LogIndex> {
-    let basis = Basis {
-        log_id: *stored.log_id(),
-        ..current(context).0
-    };
+    let basis = Basis { log_id: *stored.log_id(), ..current(context).0 };
     let proposed = rebuilt(stored.membership(), |voters, _| {
         voters.insert(id);
     })?;
@@ -241,10 +218,7 @@ fn rebuilt(
         [voters] => voters.clone(),
         _ => return Err(Error::Superseded),
     };
-    let mut nodes = membership
-        .nodes()
-        .map(|(id, node)| (*id, node.clone()))
-        .collect();
+    let mut nodes = membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
     step(&mut voters, &mut nodes);
     if voters.is_empty() {
         return Err(Error::Membership("the last voter cannot be removed".into()));
@@ -265,9 +239,7 @@ async fn set_node(
     node: PeerNode,
 ) -> Result<LogIndex> {
     let nodes = ChangeMembers::SetNodes(BTreeMap::from([(id, node)]));
-    let changing = context
-        .raft()
-        .change_membership_if(nodes, false, basis.preconditions());
+    let changing = context.raft().change_membership_if(nodes, false, basis.preconditions());
     outcome(context, timeout(context.read_timeout(), changing).await)
 }
 

@@ -25,18 +25,13 @@ pub(crate) async fn alone(
 ) -> Result<()> {
     let state = log.get_log_state().await.map_err(failed)?;
     let Some(last) = state.last_log_id else {
-        return Err(Error::Membership(
-            "--force-new-cluster: this member has no data".into(),
-        ));
+        return Err(Error::Membership("--force-new-cluster: this member has no data".into()));
     };
     let membership = last_membership(log, stored).await.map_err(failed)?;
     if membership::split(&membership).0 == [member.id] && membership.nodes().count() == 1 {
         return Ok(());
     }
-    let mut node = membership
-        .get_node(&member.id)
-        .cloned()
-        .unwrap_or_else(|| member.node());
+    let mut node = membership.get_node(&member.id).cloned().unwrap_or_else(|| member.node());
     node.learner = false;
     let others: Vec<String> = membership
         .nodes()
@@ -47,9 +42,7 @@ pub(crate) async fn alone(
     let voters = std::collections::BTreeSet::from([member.id]);
     let alone = Membership::new(vec![voters], nodes)
         .map_err(|error| Error::Membership(error.to_string()))?;
-    log.append_and_sync(last, EntryPayload::Membership(alone))
-        .await
-        .map_err(failed)?;
+    log.append_and_sync(last, EntryPayload::Membership(alone)).await.map_err(failed)?;
     tracing::warn!(
         member = format!("{:x}", member.id),
         removed = ?others,
@@ -69,9 +62,7 @@ pub(crate) async fn fork(log: &mut LogStore, applier: &mut Applier) -> Result<()
     };
     log.save_committed(Some(last)).await.map_err(failed)?;
     applier.replay(log).await?;
-    applier
-        .fork(log_id(last.leader_id.term, last.index + 1))
-        .map_err(failed)?;
+    applier.fork(log_id(last.leader_id.term, last.index + 1)).map_err(failed)?;
     // A start after a crash does the same, because it finds the store ahead of the log.
     log.reconcile(applier.applied())
 }

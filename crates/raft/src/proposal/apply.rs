@@ -49,10 +49,7 @@ impl Progress {
     fn advance(&self, applied: &LogId) {
         let previous = self.index.load(Ordering::Relaxed);
         let index = applied.index;
-        assert!(
-            index >= previous,
-            "the applied index goes back from {previous} to {index}"
-        );
+        assert!(index >= previous, "the applied index goes back from {previous} to {index}");
         self.index.store(index, Ordering::Release);
         self.term.store(applied.leader_id.term, Ordering::Release);
     }
@@ -128,17 +125,12 @@ impl Applier {
             }
             self.log.memberships.resume().map_err(wal::Error::into_io)
         };
-        replayed.await.map_err(|error| Error::Stopped {
-            fault: Some(error.to_string()),
-        })
+        replayed.await.map_err(|error| Error::Stopped { fault: Some(error.to_string()) })
     }
 
     /// Calls [`StateMachine::fork`] with the position `next`.
     pub(crate) fn fork(&mut self, next: LogId) -> io::Result<()> {
-        let position = Position {
-            index: LogIndex(next.index),
-            bytes: self.encoder.encode(&next),
-        };
+        let position = Position { index: LogIndex(next.index), bytes: self.encoder.encode(&next) };
         let forked = self.machine.lock().fork(position);
         if forked.map_err(|fault| self.fault(&fault))? {
             self.applied = Some(next);
@@ -170,16 +162,12 @@ impl Applier {
     /// Notes the applied membership in the copy beside the vote.
     fn copy_membership(&self) -> io::Result<()> {
         let copy = &self.log.memberships;
-        copy.update(|it| it.commit(self.applied, &self.membership))
-            .map_err(wal::Error::into_io)
+        copy.update(|it| it.commit(self.applied, &self.membership)).map_err(wal::Error::into_io)
     }
 
     fn meta(&self) -> SnapshotMeta {
         let last_membership = self.membership.clone();
-        SnapshotMeta {
-            last_log_id: self.applied,
-            last_membership,
-        }
+        SnapshotMeta { last_log_id: self.applied, last_membership }
     }
 
     /// Applies several entries with one call.
@@ -196,10 +184,7 @@ impl Applier {
             self.membership = membership;
             self.encoder = PositionEncoder::new(&self.membership);
         }
-        let position = Position {
-            index: LogIndex(last.index),
-            bytes: self.encoder.encode(&last),
-        };
+        let position = Position { index: LogIndex(last.index), bytes: self.encoder.encode(&last) };
         let mut machine = self.machine.lock();
         let applied = catch_panic(|| match machine.is_behind() {
             true => let_others_run(|| machine.apply(&run.entries, position)),
@@ -251,8 +236,7 @@ impl Applier {
     /// Publishes a fault. openraft stops when it gets the error.
     fn fault(&self, fault: &Fault) -> io::Error {
         tracing::error!(%fault, "the state machine has failed: this member is stopping");
-        self.status
-            .send_modify(|status| status.fail(fault.to_string()));
+        self.status.send_modify(|status| status.fail(fault.to_string()));
         io::Error::other(fault.to_string())
     }
 }
@@ -261,11 +245,8 @@ impl Applier {
 fn catch_panic<T>(
     call: impl FnOnce() -> std::result::Result<T, Fault>,
 ) -> std::result::Result<T, Fault> {
-    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|_| {
-        Err(Fault::new(
-            "the state machine panicked; the log has the location",
-        ))
-    })
+    catch_unwind(AssertUnwindSafe(call))
+        .unwrap_or_else(|_| Err(Fault::new("the state machine panicked; the log has the location")))
 }
 
 /// Entries that are applied together.
@@ -360,10 +341,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
             ))));
         }
         let encoder = PositionEncoder::new(&meta.last_membership);
-        let position = Position {
-            index: LogIndex(last.index),
-            bytes: encoder.encode(&last),
-        };
+        let position = Position { index: LogIndex(last.index), bytes: encoder.encode(&last) };
         let machine = self.machine.clone();
         let started = Instant::now();
         tracing::info!(index = last.index, "installing a snapshot");
@@ -371,9 +349,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
         let installed =
             tasks::spawn_blocking(move || machine.lock().install(loaded, position)).await;
         self.events.snapshot_installing(false);
-        installed
-            .map_err(io::Error::other)?
-            .map_err(|fault| self.fault(&fault))?;
+        installed.map_err(io::Error::other)?.map_err(|fault| self.fault(&fault))?;
         tracing::info!(index = last.index, took = ?started.elapsed(), "installed a snapshot");
         self.applied = Some(last);
         self.membership = meta.last_membership.clone();
@@ -396,10 +372,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
         } else {
             SnapshotData::PositionOnly
         };
-        Ok(Some(Snapshot {
-            meta: self.meta(),
-            snapshot,
-        }))
+        Ok(Some(Snapshot { meta: self.meta(), snapshot }))
     }
 }
 
@@ -426,10 +399,7 @@ impl RaftSnapshotBuilder<TypeConfig> for PositionBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        Ok(Snapshot {
-            meta: self.meta.clone(),
-            snapshot: SnapshotData::PositionOnly,
-        })
+        Ok(Snapshot { meta: self.meta.clone(), snapshot: SnapshotData::PositionOnly })
     }
 }
 

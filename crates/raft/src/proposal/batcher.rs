@@ -49,14 +49,8 @@ impl Proposer {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
             return Err(Error::Overloaded);
         }
-        let proposal = Proposal {
-            request_id,
-            command,
-            deadline,
-        };
-        self.queue
-            .send(proposal)
-            .map_err(|_| Error::Stopped { fault: None })
+        let proposal = Proposal { request_id, command, deadline };
+        self.queue.send(proposal).map_err(|_| Error::Stopped { fault: None })
     }
 }
 
@@ -83,11 +77,7 @@ impl Queue {
     pub(crate) fn new(options: &Options) -> Queue {
         let (queue, receiver) = mpsc::unbounded_channel();
         let waiting = Arc::new(AtomicUsize::new(0));
-        let proposer = Proposer {
-            queue,
-            waiting,
-            waiting_max: options.queue_max,
-        };
+        let proposer = Proposer { queue, waiting, waiting_max: options.queue_max };
         Queue { proposer, receiver }
     }
 }
@@ -179,12 +169,7 @@ impl Batcher {
         }
         self.waiting.fetch_sub(left, Ordering::Relaxed);
         let commands = (builder.count() > 0).then(|| builder.finish())?;
-        Some(Batch {
-            commands,
-            deadline,
-            pause: None,
-            _slot: slot,
-        })
+        Some(Batch { commands, deadline, pause: None, _slot: slot })
     }
 
     /// Proposes the batch here or through the leader. Waits while there is no leader. If the task

@@ -36,10 +36,7 @@ pub(crate) async fn answer(
         }
         None => return Err(peer_malformed(Malformed("request").to_string())),
     };
-    Ok(pb::ForwardReply {
-        sequence,
-        reply: Some(reply),
-    })
+    Ok(pb::ForwardReply { sequence, reply: Some(reply) })
 }
 
 /// Appends a batch of the member `from` as one entry, and answers when a quorum has it.
@@ -59,10 +56,7 @@ pub(crate) async fn propose(
     } else {
         ProposeRefused
     };
-    Ok(pb::ProposeReply {
-        outcome: outcome.into(),
-        leader: leader(context),
-    })
+    Ok(pb::ProposeReply { outcome: outcome.into(), leader: leader(context) })
 }
 
 async fn commit(
@@ -93,9 +87,7 @@ async fn commit(
     if let Some(term) = term {
         writing = writing.with_leader(term);
     }
-    writing
-        .await
-        .map_err(|error| peer_unavailable(error.to_string()))?;
+    writing.await.map_err(|error| peer_unavailable(error.to_string()))?;
     // If openraft stops while the entry is in flight, it drops the callback without calling it.
     Ok(outcome.await.unwrap_or(ProposeLost))
 }
@@ -113,10 +105,7 @@ pub(crate) async fn read_index(
     from: MemberId,
     request: pb::ReadIndexRequest,
 ) -> pb::ReadIndexReply {
-    let witness = Witness {
-        id: from,
-        voted_term: request.voted_term,
-    };
+    let witness = Witness { id: from, voted_term: request.voted_term };
     let index = confirm_for_peer(context, witness).await;
     if let Some(follower) = context.peer(from) {
         follower.hurry.set();

@@ -103,11 +103,7 @@ impl InFlight {
         batch: Batch,
         refuse: mpsc::UnboundedSender<Batch>,
     ) -> InFlight {
-        InFlight {
-            context,
-            batch: Some(batch),
-            refuse,
-        }
+        InFlight { context, batch: Some(batch), refuse }
     }
 
     /// Appends the batch to the log of this member, which is the `leader`.
@@ -217,8 +213,7 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         if let Some(batch) = self.batch.take() {
-            self.context
-                .proposals_failed(&batch.commands.request_ids(), ProposeFailure::Stopped);
+            self.context.proposals_failed(&batch.commands.request_ids(), ProposeFailure::Stopped);
         }
     }
 }

@@ -53,11 +53,7 @@ impl Verdicts {
     /// Begins to look for `commands` among the entries of `term`. Call it before they are proposed.
     pub(crate) fn track(self: &Arc<Self>, commands: &Commands, term: Term) -> Ticket {
         let (sender, verdict) = oneshot::channel();
-        self.open.lock().push(OpenBatch {
-            first_id: commands.first_id(),
-            term,
-            verdict: sender,
-        });
+        self.open.lock().push(OpenBatch { first_id: commands.first_id(), term, verdict: sender });
         let verdicts = Arc::clone(self);
         Ticket { verdicts, verdict }
     }
@@ -74,11 +70,8 @@ impl Verdicts {
             let is_decided =
                 |batch: &mut OpenBatch| batch.first_id == first_id || batch.term < entry.term;
             for batch in open.extract_if(.., is_decided) {
-                let verdict = if batch.first_id == first_id {
-                    Verdict::Applied
-                } else {
-                    Verdict::Lost
-                };
+                let verdict =
+                    if batch.first_id == first_id { Verdict::Applied } else { Verdict::Lost };
                 // The ticket may be gone.
                 let _ = batch.verdict.send(verdict);
             }

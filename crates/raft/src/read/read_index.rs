@@ -43,13 +43,11 @@ impl ReadIndex {
             return Ok(index);
         }
         let round = self.rounds.join(&context.runtime, context, run_round).await;
-        round
-            .unwrap_or(Err(Failure::Stopped))
-            .map_err(|failure| match failure {
-                Failure::NoLeader => Error::NoLeader,
-                Failure::Timeout => Error::Timeout,
-                Failure::Stopped => context.stopped(),
-            })
+        round.unwrap_or(Err(Failure::Stopped)).map_err(|failure| match failure {
+            Failure::NoLeader => Error::NoLeader,
+            Failure::Timeout => Error::Timeout,
+            Failure::Stopped => context.stopped(),
+        })
     }
 }
 
@@ -109,9 +107,7 @@ pub(crate) fn of_sole_voter(context: &NodeContext) -> Option<u64> {
     let is_sole = voters.len() == 1
         && voters.contains(&context.options.member_id)
         && membership.nodes().count() == 1;
-    is_sole
-        .then(|| context.progress.in_term(metrics.vote.leader_id.term))
-        .flatten()
+    is_sole.then(|| context.progress.in_term(metrics.vote.leader_id.term)).flatten()
 }
 
 /// Asks the leader. Returns `None` if there was no answer; the caller asks again.
@@ -136,11 +132,8 @@ async fn ask(context: &Arc<NodeContext>, leader: MemberId) -> Option<Round> {
 /// readers of this member, and in a large cluster each follower that asks.
 async fn confirm(context: &Arc<NodeContext>) -> Confirmation {
     let confirmations = &context.confirmations;
-    let confirmation = confirmations
-        .join(&context.runtime, context, |context| {
-            ask_quorum(context, None)
-        })
-        .await;
+    let confirmation =
+        confirmations.join(&context.runtime, context, |context| ask_quorum(context, None)).await;
     confirmation.unwrap_or(Err(Failure::Stopped))
 }
 

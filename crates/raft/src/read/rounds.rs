@@ -36,14 +36,8 @@ pub(crate) struct Rounds<T> {
 
 impl<T> Default for Rounds<T> {
     fn default() -> Rounds<T> {
-        let schedule = Schedule {
-            alone: false,
-            running: false,
-            waiting: Vec::new(),
-        };
-        Rounds {
-            schedule: Arc::new(Mutex::new(schedule)),
-        }
+        let schedule = Schedule { alone: false, running: false, waiting: Vec::new() };
+        Rounds { schedule: Arc::new(Mutex::new(schedule)) }
     }
 }
 
@@ -72,9 +66,7 @@ impl<T: Copy + Send + 'static> Rounds<T> {
         let mut schedule = self.schedule.lock();
         if !schedule.alone && !schedule.running {
             schedule.alone = true;
-            return Part::Alone(Alone {
-                schedule: &self.schedule,
-            });
+            return Part::Alone(Alone { schedule: &self.schedule });
         }
         let (sender, receiver) = oneshot::channel();
         schedule.waiting.push(sender);
@@ -165,10 +157,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_question_during_a_round_is_answered_by_a_later_round() {
-        let held = Arc::new(Held {
-            begun: AtomicU32::new(0),
-            go: Semaphore::new(0),
-        });
+        let held = Arc::new(Held { begun: AtomicU32::new(0), go: Semaphore::new(0) });
         let rounds = Rounds::default();
         let runtime = Handle::current();
         let join = || Box::pin(rounds.join(&runtime, &held, ask));

@@ -44,10 +44,7 @@ impl Feed {
             progress: Arc::default(),
             transfers: peer.transfers.clone(),
         };
-        (
-            feed,
-            tasks::spawn_blocking(move || read_source(source, &parts, &peer)),
-        )
+        (feed, tasks::spawn_blocking(move || read_source(source, &parts, &peer)))
     }
 
     /// Passes on all parts from `offset` on. Loses no part if it is cancelled.
@@ -114,8 +111,7 @@ fn read_source(
             return Ok(());
         }
         pace.advance(bytes);
-        peer.events()
-            .snapshot_sent_bytes(peer.id, pace.bytes(), pace.total());
+        peer.events().snapshot_sent_bytes(peer.id, pace.bytes(), pace.total());
     }
     if parts.blocking_send(Part::Crc(source.checksum())).is_ok() {
         pace.complete();

@@ -61,13 +61,8 @@ struct ChunkReader {
 impl Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.rest.as_ref().is_some_and(Bytes::is_empty) {
-            self.rest = self
-                .arriving
-                .blocking_recv()
-                .ok_or(ErrorKind::ConnectionAborted)?;
+            self.rest = self.arriving.blocking_recv().ok_or(ErrorKind::ConnectionAborted)?;
         }
-        self.rest
-            .as_mut()
-            .map_or(Ok(0), |rest| rest.reader().read(buffer))
+        self.rest.as_mut().map_or(Ok(0), |rest| rest.reader().read(buffer))
     }
 }

@@ -91,9 +91,7 @@ impl Receiver {
             "cannot receive a snapshot because the disk is too full: free some space; nothing is lost, \
              and the leader will retry"
         );
-        Err(format!(
-            "snapshot: the disk needs {wanted} free bytes and has {free}"
-        ))
+        Err(format!("snapshot: the disk needs {wanted} free bytes and has {free}"))
     }
 
     /// See [`Node::room_for_snapshot`](crate::Node::room_for_snapshot).
@@ -127,9 +125,7 @@ impl Receiver {
         let download = match header.resumes_at {
             Some(_) => self.find(header.transfer_id).ok_or_else(discarded)?,
             None => {
-                let download = self
-                    .begin(header.transfer_id, header.size_hint, &meta)
-                    .await?;
+                let download = self.begin(header.transfer_id, header.size_hint, &meta).await?;
                 if download.id != 0 {
                     let context = Arc::downgrade(context);
                     let term = vote.leader_id.term;
@@ -178,9 +174,7 @@ impl Receiver {
         size_hint: u64,
         meta: &SnapshotMeta,
     ) -> Result<Arc<Download>, Status> {
-        let last = meta
-            .last_log_id
-            .ok_or_else(|| peer_malformed("a snapshot has a position"))?;
+        let last = meta.last_log_id.ok_or_else(|| peer_malformed("a snapshot has a position"))?;
         let position = Position {
             index: LogIndex(last.index),
             bytes: PositionEncoder::new(&meta.last_membership).encode(&last),
@@ -298,9 +292,7 @@ async fn keep(download: Arc<Download>, context: Weak<NodeContext>, term: u64) {
 }
 
 fn is_current_term(context: &Weak<NodeContext>, term: u64) -> bool {
-    context
-        .upgrade()
-        .is_some_and(|it| it.log.vote_after(term).is_none())
+    context.upgrade().is_some_and(|it| it.log.vote_after(term).is_none())
 }
 
 async fn install(
@@ -330,29 +322,17 @@ mod tests {
     fn download() -> Download {
         let loader: Loader = Arc::new(|chunks, _| {
             let text = std::io::read_to_string(chunks);
-            Ok(Box::new(
-                text.map_err(|error| Fault::with_source("read", error))?,
-            ))
+            Ok(Box::new(text.map_err(|error| Fault::with_source("read", error))?))
         });
         let bytes = Bytes::new();
-        Download::start(
-            1,
-            loader,
-            Position {
-                index: LogIndex(1),
-                bytes,
-            },
-        )
+        Download::start(1, loader, Position { index: LogIndex(1), bytes })
     }
 
     #[tokio::test]
     async fn a_chunk_that_two_streams_bring_is_written_once() {
         let download = download();
         for (offset, chunk) in [(0, "ab"), (2, "c"), (2, "c"), (3, "d")] {
-            download
-                .append(offset, chunk.into())
-                .await
-                .expect("written");
+            download.append(offset, chunk.into()).await.expect("written");
         }
         let loaded = download.finish().await.expect("complete");
         assert_eq!(*loaded.downcast::<String>().expect("a text"), "abcd");

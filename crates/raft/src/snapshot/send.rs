@@ -40,29 +40,19 @@ pub(crate) async fn send(
     let meta = &snapshot.meta;
     let header = pb::SnapshotHeader {
         vote: Some(codec::vote_out(vote)),
-        position: Some(codec::position_out(
-            meta.last_log_id.as_ref(),
-            &meta.last_membership,
-        )),
+        position: Some(codec::position_out(meta.last_log_id.as_ref(), &meta.last_membership)),
         size_hint: source.size_hint(),
         transfer_id: super::new_transfer_id(),
         resumes_at: None,
     };
     let (feed, reading) = Feed::start(source, peer.clone());
-    let upload = Upload {
-        peer,
-        header,
-        feed,
-        transfer: Arc::default(),
-    };
+    let upload = Upload { peer, header, feed, transfer: Arc::default() };
     let reply = tokio::select! {
         biased;
         reply = upload.run() => reply,
         status = cancellation(peer, &reading) => Err(status),
     };
-    let read = reading
-        .await
-        .unwrap_or_else(|error| Err(Fault::new(error.to_string())));
+    let read = reading.await.unwrap_or_else(|error| Err(Fault::new(error.to_string())));
     match (reply, read) {
         (Ok(reply), _) => {
             let vote = codec::vote_in(reply.vote).map_err(|error| NetworkError::new(&error))?;
@@ -131,9 +121,7 @@ impl Upload<'_> {
         let call = client.snapshot(self.peer.request(outgoing));
         let feeding = async {
             if parts.send(Part::Header(self.header.clone())).await.is_ok() {
-                self.feed
-                    .pass_on(self.header.resumes_at.unwrap_or(0), &parts)
-                    .await;
+                self.feed.pass_on(self.header.resumes_at.unwrap_or(0), &parts).await;
             }
             drop(parts);
             pending().await

@@ -70,12 +70,7 @@ impl Link {
         let mut client = peer.client(purpose);
         let request = peer.request(UnboundedReceiverStream::new(outgoing));
         let opening = Box::pin(async move { Ok(client.append(request).await?.into_inner()) });
-        Link {
-            requests,
-            replies: Replies::Opening(opening),
-            next_sequence: 0,
-            unanswered: 0,
-        }
+        Link { requests, replies: Replies::Opening(opening), next_sequence: 0, unanswered: 0 }
     }
 }
 
@@ -181,12 +176,9 @@ where
         if self.pending.is_empty() {
             // Replaces a link that broke while no session used it. Also replaces one on which heartbeats
             // pile up, as they do while the peer's disk hangs.
-            self.link
-                .take_if(|link| link.requests.is_closed() || link.unanswered >= REQUESTS_MAX);
+            self.link.take_if(|link| link.requests.is_closed() || link.unanswered >= REQUESTS_MAX);
         }
-        let link = self
-            .link
-            .get_or_insert_with(|| Link::open(self.peer, self.purpose));
+        let link = self.link.get_or_insert_with(|| Link::open(self.peer, self.purpose));
         let sequence = link.next_sequence;
         link.next_sequence += 1;
         link.unanswered += usize::from(!notice);
@@ -227,24 +219,13 @@ where
             return None; // The reply belongs to a dropped session, or to a notice.
         }
         if reply.sequence > oldest.sequence {
-            return Some(Err(
-                self.end(NetworkError::from_string("a reply is missing").into())
-            ));
+            return Some(Err(self.end(NetworkError::from_string("a reply is missing").into())));
         }
-        let Pending {
-            term,
-            has_entries,
-            prev,
-            last,
-            bytes,
-            sent,
-            ..
-        } = self.pending.pop_front()?;
+        let Pending { term, has_entries, prev, last, bytes, sent, .. } =
+            self.pending.pop_front()?;
         self.pending_bytes -= bytes;
         self.peer.answered();
-        self.peer
-            .events()
-            .peer_round_trip(self.peer.id, sent.elapsed());
+        self.peer.events().peer_round_trip(self.peer.id, sent.elapsed());
         let partial = |session: &mut Self, up_to: Option<LogId>| {
             if up_to != last {
                 session.finish();
@@ -346,11 +327,7 @@ where
                 this.send(notice);
             }
             if this.pending.is_empty() {
-                return if this.input.is_none() {
-                    Poll::Ready(None)
-                } else {
-                    Poll::Pending
-                };
+                return if this.input.is_none() { Poll::Ready(None) } else { Poll::Pending };
             }
             if this.holds_back_purge(cx) {
                 return Poll::Ready(Some(Err(this.give_way())));

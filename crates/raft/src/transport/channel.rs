@@ -98,13 +98,7 @@ impl PeerChannel {
         let client = Client::new(channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        PeerChannel {
-            channel,
-            client,
-            current,
-            is_verified,
-            hints,
-        }
+        PeerChannel { channel, client, current, is_verified, hints }
     }
 
     pub(crate) fn client(&self) -> Client {
@@ -146,11 +140,7 @@ pub(crate) struct Route {
 impl Route {
     /// Creates a route whose tasks run on the current runtime, as that of `channel` does.
     pub(crate) fn new(channel: &PeerChannel, metadata: &MetadataMap) -> Route {
-        Route {
-            client: channel.client(),
-            metadata: metadata.clone(),
-            runtime: Handle::current(),
-        }
+        Route { client: channel.client(), metadata: metadata.clone(), runtime: Handle::current() }
     }
 
     /// Returns a client, and the request with `message` for it.

@@ -180,8 +180,7 @@ impl Peers {
 
     /// Returns true if a peer has answered any request since `then`.
     pub(crate) fn has_answered_since(&self, id: MemberId, then: Instant) -> bool {
-        self.current(id)
-            .is_some_and(|peer| peer.answered_since(then))
+        self.current(id).is_some_and(|peer| peer.answered_since(then))
     }
 
     /// Returns the longest round trip to a reachable peer, or 0 if no peer is reachable.
@@ -248,10 +247,8 @@ impl Peer {
         old: Option<&Peer>,
         peers: &Peers,
     ) -> Peer {
-        let urls = old.map_or_else(
-            || Arc::new(Mutex::new(node.peer_urls.clone())),
-            |old| old.urls.clone(),
-        );
+        let urls = old
+            .map_or_else(|| Arc::new(Mutex::new(node.peer_urls.clone())), |old| old.urls.clone());
         let addresses = old.map(|old| old.addresses.clone()).unwrap_or_default();
         let target = Target {
             id,
@@ -329,12 +326,7 @@ impl Peer {
         if self.log_limit.allows("failed") {
             let urls = self.urls.lock().join(",");
             let error = innermost(status);
-            tracing::warn!(
-                peer = format!("{:x}", self.id),
-                urls,
-                error,
-                "cannot reach a member"
-            );
+            tracing::warn!(peer = format!("{:x}", self.id), urls, error, "cannot reach a member");
         }
     }
 
@@ -374,10 +366,7 @@ impl Peer {
             return;
         }
         if self.log_limit.clear("failed") {
-            tracing::info!(
-                peer = format!("{:x}", self.id),
-                "a member is reachable again"
-            );
+            tracing::info!(peer = format!("{:x}", self.id), "a member is reachable again");
         }
         if !self.gone.load(Ordering::Relaxed) {
             *self.last_answer.lock() = Some(Instant::now());
@@ -407,10 +396,7 @@ impl Peer {
 
     /// Returns true if the peer appends a batch only in the term that it is proposed for.
     pub(crate) fn checks_terms(&self) -> bool {
-        self.report
-            .lock()
-            .as_ref()
-            .is_some_and(|it| it.checks_terms)
+        self.report.lock().as_ref().is_some_and(|it| it.checks_terms)
     }
 
     /// Returns false if the peer has said that its disk stalls or its log may lack entries.
@@ -420,9 +406,7 @@ impl Peer {
 
     /// Returns the peer's election timeout, or `None` if it has not reported one.
     pub(crate) fn election_timeout(&self) -> Option<Duration> {
-        self.report()?
-            .election_timeout_ms
-            .map(Duration::from_millis)
+        self.report()?.election_timeout_ms.map(Duration::from_millis)
     }
 
     /// Returns the peer's last answer to a probe.
@@ -438,10 +422,7 @@ impl Peer {
 
     /// Sends one probe, without a time limit. `process` is that of this member, or 0.
     pub(crate) async fn probe(&self, process: u64) -> Result<pb::ProbeReply, Status> {
-        let request = self.request(pb::ProbeRequest {
-            process,
-            ..pb::ProbeRequest::default()
-        });
+        let request = self.request(pb::ProbeRequest { process, ..pb::ProbeRequest::default() });
         let reply = self.client(Purpose::Control).probe(request).await;
         *self.probe_error.lock() = reply.as_ref().err().map(Status::code);
         self.judge_address(reply.as_ref().err());
@@ -479,9 +460,7 @@ impl Peer {
             return level == 0;
         };
         // Of the releases that do not tell their level, only the one with level 3 checks terms.
-        let theirs = report
-            .protocol_level
-            .unwrap_or(if report.checks_terms { 3 } else { 0 });
+        let theirs = report.protocol_level.unwrap_or(if report.checks_terms { 3 } else { 0 });
         if theirs < level && self.log_limit.allows("level") {
             tracing::warn!(
                 peer = format!("{:x}", self.id),
@@ -528,10 +507,7 @@ impl Peer {
     /// flags, or fast enough again.
     pub(crate) fn measured(&self, took: Duration) {
         self.events.peer_round_trip(self.id, took);
-        let news = self
-            .round_trips
-            .lock()
-            .note(took, self.limits.round_trip_max());
+        let news = self.round_trips.lock().note(took, self.limits.round_trip_max());
         let peer = format!("{:x}", self.id);
         match news {
             Some(RoundTripChange::TooLong(round_trip)) => {

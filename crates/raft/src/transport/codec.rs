@@ -38,17 +38,11 @@ pub(crate) fn vote_out(vote: &Vote) -> pb::Vote {
 pub(crate) fn vote_in(vote: Option<pb::Vote>) -> Read<Vote> {
     let vote = vote.ok_or(Malformed("vote"))?;
     let node_id = vote.node_id.ok_or(Malformed("vote without a member"))?;
-    Ok(Vote {
-        leader_id: LeaderId::new(vote.term, MemberId(node_id)),
-        committed: vote.committed,
-    })
+    Ok(Vote { leader_id: LeaderId::new(vote.term, MemberId(node_id)), committed: vote.committed })
 }
 
 pub(crate) fn log_id_out(log_id: &LogId) -> pb::LogId {
-    pb::LogId {
-        term: log_id.leader_id.term,
-        index: log_id.index,
-    }
+    pb::LogId { term: log_id.leader_id.term, index: log_id.index }
 }
 
 pub(crate) fn log_id_in(pb: pb::LogId) -> LogId {
@@ -65,20 +59,15 @@ pub(crate) fn membership_out(membership: &Membership) -> pb::Membership {
     });
     pb::Membership {
         configs: configs
-            .map(|ids| pb::VoterSet {
-                ids: ids.iter().map(|id| id.0).collect(),
-            })
+            .map(|ids| pb::VoterSet { ids: ids.iter().map(|id| id.0).collect() })
             .collect(),
         nodes: nodes.collect(),
     }
 }
 
 pub(crate) fn membership_in(pb: pb::Membership) -> Read<Membership> {
-    let configs: Vec<BTreeSet<MemberId>> = pb
-        .configs
-        .into_iter()
-        .map(|set| set.ids.into_iter().map(MemberId).collect())
-        .collect();
+    let configs: Vec<BTreeSet<MemberId>> =
+        pb.configs.into_iter().map(|set| set.ids.into_iter().map(MemberId).collect()).collect();
     let nodes: BTreeMap<MemberId, PeerNode> = pb.nodes.into_iter().map(node_in).collect();
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
@@ -92,11 +81,7 @@ pub(crate) fn membership_in(pb: pb::Membership) -> Read<Membership> {
 fn node_in(node: pb::Node) -> (MemberId, PeerNode) {
     (
         MemberId(node.id),
-        PeerNode {
-            name: node.name,
-            peer_urls: node.peer_urls,
-            learner: node.learner,
-        },
+        PeerNode { name: node.name, peer_urls: node.peer_urls, learner: node.learner },
     )
 }
 
@@ -108,10 +93,7 @@ pub(crate) fn entry_out(entry: Entry) -> pb::Entry {
         }
         EntryPayload::Membership(m) => Some(pb::entry::Payload::Membership(membership_out(&m))),
     };
-    pb::Entry {
-        log_id: Some(log_id_out(&entry.log_id)),
-        payload,
-    }
+    pb::Entry { log_id: Some(log_id_out(&entry.log_id)), payload }
 }
 
 pub(crate) fn entry_in(entry: pb::Entry) -> Read<Entry> {
@@ -146,11 +128,7 @@ pub(crate) fn append_out(
 /// Reads a request. Its entries must follow `prev` without a gap, because openraft relies on it.
 pub(crate) fn append_in(pb: pb::AppendRequest) -> Read<AppendEntriesRequest<TypeConfig>> {
     let prev_log_id = pb.prev.map(log_id_in);
-    let entries = pb
-        .entries
-        .into_iter()
-        .map(entry_in)
-        .collect::<Read<Vec<Entry>>>()?;
+    let entries = pb.entries.into_iter().map(entry_in).collect::<Read<Vec<Entry>>>()?;
     let mut next = prev_log_id.map_or(0, |prev| prev.index.saturating_add(1));
     for entry in &entries {
         if entry.log_id.index != next {
@@ -178,11 +156,7 @@ pub(crate) fn append_reply_out(
         Ok(Err(AppendError::HigherVote(vote))) => Out::HigherVote(vote_out(&vote)),
         Err(text) => Out::Failed(text),
     };
-    pb::AppendReply {
-        sequence,
-        result: Some(result),
-        in_doubt: false,
-    }
+    pb::AppendReply { sequence, result: Some(result), in_doubt: false }
 }
 
 /// The round of an election that a request belongs to.
@@ -208,10 +182,7 @@ pub(crate) fn vote_request_out(
 }
 
 pub(crate) fn vote_request_in(pb: pb::VoteRequest) -> Read<VoteRequest<TypeConfig>> {
-    Ok(VoteRequest::new(
-        vote_in(pb.vote)?,
-        pb.last_log_id.map(log_id_in),
-    ))
+    Ok(VoteRequest::new(vote_in(pb.vote)?, pb.last_log_id.map(log_id_in)))
 }
 
 pub(crate) fn vote_reply_out(reply: &VoteResponse<TypeConfig>) -> pb::VoteReply {
@@ -241,11 +212,7 @@ pub(crate) fn transfer_out(request: &TransferLeaderRequest<TypeConfig>) -> pb::T
 
 pub(crate) fn transfer_in(pb: pb::TransferRequest) -> Read<TransferLeaderRequest<TypeConfig>> {
     let from = vote_in(pb.from)?;
-    Ok(TransferLeaderRequest::new(
-        from,
-        MemberId(pb.to),
-        pb.last_log_id.map(log_id_in),
-    ))
+    Ok(TransferLeaderRequest::new(from, MemberId(pb.to), pb.last_log_id.map(log_id_in)))
 }
 
 /// The applied log ID and the membership at that entry.
@@ -272,9 +239,7 @@ pub(crate) struct PositionEncoder {
 
 impl PositionEncoder {
     pub(crate) fn new(stored: &StoredMembership) -> PositionEncoder {
-        PositionEncoder {
-            membership_part: position_out(None, stored).encode_to_vec(),
-        }
+        PositionEncoder { membership_part: position_out(None, stored).encode_to_vec() }
     }
 
     /// Encodes the position of `applied`. A protobuf message is the concatenation of its fields.
@@ -298,10 +263,7 @@ pub(crate) fn decode_position(bytes: Bytes) -> Read<AppliedState> {
 
 pub(crate) fn meta_in(position: pb::Position) -> Read<SnapshotMeta> {
     let (last_log_id, last_membership) = position_in(position)?;
-    Ok(SnapshotMeta {
-        last_log_id,
-        last_membership,
-    })
+    Ok(SnapshotMeta { last_log_id, last_membership })
 }
 
 #[cfg(test)]
@@ -313,14 +275,7 @@ mod tests {
             .iter()
             .map(|id| {
                 let peer_urls = vec![format!("http://m{id}:2380")];
-                (
-                    MemberId(*id),
-                    PeerNode {
-                        name: format!("m{id}"),
-                        peer_urls,
-                        learner: *id == 3,
-                    },
-                )
+                (MemberId(*id), PeerNode { name: format!("m{id}"), peer_urls, learner: *id == 3 })
             })
             .collect();
         Membership::new(vec![voters.iter().copied().map(MemberId).collect()], nodes).expect("valid")
@@ -338,10 +293,7 @@ mod tests {
 
     #[test]
     fn entries_with_a_gap_are_refused() {
-        let entry = |index| Entry {
-            log_id: log_id(1, index),
-            payload: EntryPayload::Blank,
-        };
+        let entry = |index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank };
         let request = |entries| AppendEntriesRequest::<TypeConfig> {
             vote: Vote::new_committed(1, MemberId(1)),
             prev_log_id: Some(log_id(1, 4)),
@@ -351,10 +303,7 @@ mod tests {
         assert!(append_in(append_out(request(vec![entry(5), entry(6)]), 0)).is_ok());
         assert!(append_in(append_out(request(vec![entry(5), entry(7)]), 0)).is_err());
         assert!(append_in(append_out(request(vec![entry(6)]), 0)).is_err());
-        assert!(
-            append_in(pb::AppendRequest::default()).is_err(),
-            "a vote is required"
-        );
+        assert!(append_in(pb::AppendRequest::default()).is_err(), "a vote is required");
     }
 
     #[test]
@@ -364,9 +313,6 @@ mod tests {
         assert!(membership_in(pb.clone()).is_err());
         pb.configs[0].ids.clear();
         assert!(membership_in(pb).is_err());
-        assert_eq!(
-            membership_in(pb::Membership::default()),
-            Ok(Membership::default())
-        );
+        assert_eq!(membership_in(pb::Membership::default()), Ok(Membership::default()));
     }
 }

@@ -68,10 +68,7 @@ impl Evidence {
     /// Returns the evidence as a message to the peer, or `None` if there is none.
     pub(crate) fn message(&self) -> Option<pb::Evidence> {
         let Newest { term, last } = *self.0.lock();
-        (term > 0).then(|| pb::Evidence {
-            term,
-            last: last.as_ref().map(codec::log_id_out),
-        })
+        (term > 0).then(|| pb::Evidence { term, last: last.as_ref().map(codec::log_id_out) })
     }
 }
 

@@ -118,10 +118,7 @@ impl Forwards {
         if period.count == CALLS {
             open(&self.route, Arc::clone(&period.outgoing));
         }
-        let message = pb::ForwardRequest {
-            sequence: period.count,
-            request: Some(request),
-        };
+        let message = pb::ForwardRequest { sequence: period.count, request: Some(request) };
         let mut outgoing = period.outgoing.lock();
         outgoing.requests.as_ref()?.send(message).ok()?;
         let (caller, reply) = oneshot::channel();
@@ -173,12 +170,7 @@ async fn pass_replies(
 async fn wait_until_abandoned(outgoing: &Mutex<Outgoing>) {
     loop {
         tokio::time::sleep(PERIOD).await;
-        if outgoing
-            .lock()
-            .callers
-            .values()
-            .all(oneshot::Sender::is_closed)
-        {
+        if outgoing.lock().callers.values().all(oneshot::Sender::is_closed) {
             return;
         }
     }

@@ -47,9 +47,7 @@ impl Service<Request<Body>> for PeerHandle {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
-        request
-            .headers_mut()
-            .extend(self.peer.metadata.clone().into_headers());
+        request.headers_mut().extend(self.peer.metadata.clone().into_headers());
         self.channel.call(request)
     }
 }

@@ -45,11 +45,7 @@ pub struct Hints {
 
 impl Hints {
     pub(super) fn new(peer: &Arc<Mutex<PeerAddresses>>, is_for_probes: bool) -> Hints {
-        Hints {
-            peer: Arc::clone(peer),
-            is_for_probes,
-            connected: Arc::default(),
-        }
+        Hints { peer: Arc::clone(peer), is_for_probes, connected: Arc::default() }
     }
 
     pub(super) fn proven(&self, name: &str) -> Option<SocketAddr> {
@@ -97,18 +93,13 @@ mod tests {
     async fn all_channels_follow_the_address_that_the_probes_have_proven() {
         let stranger = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let stale = stranger.local_addr().expect("bound");
-        let moved = TcpListener::bind(("127.0.0.2", stale.port()))
-            .await
-            .expect("bind");
+        let moved = TcpListener::bind(("127.0.0.2", stale.port())).await.expect("bind");
         let new = moved.local_addr().expect("bound");
         let peer = Arc::default();
         let dial = async |is_for_probes| {
             let hints = Hints::new(&peer, is_for_probes);
             let urls = vec![format!("http://localhost:{}", new.port())];
-            PlainDialer
-                .dial_with(MemberId(1), urls, hints.clone())
-                .await
-                .expect("a connection");
+            PlainDialer.dial_with(MemberId(1), urls, hints.clone()).await.expect("a connection");
             hints.connected().expect("an address")
         };
         assert_eq!(dial(true).await, stale);

@@ -32,26 +32,14 @@ pub(crate) enum Refusal {
     #[error("the request does not name its cluster, sender and receiver")]
     Anonymous,
     #[error("cluster id {theirs:x} of member {from:x} is not this cluster's {ours:x}")]
-    OtherCluster {
-        from: MemberId,
-        ours: u64,
-        theirs: u64,
-    },
+    OtherCluster { from: MemberId, ours: u64, theirs: u64 },
     #[error("member {from:x} is trying to reach member {to:x}, but this is member {ours:x}")]
-    OtherMember {
-        from: MemberId,
-        to: MemberId,
-        ours: MemberId,
-    },
+    OtherMember { from: MemberId, to: MemberId, ours: MemberId },
     #[error(
         "member {from:x} supports protocol level {theirs}, but the cluster uses level {ours}: update kvd on \
          that member"
     )]
-    BelowLevel {
-        from: MemberId,
-        ours: u32,
-        theirs: u32,
-    },
+    BelowLevel { from: MemberId, ours: u32, theirs: u32 },
     #[error(
         "member {from:x} was restored from a different state than this member, or one of them was started \
          empty, so their data differs"
@@ -63,11 +51,8 @@ impl Identity {
     /// Returns the metadata of a request to member `to`.
     pub(crate) fn metadata(&self, to: MemberId) -> MetadataMap {
         let mut metadata = MetadataMap::new();
-        for (key, id) in [
-            (CLUSTER, self.cluster_id),
-            (SENDER_HEADER, self.member_id.0),
-            (TO, to.0),
-        ] {
+        for (key, id) in [(CLUSTER, self.cluster_id), (SENDER_HEADER, self.member_id.0), (TO, to.0)]
+        {
             let value = MetadataValue::try_from(format!("{id:x}"));
             metadata.insert(key, value.expect("hexadecimal digits are ASCII"));
         }
@@ -84,27 +69,15 @@ impl Identity {
         let from = MemberId(read_id(metadata, SENDER_HEADER)?);
         let to = MemberId(read_id(metadata, TO)?);
         if theirs != self.cluster_id {
-            return Err(Refusal::OtherCluster {
-                from,
-                ours: self.cluster_id,
-                theirs,
-            });
+            return Err(Refusal::OtherCluster { from, ours: self.cluster_id, theirs });
         }
         if to != self.member_id {
-            return Err(Refusal::OtherMember {
-                from,
-                to,
-                ours: self.member_id,
-            });
+            return Err(Refusal::OtherMember { from, to, ours: self.member_id });
         }
         // Restored members have the same IDs and the same log, so nothing else would tell them apart.
-        let origin = metadata
-            .get(ORIGIN)
-            .and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-        if origin
-            .zip(self.origin)
-            .is_some_and(|(theirs, ours)| theirs != ours)
-        {
+        let origin =
+            metadata.get(ORIGIN).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+        if origin.zip(self.origin).is_some_and(|(theirs, ours)| theirs != ours) {
             return Err(Refusal::OtherOrigin { from });
         }
         Ok(from)
@@ -113,8 +86,7 @@ impl Identity {
 
 fn read_id(metadata: &MetadataMap, key: &str) -> Result<u64, Refusal> {
     let text = metadata.get(key).and_then(|value| value.to_str().ok());
-    text.and_then(|text| u64::from_str_radix(text, 16).ok())
-        .ok_or(Refusal::Anonymous)
+    text.and_then(|text| u64::from_str_radix(text, 16).ok()).ok_or(Refusal::Anonymous)
 }
 
 /// Refuses a request of member `from` if it does not support the cluster's protocol level.
@@ -136,39 +108,19 @@ mod tests {
 
     #[test]
     fn only_this_member_of_this_cluster_is_reached() {
-        let one = Identity {
-            cluster_id: 0xc,
-            member_id: MemberId(1),
-            origin: None,
-        };
-        let two = Identity {
-            cluster_id: 0xc,
-            member_id: MemberId(2),
-            origin: None,
-        };
-        let foreign = Identity {
-            cluster_id: 0xd,
-            member_id: MemberId(1),
-            origin: None,
-        };
+        let one = Identity { cluster_id: 0xc, member_id: MemberId(1), origin: None };
+        let two = Identity { cluster_id: 0xc, member_id: MemberId(2), origin: None };
+        let foreign = Identity { cluster_id: 0xd, member_id: MemberId(1), origin: None };
         assert_eq!(two.check(&one.metadata(MemberId(2))), Ok(MemberId(1)));
         let refusal = two.check(&foreign.metadata(MemberId(2)));
         assert_eq!(
             refusal,
-            Err(Refusal::OtherCluster {
-                from: MemberId(1),
-                ours: 0xc,
-                theirs: 0xd
-            })
+            Err(Refusal::OtherCluster { from: MemberId(1), ours: 0xc, theirs: 0xd })
         );
         let refusal = two.check(&one.metadata(MemberId(3)));
         assert_eq!(
             refusal,
-            Err(Refusal::OtherMember {
-                from: MemberId(1),
-                to: MemberId(3),
-                ours: MemberId(2)
-            })
+            Err(Refusal::OtherMember { from: MemberId(1), to: MemberId(3), ours: MemberId(2) })
         );
         assert_eq!(two.check(&MetadataMap::new()), Err(Refusal::Anonymous));
     }
@@ -180,47 +132,22 @@ mod tests {
         let from = MemberId(1);
         let messages = [
             Refusal::OtherOrigin { from }.to_string(),
-            Refusal::OtherCluster {
-                from,
-                ours: 1,
-                theirs: 2,
-            }
-            .to_string(),
-            Refusal::OtherMember {
-                from,
-                to: from,
-                ours: from,
-            }
-            .to_string(),
-            Refusal::BelowLevel {
-                from,
-                ours: 2,
-                theirs: 1,
-            }
-            .to_string(),
+            Refusal::OtherCluster { from, ours: 1, theirs: 2 }.to_string(),
+            Refusal::OtherMember { from, to: from, ours: from }.to_string(),
+            Refusal::BelowLevel { from, ours: 2, theirs: 1 }.to_string(),
             kvd_api::error::peer_removed().message().to_owned(),
         ];
-        assert_eq!(
-            messages.map(|it| PeerRefusal::decode(&it)),
-            PeerRefusal::ALL.map(Some)
-        );
+        assert_eq!(messages.map(|it| PeerRefusal::decode(&it)), PeerRefusal::ALL.map(Some));
     }
 
     #[test]
     fn a_member_below_the_protocol_level_is_refused() {
-        let identity = Identity {
-            cluster_id: 0xc,
-            member_id: MemberId(1),
-            origin: None,
-        };
+        let identity = Identity { cluster_id: 0xc, member_id: MemberId(1), origin: None };
         let current = identity.metadata(MemberId(2));
         let released = MetadataMap::new();
         assert_eq!(check_level(&released, MemberId(1), 0), Ok(()));
         assert!(check_level(&released, MemberId(1), 1).is_err());
-        assert_eq!(
-            check_level(&current, MemberId(1), kvd_api::PROTOCOL_LEVEL),
-            Ok(())
-        );
+        assert_eq!(check_level(&current, MemberId(1), kvd_api::PROTOCOL_LEVEL), Ok(()));
         assert!(check_level(&current, MemberId(1), kvd_api::PROTOCOL_LEVEL + 1).is_err());
     }
 }

@@ -40,9 +40,7 @@ pub async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
     let mut addresses = ADDRESSES.join(host, ask_resolver).await?;
-    addresses
-        .iter_mut()
-        .for_each(|address| address.set_port(port));
+    addresses.iter_mut().for_each(|address| address.set_port(port));
     Ok(addresses)
 }
 
@@ -73,9 +71,7 @@ struct LookupResult<T> {
 
 impl<T> Default for Lookups<T> {
     fn default() -> Lookups<T> {
-        Lookups {
-            answers: Mutex::default(),
-        }
+        Lookups { answers: Mutex::default() }
     }
 }
 
@@ -95,9 +91,9 @@ impl<T: Clone + Send + Sync + 'static> Lookups<T> {
         };
         match result {
             Some(result) => result.map_err(|(kind, text)| io::Error::new(kind, text)),
-            None => Err(io::Error::other(
-                "the look-up was cancelled because the member is stopping",
-            )),
+            None => {
+                Err(io::Error::other("the look-up was cancelled because the member is stopping"))
+            }
         }
     }
 

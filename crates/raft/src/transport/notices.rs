@@ -47,12 +47,7 @@ pub(super) struct Notices<T> {
 
 impl<T> Notices<T> {
     pub(super) fn new() -> Notices<T> {
-        Notices {
-            held: None,
-            since: None,
-            is_in_a_row: false,
-            timer: None,
-        }
+        Notices { held: None, since: None, is_in_a_row: false, timer: None }
     }
 
     /// Adds a notice in place of an earlier one.
@@ -96,12 +91,7 @@ mod tests {
     async fn delay(notices: &mut Notices<()>, hurry: &NoticeWanted) -> Duration {
         let added = Instant::now();
         notices.add(());
-        poll_fn(|cx| {
-            notices
-                .take_due(hurry, cx)
-                .map_or(Poll::Pending, Poll::Ready)
-        })
-        .await;
+        poll_fn(|cx| notices.take_due(hurry, cx).map_or(Poll::Pending, Poll::Ready)).await;
         added.elapsed()
     }
 
@@ -116,9 +106,6 @@ mod tests {
         notices.replace_by_entries();
         assert!((HOLD..=2 * HOLD).contains(&delay(&mut notices, &hurry).await));
         notices.replace_by_entries();
-        assert!(
-            delay(&mut notices, &hurry).await.is_zero(),
-            "the row has ended"
-        );
+        assert!(delay(&mut notices, &hurry).await.is_zero(), "the row has ended");
     }
 }

@@ -51,21 +51,13 @@ impl PeerService {
 /// Returns the member ID of a request's sender.
 fn sender<T>(request: &Request<T>) -> Result<MemberId, Status> {
     let sender = request.extensions().get::<Sender>();
-    sender
-        .map(|it| it.0)
-        .ok_or_else(|| peer_refused("the sender was not checked"))
+    sender.map(|it| it.0).ok_or_else(|| peer_refused("the sender was not checked"))
 }
 
 /// Refuses a leader while this member has lost its vote, because it may have voted for a later one.
 fn check_vote_is_known(context: &NodeContext) -> Result<(), Status> {
-    if context
-        .log
-        .doubt()
-        .is_some_and(|doubt| doubt.has_lost_vote())
-    {
-        Err(peer_unavailable(
-            "this member has lost its vote, and waits until all voters answer",
-        ))
+    if context.log.doubt().is_some_and(|doubt| doubt.has_lost_vote()) {
+        Err(peer_unavailable("this member has lost its vote, and waits until all voters answer"))
     } else {
         Ok(())
     }
@@ -83,12 +75,7 @@ impl Receiving {
     fn begin(context: Arc<NodeContext>, from: MemberId) -> Receiving {
         context.options.events.snapshot_receiving(from);
         *context.received_percent.lock() = Some(0);
-        Receiving {
-            context,
-            from,
-            started: Instant::now(),
-            ok: false,
-        }
+        Receiving { context, from, started: Instant::now(), ok: false }
     }
 
     fn succeed(mut self) {
@@ -149,10 +136,7 @@ impl Peer for PeerService {
         let may_grant = doubt.is_none_or(|doubt| last >= Some(doubt.bound));
         if leader_is_gone {
             let granted = may_grant && failover::grants(&self.context, &request).await;
-            return Ok(Response::new(pb::VoteReply {
-                granted,
-                ..pb::VoteReply::default()
-            }));
+            return Ok(Response::new(pb::VoteReply { granted, ..pb::VoteReply::default() }));
         }
         let may_grant =
             may_grant && !(pre_vote && failover::keeps_leader(&self.context, from).await);
@@ -185,10 +169,7 @@ impl Peer for PeerService {
         let request = codec::transfer_in(request.into_inner()).map_err(malformed)?;
         let obstacle = match self.context.log.doubt() {
             Some(_) => Some("the log of this member may lack entries"),
-            None => self
-                .context
-                .is_stuck()
-                .then_some("the disk of this member stalls"),
+            None => self.context.is_stuck().then_some("the disk of this member stalls"),
         };
         if let Some(reason) =
             obstacle.filter(|_| request.to_node_id() == &self.context.options.member_id)
@@ -205,10 +186,8 @@ impl Peer for PeerService {
             .await
             .map_err(|error| peer_unavailable(error.to_string()))?;
         let reason = reply.err().map(|error| error.to_string());
-        let reply = pb::TransferReply {
-            accepted: reason.is_none(),
-            reason: reason.unwrap_or_default(),
-        };
+        let reply =
+            pb::TransferReply { accepted: reason.is_none(), reason: reason.unwrap_or_default() };
         Ok(Response::new(reply))
     }
 
@@ -226,9 +205,7 @@ impl Peer for PeerService {
         let parts = request.into_inner();
         let vote = self.snapshots.receive(parts, from, &self.context).await?;
         receiving.succeed();
-        Ok(Response::new(pb::SnapshotReply {
-            vote: Some(codec::vote_out(&vote)),
-        }))
+        Ok(Response::new(pb::SnapshotReply { vote: Some(codec::vote_out(&vote)) }))
     }
 
     async fn snapshot_offset(

@@ -131,9 +131,7 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
     let membership = metrics.membership_config.membership();
     // A member in doubt also asks voters that its log does not name.
     if context.log.doubt().is_none() {
-        context
-            .peers
-            .forget_others(|id| membership.get_node(&id).is_some());
+        context.peers.forget_others(|id| membership.get_node(&id).is_some());
     }
     membership
         .nodes()
@@ -190,10 +188,7 @@ async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::
     };
     context.log.vote_pause.extend(2 * FAREWELL);
     context.allow_elections();
-    let message = pb::ProbeRequest {
-        process: context.process,
-        lost: lost.clone(),
-    };
+    let message = pb::ProbeRequest { process: context.process, lost: lost.clone() };
     let mut client = peer.client(Purpose::Control);
     // The peer logs the member's name, too. If the call fails, only this member's log has the
     // reason.
@@ -213,12 +208,7 @@ pub(crate) async fn report_loss(
     notice: pb::ProbeRequest,
     sender: Option<SocketAddr>,
 ) {
-    match timeout(
-        context.limits.answer().max(PATIENCE),
-        peer.probe(context.process),
-    )
-    .await
-    {
+    match timeout(context.limits.answer().max(PATIENCE), peer.probe(context.process)).await {
         Ok(Ok(reply)) if reply.process != notice.process => peer.has_clone(sender),
         _ => peer.has_lost(&notice.lost, sender),
     }

@@ -51,11 +51,7 @@ struct Unanswered {
 impl Questions {
     pub(crate) fn new(peer: MemberId, route: Route) -> Questions {
         let stream = Mutex::new(None);
-        Questions {
-            peer,
-            route,
-            stream,
-        }
+        Questions { peer, route, stream }
     }
 
     /// Asks the peer for its part of `ballot`. Never waits.
@@ -100,11 +96,7 @@ impl Outgoing {
                 ballot.note(id, VoterAnswer::Abstains);
             }
         });
-        Outgoing {
-            requests,
-            next_sequence: 0,
-            unanswered,
-        }
+        Outgoing { requests, next_sequence: 0, unanswered }
     }
 }
 

@@ -145,15 +145,10 @@ async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, T
         Vec::new()
     });
     let caller = hints.take_caller().map(|ip| SocketAddr::new(ip, port));
-    let hinted = caller
-        .iter()
-        .chain(&proven)
-        .filter(|it| !named.contains(it));
+    let hinted = caller.iter().chain(&proven).filter(|it| !named.contains(it));
     let mut addresses = VecDeque::from_iter(named.iter().chain(hinted).copied());
     addresses.retain(|it| attempts.is_empty() || Some(*it) != first);
-    addresses
-        .make_contiguous()
-        .sort_by_key(|it| Some(*it) == suspect);
+    addresses.make_contiguous().sort_by_key(|it| Some(*it) == suspect);
     loop {
         attempts.extend(addresses.pop_front().map(attempt));
         tokio::select! {
@@ -218,42 +213,22 @@ mod tests {
     #[test]
     fn urls_name_a_tcp_or_a_unix_socket() {
         assert_eq!(parse("http://a.b:2380").unwrap(), Target::Tcp("a.b:2380"));
-        assert_eq!(
-            parse("http://[::1]:2380/").unwrap(),
-            Target::Tcp("[::1]:2380")
-        );
+        assert_eq!(parse("http://[::1]:2380/").unwrap(), Target::Tcp("[::1]:2380"));
         assert_eq!(parse("unix:///run/kvd").unwrap(), Target::Unix("/run/kvd"));
-        for wrong in [
-            "a:1",
-            "http://a",
-            "http://:1",
-            "http://a:b",
-            "unix://",
-            "https://a:1",
-            "x://a:1",
-        ] {
+        for wrong in
+            ["a:1", "http://a", "http://:1", "http://a:b", "unix://", "https://a:1", "x://a:1"]
+        {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
     }
 
     #[tokio::test]
     async fn a_closed_port_is_refused_at_once_and_names_the_url() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
-            .await
-            .expect("bind");
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let url = format!("http://{}", listener.local_addr().expect("bound"));
-        assert!(
-            PlainDialer
-                .dial(MemberId(1), vec![url.clone()])
-                .await
-                .is_ok()
-        );
+        assert!(PlainDialer.dial(MemberId(1), vec![url.clone()]).await.is_ok());
         drop(listener);
-        let error = PlainDialer
-            .dial(MemberId(1), vec![url.clone()])
-            .await
-            .err()
-            .expect("refused");
+        let error = PlainDialer.dial(MemberId(1), vec![url.clone()]).await.err().expect("refused");
         assert!(error.to_string().contains(&url), "{error}");
     }
 }

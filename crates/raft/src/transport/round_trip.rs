@@ -61,14 +61,10 @@ mod tests {
             assert_eq!(trips.note(took, ms(200)), None);
         }
         assert_eq!(trips.shortest(), Some(ms(3)));
-        let news: Vec<RoundTripChange> = (0..3 * PROBES)
-            .filter_map(|_| trips.note(ms(300), ms(200)))
-            .collect();
+        let news: Vec<RoundTripChange> =
+            (0..3 * PROBES).filter_map(|_| trips.note(ms(300), ms(200))).collect();
         assert_eq!(news, [RoundTripChange::TooLong(ms(300))]);
-        assert_eq!(
-            trips.note(ms(20), ms(200)),
-            Some(RoundTripChange::Fine(ms(20)))
-        );
+        assert_eq!(trips.note(ms(20), ms(200)), Some(RoundTripChange::Fine(ms(20))));
         assert_eq!(trips.note(ms(300), ms(200)), None);
     }
 }

@@ -65,11 +65,7 @@ fn check(context: &NodeContext, request: &mut Request<Body>) -> Result<(), Statu
         return Ok(());
     }
     let metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
-    let from = context
-        .peers
-        .identity
-        .check(&metadata)
-        .map_err(|it| refuse(context, &it))?;
+    let from = context.peers.identity.check(&metadata).map_err(|it| refuse(context, &it))?;
     if (context.options.is_removed)(from) {
         return Err(peer_removed());
     }
@@ -94,10 +90,8 @@ fn may_be_anonymous(context: &NodeContext, path: &str) -> bool {
 fn refuse(context: &NodeContext, refusal: &Refusal) -> Status {
     let text = refusal.to_string();
     if context.refusals.allows(&text) {
-        let is_about_ids = matches!(
-            refusal,
-            Refusal::OtherCluster { .. } | Refusal::OtherMember { .. }
-        );
+        let is_about_ids =
+            matches!(refusal, Refusal::OtherCluster { .. } | Refusal::OtherMember { .. });
         let advice = is_about_ids.then_some("check --initial-cluster and --initial-cluster-token");
         tracing::warn!(refusal = text, advice, "refused a peer");
     }
@@ -111,10 +105,7 @@ fn refuse(context: &NodeContext, refusal: &Refusal) -> Status {
 /// having a leader tells them apart.
 pub(crate) fn advise_on_other_origin(context: &NodeContext, peer: MemberId) {
     let has_leader = context.status.borrow().leader.is_some();
-    if !context
-        .refusals
-        .allows(&format!("origin, leader: {has_leader}"))
-    {
+    if !context.refusals.allows(&format!("origin, leader: {has_leader}")) {
         return;
     }
     let advice = if has_leader {

@@ -84,10 +84,7 @@ mod tests {
         transfers.advanced();
         drop(first);
         assert!(transfers.need_log(), "one transfer is still in progress");
-        assert!(
-            !transfers.need_log_at(Instant::now() + RELEASE_DELAY),
-            "it has stalled"
-        );
+        assert!(!transfers.need_log_at(Instant::now() + RELEASE_DELAY), "it has stalled");
         transfers.installed();
         drop(second);
         assert!(transfers.need_log());

@@ -15,13 +15,11 @@ const VICTIM: u64 = 777;
 fn find(member: &TestMember, id: u64) -> Option<(PathBuf, Vec<u8>, usize)> {
     let command = format!("command {id}").into_bytes();
     let files = std::fs::read_dir(member.dir.join("wal")).expect("the log");
-    files
-        .map(|file| file.expect("a file").path())
-        .find_map(|path| {
-            let bytes = std::fs::read(&path).ok()?;
-            let at = bytes.windows(command.len()).position(|it| it == command)?;
-            Some((path, bytes, at))
-        })
+    files.map(|file| file.expect("a file").path()).find_map(|path| {
+        let bytes = std::fs::read(&path).ok()?;
+        let at = bytes.windows(command.len()).position(|it| it == command)?;
+        Some((path, bytes, at))
+    })
 }
 
 fn edit(member: &TestMember, id: u64, edit: fn(&mut Vec<u8>, usize)) {
@@ -35,9 +33,7 @@ fn flip(member: &TestMember) {
 }
 
 fn zero_the_page(member: &TestMember) {
-    edit(member, VICTIM, |bytes, at| {
-        bytes[at / 4096 * 4096..][..4096].fill(0)
-    });
+    edit(member, VICTIM, |bytes, at| bytes[at / 4096 * 4096..][..4096].fill(0));
 }
 
 fn delete_the_log(member: &TestMember) {
@@ -89,16 +85,9 @@ fn assert_no_leader(cluster: &Cluster) {
 fn assert_recovers(cluster: &Cluster, commands: &[u64]) {
     assert_eq!(cluster.converge(commands.len()), commands);
     eventually("no member is in doubt", || {
-        cluster
-            .running()
-            .all(|it| it.status().doubt.is_none())
-            .then_some(())
+        cluster.running().all(|it| it.status().doubt.is_none()).then_some(())
     });
-    assert!(
-        cluster
-            .running()
-            .all(|it| it.status().running && it.status().outdated.is_none())
-    );
+    assert!(cluster.running().all(|it| it.status().running && it.status().outdated.is_none()));
 }
 
 fn waits_for_the_member_that_has_the_entry(damage: fn(&TestMember)) {
@@ -153,11 +142,7 @@ fn the_leader_catches_up_a_log_that_went_back_in_its_term() {
     let ([leader, follower, _], forget) = acknowledge(&mut cluster);
     let term = cluster.members[leader].status().term;
     let mut commands = vec![1, VICTIM];
-    for (id, damage) in [
-        (2, flip as fn(&TestMember)),
-        (3, zero_the_page),
-        (4, delete_the_log),
-    ] {
+    for (id, damage) in [(2, flip as fn(&TestMember)), (3, zero_the_page), (4, delete_the_log)] {
         crash(&mut cluster.members[follower]);
         forget(&cluster.members[follower]);
         damage(&cluster.members[follower]);
@@ -195,9 +180,7 @@ fn members_that_are_all_in_doubt_find_out_that_nothing_was_committed() {
             bytes[end.expect("an end mark")..][..40].fill(0x55);
         });
     }
-    cluster
-        .net
-        .isolate(MemberId(1), &[MemberId(2), MemberId(3)]);
+    cluster.net.isolate(MemberId(1), &[MemberId(2), MemberId(3)]);
     cluster.members.iter_mut().for_each(|it| it.start(None));
     assert_no_leader(&cluster);
     cluster.net.heal();
@@ -234,11 +217,7 @@ fn a_first_start_that_saved_only_its_vote_is_repeated() {
         for member in &cluster.members {
             let options = wal::Options::new(member.dir.join("wal"), CLUSTER_ID, member.id.0);
             let log = wal::Wal::open(options).expect("a fresh log");
-            let vote = wal::Vote {
-                term: 1,
-                node: member.id.0,
-                committed: false,
-            };
+            let vote = wal::Vote { term: 1, node: member.id.0, committed: false };
             log.save_vote(vote, Box::new(drop)).expect("queued");
             log.close().expect("written");
         }
@@ -319,16 +298,8 @@ fn grow(cluster: &mut Cluster, leader: usize) -> usize {
     let place = cluster.prepare_member(Setup::default());
     cluster.members[place].start(None);
     let id = cluster.members[place].id;
-    cluster.members[leader]
-        .change(Change::Add(member(id.0, true)))
-        .expect("added");
-    eventually("it votes", || {
-        cluster.members[place]
-            .status()
-            .voters
-            .contains(&id)
-            .then_some(())
-    });
+    cluster.members[leader].change(Change::Add(member(id.0, true))).expect("added");
+    eventually("it votes", || cluster.members[place].status().voters.contains(&id).then_some(()));
     place
 }
 
@@ -338,9 +309,7 @@ fn founders_wait_for_newcomers(founders: u64, newcomers: usize, damage: fn(&Test
     let leader = cluster.leader();
     let added = Vec::from_iter((0..newcomers).map(|_| grow(&mut cluster, leader)));
     let others = Vec::from_iter((0..founders as usize).filter(|place| *place != leader));
-    others
-        .iter()
-        .for_each(|place| crash(&mut cluster.members[*place]));
+    others.iter().for_each(|place| crash(&mut cluster.members[*place]));
     cluster.members[leader].write(VICTIM);
     for place in added.iter().chain([&leader]) {
         crash(&mut cluster.members[*place]);
@@ -349,13 +318,9 @@ fn founders_wait_for_newcomers(founders: u64, newcomers: usize, damage: fn(&Test
     cluster.members[leader].state = Default::default();
     let flags = (1..=founders).map(|id| member(id, true));
     cluster.members[leader].start(Some(flags.collect()));
-    others
-        .iter()
-        .for_each(|place| cluster.members[*place].start(None));
+    others.iter().for_each(|place| cluster.members[*place].start(None));
     assert_no_leader(&cluster);
-    added
-        .iter()
-        .for_each(|place| cluster.members[*place].start(None));
+    added.iter().for_each(|place| cluster.members[*place].start(None));
     assert_recovers(&cluster, &[VICTIM]);
 }
 

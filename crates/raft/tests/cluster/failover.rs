@@ -11,17 +11,12 @@ use crate::harness::{Cluster, ELECTION, Setup, eventually};
 
 /// Starts a cluster whose election timeout never ends during a test. The first member leads.
 fn start_without_timeouts(size: u64) -> Cluster {
-    let setup = Setup {
-        election: Duration::from_secs(3600),
-        ..Setup::default()
-    };
+    let setup = Setup { election: Duration::from_secs(3600), ..Setup::default() };
     let mut cluster = Cluster::prepare(size, setup);
     cluster.begin_with_first_as_leader();
     // The answer to a probe tells a follower that the leader checks terms.
     for follower in &cluster.members[1..] {
-        eventually("the leader is probed", || {
-            follower.node().connected_since(MemberId(1))
-        });
+        eventually("the leader is probed", || follower.node().connected_since(MemberId(1)));
     }
     for member in &cluster.members {
         member.write(member.id.0);
@@ -65,12 +60,8 @@ fn proposals_that_a_deposed_leader_has_appended_go_to_its_successor() {
     eventually("the leader has appended both", || {
         (old.status().last_index == LogIndex(last.0 + 2)).then_some(())
     });
-    cluster
-        .net
-        .isolate(MemberId(1), &[MemberId(2), MemberId(3)]);
-    eventually("the forwarded one is applied", || {
-        follower.state.has(11).then_some(())
-    });
+    cluster.net.isolate(MemberId(1), &[MemberId(2), MemberId(3)]);
+    eventually("the forwarded one is applied", || follower.state.has(11).then_some(()));
     cluster.net.heal();
     assert_eq!(cluster.converge(5)[3..], [11, 10]);
     assert!(cluster.running().all(|it| it.failures.lock().is_empty()));
@@ -81,9 +72,7 @@ fn a_follower_that_loses_the_leader_alone_starts_no_election() {
     let cluster = start_without_timeouts(3);
     let term = cluster.members[0].status().term;
     for id in 10..20 {
-        cluster
-            .net
-            .cut_only([(MemberId(1), MemberId(2 + id % 2))].into_iter());
+        cluster.net.cut_only([(MemberId(1), MemberId(2 + id % 2))].into_iter());
         cluster.members[0].write(id);
         cluster.net.heal();
         cluster.converge(cluster.members[0].state.count());
@@ -95,9 +84,7 @@ fn a_follower_that_loses_the_leader_alone_starts_no_election() {
 fn a_transfer_to_a_dead_member_is_refused_and_writes_go_on() {
     let mut cluster = start_without_timeouts(3);
     cluster.members[1].kill();
-    cluster
-        .net
-        .cut_only([(MemberId(1), MemberId(2))].into_iter());
+    cluster.net.cut_only([(MemberId(1), MemberId(2))].into_iter());
     let leader = &cluster.members[0];
     let moved = leader.wait(leader.node().transfer_leadership(Some(MemberId(2))));
     assert!(matches!(moved, Err(Error::Timeout)), "{moved:?}");

@@ -52,17 +52,10 @@ fn commands_are_applied_at_most_once_while_leaders_are_killed() {
     cluster.leader();
     let last = cluster.new_id() + 2_000_000;
     cluster.members[0].write(last);
-    eventually("all have it", || {
-        cluster.running().all(|m| m.state.has(last)).then_some(())
-    });
+    eventually("all have it", || cluster.running().all(|m| m.state.has(last)).then_some(()));
     cluster.converge(1);
     for member in cluster.running() {
-        let twice: Vec<_> = member
-            .state
-            .tally()
-            .into_iter()
-            .filter(|(_, n)| *n > 1)
-            .collect();
+        let twice: Vec<_> = member.state.tally().into_iter().filter(|(_, n)| *n > 1).collect();
         assert_eq!(twice, [], "applied twice by member {}", member.id);
     }
 }
@@ -94,11 +87,7 @@ fn depose_after_forwarding(writes: u64) {
     leader.propose(3, b"its own");
     let new = cluster.leader_of(&others);
     let answered = |member: &TestMember, id: u64| {
-        let failed = member
-            .failures
-            .lock()
-            .iter()
-            .any(|(failed, _)| *failed == id);
+        let failed = member.failures.lock().iter().any(|(failed, _)| *failed == id);
         (failed || member.state.has(id)).then_some(())
     };
     eventually("the forwarded one is answered", || answered(asking, 2));
@@ -116,9 +105,7 @@ fn a_restarted_member_is_reached_at_once() {
     (1..=10).for_each(|id| cluster.members[leader].write(id));
     cluster.members[away].start(None);
     let started = Instant::now();
-    eventually("it is reached", || {
-        cluster.members[away].state.has(10).then_some(())
-    });
+    eventually("it is reached", || cluster.members[away].state.has(10).then_some(()));
     let took = started.elapsed();
     assert!(took < Duration::from_secs(10), "it took {took:?}");
 }
@@ -128,13 +115,9 @@ fn a_member_with_an_older_disk_is_reported_and_the_others_continue() {
     let mut cluster = Cluster::start(3, Setup::default());
     let leader = cluster.leader();
     let away = cluster.follower();
-    let third = (0..3)
-        .find(|place| ![leader, away].contains(place))
-        .expect("three members");
+    let third = (0..3).find(|place| ![leader, away].contains(place)).expect("three members");
     let wait_for = |cluster: &Cluster, place: usize, id: u64| {
-        eventually("the follower has it", || {
-            cluster.members[place].state.has(id).then_some(())
-        });
+        eventually("the follower has it", || cluster.members[place].state.has(id).then_some(()));
     };
     (1..=10).for_each(|id| cluster.members[leader].write(id));
     wait_for(&cluster, away, 10);
@@ -151,9 +134,7 @@ fn a_member_with_an_older_disk_is_reported_and_the_others_continue() {
     cluster.members[away].kill();
     cluster.members[away].restore(&copy);
     cluster.members[away].start(None);
-    let lost = eventually("the member finds out", || {
-        cluster.members[away].status().outdated
-    });
+    let lost = eventually("the member finds out", || cluster.members[away].status().outdated);
     assert!(lost.contains("has acknowledged entry"), "{lost}");
     assert_eq!(cluster.members[leader].status().outdated, None);
     cluster.members[away].kill();
@@ -167,10 +148,7 @@ fn a_leader_that_is_cut_off_is_replaced_and_follows_when_it_is_back() {
     let old = cluster.leader();
     let others: Vec<usize> = (0..3).filter(|place| *place != old).collect();
     cluster.members[old].write(1);
-    let other_ids: Vec<MemberId> = others
-        .iter()
-        .map(|place| cluster.members[*place].id)
-        .collect();
+    let other_ids: Vec<MemberId> = others.iter().map(|place| cluster.members[*place].id).collect();
     cluster.net.isolate(cluster.members[old].id, &other_ids);
     // It may append this, but a quorum never has it.
     cluster.members[old].propose(2, b"lost or late");
@@ -196,18 +174,10 @@ fn a_follower_that_is_cut_off_does_not_depose_the_leader() {
     let term = cluster.members[leader].status().term;
     let away = cluster.follower();
     let ids: Vec<MemberId> = cluster.members.iter().map(|member| member.id).collect();
-    let others: Vec<MemberId> = ids
-        .into_iter()
-        .filter(|id| *id != cluster.members[away].id)
-        .collect();
+    let others: Vec<MemberId> =
+        ids.into_iter().filter(|id| *id != cluster.members[away].id).collect();
     cluster.net.isolate(cluster.members[away].id, &others);
-    eventually("it notices", || {
-        cluster.members[away]
-            .status()
-            .leader
-            .is_none()
-            .then_some(())
-    });
+    eventually("it notices", || cluster.members[away].status().leader.is_none().then_some(()));
     // Long enough for the member to ask for votes a few times.
     let until = Instant::now() + 2 * ELECTION;
     eventually("time passes", || {
@@ -217,11 +187,7 @@ fn a_follower_that_is_cut_off_does_not_depose_the_leader() {
     cluster.net.heal();
     cluster.converge(1);
     assert_eq!(cluster.leader(), leader);
-    assert_eq!(
-        cluster.members[leader].status().term,
-        term,
-        "no other member was elected"
-    );
+    assert_eq!(cluster.members[leader].status().term, term, "no other member was elected");
 }
 
 #[test]
@@ -232,10 +198,7 @@ fn a_member_of_another_cluster_is_refused() {
     let away = cluster.follower();
     cluster.members[away].kill();
     // A member with the same ID, but of another cluster, takes its place.
-    let setup = Setup {
-        cluster_id: 0xbad,
-        ..Setup::default()
-    };
+    let setup = Setup { cluster_id: 0xbad, ..Setup::default() };
     let place = cluster.prepare_member(setup.clone());
     let dir = tempfile::tempdir().expect("a temporary folder");
     let id = cluster.members[away].id;
@@ -248,10 +211,7 @@ fn a_member_of_another_cluster_is_refused() {
         (Instant::now() > until).then_some(())
     });
     let stranger = cluster.members[place].status();
-    assert_eq!(
-        (stranger.leader, stranger.commit_index),
-        (None, LogIndex(0))
-    );
+    assert_eq!((stranger.leader, stranger.commit_index), (None, LogIndex(0)));
     assert_eq!(cluster.members[place].state.count(), 0);
     assert_eq!(cluster.members[leader].status().term, term);
     cluster.members[place].kill();
@@ -260,11 +220,7 @@ fn a_member_of_another_cluster_is_refused() {
 /// A transfer that is interrupted at any point leaves nothing behind that disturbs the next one.
 #[test]
 fn interrupted_snapshots_are_sent_again_and_leave_no_files() {
-    let setup = Setup {
-        snapshot_count: 20,
-        catchup_entries: 5,
-        ..Setup::default()
-    };
+    let setup = Setup { snapshot_count: 20, catchup_entries: 5, ..Setup::default() };
     let mut cluster = Cluster::start(3, setup);
     let away = cluster.follower();
     let behind = cluster.members[away].status().last_index;
@@ -274,9 +230,7 @@ fn interrupted_snapshots_are_sent_again_and_leave_no_files() {
     eventually("the log is purged", || {
         let id = cluster.new_id();
         cluster.members[leader].propose(id, &large);
-        eventually("applied", || {
-            cluster.members[leader].state.has(id).then_some(())
-        });
+        eventually("applied", || cluster.members[leader].state.has(id).then_some(()));
         let enough = cluster.members[leader].state.count() > 100;
         let status = cluster.members[leader].status();
         let purged = status.purged_index.entries_since(behind) > 10;
@@ -294,9 +248,7 @@ fn interrupted_snapshots_are_sent_again_and_leave_no_files() {
     cluster.members[away].start(None);
     cluster.converge(100);
     assert!(cluster.members[away].state.installs.load(Ordering::SeqCst) > 0);
-    eventually("no file is left", || {
-        (cluster.members[away].received_files() == 0).then_some(())
-    });
+    eventually("no file is left", || (cluster.members[away].received_files() == 0).then_some(()));
 }
 
 #[test]
@@ -312,19 +264,12 @@ fn a_fault_of_the_state_machine_stops_the_member_and_the_others_go_on() {
     });
     assert!(status.fault.expect("a fault").contains("broken on purpose"));
     let late = broken.wait(broken.node().read_index());
-    assert!(
-        matches!(late, Err(Error::Stopped { fault: Some(_) })),
-        "{late:?}"
-    );
-    let others: Vec<usize> = (0..3)
-        .filter(|place| cluster.members[*place].id != broken.id)
-        .collect();
+    assert!(matches!(late, Err(Error::Stopped { fault: Some(_) })), "{late:?}");
+    let others: Vec<usize> =
+        (0..3).filter(|place| cluster.members[*place].id != broken.id).collect();
     let leader = &cluster.members[cluster.leader_of(&others)];
     leader.write(3);
-    assert!(
-        leader.state.has(2),
-        "it was committed before it was applied"
-    );
+    assert!(leader.state.has(2), "it was committed before it was applied");
 }
 
 /// A task that was woken on the waiting thread, such as openraft's, must not wait with it.
@@ -335,10 +280,7 @@ fn a_leader_whose_store_waits_for_its_disk_stays_leader() {
     leader.write(1);
     let term = leader.status().term;
     let stall = 2 * ELECTION;
-    leader
-        .state
-        .stall
-        .store(stall.as_millis() as u64, Ordering::SeqCst);
+    leader.state.stall.store(stall.as_millis() as u64, Ordering::SeqCst);
     let started = Instant::now();
     let mut last = 1;
     // The next entries wait behind the ones that are being applied.
@@ -348,9 +290,7 @@ fn a_leader_whose_store_waits_for_its_disk_stays_leader() {
         std::thread::sleep(HEARTBEAT / 2);
     }
     leader.state.stall.store(0, Ordering::SeqCst);
-    eventually("all of it is applied", || {
-        leader.state.has(last).then_some(())
-    });
+    eventually("all of it is applied", || leader.state.has(last).then_some(()));
     assert_eq!(leader.status().term, term);
     assert_eq!(leader.status().leader, Some(leader.id));
 }
@@ -363,9 +303,6 @@ fn without_a_leader_a_read_index_fails_in_the_end() {
     let only = &cluster.members[0];
     let started = Instant::now();
     let read = only.wait(only.node().read_index());
-    assert!(
-        matches!(read, Err(Error::NoLeader | Error::Timeout)),
-        "{read:?}"
-    );
+    assert!(matches!(read, Err(Error::NoLeader | Error::Timeout)), "{read:?}");
     assert!(started.elapsed() < DEADLINE);
 }

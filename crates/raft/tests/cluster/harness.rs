@@ -102,9 +102,7 @@ impl TestMember {
             vote_copy: self.dir.join("vote-copy"),
             has_begun: self.dir.join("snapshots").exists(),
             known_peers: Vec::from_iter(
-                (1..=3)
-                    .filter(|id| *id != self.id.0)
-                    .map(|id| member(id, true)),
+                (1..=3).filter(|id| *id != self.id.0).map(|id| member(id, true)),
             ),
             snapshot_dir: self.dir.join("snapshots"),
             heartbeat: HEARTBEAT,
@@ -126,10 +124,7 @@ impl TestMember {
             space_is_tight: Arc::default(),
             space_is_short: Arc::default(),
             disk_watch: kvd_base::disk_calls::DiskWatch::new(Vec::new()),
-            force_new_cluster: self
-                .setup
-                .force_new_cluster
-                .then(|| member(self.id.0, true)),
+            force_new_cluster: self.setup.force_new_cluster.then(|| member(self.id.0, true)),
             origin: None,
             protocol_level: Arc::new(move || level),
             is_removed: {
@@ -162,11 +157,8 @@ impl TestMember {
                 Err(error) => panic!("cannot start: {error}"),
             }
         });
-        let listener = runtime
-            .block_on(TcpListener::bind("127.0.0.1:0"))
-            .expect("a free port");
-        self.net
-            .listens(self.id, listener.local_addr().expect("bound"));
+        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a free port");
+        self.net.listens(self.id, listener.local_addr().expect("bound"));
         let service = node.routes();
         runtime.spawn(async move {
             let server = tonic::transport::Server::builder().add_routes(service);
@@ -214,9 +206,7 @@ impl TestMember {
 
     /// Number of files in the folder for received snapshots.
     pub(crate) fn received_files(&self) -> usize {
-        std::fs::read_dir(self.dir.join("snapshots"))
-            .expect("made at start")
-            .count()
+        std::fs::read_dir(self.dir.join("snapshots")).expect("made at start").count()
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -260,9 +250,7 @@ impl TestMember {
     #[track_caller]
     pub(crate) fn write(&self, id: u64) {
         self.propose(id, format!("command {id}").as_bytes());
-        eventually("the command is applied", || {
-            self.state.has(id).then_some(())
-        });
+        eventually("the command is applied", || self.state.has(id).then_some(()));
     }
 }
 
@@ -290,11 +278,7 @@ impl Cluster {
 
     /// Starts all members as a new cluster.
     pub(crate) fn begin(&mut self) {
-        let bootstrap: Vec<Member> = self
-            .members
-            .iter()
-            .map(|it| member(it.id.0, true))
-            .collect();
+        let bootstrap: Vec<Member> = self.members.iter().map(|it| member(it.id.0, true)).collect();
         for member in &mut self.members {
             member.start(Some(bootstrap.clone()));
         }
@@ -313,12 +297,7 @@ impl Cluster {
     pub(crate) fn prepare(size: u64, setup: Setup) -> Cluster {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let net = Arc::new(Net::default());
-        let mut cluster = Cluster {
-            members: Vec::new(),
-            net,
-            next_id: AtomicU64::new(1_000),
-            dir,
-        };
+        let mut cluster = Cluster { members: Vec::new(), net, next_id: AtomicU64::new(1_000), dir };
         for _ in 0..size {
             cluster.prepare_member(setup.clone());
         }
@@ -329,8 +308,7 @@ impl Cluster {
     pub(crate) fn prepare_member(&mut self, setup: Setup) -> usize {
         let id = MemberId(self.members.len() as u64 + 1);
         let dir = self.dir.path().join(id.to_string());
-        self.members
-            .push(TestMember::new(id, dir, self.net.clone(), setup));
+        self.members.push(TestMember::new(id, dir, self.net.clone(), setup));
         self.members.len() - 1
     }
 
@@ -355,9 +333,7 @@ impl Cluster {
             let members = places.iter().map(|place| &self.members[*place]);
             let running: Vec<_> = members.filter(|member| member.is_running()).collect();
             let leader = running.first()?.status().leader?;
-            let agreed = running
-                .iter()
-                .all(|member| member.status().leader == Some(leader));
+            let agreed = running.iter().all(|member| member.status().leader == Some(leader));
             let place = self.members.iter().position(|member| member.id == leader)?;
             let there = agreed && places.contains(&place) && self.members[place].is_running();
             there.then_some(place)
@@ -368,9 +344,7 @@ impl Cluster {
     pub(crate) fn follower(&self) -> usize {
         let leader = self.leader();
         let is_follower = |place: &usize| *place != leader && self.members[*place].is_running();
-        (0..self.members.len())
-            .find(is_follower)
-            .expect("a follower")
+        (0..self.members.len()).find(is_follower).expect("a follower")
     }
 
     /// Waits until all running members have applied the same commands, `count` or more.
@@ -386,10 +360,5 @@ impl Cluster {
 
 pub(crate) fn member(id: u64, voter: bool) -> Member {
     let peer_urls = vec![format!("http://member-{id}:2380")];
-    Member {
-        id: MemberId(id),
-        name: format!("m{id}"),
-        peer_urls,
-        voter,
-    }
+    Member { id: MemberId(id), name: format!("m{id}"), peer_urls, voter }
 }

@@ -19,9 +19,7 @@ fn leadership_is_handed_over_quickly_and_by_one_term() {
     let term = old.status().term;
     let target = cluster.members[cluster.follower()].id;
     let started = Instant::now();
-    let new = old
-        .wait(old.node().transfer_leadership(Some(target)))
-        .expect("handed over");
+    let new = old.wait(old.node().transfer_leadership(Some(target))).expect("handed over");
     let took = started.elapsed();
     assert_eq!(new, target);
     assert!(took < Duration::from_secs(5), "it took {took:?}");
@@ -45,9 +43,7 @@ fn writes_go_on_while_leadership_moves_around() {
             }
         }
         let leader = &cluster.members[leader];
-        leader
-            .wait(leader.node().transfer_leadership(None))
-            .expect("handed over");
+        leader.wait(leader.node().transfer_leadership(None)).expect("handed over");
     }
     // A proposal that was in flight on the old leader may be reported as failed, but none is lost.
     let reported: usize = cluster.running().map(|m| m.failures.lock().len()).sum();
@@ -87,9 +83,7 @@ fn a_third_voter_is_promoted_in_one_entry() {
     let cluster = Cluster::start(2, Setup::default());
     let leader = &cluster.members[cluster.leader()];
     leader.change(Change::Add(member(3, false))).expect("added");
-    let index = leader
-        .change(Change::Promote(MemberId(3)))
-        .expect("promoted");
+    let index = leader.change(Change::Promote(MemberId(3))).expect("promoted");
     eventually("that entry has given the vote", || {
         let basis = leader.node().basis().ok()?;
         (basis.index() == index
@@ -110,9 +104,7 @@ fn a_learner_follows_is_promoted_votes_and_is_removed() {
     leader.change(Change::Add(member(2, false))).expect("added");
     cluster.converge(10);
     let learner = &cluster.members[place];
-    eventually("it knows what it is", || {
-        (learner.status().role == Role::Learner).then_some(())
-    });
+    eventually("it knows what it is", || (learner.status().role == Role::Learner).then_some(()));
     assert_eq!(
         (leader.status().voters, leader.status().learners),
         (vec![MemberId(1)], vec![MemberId(2)])
@@ -123,9 +115,7 @@ fn a_learner_follows_is_promoted_votes_and_is_removed() {
     });
 
     learner.write(11);
-    leader
-        .change(Change::Promote(MemberId(2)))
-        .expect("promoted");
+    leader.change(Change::Promote(MemberId(2))).expect("promoted");
     // The leader may publish the change after the learner has.
     eventually("it votes", || {
         (learner.status().voters == [MemberId(1), MemberId(2)]
@@ -134,27 +124,13 @@ fn a_learner_follows_is_promoted_votes_and_is_removed() {
     });
     assert_eq!(learner.status().learners, [] as [MemberId; 0]);
 
-    leader
-        .wait(leader.node().transfer_leadership(Some(MemberId(2))))
-        .expect("handed over");
+    leader.wait(leader.node().transfer_leadership(Some(MemberId(2)))).expect("handed over");
     let refused = leader.change(Change::Remove(MemberId(1)));
-    assert!(
-        matches!(
-            refused,
-            Err(Error::NotLeader {
-                leader: Some(MemberId(2))
-            })
-        ),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(Error::NotLeader { leader: Some(MemberId(2)) })), "{refused:?}");
     // The old leader may publish the result of the election before the new one does.
     assert_eq!(cluster.leader(), place);
-    learner
-        .change(Change::Remove(MemberId(1)))
-        .expect("removed");
-    eventually("it is alone", || {
-        (learner.status().voters == [MemberId(2)]).then_some(())
-    });
+    learner.change(Change::Remove(MemberId(1))).expect("removed");
+    eventually("it is alone", || (learner.status().voters == [MemberId(2)]).then_some(()));
     learner.write(12);
     let members = learner.state.content.lock().members.clone();
     assert_eq!(members, [member(2, true)]);
@@ -168,9 +144,7 @@ fn a_leader_that_removes_itself_is_replaced() {
     let old = cluster.leader();
     let id = cluster.members[old].id;
     let others: Vec<usize> = (0..3).filter(|place| *place != old).collect();
-    cluster.members[old]
-        .change(Change::Remove(id))
-        .expect("removed");
+    cluster.members[old].change(Change::Remove(id)).expect("removed");
     let new = cluster.leader_of(&others);
     cluster.members[new].write(1);
     assert!(!cluster.members[new].status().voters.contains(&id));
@@ -184,9 +158,7 @@ fn a_member_that_moves_is_reached_at_its_new_address() {
     let mut moved = member(id.0, true);
     moved.peer_urls = vec!["http://elsewhere:2380".into()];
     let peer_urls = moved.peer_urls.clone();
-    leader
-        .change(Change::Update { id, peer_urls })
-        .expect("updated");
+    leader.change(Change::Update { id, peer_urls }).expect("updated");
     leader.write(1);
     cluster.converge(1);
     let members = leader.state.content.lock().members.clone();
@@ -209,9 +181,7 @@ fn a_member_with_a_vote_gets_it_when_it_has_caught_up_and_not_before() {
     assert_eq!(leader.status().voters, [MemberId(1)]);
     cluster.members[place].start(None);
     let leader = &cluster.members[0];
-    eventually("it votes", || {
-        (leader.status().voters == [MemberId(1), MemberId(2)]).then_some(())
-    });
+    eventually("it votes", || (leader.status().voters == [MemberId(1), MemberId(2)]).then_some(()));
     leader.write(2);
     cluster.converge(2);
 }
@@ -242,20 +212,14 @@ fn a_removed_member_learns_of_it_also_when_it_was_down() {
     let mut cluster = Cluster::start(3, Setup::default());
     let leader = cluster.leader();
     let gone: Vec<usize> = (0..3).filter(|place| *place != leader).collect();
-    let [up, down] = gone[..] else {
-        unreachable!("three members")
-    };
+    let [up, down] = gone[..] else { unreachable!("three members") };
     let remove = |cluster: &Cluster, place: usize| {
         let id = cluster.members[place].id;
-        cluster.members[leader]
-            .change(Change::Remove(id))
-            .expect("removed");
+        cluster.members[leader].change(Change::Remove(id)).expect("removed");
         cluster.members[leader].state.removed.lock().insert(id);
     };
     remove(&cluster, up);
-    eventually("it knows", || {
-        cluster.members[up].status().removed.then_some(())
-    });
+    eventually("it knows", || cluster.members[up].status().removed.then_some(()));
     cluster.members[down].kill();
     cluster.members[leader].kill();
     cluster.members[up].kill();
@@ -295,9 +259,7 @@ fn a_third_member_elects_a_leader_before_it_has_any_entry() {
     let mut cluster = Cluster::start(2, Setup::default());
     let leader = cluster.leader();
     let third = cluster.prepare_member(Setup::default());
-    cluster.members[leader]
-        .change(Change::Add(member(3, true)))
-        .expect("added");
+    cluster.members[leader].change(Change::Add(member(3, true))).expect("added");
     cluster.members[leader].write(1);
     cluster.members[leader].kill();
     cluster.members[third].start(None);
@@ -312,10 +274,7 @@ fn a_member_that_was_added_before_a_removal_votes_right_after_it() {
     let replaced = (leader + 1) % 3;
     let fourth = cluster.prepare_member(Setup::default());
     cluster.members[replaced].kill();
-    for change in [
-        Change::Add(member(4, true)),
-        Change::Remove(cluster.members[replaced].id),
-    ] {
+    for change in [Change::Add(member(4, true)), Change::Remove(cluster.members[replaced].id)] {
         cluster.members[leader].change(change).expect("changed");
     }
     cluster.members[leader].kill();
@@ -329,9 +288,7 @@ fn two_new_members_elect_a_leader_with_one_of_three_founders() {
     let mut cluster = Cluster::start(3, Setup::default());
     let leader = cluster.leader();
     for id in [4, 5] {
-        cluster.members[leader]
-            .change(Change::Add(member(id, true)))
-            .expect("added");
+        cluster.members[leader].change(Change::Add(member(id, true))).expect("added");
     }
     cluster.members[leader].kill();
     cluster.members[(leader + 1) % 3].kill();
@@ -362,11 +319,7 @@ fn a_fifth_voter_waits_if_the_vote_of_the_fourth_would_stop_the_cluster() {
 fn a_member_with_slow_syncs_gets_its_vote_under_steady_writes() {
     let mut cluster = Cluster::prepare(2, Setup::default());
     let slow = SimDisk::new();
-    slow.inject(
-        FaultPoint::Sync,
-        0,
-        Fault::Stall(Duration::from_millis(300)),
-    );
+    slow.inject(FaultPoint::Sync, 0, Fault::Stall(Duration::from_millis(300)));
     cluster.members[0].disk = Arc::new(SimDisk::new());
     cluster.members[1].disk = Arc::new(slow);
     cluster.members[0].start(Some(vec![member(1, true)]));
@@ -382,10 +335,7 @@ fn a_member_with_slow_syncs_gets_its_vote_under_steady_writes() {
 
 #[test]
 fn a_member_below_the_protocol_level_gets_no_data_and_no_vote() {
-    let setup = Setup {
-        protocol_level: kvd_api::PROTOCOL_LEVEL + 1,
-        ..Setup::default()
-    };
+    let setup = Setup { protocol_level: kvd_api::PROTOCOL_LEVEL + 1, ..Setup::default() };
     let mut cluster = Cluster::start(1, setup);
     cluster.leader();
     let older = cluster.prepare_member(Setup::default());

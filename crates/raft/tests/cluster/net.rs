@@ -81,10 +81,7 @@ impl Net {
 
     /// Returns the dialer of member `from`.
     pub(crate) fn dialer(self: &Arc<Net>, from: MemberId) -> Arc<dyn Dialer> {
-        Arc::new(TestDialer {
-            net: self.clone(),
-            from,
-        })
+        Arc::new(TestDialer { net: self.clone(), from })
     }
 }
 
@@ -98,12 +95,8 @@ impl Dialer for TestDialer {
         let net = self.net.clone();
         let pair = (self.from, to);
         Box::pin(async move {
-            let address = net
-                .addresses
-                .lock()
-                .get(&to)
-                .copied()
-                .ok_or(io::ErrorKind::ConnectionRefused)?;
+            let address =
+                net.addresses.lock().get(&to).copied().ok_or(io::ErrorKind::ConnectionRefused)?;
             if net.cut.lock().contains(&pair) {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }

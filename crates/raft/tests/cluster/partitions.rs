@@ -18,15 +18,10 @@ fn pairs(size: usize) -> Vec<(usize, usize)> {
 
 /// Returns true if more than half of all members are linked to each other.
 fn has_majority(links: &Links, size: usize) -> bool {
-    (0_u32..1 << size)
-        .filter(|group| group.count_ones() as usize > size / 2)
-        .any(|group| {
-            let within = |&(a, b): &(usize, usize)| group >> a & 1 == 1 && group >> b & 1 == 1;
-            pairs(size)
-                .iter()
-                .filter(|pair| within(pair))
-                .all(|pair| links.contains(pair))
-        })
+    (0_u32..1 << size).filter(|group| group.count_ones() as usize > size / 2).any(|group| {
+        let within = |&(a, b): &(usize, usize)| group >> a & 1 == 1 && group >> b & 1 == 1;
+        pairs(size).iter().filter(|pair| within(pair)).all(|pair| links.contains(pair))
+    })
 }
 
 /// Returns the links under every numbering of the followers. The first stands for all of them.
@@ -34,11 +29,8 @@ fn numberings(links: &Links, size: usize) -> BTreeSet<Links> {
     let mut orders = vec![vec![0]];
     for _ in 1..size {
         let longer = |order: Vec<usize>| {
-            let next = (1..size)
-                .filter(|place| !order.contains(place))
-                .collect::<Vec<_>>();
-            next.into_iter()
-                .map(move |place| [order.clone(), vec![place]].concat())
+            let next = (1..size).filter(|place| !order.contains(place)).collect::<Vec<_>>();
+            next.into_iter().map(move |place| [order.clone(), vec![place]].concat())
         };
         orders = orders.into_iter().flat_map(longer).collect();
     }
@@ -53,10 +45,7 @@ fn numberings(links: &Links, size: usize) -> BTreeSet<Links> {
 fn partitions(size: usize) -> Vec<Links> {
     let pairs = pairs(size);
     let all = (0_u32..1 << pairs.len()).map(|set| -> Links {
-        let links = pairs
-            .iter()
-            .enumerate()
-            .filter(|(bit, _)| set >> bit & 1 == 1);
+        let links = pairs.iter().enumerate().filter(|(bit, _)| set >> bit & 1 == 1);
         links.map(|(_, pair)| *pair).collect()
     });
     all.filter(|links| has_majority(links, size))
@@ -84,18 +73,9 @@ fn survive(cluster: &Cluster, links: &Links) {
             leader.write(cluster.new_id());
             (started.elapsed() > 2 * ELECTION).then_some(())
         });
-        assert_eq!(
-            leader.status().term,
-            term,
-            "the leader was deposed with {links:?}"
-        );
+        assert_eq!(leader.status().term, term, "the leader was deposed with {links:?}");
     } else {
-        let others = || {
-            cluster
-                .members
-                .iter()
-                .filter(|member| member.id != leader.id)
-        };
+        let others = || cluster.members.iter().filter(|member| member.id != leader.id);
         let new = eventually("another member leads", || {
             others().find(|member| {
                 let status = member.status();
@@ -111,10 +91,7 @@ fn survive(cluster: &Cluster, links: &Links) {
 
 fn survive_all(size: u64, at_once: usize) {
     let left = Mutex::new(partitions(size as usize));
-    println!(
-        "{} partitions of {size} members",
-        left.lock().expect("unbroken").len()
-    );
+    println!("{} partitions of {size} members", left.lock().expect("unbroken").len());
     std::thread::scope(|scope| {
         for _ in 0..at_once {
             scope.spawn(|| {
@@ -145,9 +122,7 @@ fn a_leader_that_followers_cannot_dial_hands_over() {
         let leader = cluster.leader();
         let followers = [1, 2].map(|step| (leader + step) % 3);
         let links = followers.map(|place| (cluster.members[place].id, cluster.members[leader].id));
-        cluster
-            .net
-            .cut_dialing(links.into_iter().take(blocked).collect());
+        cluster.net.cut_dialing(links.into_iter().take(blocked).collect());
         cluster.leader_of(&followers);
         for place in followers {
             cluster.members[place].write(cluster.new_id());
@@ -166,8 +141,7 @@ fn a_follower_that_cannot_receive_entries_is_unreachable_and_names_no_leader() {
     };
     old.write(1);
     cluster.converge(1);
-    old.wait(old.node().transfer_leadership(Some(new.id)))
-        .expect("handed over");
+    old.wait(old.node().transfer_leadership(Some(new.id))).expect("handed over");
     new.write(2);
     eventually("both know of the blocked connection", || {
         let has_no_leader = follower.status().leader.is_none();
@@ -175,7 +149,5 @@ fn a_follower_that_cannot_receive_entries_is_unreachable_and_names_no_leader() {
     });
     cluster.net.heal();
     assert_eq!(cluster.converge(2), [1, 2]);
-    eventually("the follower is reachable", || {
-        new.node().connected_since(follower.id)
-    });
+    eventually("the follower is reachable", || new.node().connected_since(follower.id));
 }

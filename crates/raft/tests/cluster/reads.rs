@@ -22,11 +22,7 @@ fn a_read_index_is_of_a_committed_entry() {
     let new = cluster.follower();
     // The others still sync their votes in log and copy, and then nothing for a while.
     for (_, disk) in disks.iter().enumerate().filter(|(place, _)| *place != new) {
-        disk.inject(
-            FaultPoint::Sync,
-            2,
-            Fault::Stall(Duration::from_millis(700)),
-        );
+        disk.inject(FaultPoint::Sync, 2, Fault::Stall(Duration::from_millis(700)));
     }
     let from = &cluster.members[old];
     let to = &cluster.members[new];
@@ -37,10 +33,7 @@ fn a_read_index_is_of_a_committed_entry() {
     });
     let read = to.wait(to.node().read_index()).expect("it leads");
     let committed = to.status().commit_index;
-    assert!(
-        read <= committed,
-        "{read} is not committed, only {committed} is"
-    );
+    assert!(read <= committed, "{read} is not committed, only {committed} is");
     disks.iter().for_each(SimDisk::heal);
 }
 
@@ -54,13 +47,8 @@ fn a_follower_and_its_leader_read_only_if_they_are_a_majority() {
         leader.write(cluster.new_id());
         let committed = leader.status().commit_index;
         let pair = [leader.id, follower.id];
-        let others = cluster
-            .members
-            .iter()
-            .filter(|other| !pair.contains(&other.id));
-        cluster
-            .net
-            .cut_only(others.flat_map(|other| pair.map(|id| (id, other.id))));
+        let others = cluster.members.iter().filter(|other| !pair.contains(&other.id));
+        cluster.net.cut_only(others.flat_map(|other| pair.map(|id| (id, other.id))));
         let read = follower.wait(follower.node().read_index());
         match size {
             3 => assert!(read.expect("a majority") >= committed),

@@ -20,14 +20,8 @@ fn a_single_member_elects_itself_and_applies() {
     }
     assert_eq!(only.state.ids(), (1..=20).collect::<Vec<_>>());
     let status = only.status();
-    assert_eq!(
-        (status.role, status.leader),
-        (Role::Leader, Some(MemberId(1)))
-    );
-    assert_eq!(
-        (status.voters, status.learners),
-        (vec![MemberId(1)], vec![])
-    );
+    assert_eq!((status.role, status.leader), (Role::Leader, Some(MemberId(1))));
+    assert_eq!((status.voters, status.learners), (vec![MemberId(1)], vec![]));
     assert_eq!(status.applied_index, only.state.applied());
     let read = only.wait(only.node().read_index()).expect("it leads");
     assert!(read <= only.state.applied());
@@ -62,10 +56,7 @@ fn a_restarted_member_continues_in_a_later_term() {
     cluster.leader();
     cluster.members[0].write(7);
     assert_eq!(cluster.members[0].state.ids(), (1..=7).collect::<Vec<_>>());
-    assert!(
-        cluster.members[0].status().term >= Term(term.0 + 2),
-        "each life is a term of its own"
-    );
+    assert!(cluster.members[0].status().term >= Term(term.0 + 2), "each life is a term of its own");
 }
 
 #[test]
@@ -82,11 +73,7 @@ fn proposals_of_all_members_are_applied_everywhere_in_the_same_order() {
     sorted.sort_unstable();
     sorted.dedup();
     assert_eq!((ids.len(), sorted.len()), (600, 600), "each exactly once");
-    assert!(
-        cluster
-            .running()
-            .all(|member| member.failures.lock().is_empty())
-    );
+    assert!(cluster.running().all(|member| member.failures.lock().is_empty()));
 }
 
 /// A stream to the leader takes requests for a second.
@@ -100,10 +87,7 @@ fn forwarded_proposals_are_applied_once_while_streams_end_and_begin() {
         last += 1;
         follower.write(last);
     }
-    assert_eq!(
-        cluster.converge(last as usize),
-        (1..=last).collect::<Vec<_>>()
-    );
+    assert_eq!(cluster.converge(last as usize), (1..=last).collect::<Vec<_>>());
 }
 
 #[test]
@@ -116,12 +100,7 @@ fn large_commands_pass_and_an_entry_holds_one_of_them() {
     }
     cluster.converge(4);
     let content = follower.state.content.lock();
-    assert!(
-        content
-            .commands
-            .iter()
-            .all(|(_, bytes)| bytes.len() == command.len())
-    );
+    assert!(content.commands.iter().all(|(_, bytes)| bytes.len() == command.len()));
 }
 
 #[test]
@@ -133,13 +112,9 @@ fn a_read_index_covers_what_was_acknowledged_before_it() {
         leader.write(cluster.new_id());
         let acknowledged = leader.state.applied();
         for member in [leader, follower] {
-            let read = member
-                .wait(member.node().read_index())
-                .expect("there is a leader");
+            let read = member.wait(member.node().read_index()).expect("there is a leader");
             assert!(read >= acknowledged, "{read} misses {acknowledged}");
-            eventually("it is applied", || {
-                (member.state.applied() >= read).then_some(())
-            });
+            eventually("it is applied", || (member.state.applied() >= read).then_some(()));
         }
     }
 }
@@ -158,9 +133,7 @@ fn concurrent_readers_share_rounds_and_all_get_an_answer() {
                 let reading = node.read_index();
                 match number % 5 {
                     // Some callers leave before they are answered, even those that run the round.
-                    0 => tokio::time::timeout(Duration::from_micros(50), reading)
-                        .await
-                        .ok(),
+                    0 => tokio::time::timeout(Duration::from_micros(50), reading).await.ok(),
                     _ => Some(reading.await),
                 }
             });
@@ -205,19 +178,12 @@ fn a_member_that_was_away_catches_up_from_the_log() {
     cluster.converge(300);
     cluster.members[away].start(None);
     cluster.converge(300);
-    assert_eq!(
-        cluster.members[away].state.installs.load(Ordering::SeqCst),
-        0
-    );
+    assert_eq!(cluster.members[away].state.installs.load(Ordering::SeqCst), 0);
 }
 
 #[test]
 fn a_member_that_needs_purged_entries_gets_a_snapshot() {
-    let setup = Setup {
-        snapshot_count: 50,
-        catchup_entries: 10,
-        ..Setup::default()
-    };
+    let setup = Setup { snapshot_count: 50, catchup_entries: 10, ..Setup::default() };
     let mut cluster = Cluster::start(3, setup);
     let away = cluster.follower();
     let behind = cluster.members[away].status().last_index;
@@ -242,17 +208,11 @@ fn a_member_that_needs_purged_entries_gets_a_snapshot() {
 
 #[test]
 fn the_log_is_not_purged_above_what_the_application_has_made_durable() {
-    let setup = Setup {
-        snapshot_count: 20,
-        catchup_entries: 0,
-        ..Setup::default()
-    };
+    let setup = Setup { snapshot_count: 20, catchup_entries: 0, ..Setup::default() };
     let cluster = Cluster::start(1, setup);
     let only = &cluster.members[cluster.leader()];
     (1..=100).for_each(|id| only.write(id));
-    eventually("the log is purged", || {
-        (only.status().purged_index > LogIndex(50)).then_some(())
-    });
+    eventually("the log is purged", || (only.status().purged_index > LogIndex(50)).then_some(()));
     let status = only.status();
     assert!(status.purged_index <= status.snapshot_index);
     assert!(status.purged_index.0 <= only.state.purgeable.load(Ordering::SeqCst));
@@ -260,45 +220,31 @@ fn the_log_is_not_purged_above_what_the_application_has_made_durable() {
 
 #[test]
 fn a_full_queue_refuses_and_nothing_that_waited_too_long_is_applied() {
-    let setup = Setup {
-        queue_max: 5,
-        ..Setup::default()
-    };
+    let setup = Setup { queue_max: 5, ..Setup::default() };
     // Two of three members are missing, so there is no leader.
     let mut cluster = Cluster::prepare(3, setup);
     let bootstrap: Vec<_> = (1..=3).map(|id| crate::harness::member(id, true)).collect();
     cluster.members[0].start(Some(bootstrap.clone()));
     let soon = Instant::now() + Duration::from_millis(100);
     for id in 1.. {
-        match cluster.members[0]
-            .node()
-            .propose(id, Bytes::from_static(b"x"), soon)
-        {
+        match cluster.members[0].node().propose(id, Bytes::from_static(b"x"), soon) {
             Ok(()) => assert!(id < 100, "never full"),
             Err(Error::Overloaded) => break,
             Err(error) => panic!("{error}"),
         }
     }
-    eventually("the deadline has passed", || {
-        (Instant::now() > soon).then_some(())
-    });
+    eventually("the deadline has passed", || (Instant::now() > soon).then_some(()));
     cluster.members[1].start(Some(bootstrap.clone()));
     cluster.members[2].start(Some(bootstrap));
     cluster.leader();
     cluster.members[0].write(999);
     assert_eq!(cluster.members[0].state.ids(), [999]);
-    assert!(
-        cluster.members[0].failures.lock().is_empty(),
-        "dropped without a word"
-    );
+    assert!(cluster.members[0].failures.lock().is_empty(), "dropped without a word");
 }
 
 #[test]
 fn what_was_taken_from_the_queue_makes_room_in_it() {
-    let setup = Setup {
-        queue_max: 5,
-        ..Setup::default()
-    };
+    let setup = Setup { queue_max: 5, ..Setup::default() };
     let cluster = Cluster::start(1, setup);
     let only = &cluster.members[cluster.leader()];
     (1..=20).for_each(|id| only.write(id));
@@ -306,10 +252,7 @@ fn what_was_taken_from_the_queue_makes_room_in_it() {
 
 #[test]
 fn an_expired_proposal_is_left_out_of_the_entry_of_its_neighbours() {
-    let setup = Setup {
-        queue_max: 2,
-        ..Setup::default()
-    };
+    let setup = Setup { queue_max: 2, ..Setup::default() };
     // Two of three members are missing, so there is no leader.
     let mut cluster = Cluster::prepare(3, setup);
     let bootstrap: Vec<_> = (1..=3).map(|id| crate::harness::member(id, true)).collect();
@@ -317,19 +260,13 @@ fn an_expired_proposal_is_left_out_of_the_entry_of_its_neighbours() {
     let now = Instant::now();
     // The first command waits for a leader and keeps the others in the queue until it expires. The
     // queue has room for the third once the first was taken out.
-    for (id, deadline) in [
-        (1, now + ELECTION / 3),
-        (2, now + ELECTION / 4),
-        (3, now + DEADLINE),
-    ] {
+    for (id, deadline) in [(1, now + ELECTION / 3), (2, now + ELECTION / 4), (3, now + DEADLINE)] {
         eventually("there is room", || {
             let node = cluster.members[0].node();
             node.propose(id, Bytes::from_static(b"x"), deadline).ok()
         });
     }
-    eventually("the first has expired", || {
-        (now.elapsed() > ELECTION / 3).then_some(())
-    });
+    eventually("the first has expired", || (now.elapsed() > ELECTION / 3).then_some(()));
     cluster.members[1].start(Some(bootstrap.clone()));
     cluster.members[2].start(Some(bootstrap));
     eventually("the one that did not expire is applied", || {
@@ -356,10 +293,7 @@ fn proposals_that_wait_at_shutdown_are_reported() {
 
 #[test]
 fn a_log_of_few_large_entries_is_purged_and_a_crash_loses_nothing() {
-    let setup = Setup {
-        segments_max: 4,
-        ..Setup::default()
-    };
+    let setup = Setup { segments_max: 4, ..Setup::default() };
     let mut cluster = Cluster::start(3, setup);
     let away = cluster.follower();
     cluster.members[away].kill();

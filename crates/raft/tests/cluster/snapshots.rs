@@ -10,11 +10,7 @@ use tonic::transport::Endpoint;
 
 use crate::harness::{CLUSTER_ID, Cluster, Setup, eventually, member};
 
-const VOTE: Option<pb::Vote> = Some(pb::Vote {
-    term: 5,
-    node_id: Some(2),
-    committed: true,
-});
+const VOTE: Option<pb::Vote> = Some(pb::Vote { term: 5, node_id: Some(2), committed: true });
 
 fn log_id(index: u64) -> Option<pb::LogId> {
     Some(pb::LogId { term: 5, index })
@@ -23,10 +19,7 @@ fn log_id(index: u64) -> Option<pb::LogId> {
 fn from_leader<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     let metadata = request.metadata_mut();
-    metadata.insert(
-        "kvd-cluster-id",
-        format!("{CLUSTER_ID:x}").parse().expect("ASCII"),
-    );
+    metadata.insert("kvd-cluster-id", format!("{CLUSTER_ID:x}").parse().expect("ASCII"));
     metadata.insert("kvd-from", 2.into());
     metadata.insert("kvd-to", 1.into());
     metadata.insert("kvd-level", kvd_api::PROTOCOL_LEVEL.into());
@@ -41,18 +34,14 @@ fn a_snapshot_that_entries_have_overtaken_commits_them() {
     let append = pb::AppendRequest {
         vote: VOTE,
         prev: Some(pb::LogId::default()),
-        entries: Vec::from_iter((1..=3).map(|index| pb::Entry {
-            log_id: log_id(index),
-            payload: None,
-        })),
+        entries: Vec::from_iter(
+            (1..=3).map(|index| pb::Entry { log_id: log_id(index), payload: None }),
+        ),
         ..Default::default()
     };
     let header = pb::SnapshotHeader {
         vote: VOTE,
-        position: Some(pb::Position {
-            applied: log_id(2),
-            ..Default::default()
-        }),
+        position: Some(pb::Position { applied: log_id(2), ..Default::default() }),
         ..Default::default()
     };
     let parts = [Part::Header(header), Part::Crc(0)].map(|it| pb::SnapshotPart { part: Some(it) });
@@ -62,16 +51,10 @@ fn a_snapshot_that_entries_have_overtaken_commits_them() {
         let appends = from_leader(stream::iter([append]).chain(stream::pending()));
         let mut replies = client.append(appends).await.expect("open").into_inner();
         replies.message().await.expect("appended");
-        client
-            .snapshot(from_leader(stream::iter(parts)))
-            .await
-            .expect("accepted");
+        client.snapshot(from_leader(stream::iter(parts))).await.expect("accepted");
     });
-    eventually(
-        "it applies the committed entries and keeps the third",
-        || {
-            (follower.state.applied() == LogIndex(2) && follower.status().last_index == LogIndex(3))
-                .then_some(())
-        },
-    );
+    eventually("it applies the committed entries and keeps the third", || {
+        (follower.state.applied() == LogIndex(2) && follower.status().last_index == LogIndex(3))
+            .then_some(())
+    });
 }

@@ -37,11 +37,7 @@ pub(crate) struct Content {
 
 impl ToyState {
     pub(crate) fn has(&self, request_id: u64) -> bool {
-        self.content
-            .lock()
-            .commands
-            .iter()
-            .any(|(id, _)| *id == request_id)
+        self.content.lock().commands.iter().any(|(id, _)| *id == request_id)
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -49,20 +45,11 @@ impl ToyState {
     }
 
     pub(crate) fn ids(&self) -> Vec<u64> {
-        self.content
-            .lock()
-            .commands
-            .iter()
-            .map(|(id, _)| *id)
-            .collect()
+        self.content.lock().commands.iter().map(|(id, _)| *id).collect()
     }
 
     pub(crate) fn applied(&self) -> LogIndex {
-        self.content
-            .lock()
-            .position
-            .as_ref()
-            .map_or(LogIndex(0), |position| position.index)
+        self.content.lock().position.as_ref().map_or(LogIndex(0), |position| position.index)
     }
 
     /// Counts the applications of each ID.
@@ -80,12 +67,7 @@ pub(crate) struct Toy(pub(crate) Arc<ToyState>);
 
 impl StateMachine for Toy {
     fn position(&self) -> Option<Bytes> {
-        self.0
-            .content
-            .lock()
-            .position
-            .as_ref()
-            .map(|position| position.bytes.clone())
+        self.0.content.lock().position.as_ref().map(|position| position.bytes.clone())
     }
 
     fn apply(&mut self, entries: &[Committed], position: Position) -> Result<(), Fault> {
@@ -95,16 +77,9 @@ impl StateMachine for Toy {
         let stall = self.0.stall.load(Ordering::SeqCst);
         std::thread::sleep(Duration::from_millis(stall));
         let mut content = self.0.content.lock();
-        let mut next = content
-            .position
-            .as_ref()
-            .map(|position| position.index.0 + 1);
+        let mut next = content.position.as_ref().map(|position| position.index.0 + 1);
         for entry in entries {
-            assert_eq!(
-                entry.index.0,
-                *next.get_or_insert(entry.index.0),
-                "entries are dense"
-            );
+            assert_eq!(entry.index.0, *next.get_or_insert(entry.index.0), "entries are dense");
             next = Some(entry.index.0 + 1);
             match &entry.payload {
                 Payload::Blank => {}
@@ -112,11 +87,7 @@ impl StateMachine for Toy {
                 Payload::Membership(members) => content.members = members.clone(),
             }
         }
-        assert_eq!(
-            Some(position.index.0 + 1),
-            next,
-            "the position is that of the last entry"
-        );
+        assert_eq!(Some(position.index.0 + 1), next, "the position is that of the last entry");
         self.0.purgeable.store(position.index.0, Ordering::SeqCst);
         content.position = Some(position);
         Ok(())
@@ -135,9 +106,7 @@ impl StateMachine for Toy {
             chunk.put_slice(&command);
             chunk.freeze()
         });
-        Ok(Box::new(ToySnapshot {
-            chunks: chunks.collect::<Vec<_>>().into_iter(),
-        }))
+        Ok(Box::new(ToySnapshot { chunks: chunks.collect::<Vec<_>>().into_iter() }))
     }
 
     fn loader(&self) -> Loader {
@@ -181,10 +150,6 @@ impl SnapshotSource for ToySnapshot {
     }
 
     fn size_hint(&self) -> u64 {
-        self.chunks
-            .as_slice()
-            .iter()
-            .map(|chunk| chunk.len() as u64)
-            .sum()
+        self.chunks.as_slice().iter().map(|chunk| chunk.len() as u64).sum()
     }
 }

@@ -22,34 +22,23 @@ impl Integrity for PeerPort {
     ) -> Result<Response<DigestReply>, Status> {
         let DigestRequest { address, index } = request.into_inner();
         self.member.check_address(address.as_ref())?;
-        Ok(Response::new(
-            compare::answer(&self.member, LogIndex(index)).await?,
-        ))
+        Ok(Response::new(compare::answer(&self.member, LogIndex(index)).await?))
     }
 
     async fn fetch_store(
         &self,
         request: Request<FetchStoreRequest>,
     ) -> Result<Response<supply::Chunks>, Status> {
-        Ok(Response::new(
-            supply::send(&self.member, request.into_inner()).await?,
-        ))
+        Ok(Response::new(supply::send(&self.member, request.into_inner()).await?))
     }
 
     async fn hash_kv(
         &self,
         request: Request<HashKvPeerRequest>,
     ) -> Result<Response<HashKvPeerReply>, Status> {
-        let HashKvPeerRequest {
-            address,
-            revision,
-            reads_has_keys,
-        } = request.into_inner();
+        let HashKvPeerRequest { address, revision, reads_has_keys } = request.into_inner();
         self.member.check_address(address.as_ref())?;
-        let hashed = self
-            .member
-            .scan(move |store| Ok(store.hash_kv(revision)?))
-            .await;
+        let hashed = self.member.scan(move |store| Ok(store.hash_kv(revision)?)).await;
         Ok(Response::new(match hashed {
             Ok(hash) if !reads_has_keys && may_differ_from_older(&self.member.store, &hash) => {
                 refuse(HashOutcome::HashCompacted)
@@ -75,8 +64,5 @@ impl Integrity for PeerPort {
 }
 
 fn refuse(outcome: HashOutcome) -> HashKvPeerReply {
-    HashKvPeerReply {
-        outcome: outcome.into(),
-        ..HashKvPeerReply::default()
-    }
+    HashKvPeerReply { outcome: outcome.into(), ..HashKvPeerReply::default() }
 }

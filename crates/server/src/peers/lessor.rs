@@ -35,10 +35,7 @@ impl Lessor for PeerPort {
             Here::Unknown => (LeaseOutcome::LeaseUnknown, 0),
             Here::Known(ttl) => (LeaseOutcome::LeaseFound, ttl),
         };
-        Ok(Response::new(LeaseRenewReply {
-            outcome: outcome.into(),
-            ttl,
-        }))
+        Ok(Response::new(LeaseRenewReply { outcome: outcome.into(), ttl }))
     }
 
     async fn time_to_live(
@@ -53,16 +50,9 @@ impl Lessor for PeerPort {
                 outcome: LeaseOutcome::LeaseUnknown.into(),
                 ..LeaseTtlReply::default()
             },
-            TimeToLive::Known {
-                ttl,
-                granted_ttl,
-                keys,
-            } => LeaseTtlReply {
-                outcome: LeaseOutcome::LeaseFound.into(),
-                ttl,
-                granted_ttl,
-                keys,
-            },
+            TimeToLive::Known { ttl, granted_ttl, keys } => {
+                LeaseTtlReply { outcome: LeaseOutcome::LeaseFound.into(), ttl, granted_ttl, keys }
+            }
         };
         Ok(Response::new(reply))
     }
@@ -83,11 +73,7 @@ impl Lessor for PeerPort {
         &self,
         request: Request<LeaseRecallRequest>,
     ) -> Result<Response<LeaseRecallReply>, Status> {
-        let LeaseRecallRequest {
-            address,
-            term,
-            index,
-        } = request.into_inner();
+        let LeaseRecallRequest { address, term, index } = request.into_inner();
         self.member.check_address(address.as_ref())?;
         let term = Term(term);
         // The answer depends on what the log says about earlier leaders.

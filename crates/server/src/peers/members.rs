@@ -18,9 +18,6 @@ impl Members for PeerPort {
             return Err(peer_malformed("a change of members without content"));
         };
         let done = as_leader(&self.member, &from_message(message)).await?;
-        Ok(Response::new(pb::MemberChangeReply {
-            index: done.index.0,
-            members: done.members,
-        }))
+        Ok(Response::new(pb::MemberChangeReply { index: done.index.0, members: done.members }))
     }
 }

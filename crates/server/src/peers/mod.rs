@@ -25,9 +25,7 @@ struct PeerPort {
 
 /// Returns all services of `proto/peer.proto`, each behind the check of the sender.
 pub fn peer_routes(member: &Arc<MemberContext>) -> Routes {
-    let port = PeerPort {
-        member: Arc::clone(member),
-    };
+    let port = PeerPort { member: Arc::clone(member) };
     let node = &member.node;
     let records = RecordSource::Store(member.store.clone());
     node.routes()

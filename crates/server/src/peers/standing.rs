@@ -12,9 +12,6 @@ impl standing_server::Standing for PeerPort {
         &self,
         request: Request<StandingRequest>,
     ) -> Result<Response<StandingReply>, Status> {
-        Ok(Response::new(own_reply(
-            &self.member,
-            request.into_inner(),
-        )?))
+        Ok(Response::new(own_reply(&self.member, request.into_inner())?))
     }
 }

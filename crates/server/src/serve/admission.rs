@@ -67,11 +67,7 @@ impl Head {
             (Err(_), Rule::Public | Rule::AdminIfKnown) => Rule::Public,
             (Err(_), rule) if RESCUE_RPCS.contains(&self.rpc.path) && auth.view().is_locked() => {
                 host.features.migration.check_rescue().await?;
-                if rule == Rule::Admin {
-                    Rule::LastAdmin
-                } else {
-                    rule
-                }
+                if rule == Rule::Admin { Rule::LastAdmin } else { rule }
             }
             (Err(unknown), _) => return Err(unknown.into()),
         };

@@ -77,9 +77,7 @@ pub(super) struct Head {
 impl Head {
     /// Reads the headers of a call to `rpc`.
     pub(super) fn new(metrics: &Metrics, rpc: &Arc<Rpc>, headers: &HeaderMap) -> Head {
-        let version = headers
-            .get("client-api-version")
-            .and_then(|version| version.to_str().ok());
+        let version = headers.get("client-api-version").and_then(|version| version.to_str().ok());
         let timeout = headers.get("grpc-timeout");
         let (encoding, unsupported) = match headers.get("grpc-encoding").map(HeaderValue::as_bytes)
         {
@@ -111,10 +109,7 @@ impl Head {
     pub(super) fn client(&self, auth: &Auth, raft: &RaftView, peer: &PeerInfo) -> ClientId {
         let caller = (self.token.is_some() && auth.is_enabled())
             .then(|| {
-                let credentials = Credentials {
-                    token: self.token.clone(),
-                    common_name: None,
-                };
+                let credentials = Credentials { token: self.token.clone(), common_name: None };
                 auth.identify(&credentials, raft.applied_index()).ok()?
             })
             .flatten();

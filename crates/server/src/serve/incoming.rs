@@ -83,9 +83,7 @@ impl Reader {
         self.check(flag, length)?;
         self.work += MESSAGE_WORK + length;
         if flag == 1 || length > SHORT_REQUEST_BYTES {
-            return Box::pin(self.long_message(flag == 1, length))
-                .await
-                .map(Some);
+            return Box::pin(self.long_message(flag == 1, length)).await.map(Some);
         }
         self.bytes(length).await.map(Some)
     }
@@ -124,12 +122,8 @@ impl Reader {
             Some(packed) => packed,
             None => self.bytes(length).await?,
         };
-        let inflated = transcode(self.client, limit as u64, move || {
-            Ok(inflate(&packed, limit))
-        });
-        let message = inflated
-            .await??
-            .ok_or_else(|| message_too_long(None, limit))?;
+        let inflated = transcode(self.client, limit as u64, move || Ok(inflate(&packed, limit)));
+        let message = inflated.await??.ok_or_else(|| message_too_long(None, limit))?;
         drop(share);
         let bytes = (message.len() * COPIES) as u64;
         Ok((self.budget.force(self.client, Use::Request, bytes)).attach(message))
@@ -192,8 +186,6 @@ fn inflate(packed: &[u8], limit: usize) -> Result<Option<Vec<u8>>, Status> {
     let mut decoder = GzDecoder::new(packed).take(limit as u64 + 1);
     match decoder.read_to_end(&mut message) {
         Ok(length) => Ok((length <= limit).then_some(message)),
-        Err(error) => Err(internal(format!(
-            "Error decompressing: {error}, while sending request"
-        ))),
+        Err(error) => Err(internal(format!("Error decompressing: {error}, while sending request"))),
     }
 }

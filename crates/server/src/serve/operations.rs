@@ -66,10 +66,7 @@ mod tests {
     /// Makes transactions that are nested `depth` deep, with `width` operations each.
     fn tree(width: usize, depth: usize) -> TxnRequest {
         let request = (depth > 1).then(|| Request::RequestTxn(tree(width, depth - 1)));
-        TxnRequest {
-            success: vec![RequestOp { request }; width],
-            ..TxnRequest::default()
-        }
+        TxnRequest { success: vec![RequestOp { request }; width], ..TxnRequest::default() }
     }
 
     #[test]

@@ -79,12 +79,7 @@ pub(super) struct Framed<S> {
 
 impl<S> Framed<S> {
     pub(super) fn new(replies: S, compresses_for: Option<ClientId>, lender: Lender) -> Framed<S> {
-        Framed {
-            replies: Some(replies),
-            compresses_for,
-            pending: None,
-            lender,
-        }
+        Framed { replies: Some(replies), compresses_for, pending: None, lender }
     }
 
     /// Adds a reply to `out`, or makes it pending.

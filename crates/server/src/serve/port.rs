@@ -187,10 +187,7 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        let peer = request
-            .extensions_mut()
-            .remove::<PeerInfo>()
-            .unwrap_or_default();
+        let peer = request.extensions_mut().remove::<PeerInfo>().unwrap_or_default();
         let path = request.uri().path();
         let headers = request.headers();
         if let Some(route) = self.route(path, headers) {

@@ -34,17 +34,13 @@ impl Head {
             return Ok(());
         }
         // The name is not proven, so a login must not use up the rate of that user.
-        call.member.rate_limiter.check_not_shut_out(|| Sender {
-            user: login_name(call, message),
-            address: None,
-        })?;
+        call.member
+            .rate_limiter
+            .check_not_shut_out(|| Sender { user: login_name(call, message), address: None })?;
         let sender = call.sender();
         let cost = Cost::Request(message.len() as u64);
         let deadline = self.deadline();
-        call.member
-            .rate_limiter
-            .throttle(&sender, cost, deadline)
-            .await?;
+        call.member.rate_limiter.throttle(&sender, cost, deadline).await?;
         count.bill = Some(Bill::new(&call.member.rate_limiter, sender, deadline));
         Ok(())
     }

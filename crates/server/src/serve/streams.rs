@@ -108,9 +108,7 @@ where
     handler(move |opening, requests: Requests<T>| {
         let requests = std::future::ready(Ok(requests));
         let describe = |_: &Requests<T>| About::default();
-        opening.open(requests, describe, move |call, requests, _| {
-            service(call, requests)
-        })
+        opening.open(requests, describe, move |call, requests, _| service(call, requests))
     })
 }
 
@@ -151,9 +149,7 @@ where
             let requests = opening.decode(messages);
             let pending_replies = open(opening, requests);
             Box::pin(async move {
-                let replies = pending_replies
-                    .await?
-                    .map_ok(|(reply, _)| for_gateway(reply));
+                let replies = pending_replies.await?.map_ok(|(reply, _)| for_gateway(reply));
                 let replies = replies.try_flatten().boxed();
                 if !keeps_share {
                     return Ok(replies);
@@ -242,11 +238,7 @@ impl Opening {
                 let end = deadline.map(|at| sleep_until(at).map(|()| deadline_exceeded()).boxed());
                 let replies = leader_check::until(end, replies);
                 let counters = Arc::clone(&head.rpc.counters);
-                Ok(Counted {
-                    replies,
-                    count,
-                    counters,
-                })
+                Ok(Counted { replies, count, counters })
             }
             Err(status) => {
                 count.ended(status.code());

@@ -89,11 +89,7 @@ fn framed(message: &impl Message) -> Result<Vec<u8>, Status> {
     let length = message.encoded_len();
     let mut framed = Vec::with_capacity(PREFIX_BYTES + length);
     let mut encode = || outgoing::frame(message, length, &mut framed);
-    if length <= limits::PIECE_BYTES {
-        encode()
-    } else {
-        kvd_raft::let_others_run(encode)
-    }?;
+    if length <= limits::PIECE_BYTES { encode() } else { kvd_raft::let_others_run(encode) }?;
     Ok(framed)
 }
 
@@ -121,9 +117,10 @@ where
     let start: Start = Box::new(move |call, message, count| {
         let request = T::decode(message).map_err(|error| undecodable(&error))?;
         count.note(&call, &request);
-        Ok(Box::pin(service(call, request).map(|answer| {
-            answer.map_err(Into::into).and_then(Encode::encode)
-        })))
+        Ok(Box::pin(
+            service(call, request)
+                .map(|answer| answer.map_err(Into::into).and_then(Encode::encode)),
+        ))
     });
     Handler {
         start,
@@ -174,11 +171,7 @@ impl Route {
         peer: PeerInfo,
         message: Incoming,
     ) -> Result<Encoded, Status> {
-        let Route {
-            host,
-            head,
-            handler,
-        } = self;
+        let Route { host, head, handler } = self;
         let mut count = Count::begin(host, head, &peer);
         let answer = {
             let answering = pin!(async {
@@ -189,9 +182,8 @@ impl Route {
                 };
                 head.rpc.counters.received(message.len());
                 let describe = || {
-                    let about = self
-                        .operations(&message)
-                        .map(|_| (handler.describe)(message.clone()));
+                    let about =
+                        self.operations(&message).map(|_| (handler.describe)(message.clone()));
                     about.unwrap_or_default()
                 };
                 let mut call = head
@@ -236,10 +228,7 @@ impl Route {
         if message.len() <= SMALL_TXN_BYTES || self.head.rpc.path != TXN {
             return Ok(0);
         }
-        Ok(operations::count(
-            message,
-            self.host.member.config.txn_ops_max,
-        )?)
+        Ok(operations::count(message, self.host.member.config.txn_ops_max)?)
     }
 
     /// Answers the call of a user, who may become outdated on the way.
@@ -346,10 +335,7 @@ fn plain(body: &Bytes, limit: usize) -> Option<Bytes> {
 pub(super) async fn only<T>(
     mut messages: impl Stream<Item = Result<T, Status>> + Unpin,
 ) -> Result<T, Status> {
-    let message = messages
-        .try_next()
-        .await?
-        .ok_or_else(|| internal("Missing request message."))?;
+    let message = messages.try_next().await?.ok_or_else(|| internal("Missing request message."))?;
     match messages.try_next().await? {
         None => Ok(message),
         Some(_) => Err(internal("More than one request message.")),

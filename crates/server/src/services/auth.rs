@@ -53,10 +53,7 @@ async fn change(call: Call, mut change: command::Request) -> Result<Option<Respo
     }
     hash_password(&member.requests.passwords, client, &mut change).await?;
     let revision = match member.submit(client, call.caller, change, Ok(())).await {
-        Ok(Reply {
-            revision,
-            applied: Applied::AuthChanged,
-        }) => revision,
+        Ok(Reply { revision, applied: Applied::AuthChanged }) => revision,
         Ok(other) => {
             let text = format!("a change of users and roles was answered with {other:?}");
             return Err(Error::Internal(text));
@@ -157,10 +154,7 @@ pub(crate) async fn authenticate(
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
     let (token, revision) = new_token(&call, request).await?;
-    Ok(AuthenticateResponse {
-        header: Some(call.member.header(revision)),
-        token,
-    })
+    Ok(AuthenticateResponse { header: Some(call.member.header(revision)), token })
 }
 
 /// Checks a password. Returns a token and the store's revision.
@@ -222,10 +216,9 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
             // After the take-over, members wait only for tokens of their own.
             Ok(_) if adopted.is_some() && member.upstream.is_data_ours() => adopted = None,
             Ok(reply) if adopted.is_some() => return Ok((secret, reply.revision)),
-            Ok(Reply {
-                revision,
-                applied: Applied::TokenAssigned { index },
-            }) => return Ok((format!("{secret}.{index}"), revision)),
+            Ok(Reply { revision, applied: Applied::TokenAssigned { index } }) => {
+                return Ok((format!("{secret}.{index}"), revision));
+            }
             Ok(other) => {
                 let text = format!("a token was answered with {other:?}");
                 return Err(Error::Internal(text));
@@ -241,11 +234,7 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
 /// Answers AuthStatus.
 pub(crate) async fn status(call: Call, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
     let (view, header) = read(&call.member).await?;
-    Ok(AuthStatusResponse {
-        header,
-        enabled: view.is_enabled(),
-        auth_revision: view.revision(),
-    })
+    Ok(AuthStatusResponse { header, enabled: view.is_enabled(), auth_revision: view.revision() })
 }
 
 /// Answers UserGet.
@@ -264,10 +253,7 @@ pub(crate) async fn user_get(
 pub(crate) async fn user_list(call: Call, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
     let (view, header) = read(&call.member).await?;
     view.admin(call.caller.as_ref())?;
-    Ok(AuthUserListResponse {
-        header,
-        users: view.user_names(),
-    })
+    Ok(AuthUserListResponse { header, users: view.user_names() })
 }
 
 /// Answers RoleGet.
@@ -286,10 +272,7 @@ pub(crate) async fn role_get(
 pub(crate) async fn role_list(call: Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
     let (view, header) = read(&call.member).await?;
     view.admin(call.caller.as_ref())?;
-    Ok(AuthRoleListResponse {
-        header,
-        roles: view.role_names(),
-    })
+    Ok(AuthRoleListResponse { header, roles: view.role_names() })
 }
 
 fn roles_of_user(view: &View, caller: Option<&Caller>, name: &str) -> Result<Vec<String>> {

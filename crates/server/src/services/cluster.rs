@@ -25,10 +25,7 @@ pub(crate) async fn list(call: Call, request: MemberListRequest) -> Result<Membe
     if request.linearizable {
         call.member.read_barrier().await?;
     }
-    Ok(MemberListResponse {
-        header: header(&call),
-        members: apply::members(&call.member.store)?,
-    })
+    Ok(MemberListResponse { header: header(&call), members: apply::members(&call.member.store)? })
 }
 
 /// Answers MemberAdd.
@@ -57,10 +54,7 @@ pub(crate) async fn remove(
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse> {
     let members = change(&call.member, Change::Remove(MemberId(request.id))).await?;
-    Ok(MemberRemoveResponse {
-        header: header(&call),
-        members,
-    })
+    Ok(MemberRemoveResponse { header: header(&call), members })
 }
 
 /// Answers MemberUpdate.
@@ -68,15 +62,9 @@ pub(crate) async fn update(
     call: Call,
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse> {
-    let update = Change::Update {
-        id: MemberId(request.id),
-        peer_urls: request.peer_ur_ls,
-    };
+    let update = Change::Update { id: MemberId(request.id), peer_urls: request.peer_ur_ls };
     let members = change(&call.member, update).await?;
-    Ok(MemberUpdateResponse {
-        header: header(&call),
-        members,
-    })
+    Ok(MemberUpdateResponse { header: header(&call), members })
 }
 
 /// Answers MemberPromote.
@@ -85,8 +73,5 @@ pub(crate) async fn promote(
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse> {
     let members = change(&call.member, Change::Promote(MemberId(request.id))).await?;
-    Ok(MemberPromoteResponse {
-        header: header(&call),
-        members,
-    })
+    Ok(MemberPromoteResponse { header: header(&call), members })
 }

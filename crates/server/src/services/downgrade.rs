@@ -85,10 +85,7 @@ async fn validate(member: &MemberContext, target: &str) -> Result<Version> {
     // Another member may have started a job just now.
     member.read_barrier().await?;
     let current = cluster_version(&member.store)?;
-    let allowed = current.minor.checked_sub(1).map(|minor| Version {
-        major: current.major,
-        minor,
-    });
+    let allowed = current.minor.checked_sub(1).map(|minor| Version { major: current.major, minor });
     if allowed != Some(target) {
         return Err(WireError::InvalidDowngradeTargetVersion.into());
     }
@@ -120,9 +117,7 @@ mod tests {
         assert_eq!(Version::parse("3.6"), version(3, 6));
         assert_eq!(Version::parse("3.6.11"), version(3, 6));
         assert_eq!(Version::parse("3.6.0-rc.1"), version(3, 6));
-        for wrong in [
-            "", "3", "3.", "3.x", "v3.6", "3.6.1.2", "3.-6", "3.6.x", "+3.6",
-        ] {
+        for wrong in ["", "3", "3.", "3.x", "v3.6", "3.6.1.2", "3.-6", "3.6.x", "+3.6"] {
             assert_eq!(Version::parse(wrong), None, "{wrong}");
         }
     }

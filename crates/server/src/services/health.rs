@@ -23,9 +23,7 @@ fn status_of(service: &str) -> ServingStatus {
 }
 
 fn answer(status: ServingStatus) -> HealthCheckResponse {
-    HealthCheckResponse {
-        status: status.into(),
-    }
+    HealthCheckResponse { status: status.into() }
 }
 
 /// Answers Check.
@@ -42,9 +40,7 @@ pub(crate) async fn check(
 /// Answers List.
 pub(crate) async fn list(_: Call, _: HealthListRequest) -> Result<HealthListResponse, Status> {
     let whole = (String::new(), answer(status_of("")));
-    Ok(HealthListResponse {
-        statuses: HashMap::from([whole]),
-    })
+    Ok(HealthListResponse { statuses: HashMap::from([whole]) })
 }
 
 /// Answers Watch. Sends the status once, because it never changes.

@@ -55,11 +55,9 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Answer<Ra
 async fn read_range(call: Call, request: RangeRequest) -> Result<Answer<RangeResponse>> {
     let member = &call.member;
     prepare_read(&call, request.serializable, || as_txn(&request)).await?;
-    let reading = member
-        .auth
-        .reading(call.current_caller()?, |view, caller| {
-            view.read(caller, &request.key, &request.range_end)
-        })?;
+    let reading = member.auth.reading(call.current_caller()?, |view, caller| {
+        view.read(caller, &request.key, &request.range_end)
+    })?;
     let started = Instant::now();
     let result = local_range(&call, request).await;
     let durations = &member.metrics.reads.range;
@@ -92,10 +90,7 @@ async fn read_within(
     bytes_max: usize,
 ) -> Result<Option<RangeResponse>> {
     let response = read_short(call, request, move |store, request| {
-        let bounds = RangeOptions {
-            bytes_max,
-            ..RangeOptions::default()
-        };
+        let bounds = RangeOptions { bytes_max, ..RangeOptions::default() };
         apply::range_within(store, request, bounds)
     });
     match response.await {
@@ -120,10 +115,7 @@ async fn read_short<R: Clone + Send + 'static, T: Send + 'static>(
     }
     let store = call.member.store.clone();
     let request = request.clone();
-    Box::pin(read_from_disk(call.client(), move || {
-        Ok(read(&store, &request)?)
-    }))
-    .await
+    Box::pin(read_from_disk(call.client(), move || Ok(read(&store, &request)?))).await
 }
 
 /// Reads a range whose answer needs a share of the memory, or that takes long.
@@ -138,11 +130,7 @@ async fn long_range(
         let share = reads::reserve_short(call, &reads, bytes).await?;
         // The range may have grown during the wait.
         let is_one_key = request.range_end.is_empty();
-        let bytes_max = if is_one_key {
-            0
-        } else {
-            limits::INLINE_RANGE_BYTES
-        };
+        let bytes_max = if is_one_key { 0 } else { limits::INLINE_RANGE_BYTES };
         if let Some(response) = read_within(call, &request, bytes_max).await? {
             return Ok(Answer::Whole(response, share));
         }
@@ -211,9 +199,7 @@ pub(crate) async fn delete_range(
     request: DeleteRangeRequest,
 ) -> Result<Answer<DeleteRangeResponse>> {
     let form = validate::delete_range(&request);
-    let previous = request
-        .prev_kv
-        .then(|| apply::previous_pairs(&request.key, &request.range_end));
+    let previous = request.prev_kv.then(|| apply::previous_pairs(&request.key, &request.range_end));
     let reads = previous.into_iter().collect();
     let request = command::Request::DeleteRange(request);
     let (applied, deferred, share) = write(&call, request, form, reads).await?;
@@ -224,13 +210,9 @@ pub(crate) async fn delete_range(
     if deferred.is_empty() {
         return Ok(Answer::Whole(response, share));
     }
-    Box::pin(reads::complete(
-        &call,
-        Effect::Committed,
-        deferred,
-        share,
-        move |deferred| Layout::of_delete(&response, deferred),
-    ))
+    Box::pin(reads::complete(&call, Effect::Committed, deferred, share, move |deferred| {
+        Layout::of_delete(&response, deferred)
+    }))
     .await
 }
 
@@ -285,9 +267,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnRes
     let (mut response, deferred, share) = if apply::is_read_only(&request) {
         effect = Effect::None;
         form?;
-        member
-            .authorize(|view| view.txn(caller.as_ref(), &request, &*member.leases))
-            .await?;
+        member.authorize(|view| view.txn(caller.as_ref(), &request, &*member.leases)).await?;
         let started = Instant::now();
         let result = read_only_txn(&call, request, reads).await;
         let durations = &member.metrics.reads.read_only_txn_request;
@@ -306,11 +286,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnRes
     if deferred.is_empty() && is_reserved && length <= limits::INLINE_RANGE_BYTES {
         return Ok(Answer::Whole(response, share));
     }
-    let share = share.or_else(|| {
-        deferred
-            .is_empty()
-            .then(|| reads::force(&call, length as u64))
-    });
+    let share = share.or_else(|| deferred.is_empty().then(|| reads::force(&call, length as u64)));
     let lay_out = move |deferred| Layout::of_txn(response, deferred);
     Box::pin(reads::complete(&call, effect, deferred, share, lay_out)).await
 }
@@ -327,11 +303,9 @@ async fn read_only_txn(
         Some(bytes) => reads::reserve_short(call, &reads, bytes).await?,
         None => None,
     };
-    let reading = member
-        .auth
-        .reading(call.current_caller()?, |view, caller| {
-            view.txn(caller, &request, &*member.leases)
-        })?;
+    let reading = member.auth.reading(call.current_caller()?, |view, caller| {
+        view.txn(caller, &request, &*member.leases)
+    })?;
     let store = &member.store;
     let (response, deferred) = if Work::new(true).txn(store, &request) {
         let response = read_short(call, &request, apply::read_only_txn).await?;
@@ -373,9 +347,9 @@ pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<Co
         .await?;
     }
     match result?.applied {
-        Applied::Compacted { revision } => Ok(CompactionResponse {
-            header: Some(member.header(revision)),
-        }),
+        Applied::Compacted { revision } => {
+            Ok(CompactionResponse { header: Some(member.header(revision)) })
+        }
         other => Err(mismatch("compaction", &other)),
     }
 }
@@ -415,10 +389,7 @@ async fn prepare_read(
 /// count for both branches.
 fn as_txn(range: &RangeRequest) -> TxnRequest {
     let request = Some(request_op::Request::RequestRange(range.clone()));
-    TxnRequest {
-        failure: vec![RequestOp { request }],
-        ..TxnRequest::default()
-    }
+    TxnRequest { failure: vec![RequestOp { request }], ..TxnRequest::default() }
 }
 
 fn mismatch(what: &str, applied: &Applied) -> Error {

@@ -103,10 +103,7 @@ pub(crate) fn until<T: 'static>(
     if ends.is_empty() {
         return replies;
     }
-    Box::pin(Until {
-        ends: Some(ends),
-        replies,
-    })
+    Box::pin(Until { ends: Some(ends), replies })
 }
 
 /// A stream with early ends. An end is polled only after it was woken.

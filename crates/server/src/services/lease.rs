@@ -42,10 +42,7 @@ pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<Leas
             "kvd: the user is at its limit of leases ({most}): revoke some, or raise --max-leases-per-user"
         );
         tracing::warn!(user = &*caller.user, error = text, "refused a lease");
-        return Err(Error::Peer(Box::new(passed_on(
-            Code::ResourceExhausted,
-            text,
-        ))));
+        return Err(Error::Peer(Box::new(passed_on(Code::ResourceExhausted, text))));
     };
     let member = Arc::clone(member);
     // A task of its own, because the lease also counts if the client gives up.
@@ -54,9 +51,7 @@ pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<Leas
         member.leases.keep_permit(granted.id, permit);
         Ok(granted)
     });
-    granting
-        .await
-        .map_err(|error| Error::Internal(format!("a grant did not finish: {error}")))?
+    granting.await.map_err(|error| Error::Internal(format!("a grant did not finish: {error}")))?
 }
 
 async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
@@ -71,10 +66,7 @@ async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<Lea
         }
         let grant = command::Request::LeaseGrant(request);
         match member.submit(client, caller.clone(), grant, Ok(())).await {
-            Ok(Reply {
-                revision,
-                applied: Applied::LeaseGranted { id, ttl },
-            }) => {
+            Ok(Reply { revision, applied: Applied::LeaseGranted { id, ttl } }) => {
                 return Ok(LeaseGrantResponse {
                     header: Some(member.header(revision)),
                     id,
@@ -96,9 +88,7 @@ pub(crate) async fn revoke(call: Call, request: LeaseRevokeRequest) -> Result<Le
     let request = command::Request::LeaseRevoke(request);
     let Reply { revision, applied } = member.submit(client, caller, request, Ok(())).await?;
     match applied {
-        Applied::LeaseRevoked => Ok(LeaseRevokeResponse {
-            header: Some(member.header(revision)),
-        }),
+        Applied::LeaseRevoked => Ok(LeaseRevokeResponse { header: Some(member.header(revision)) }),
         other => Err(mismatch("lease revoke", &other)),
     }
 }
@@ -111,24 +101,12 @@ pub(crate) async fn time_to_live(
     let Call { member, caller, .. } = &call;
     let LeaseTimeToLiveRequest { id, keys } = request;
     let (ttl, granted_ttl, keys) = match lease::time_to_live(member, id, keys).await? {
-        TimeToLive::Known {
-            ttl,
-            granted_ttl,
-            keys,
-        } => (ttl, granted_ttl, keys),
+        TimeToLive::Known { ttl, granted_ttl, keys } => (ttl, granted_ttl, keys),
         TimeToLive::Unknown | TimeToLive::NotPrimary => (-1, 0, Vec::new()),
     };
     // These are the leader's keys, which may be more than this member knows.
-    member
-        .authorize(|view| view.each_key(caller.as_ref(), Access::Read, &keys))
-        .await?;
-    let response = LeaseTimeToLiveResponse {
-        header: header(member),
-        id,
-        ttl,
-        granted_ttl,
-        keys,
-    };
+    member.authorize(|view| view.each_key(caller.as_ref(), Access::Read, &keys)).await?;
+    let response = LeaseTimeToLiveResponse { header: header(member), id, ttl, granted_ttl, keys };
     reads::keep(&call, response)
 }
 
@@ -218,11 +196,7 @@ async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse> {
     }
     member.check_reachable()?;
     let ttl = lease::renew(member, id).await?;
-    Ok(LeaseKeepAliveResponse {
-        header,
-        id,
-        ttl: ttl.unwrap_or(0),
-    })
+    Ok(LeaseKeepAliveResponse { header, id, ttl: ttl.unwrap_or(0) })
 }
 
 fn header(member: &MemberContext) -> Option<ResponseHeader> {

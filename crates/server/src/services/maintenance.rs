@@ -44,13 +44,10 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
     let request = command::Request::Alarm(request.into());
     let Reply { revision, applied } = member.submit(client, caller, request, Ok(())).await?;
     match applied {
-        Applied::Alarm(response) => Ok(AlarmResponse {
-            header: Some(member.header(revision)),
-            ..response
-        }),
-        other => Err(Error::Internal(format!(
-            "an alarm was answered with {other:?}"
-        ))),
+        Applied::Alarm(response) => {
+            Ok(AlarmResponse { header: Some(member.header(revision)), ..response })
+        }
+        other => Err(Error::Internal(format!("an alarm was answered with {other:?}"))),
     }
 }
 
@@ -66,19 +63,14 @@ pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse> {
     let hash = member.scan(|store| Ok(store.hash()?)).await?;
     let metric = &member.metrics.mvcc_hash;
     metric.observe(started.elapsed().as_secs_f64());
-    Ok(HashResponse {
-        header: Some(member.header(member.store.current_revision())),
-        hash,
-    })
+    Ok(HashResponse { header: Some(member.header(member.store.current_revision())), hash })
 }
 
 /// Answers HashKV.
 pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> Result<HashKvResponse> {
     let member = &call.member;
     let started = Instant::now();
-    let hashed = member
-        .scan(move |store| Ok(store.hash_kv(request.revision)?))
-        .await?;
+    let hashed = member.scan(move |store| Ok(store.hash_kv(request.revision)?)).await?;
     let metric = &member.metrics.mvcc_hash_rev;
     metric.observe(started.elapsed().as_secs_f64());
     Ok(HashKvResponse {
@@ -141,9 +133,7 @@ pub(crate) async fn defragment_store(member: &MemberContext) -> Result<()> {
     let times = metrics.backend_defrag.clone();
     let turns = &member.requests.defragmentations;
     let turn = turns.take(ClientId::default(), 1, 1).await;
-    let copying = member
-        .space
-        .copying(member.store.size().min(kvd_mvcc::SEGMENT_BYTES_MAX));
+    let copying = member.space.copying(member.store.size().min(kvd_mvcc::SEGMENT_BYTES_MAX));
     // All of this runs in the closure, because it must go on if the caller gives up.
     off_thread(&member.store, move |store| {
         let _until_done = (copying, turn);
@@ -155,10 +145,7 @@ pub(crate) async fn defragment_store(member: &MemberContext) -> Result<()> {
         inflight.dec();
         let took = started.elapsed();
         times.observe(took.as_secs_f64());
-        match done
-            .map_err(Error::from)
-            .and_then(|done| compaction.map(|()| done))
-        {
+        match done.map_err(Error::from).and_then(|done| compaction.map(|()| done)) {
             Ok(done) => {
                 let before = done.before;
                 let after = done.after;

@@ -27,9 +27,7 @@ const VIEW_MEMORY_FACTOR: u64 = 128;
 pub(crate) async fn times(call: Call, _: ReportRequest) -> Result<Report> {
     let times = call.member.store.revision_times().into_iter();
     let lines = times.map(|(revision, seconds)| format!("{revision} {seconds}\n"));
-    Ok(Report {
-        text: lines.collect(),
-    })
+    Ok(Report { text: lines.collect() })
 }
 
 /// Answers Busiest.
@@ -57,10 +55,8 @@ pub(crate) async fn metrics(call: Call, _: ReportRequest) -> Result<Report> {
 /// Answers Conditions.
 pub(crate) async fn conditions(call: Call, _: ReportRequest) -> Result<Report> {
     let conditions = call.member.conditions();
-    let conditions: Vec<Value> = conditions
-        .iter()
-        .map(|it| Value::from_iter(it.fields_with_runbook()))
-        .collect();
+    let conditions: Vec<Value> =
+        conditions.iter().map(|it| Value::from_iter(it.fields_with_runbook())).collect();
     Ok(report(&json!({ "conditions": conditions })))
 }
 
@@ -94,9 +90,7 @@ pub(crate) async fn finalize_upgrade(call: Call, request: ReportRequest) -> Resu
 
 /// Answers Follow.
 pub(crate) async fn follow(call: Call, _: ReportRequest) -> Result<Report> {
-    Ok(report(&json!(
-        kvd_migration::status(&call.features.migration).await?
-    )))
+    Ok(report(&json!(kvd_migration::status(&call.features.migration).await?)))
 }
 
 /// Answers CheckFollow.
@@ -131,30 +125,20 @@ pub(crate) async fn view(call: Call, request: ViewRequest) -> Result<Answer<Repo
     let client = call.client();
     let bytes = request.value.len() as u64;
     let budget = &call.member.budget;
-    let share = budget
-        .share(client, Use::Decoded, bytes * VIEW_MEMORY_FACTOR)
-        .await?;
+    let share = budget.share(client, Use::Decoded, bytes * VIEW_MEMORY_FACTOR).await?;
     transcode(client, bytes, move || {
-        let viewer = Viewer {
-            salt: request.salt,
-            shows_secrets: request.show_secrets,
-            ..Viewer::default()
-        };
+        let viewer =
+            Viewer { salt: request.salt, shows_secrets: request.show_secrets, ..Viewer::default() };
         let object = viewer.view(&request.value).map(
             |view| json!({ "yaml": view.yaml, "title": view.title, "is_secret": view.is_secret }),
         );
-        Ok(Answer::Whole(
-            report(&json!({ "object": object })),
-            Some(share),
-        ))
+        Ok(Answer::Whole(report(&json!({ "object": object })), Some(share)))
     })
     .await
 }
 
 fn report(body: &Value) -> Report {
-    Report {
-        text: format!("{body}\n"),
-    }
+    Report { text: format!("{body}\n") }
 }
 
 fn loads(loads: &[(Vec<u8>, Load)], text: fn(&[u8]) -> String) -> Vec<Value> {

@@ -22,34 +22,17 @@ pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
     let prefix = quota.prefix.clone();
     check_prefix(&prefix)?;
     if quota.bytes.or(quota.keys).or(quota.history_bytes).is_none() {
-        return Err(Error::Invalid(
-            "a quota needs a limit of bytes, keys or history".into(),
-        ));
+        return Err(Error::Invalid("a quota needs a limit of bytes, keys or history".into()));
     }
-    quota.history_bytes = quota.history_bytes.or(quota
-        .bytes
-        .map(|bytes| bytes.saturating_mul(HISTORY_FACTOR).max(HISTORY_BYTES_MIN)));
+    quota.history_bytes = quota
+        .history_bytes
+        .or(quota.bytes.map(|bytes| bytes.saturating_mul(HISTORY_FACTOR).max(HISTORY_BYTES_MIN)));
     while member.store.usage(&prefix).is_none() {
-        let count = Request::CountPrefix(Prefix {
-            prefix: prefix.clone(),
-        });
-        member
-            .submit(ClientId::default(), caller.clone(), count, Ok(()))
-            .await?;
+        let count = Request::CountPrefix(Prefix { prefix: prefix.clone() });
+        member.submit(ClientId::default(), caller.clone(), count, Ok(())).await?;
     }
-    member
-        .submit(
-            ClientId::default(),
-            caller,
-            Request::SetQuota(quota.clone()),
-            Ok(()),
-        )
-        .await?;
-    let Usage {
-        keys,
-        bytes,
-        history_bytes,
-    } = member.store.usage(&prefix).ok_or_else(|| {
+    member.submit(ClientId::default(), caller, Request::SetQuota(quota.clone()), Ok(())).await?;
+    let Usage { keys, bytes, history_bytes } = member.store.usage(&prefix).ok_or_else(|| {
         Error::Refused("kvd: the quota was set, but another client has deleted it".into())
     })?;
     Ok(QuotaUsage {
@@ -81,12 +64,7 @@ pub(crate) async fn delete(call: Call, prefix: Prefix) -> Result<Deletion> {
     }
     let reply = call
         .member
-        .submit(
-            ClientId::default(),
-            call.caller,
-            Request::DeleteQuota(prefix),
-            Ok(()),
-        )
+        .submit(ClientId::default(), call.caller, Request::DeleteQuota(prefix), Ok(()))
         .await?;
     let existed = reply.applied == Applied::LimitChanged { existed: true };
     Ok(Deletion { existed })
@@ -99,9 +77,7 @@ pub(crate) async fn list(call: Call, request: ListLimitsRequest) -> Result<Quota
     }
     let member = &call.member;
     let caller = call.current_caller()?;
-    let reading = member
-        .auth
-        .reading(caller.clone(), |view, caller| view.somebody(caller))?;
+    let reading = member.auth.reading(caller.clone(), |view, caller| view.somebody(caller))?;
     let mut quotas = apply::quotas(&member.store)?;
     quotas.retain(|quota| member.may_read_prefix(caller.as_ref(), quota.prefix()));
     reading.finish(&member.auth)?;

@@ -52,20 +52,10 @@ pub(crate) fn stream(
 ) -> Result<Replies<RangeStreamResponse>> {
     let member = Arc::clone(&call.member);
     let client = call.client();
-    let cursor = Cursor::new(
-        &member.store,
-        &call.lender(),
-        request,
-        member.config.request_bytes_max,
-    )?;
-    let read = move |cursor| {
-        tasks::spawn(read_chunk(
-            Arc::clone(&member),
-            held.clone(),
-            client,
-            cursor,
-        ))
-    };
+    let cursor =
+        Cursor::new(&member.store, &call.lender(), request, member.config.request_bytes_max)?;
+    let read =
+        move |cursor| tasks::spawn(read_chunk(Arc::clone(&member), held.clone(), client, cursor));
     let first = read(cursor);
     Ok(Box::pin(stream::try_unfold(Some(first), move |reading| {
         let _until_sent = &share;
@@ -74,13 +64,9 @@ pub(crate) fn stream(
             let Some(reading) = reading else {
                 return Ok::<_, Status>(None);
             };
-            let read_to_end = reading
-                .await
-                .map_err(|error| Error::Internal(error.to_string()))?;
+            let read_to_end = reading.await.map_err(|error| Error::Internal(error.to_string()))?;
             let (chunk, cursor) = read_to_end?;
-            let response = RangeStreamResponse {
-                range_response: Some(chunk),
-            };
+            let response = RangeStreamResponse { range_response: Some(chunk) };
             Ok(Some((response, cursor.map(read))))
         }
     })))
@@ -109,17 +95,10 @@ pub(crate) fn stream_on_demand(
             let mut share = None;
             if bytes > limits::SHORT_ANSWER_BYTES as u64 {
                 let memory = bytes * limits::JSON_ANSWER_FACTOR;
-                share = Some(
-                    member
-                        .budget
-                        .share(client, Use::of_answer(memory), memory)
-                        .await?,
-                );
+                share = Some(member.budget.share(client, Use::of_answer(memory), memory).await?);
             }
             let (chunk, cursor) = read_chunk(member, held, client, cursor).await?;
-            let response = RangeStreamResponse {
-                range_response: Some(chunk),
-            };
+            let response = RangeStreamResponse { range_response: Some(chunk) };
             Ok(Some((response, (cursor, share))))
         }
     };
@@ -165,21 +144,9 @@ impl Cursor {
         chunk_bytes: usize,
     ) -> Result<Cursor> {
         let pin = store.pin(request.revision)?;
-        let revision = if request.revision > 0 {
-            store.current_revision()
-        } else {
-            pin.revision()
-        };
-        let limit = if request.limit > 0 {
-            request.limit
-        } else {
-            i64::MAX
-        };
-        request.limit = if request.count_only {
-            0
-        } else {
-            FIRST_CHUNK_KEYS.min(limit)
-        };
+        let revision = if request.revision > 0 { store.current_revision() } else { pin.revision() };
+        let limit = if request.limit > 0 { request.limit } else { i64::MAX };
+        request.limit = if request.count_only { 0 } else { FIRST_CHUNK_KEYS.min(limit) };
         Ok(Cursor {
             request,
             limit,
@@ -218,11 +185,7 @@ impl Cursor {
             let bounds = RangeOptions {
                 // Counting the rest for each chunk would take quadratic time.
                 count_max: 1,
-                bytes_max: if is_one {
-                    0
-                } else {
-                    self.chunk_bytes * TOO_LONG
-                },
+                bytes_max: if is_one { 0 } else { self.chunk_bytes * TOO_LONG },
                 ..RangeOptions::default()
             };
             match apply::range_within(pin, &self.request, bounds) {
@@ -235,10 +198,7 @@ impl Cursor {
     /// Reads the next chunk. Returns no cursor with the last one.
     fn chunk(mut self) -> Result<(RangeResponse, Option<Cursor>)> {
         let pin = self.pin.get()?;
-        let header = Some(ResponseHeader {
-            revision: self.revision,
-            ..ResponseHeader::default()
-        });
+        let header = Some(ResponseHeader { revision: self.revision, ..ResponseHeader::default() });
         if self.request.count_only {
             let counted = apply::range(&pin, &self.request)?;
             return Ok((RangeResponse { header, ..counted }, None));

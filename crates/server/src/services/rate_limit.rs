@@ -25,42 +25,24 @@ use crate::error::{Error, Result};
 pub(crate) async fn set(call: Call, limit: RateLimit) -> Result<RateLimit> {
     let limit = canonical(limit)?;
     if limit.requests.is_none() && limit.bytes.is_none() {
-        return Err(Error::Invalid(
-            "a rate limit needs requests or bytes per second".into(),
-        ));
+        return Err(Error::Invalid("a rate limit needs requests or bytes per second".into()));
     }
     let request = Request::SetRateLimit(limit.clone());
-    call.member
-        .submit(ClientId::default(), call.caller, request, Ok(()))
-        .await?;
+    call.member.submit(ClientId::default(), call.caller, request, Ok(())).await?;
     Ok(limit)
 }
 
 /// Answers DeleteRateLimit.
 pub(crate) async fn delete(call: Call, limit: RateLimit) -> Result<Deletion> {
-    let limit = RateLimit {
-        requests: None,
-        bytes: None,
-        ..canonical(limit)?
-    };
+    let limit = RateLimit { requests: None, bytes: None, ..canonical(limit)? };
     // A proposal would raise the protocol level for nothing.
     call.member.read_barrier().await?;
-    if call
-        .member
-        .store
-        .table_get(Table::RateLimits, &rate_limits::key(&limit))
-        .is_none()
-    {
+    if call.member.store.table_get(Table::RateLimits, &rate_limits::key(&limit)).is_none() {
         return Ok(Deletion { existed: false });
     }
     let reply = call
         .member
-        .submit(
-            ClientId::default(),
-            call.caller,
-            Request::SetRateLimit(limit),
-            Ok(()),
-        )
+        .submit(ClientId::default(), call.caller, Request::SetRateLimit(limit), Ok(()))
         .await?;
     let existed = reply.applied == Applied::LimitChanged { existed: true };
     Ok(Deletion { existed })
@@ -78,9 +60,7 @@ pub(crate) async fn list(call: Call, request: ListLimitsRequest) -> Result<RateL
 /// Checks the name of a limit, and writes an address in its one form.
 fn canonical(mut limit: RateLimit) -> Result<RateLimit> {
     if limit.user.is_empty() == limit.address.is_empty() {
-        return Err(Error::Invalid(
-            "a rate limit needs either a user or an address".into(),
-        ));
+        return Err(Error::Invalid("a rate limit needs either a user or an address".into()));
     }
     if limit.user.len().max(limit.address.len()) > LIMIT_NAME_BYTES_MAX {
         return Err(Error::Invalid(format!(
@@ -134,10 +114,7 @@ pub(crate) fn throttle_watchers(
             // The session refuses a watcher with wrong credentials. Only its address has a limit here.
             drop(call.identify().await);
             let cost = Cost::Request(request.encoded_len() as u64);
-            call.member
-                .rate_limiter
-                .throttle_patiently(&call.sender(), cost)
-                .await;
+            call.member.rate_limiter.throttle_patiently(&call.sender(), cost).await;
             Ok(request)
         };
         Either::Right(waiting.boxed())

@@ -55,12 +55,7 @@ pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Replies<S
     let messages = pieces.map(move |blob| {
         let _until_sent = &share;
         remaining_bytes = remaining_bytes.saturating_sub(blob.len() as u64);
-        Ok(SnapshotResponse {
-            header: None,
-            remaining_bytes,
-            blob,
-            version: version.clone(),
-        })
+        Ok(SnapshotResponse { header: None, remaining_bytes, blob, version: version.clone() })
     });
     let messages = messages.chain(failure).boxed();
     let replies = call.lender().items(PAGE_MAX, messages, |it| it.blob.len());
@@ -96,9 +91,8 @@ async fn send(call: Call, export: Export, sender: mpsc::Sender<Bytes>) -> Result
 async fn send_chunks(call: &Call, mut export: Export, sender: mpsc::Sender<Bytes>) -> Result<()> {
     // The client has left if the channel is closed.
     while let Ok(room) = sender.reserve().await {
-        let reading = in_turn(call.client(), CHUNK_BYTES, move || {
-            Ok((export.next_chunk()?, export))
-        });
+        let reading =
+            in_turn(call.client(), CHUNK_BYTES, move || Ok((export.next_chunk()?, export)));
         let (Some(chunk), rest) = reading.await? else {
             return Ok(());
         };

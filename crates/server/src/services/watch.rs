@@ -302,18 +302,13 @@ impl Session {
         mut request: WatchCreateRequest,
     ) -> Result<WatchResponse, (Code, String)> {
         if request.start_revision < 0 {
-            return Err((
-                WireError::Compacted.code(),
-                WireError::Compacted.to_string(),
-            ));
+            return Err((WireError::Compacted.code(), WireError::Compacted.to_string()));
         }
         if request.key.is_empty() {
             // The smallest key there is.
             request.key = Bytes::from_static(b"\0");
         }
-        let held = permitted(call, &request)
-            .await
-            .map_err(|refusal| auth_refusal(&refusal))?;
+        let held = permitted(call, &request).await.map_err(|refusal| auth_refusal(&refusal))?;
         let most = self.call.member.config.watchers_per_stream_max;
         if self.watches.len() >= most {
             let reason = format!("kvd: a stream may have {most} watchers at most");
@@ -424,23 +419,11 @@ impl Session {
 
     fn delivery(&mut self, delivery: Delivery) -> Option<Work> {
         match delivery {
-            Delivery::Events {
-                id,
-                revision,
-                events,
-            } => {
-                return self.send_events(EventBatch {
-                    id,
-                    revision,
-                    events,
-                    is_continued: false,
-                });
+            Delivery::Events { id, revision, events } => {
+                return self.send_events(EventBatch { id, revision, events, is_continued: false });
             }
             Delivery::Stored { id, events } => return self.begin_stored(id, *events),
-            Delivery::Compacted {
-                id,
-                compact_revision,
-            } => self.ready.push_back(WatchResponse {
+            Delivery::Compacted { id, compact_revision } => self.ready.push_back(WatchResponse {
                 watch_id: id,
                 canceled: true,
                 compact_revision,

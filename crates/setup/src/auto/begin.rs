@@ -79,11 +79,8 @@ impl<'a> Bootstrapper<'a> {
         desired: &'a Desired,
         identity: Option<&Identity>,
     ) -> Bootstrapper<'a> {
-        let mut peer_urls: Vec<String> = settings
-            .advertise_peer_urls
-            .iter()
-            .map(Url::to_string)
-            .collect();
+        let mut peer_urls: Vec<String> =
+            settings.advertise_peer_urls.iter().map(Url::to_string).collect();
         peer_urls.sort();
         let (port, scheme) = find::own_port_and_scheme(settings);
         let answer = PeerIdentity {
@@ -153,8 +150,7 @@ impl<'a> Bootstrapper<'a> {
             let round = self.ask().await;
             self.board.note_auth(&round);
             let this_disk = self.this_member();
-            self.board
-                .set_seen(bootstrap::seen(&this_disk, &round), &self.desired.last());
+            self.board.set_seen(bootstrap::seen(&this_disk, &round), &self.desired.last());
             match bootstrap::decide(&this_disk, &round) {
                 Step::Wait(why) => self.board.set_phase(Phase::Waiting, &why),
                 Step::Refuse(why) => self.board.set_phase(Phase::Refused, &why),
@@ -165,8 +161,7 @@ impl<'a> Bootstrapper<'a> {
                         "promised to start a cluster with these members"
                     );
                     self.disk.set_promise(&promise)?;
-                    self.board
-                        .set_answer(|answer| answer.promise = Some(promise));
+                    self.board.set_answer(|answer| answer.promise = Some(promise));
                     continue;
                 }
                 Step::Start(promise) => {
@@ -230,10 +225,7 @@ impl<'a> Bootstrapper<'a> {
 
     fn has_any_started(&self, round: &Round) -> bool {
         let token = &self.settings.member.initial_cluster_token;
-        round
-            .answers
-            .iter()
-            .any(|(_, answer)| answer.token == *token && answer.started.is_some())
+        round.answers.iter().any(|(_, answer)| answer.token == *token && answer.started.is_some())
     }
 
     /// Waits while the data seems to belong to another cluster: members of the same set answer, all
@@ -244,8 +236,7 @@ impl<'a> Bootstrapper<'a> {
             let round = self.ask().await;
             self.board.note_auth(&round);
             let this_disk = self.this_member();
-            self.board
-                .set_seen(bootstrap::seen(&this_disk, &round), &self.desired.last());
+            self.board.set_seen(bootstrap::seen(&this_disk, &round), &self.desired.last());
             let mut foreign = Vec::new();
             let mut ours = 0;
             for (_, answer) in &round.answers {
@@ -317,15 +308,12 @@ impl<'a> Bootstrapper<'a> {
     /// Looks up every address and asks it once.
     async fn ask(&self) -> Round {
         let addresses = lookup::lookup(&self.auto.discovery, self.port).await;
-        let asking = addresses
-            .places
-            .into_iter()
-            .map(|(address, host)| async move {
-                let place = find::place(address, &host, self.scheme);
-                let limit = ANSWER_LIMIT.max(self.settings.member.election_timeout);
-                let answer = find::who(&self.dialer, &place, limit).await;
-                (address.to_string(), answer)
-            });
+        let asking = addresses.places.into_iter().map(|(address, host)| async move {
+            let place = find::place(address, &host, self.scheme);
+            let limit = ANSWER_LIMIT.max(self.settings.member.election_timeout);
+            let answer = find::who(&self.dialer, &place, limit).await;
+            (address.to_string(), answer)
+        });
         let mut round = Round {
             silent: addresses.failures,
             desired: match (self.auto.desired.is_some(), self.desired.last().confirmed()) {
@@ -364,10 +352,7 @@ impl<'a> Bootstrapper<'a> {
         let dialing = self.dialer.dial(MemberId::NONE, leader);
         let to = format!("asks the leader of the cluster {cluster} at {url} to be added");
         match exchange::json::<JoinReply>(dialing, request, JOIN_LIMIT).await {
-            Ok(JoinReply::Member {
-                cluster_id,
-                member_id,
-            }) => {
+            Ok(JoinReply::Member { cluster_id, member_id }) => {
                 if let (Some(cluster_id), Some(member_id)) =
                     (parse_id(&cluster_id), parse_id(&member_id).map(MemberId))
                 {
@@ -382,15 +367,13 @@ impl<'a> Bootstrapper<'a> {
                         peers: self.without_own(peers),
                     }));
                 }
-                self.board
-                    .set_phase(Phase::Joining, &format!("{to}: the answer has no IDs"));
+                self.board.set_phase(Phase::Joining, &format!("{to}: the answer has no IDs"));
             }
-            Ok(JoinReply::Wait { reason }) => self
-                .board
-                .set_phase(Phase::Joining, &format!("{to}: {reason}")),
+            Ok(JoinReply::Wait { reason }) => {
+                self.board.set_phase(Phase::Joining, &format!("{to}: {reason}"))
+            }
             Ok(JoinReply::Refused { reason }) => {
-                self.board
-                    .set_phase(Phase::Refused, &format!("{to}, which refuses: {reason}"));
+                self.board.set_phase(Phase::Refused, &format!("{to}, which refuses: {reason}"));
             }
             Ok(JoinReply::Renew) => {
                 tracing::info!(
@@ -403,9 +386,7 @@ impl<'a> Bootstrapper<'a> {
                     answer.promise = None;
                 });
             }
-            Err(why) => self
-                .board
-                .set_phase(Phase::Joining, &format!("{to}: {why}")),
+            Err(why) => self.board.set_phase(Phase::Joining, &format!("{to}: {why}")),
         }
         Ok(None)
     }
@@ -435,11 +416,7 @@ fn peers(round: &Round, cluster: &str) -> Vec<String> {
 }
 
 fn names(promise: &Promise) -> Vec<&str> {
-    promise
-        .founders
-        .iter()
-        .map(|founder| founder.name.as_str())
-        .collect()
+    promise.founders.iter().map(|founder| founder.name.as_str()).collect()
 }
 
 /// Reports whether two names belong to one set.

@@ -27,9 +27,7 @@ struct Answers {
 impl StatusBoard {
     /// Makes a board with this identity and state.
     pub fn new(identity: PeerIdentity, status: Status) -> Arc<StatusBoard> {
-        Arc::new(StatusBoard {
-            answers: Mutex::new(Answers { identity, status }),
-        })
+        Arc::new(StatusBoard { answers: Mutex::new(Answers { identity, status }) })
     }
 
     /// Serves the answers on all ports.
@@ -72,10 +70,7 @@ impl StatusBoard {
     /// Notes if a member in `round` has auth enabled. This process cannot check a login, so from then on
     /// only its log has the details.
     pub fn note_auth(&self, round: &Round) {
-        let mut members = round
-            .answers
-            .iter()
-            .filter_map(|(_, it)| it.started.as_ref());
+        let mut members = round.answers.iter().filter_map(|(_, it)| it.started.as_ref());
         self.answers.lock().status.auth_enabled |= members.any(|member| member.auth_enabled);
     }
 
@@ -95,11 +90,7 @@ impl Waiting for StatusBoard {
 
     fn reason(&self) -> String {
         let status = &self.answers.lock().status;
-        let reason = if status.auth_enabled {
-            "its log has the reason"
-        } else {
-            &status.reason
-        };
+        let reason = if status.auth_enabled { "its log has the reason" } else { &status.reason };
         format!("this process is not a member yet: {reason}")
     }
 }

@@ -21,10 +21,9 @@ use crate::settings::DesiredFrom;
 pub fn source(from: &DesiredFrom) -> Arc<dyn DesiredSource> {
     match from {
         DesiredFrom::File(path) => Arc::new(NumberFile { path: path.clone() }),
-        DesiredFrom::Url { authority, path } => Arc::new(NumberAt {
-            authority: authority.clone(),
-            path: path.clone(),
-        }),
+        DesiredFrom::Url { authority, path } => {
+            Arc::new(NumberAt { authority: authority.clone(), path: path.clone() })
+        }
         DesiredFrom::StatefulSet { namespace, name } => {
             Arc::new(StatefulSet::in_cluster(namespace.clone(), name.clone()))
         }
@@ -44,13 +43,9 @@ impl DesiredSource for NumberFile {
 
     fn read(&self) -> BoxFuture<'_, Result<u32, DesiredError>> {
         Box::pin(async {
-            let text = files::read(&self.path)
-                .await
-                .map_err(|error| Refused(error.to_string()))?;
+            let text = files::read(&self.path).await.map_err(|error| Refused(error.to_string()))?;
             let number = text.trim();
-            number
-                .parse()
-                .map_err(|_| Refused(format!("{number:?} is not a number of members")))
+            number.parse().map_err(|_| Refused(format!("{number:?} is not a number of members")))
         })
     }
 }
@@ -72,10 +67,8 @@ impl DesiredSource for NumberAt {
             let dialing =
                 PlainDialer.dial(MemberId::NONE, vec![format!("http://{}", self.authority)]);
             let request = Request::get(&self.authority, self.path.expose());
-            let answer = request
-                .exchange(dialing)
-                .await
-                .map_err(|error| Unavailable(error.to_string()))?;
+            let answer =
+                request.exchange(dialing).await.map_err(|error| Unavailable(error.to_string()))?;
             match answer.status {
                 StatusCode::OK => count_in(&answer.body).map_err(Refused),
                 status => Err(status_error(&self.name(), status)),
@@ -87,15 +80,9 @@ impl DesiredSource for NumberAt {
 /// Returns the error for an answer of `source` that is not a success.
 pub(super) fn status_error(source: &str, status: StatusCode) -> DesiredError {
     let text = format!("{source} answered {status}");
-    let is_overloaded = matches!(
-        status,
-        StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS
-    );
-    if is_overloaded || status.is_server_error() {
-        Unavailable(text)
-    } else {
-        Refused(text)
-    }
+    let is_overloaded =
+        matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
+    if is_overloaded || status.is_server_error() { Unavailable(text) } else { Refused(text) }
 }
 
 fn count_in(body: &[u8]) -> Result<u32, String> {

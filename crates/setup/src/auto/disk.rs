@@ -45,10 +45,7 @@ impl Disk {
             directories::create_durably(&[data_dir, &folder])?;
         }
         let path = folder.join("disk.json");
-        let new = DiskRecord {
-            nonce: String::new(),
-            promise: None,
-        };
+        let new = DiskRecord { nonce: String::new(), promise: None };
         let state = match fs::read(&path).map(|bytes| parse(&String::from_utf8_lossy(&bytes))) {
             Ok(Some(state)) => state,
             // The promise counts only until the disk has a member.
@@ -93,10 +90,7 @@ impl Disk {
     /// Errors: it could not be made durable. After that, either promise may be on the disk.
     pub fn set_promise(&self, promise: &Promise) -> anyhow::Result<()> {
         let mut state = self.state.lock();
-        let next = DiskRecord {
-            promise: Some(promise.clone()),
-            ..state.clone()
-        };
+        let next = DiskRecord { promise: Some(promise.clone()), ..state.clone() };
         self.write(&next)?;
         *state = next;
         Ok(())
@@ -107,10 +101,7 @@ impl Disk {
     /// Errors: it could not be made durable.
     pub fn renew(&self) -> anyhow::Result<()> {
         let next = DiskRecord {
-            nonce: format!(
-                "{:032x}",
-                u128::from_be_bytes(kvd_state::datadir::identity::random()?)
-            ),
+            nonce: format!("{:032x}", u128::from_be_bytes(kvd_state::datadir::identity::random()?)),
             promise: None,
         };
         self.write(&next)?;
@@ -240,10 +231,7 @@ mod tests {
         };
         disk.set_promise(&promise).unwrap();
         let again = Disk::open(&data, None).unwrap();
-        assert_eq!(
-            (again.nonce(), again.promise()),
-            (disk.nonce(), Some(promise))
-        );
+        assert_eq!((again.nonce(), again.promise()), (disk.nonce(), Some(promise)));
 
         for content in ["first", "second"] {
             fs::create_dir(data.join("member")).unwrap();
@@ -253,10 +241,7 @@ mod tests {
             assert_ne!(again.nonce(), before);
             assert_eq!(again.promise(), None);
             assert!(!data.join("member").exists());
-            assert_eq!(
-                fs::read_to_string(data.join("member.removed/x")).unwrap(),
-                content
-            );
+            assert_eq!(fs::read_to_string(data.join("member.removed/x")).unwrap(), content);
         }
         fs::write(data.join("autopilot/disk.json"), "{}").unwrap();
         assert!(Disk::open(&data, None).is_err());

@@ -37,12 +37,7 @@ impl BootstrapServer {
         clients: Router,
         ports: &Ports<'_>,
     ) -> anyhow::Result<BootstrapServer> {
-        let Ports {
-            listeners,
-            security,
-            workers,
-            connections,
-        } = *ports;
+        let Ports { listeners, security, workers, connections } = *ports;
         let cloned = listeners.try_clone().context("serving early")?;
         let start = |listeners: Vec<Listener>, router, options, limit: &limits::Connections| {
             serve::start_routers(listeners, &Services::alike(router), options, workers, limit)
@@ -71,9 +66,5 @@ impl BootstrapServer {
 }
 
 fn make_options(tls: Secure) -> Options {
-    Options {
-        protocols: Protocols::HttpOnly,
-        tls: Some(tls),
-        ..Options::default()
-    }
+    Options { protocols: Protocols::HttpOnly, tls: Some(tls), ..Options::default() }
 }

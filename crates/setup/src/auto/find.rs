@@ -42,10 +42,7 @@ pub fn own_port_and_scheme(settings: &Settings) -> (u16, &'static str) {
     let port = first.and_then(|url| url.host_and_port()?.1.parse().ok());
     let is_tls = first.is_some_and(|url| url.scheme().is_tls());
     // `settings` refuses peer URLs without a port.
-    (
-        port.unwrap_or_default(),
-        if is_tls { "https" } else { "http" },
-    )
+    (port.unwrap_or_default(), if is_tls { "https" } else { "http" })
 }
 
 /// Makes a place from an address and the name that led to it.

@@ -37,11 +37,7 @@ pub struct StatefulSet {
 impl StatefulSet {
     /// Makes the source for the StatefulSet `name`. Without a namespace, the pod's own is used.
     pub fn in_cluster(namespace: Option<String>, name: String) -> StatefulSet {
-        StatefulSet {
-            namespace,
-            name,
-            account: PathBuf::from(ACCOUNT),
-        }
+        StatefulSet { namespace, name, account: PathBuf::from(ACCOUNT) }
     }
 
     async fn ask(&self) -> Result<u32, DesiredError> {
@@ -52,15 +48,9 @@ impl StatefulSet {
         };
         let token = read(&self.account.join("token")).await?;
         let authority = read(&self.account.join("ca.crt")).await?;
-        let path = format!(
-            "/apis/apps/v1/namespaces/{namespace}/statefulsets/{}",
-            self.name
-        );
-        let host = if server.0.contains(':') {
-            format!("[{}]", server.0)
-        } else {
-            server.0.clone()
-        };
+        let path = format!("/apis/apps/v1/namespaces/{namespace}/statefulsets/{}", self.name);
+        let host =
+            if server.0.contains(':') { format!("[{}]", server.0) } else { server.0.clone() };
         let request = Request::get(&host, &path).header(AUTHORIZATION, format!("Bearer {token}"));
         let answer = request
             .exchange(dial(server.clone(), authority))
@@ -108,10 +98,7 @@ fn server() -> Result<(String, u16), String> {
 
 async fn read(path: &Path) -> Result<String, DesiredError> {
     let text = files::read(path).await.map_err(|error| {
-        Refused(format!(
-            "{}: {error}; automountServiceAccountToken must be true",
-            path.display()
-        ))
+        Refused(format!("{}: {error}; automountServiceAccountToken must be true", path.display()))
     })?;
     Ok(text.trim().to_owned())
 }

@@ -38,8 +38,7 @@ pub async fn lookup(sources: &[Source], port: u16) -> Addresses {
     for (host, resolved) in tasks::join_all(resolving).await {
         match resolved {
             Ok(addresses) if addresses.is_empty() => {
-                all.failures
-                    .push((host, "the name has no address".to_owned()));
+                all.failures.push((host, "the name has no address".to_owned()));
             }
             Ok(addresses) => {
                 for address in addresses.into_iter().take(PLACES_MAX) {
@@ -53,9 +52,7 @@ pub async fn lookup(sources: &[Source], port: u16) -> Addresses {
 }
 
 async fn read(path: &str, port: u16) -> Result<Vec<(String, u16)>, String> {
-    let text = super::files::read(path.as_ref())
-        .await
-        .map_err(|error| error.to_string())?;
+    let text = super::files::read(path.as_ref()).await.map_err(|error| error.to_string())?;
     let lines = discovery::parse_lines(&text, port)
         .map_err(|line| format!("{line:?} is neither HOST nor HOST:PORT"))?;
     Ok(lines

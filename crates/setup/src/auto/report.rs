@@ -21,9 +21,7 @@ pub async fn status(autopilot: &Autopilot) -> Status {
         return here;
     }
     let leader = here.members.iter().find(|member| member.id == here.leader);
-    let urls = leader
-        .map(|leader| leader.peer_urls.clone())
-        .unwrap_or_default();
+    let urls = leader.map(|leader| leader.peer_urls.clone()).unwrap_or_default();
     let url = urls.first().cloned().unwrap_or_default();
     let leader_id = member.raft.leader().unwrap_or(MemberId::NONE);
     let dialing = member.config.dialer.dial(leader_id, urls);

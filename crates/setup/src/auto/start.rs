@@ -61,17 +61,9 @@ pub async fn resolve_identity(
         None => match beginner.begin().await? {
             Bootstrapped::Founders(founders) => promise = Some(founders),
             Bootstrapped::Restorer(all) => restore(settings, &beginner, &all, config).await?,
-            Bootstrapped::Joined {
-                cluster_id,
-                member_id,
-                peers,
-            } => {
+            Bootstrapped::Joined { cluster_id, member_id, peers } => {
                 forced::waive(config)?;
-                config.join = Some(Join {
-                    cluster_id,
-                    member_id,
-                    peers,
-                });
+                config.join = Some(Join { cluster_id, member_id, peers });
             }
         },
     }
@@ -80,9 +72,8 @@ pub async fn resolve_identity(
     if let Some(promise) = &promise {
         config.initial_cluster_token = identity::founders_token(token, &promise.founders);
         let founders = promise.founders.iter();
-        config.initial_cluster = founders
-            .map(|founder| (founder.name.clone(), founder.peer_urls.clone()))
-            .collect();
+        config.initial_cluster =
+            founders.map(|founder| (founder.name.clone(), founder.peer_urls.clone())).collect();
     }
     config.rejoins_by_itself = true;
     Ok(autopilot::Settings {
@@ -105,10 +96,7 @@ async fn restore(
     config.initial_cluster_token = format!("{token}-restored");
     config.initial_cluster = [(config.name.clone(), config.peer_urls.clone())].into();
     if let Some(recovery) = &settings.recovery {
-        let recovery = Recovery {
-            all_are_empty: true,
-            ..recovery.clone()
-        };
+        let recovery = Recovery { all_are_empty: true, ..recovery.clone() };
         crate::recovery::restore(&recovery, config).await?;
     }
     // Founders without the flag may have started a cluster of their own.

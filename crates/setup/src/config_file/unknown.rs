@@ -52,16 +52,10 @@ pub(super) fn ignore(assignments: &mut Assignments, entry: &Entry<'_>) -> Result
             assignments.note_misspelled(&key, &correct);
         }
     }
-    let correct = key
-        .rsplit_once('.')
-        .filter(|(map, _)| TRANSPORT.contains(map));
+    let correct = key.rsplit_once('.').filter(|(map, _)| TRANSPORT.contains(map));
     let correct = correct.and_then(|(_, inner)| tls_key_for(inner));
     assignments.note(move || {
-        warn!(
-            key,
-            "use-instead" = correct,
-            "ignoring an unknown key in the config file"
-        );
+        warn!(key, "use-instead" = correct, "ignoring an unknown key in the config file");
     });
     Ok(())
 }
@@ -120,10 +114,7 @@ fn resembles(key: &str, name: &str) -> bool {
 
 fn check_peer_ca_file(assignments: &Assignments, entry: &Entry<'_>) -> Result<()> {
     if assignments.get("peer-trusted-ca-file").is_empty() {
-        return Err(refuse(
-            entry,
-            "set trusted-ca-file in peer-transport-security instead",
-        ));
+        return Err(refuse(entry, "set trusted-ca-file in peer-transport-security instead"));
     }
     Ok(())
 }
@@ -149,11 +140,9 @@ fn check_tls_key(
             return Ok(());
         }
         "move it out of the map".to_owned()
-    } else if let Some(correct) = nearest(
-        inner.trim_start_matches("peer-"),
-        TLS_KEYS.into_iter(),
-        EDITS_MAX,
-    ) {
+    } else if let Some(correct) =
+        nearest(inner.trim_start_matches("peer-"), TLS_KEYS.into_iter(), EDITS_MAX)
+    {
         format!("did you mean {correct}?")
     } else if inner.starts_with("insecure-") {
         return Ok(());

@@ -29,11 +29,7 @@ const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 ///
 /// Errors: another attempt would not help. Texts are etcd's where etcd has one.
 pub async fn join(settings: &Settings, registry: &Registry) -> anyhow::Result<Members> {
-    let urls: Vec<String> = settings
-        .advertise_peer_urls
-        .iter()
-        .map(Url::to_string)
-        .collect();
+    let urls: Vec<String> = settings.advertise_peer_urls.iter().map(Url::to_string).collect();
     let id = kvd_state::datadir::identity::member_id(&urls, registry.token.expose());
     let folder = format!("/_etcd/registry/{}", registry.token.expose());
     let registration = Registration {
@@ -165,26 +161,17 @@ impl Registration {
             self.wait(&mut listing).await?;
         }
         listing.members.truncate(listing.size);
-        let urls: Vec<&str> = listing
-            .members
-            .iter()
-            .map(|member| member.urls.as_str())
-            .collect();
+        let urls: Vec<&str> = listing.members.iter().map(|member| member.urls.as_str()).collect();
         Ok(urls.join(","))
     }
 
     /// Reads the size and the registered members.
     async fn list_members(&self) -> Result<Listing, AttemptError> {
-        let response = self
-            .client
-            .get(self.size_key.clone(), GetOptions::new())
-            .await?;
+        let response = self.client.get(self.size_key.clone(), GetOptions::new()).await?;
         let Some(size) = response.kvs.first() else {
             return Err(AttemptError::Final("discovery: size key not found"));
         };
-        let size = std::str::from_utf8(&size.value)
-            .ok()
-            .and_then(|text| text.parse().ok());
+        let size = std::str::from_utf8(&size.value).ok().and_then(|text| text.parse().ok());
         let Some(size) = size.filter(|size| *size > 0) else {
             return Err(AttemptError::Final("discovery: size key is bad"));
         };
@@ -224,10 +211,7 @@ impl Registration {
                 }
             }
         }
-        info!(
-            clusterSize = listing.size,
-            "found all needed peers from discovery service"
-        );
+        info!(clusterSize = listing.size, "found all needed peers from discovery service");
         Ok(())
     }
 }
@@ -239,24 +223,11 @@ impl Listing {
         let urls = decode_trimmed(&pair.value);
         let is_known = self.members.iter().any(|member| member.key == key);
         if is_known || !urls.contains('=') {
-            warn!(
-                memberKey = key,
-                memberInfo = urls,
-                is_known,
-                "ignoring a registration"
-            );
+            warn!(memberKey = key, memberInfo = urls, is_known, "ignoring a registration");
             return;
         }
-        info!(
-            memberKey = key,
-            memberInfo = urls,
-            "found peer from discovery service"
-        );
-        self.members.push(Registered {
-            key,
-            urls,
-            create_revision: pair.create_revision,
-        });
+        info!(memberKey = key, memberInfo = urls, "found peer from discovery service");
+        self.members.push(Registered { key, urls, create_revision: pair.create_revision });
         self.members.sort_by_key(|member| member.create_revision);
     }
 
@@ -287,11 +258,7 @@ mod tests {
 
     #[test]
     fn the_first_to_register_are_in() {
-        let mut listing = Listing {
-            size: 2,
-            members: Vec::new(),
-            revision: 9,
-        };
+        let mut listing = Listing { size: 2, members: Vec::new(), revision: 9 };
         assert!(listing.has_room_for("c"));
         listing.add(&pair("a", "a=http://a:1", 7));
         listing.add(&pair("b", "b=http://b:1", 5));
@@ -300,11 +267,7 @@ mod tests {
         assert!(!listing.has_room_for("c"));
         assert!(listing.has_room_for("a"));
         listing.add(&pair("c", "c=http://c:1", 6));
-        let order: Vec<&str> = listing
-            .members
-            .iter()
-            .map(|member| member.key.as_str())
-            .collect();
+        let order: Vec<&str> = listing.members.iter().map(|member| member.key.as_str()).collect();
         assert_eq!(order, ["b", "c", "a"]);
         assert!(listing.has_room_for("c"));
         assert!(!listing.has_room_for("a"), "it came too late");

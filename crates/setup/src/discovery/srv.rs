@@ -41,10 +41,8 @@ pub struct SystemRecords;
 impl Records for SystemRecords {
     async fn srv(&self, name: &str) -> Result<Vec<Target>, String> {
         let records = kvd_client::srv_records(name).await?;
-        let mut targets: Vec<Target> = records
-            .into_iter()
-            .map(|(host, port)| Target { host, port })
-            .collect();
+        let mut targets: Vec<Target> =
+            records.into_iter().map(|(host, port)| Target { host, port }).collect();
         // Weights are for clients that choose one record. Here all are used.
         targets.sort();
         Ok(targets)
@@ -61,9 +59,8 @@ pub async fn members(
     records: &impl Records,
     resolver: &impl Resolve,
 ) -> anyhow::Result<Members> {
-    let own_places = own_places(&settings.advertise_peer_urls, resolver)
-        .await
-        .map_err(explain_failure)?;
+    let own_places =
+        own_places(&settings.advertise_peer_urls, resolver).await.map_err(explain_failure)?;
     let suffix = match domain.name.as_str() {
         "" => String::new(),
         name => format!("-{name}"),
@@ -73,11 +70,7 @@ pub async fn members(
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let service = format!("{service}{suffix}");
         let name = format!("_{service}._tcp.{}", domain.domain);
-        let search = Search {
-            scheme,
-            own_name: &settings.member.name,
-            own_places: &own_places,
-        };
+        let search = Search { scheme, own_name: &settings.member.name, own_places: &own_places };
         match search.entries(&name, records, resolver).await {
             Ok(members) => {
                 info!(service, found = ?members, "got bootstrap from DNS for etcd-server");
@@ -142,15 +135,9 @@ async fn own_places<'a>(
         let Some((host, port)) = url.host_and_port() else {
             continue;
         };
-        let addresses = resolver
-            .resolve(host)
-            .await
-            .map_err(|error| format!("lookup {host}: {error}"))?;
-        places.push(OwnUrl {
-            url,
-            addresses,
-            port,
-        });
+        let addresses =
+            resolver.resolve(host).await.map_err(|error| format!("lookup {host}: {error}"))?;
+        places.push(OwnUrl { url, addresses, port });
     }
     Ok(places)
 }
@@ -225,11 +212,7 @@ impl Search<'_> {
                 _ => entries.push(format!("{entry}={url}")),
             }
         }
-        if entries.is_empty() {
-            Err(Failure::NoEntries(last))
-        } else {
-            Ok(entries)
-        }
+        if entries.is_empty() { Err(Failure::NoEntries(last)) } else { Ok(entries) }
     }
 }
 
@@ -249,14 +232,10 @@ mod tests {
 
     impl Records for Zone {
         async fn srv(&self, name: &str) -> Result<Vec<Target>, String> {
-            let records = self
-                .srv
-                .get(name)
-                .ok_or_else(|| format!("lookup {name}: no such host"))?;
-            let target = |(host, port): &(&str, u16)| Target {
-                host: (*host).to_owned(),
-                port: *port,
-            };
+            let records =
+                self.srv.get(name).ok_or_else(|| format!("lookup {name}: no such host"))?;
+            let target =
+                |(host, port): &(&str, u16)| Target { host: (*host).to_owned(), port: *port };
             Ok(records.iter().map(target).collect())
         }
     }
@@ -266,12 +245,7 @@ mod tests {
             // Names from records must be absolute. Names from URLs stay as they are.
             let is_known = |name: &&str| host.ends_with('.') == name.contains('.');
             let name = host.strip_suffix('.').unwrap_or(host);
-            let text = self
-                .hosts
-                .get(name)
-                .copied()
-                .filter(|_| is_known(&name))
-                .unwrap_or(host);
+            let text = self.hosts.get(name).copied().filter(|_| is_known(&name)).unwrap_or(host);
             let address = text.parse().map_err(io::Error::other)?;
             Ok(BTreeSet::from([address]))
         }
@@ -296,10 +270,7 @@ mod tests {
     }
 
     async fn find(zone: &Zone, name: &str, of: &Settings) -> Result<String, String> {
-        let domain = SrvDomain {
-            domain: "example.com".into(),
-            name: name.into(),
-        };
+        let domain = SrvDomain { domain: "example.com".into(), name: name.into() };
         members(of, &domain, zone, zone)
             .await
             .map(|members| urls::join_members(&members))
@@ -310,11 +281,7 @@ mod tests {
         Zone {
             srv: BTreeMap::from([(
                 "_etcd-server._tcp.example.com",
-                vec![
-                    ("a.example.com", 2380),
-                    ("b.example.com", 2380),
-                    ("c.example.com", 2380),
-                ],
+                vec![("a.example.com", 2380), ("b.example.com", 2380), ("c.example.com", 2380)],
             )]),
             hosts: BTreeMap::from([
                 ("a.example.com", "10.0.0.1"),
@@ -338,12 +305,8 @@ mod tests {
     #[tokio::test]
     async fn both_services_and_the_suffix_are_asked_for() {
         let mut zone = zone();
-        let plain = zone
-            .srv
-            .remove("_etcd-server._tcp.example.com")
-            .expect("there");
-        zone.srv
-            .insert("_etcd-server-ssl-x._tcp.example.com", plain);
+        let plain = zone.srv.remove("_etcd-server._tcp.example.com").expect("there");
+        zone.srv.insert("_etcd-server-ssl-x._tcp.example.com", plain);
         let of = settings("bee", "http://b:2380");
         let missing = find(&zone, "", &of).await.expect_err("no records");
         assert_eq!(
@@ -355,15 +318,9 @@ mod tests {
         );
         // The records are for https, the member uses http.
         let mismatch = find(&zone, "x", &of).await.expect_err("not in the records");
-        assert!(
-            mismatch.contains("cannot find local etcd member \"bee\" in SRV"),
-            "{mismatch}"
-        );
+        assert!(mismatch.contains("cannot find local etcd member \"bee\" in SRV"), "{mismatch}");
         zone.hosts.insert("z.example.com", "10.0.0.9");
-        zone.srv.insert(
-            "_etcd-server-x._tcp.example.com",
-            vec![("z.example.com", 1)],
-        );
+        zone.srv.insert("_etcd-server-x._tcp.example.com", vec![("z.example.com", 1)]);
         let of = settings("bee", "https://b:2380");
         assert_eq!(
             find(&zone, "x", &of).await.expect("a cluster"),
@@ -375,11 +332,7 @@ mod tests {
     #[tokio::test]
     async fn another_port_or_an_unknown_host_is_not_this_member() {
         let other_port = find(&zone(), "", &settings("bee", "http://b:2381")).await;
-        assert!(
-            other_port
-                .expect_err("refused")
-                .contains("0=http://a.example.com:2380")
-        );
+        assert!(other_port.expect_err("refused").contains("0=http://a.example.com:2380"));
         let mut zone = zone();
         zone.hosts.remove("a.example.com");
         let cluster = find(&zone, "", &settings("bee", "http://b:2380")).await;

@@ -34,11 +34,7 @@ pub fn config_file(environment: &Environment) -> Option<&str> {
 pub fn given(environment: &Environment) -> impl Iterator<Item = (String, &'static str)> {
     let all =
         table::all().flat_map(|flag| PREFIXES.map(|prefix| (flag.variable(prefix), flag.name)));
-    all.filter(|(variable, _)| {
-        environment
-            .get(variable)
-            .is_some_and(|value| !value.is_empty())
-    })
+    all.filter(|(variable, _)| environment.get(variable).is_some_and(|value| !value.is_empty()))
 }
 
 /// Sets flags from the environment.
@@ -74,11 +70,9 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
         }
     }
     for (variable, value) in environment {
-        let ours = PREFIXES.iter().any(|prefix| {
-            variable
-                .strip_prefix(prefix)
-                .is_some_and(|rest| rest.starts_with('_'))
-        });
+        let ours = PREFIXES
+            .iter()
+            .any(|prefix| variable.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('_')));
         if ours && !variables.contains(variable) && !SILENT.contains(&variable.as_str()) {
             if let Some(correct) = correct_spelling(variable, assignments, environment)
                 && !value.is_empty()
@@ -87,10 +81,7 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
             }
             let variable = variable.clone();
             assignments.note(move || {
-                warn!(
-                    "environment-variable" = variable,
-                    "unrecognized environment variable"
-                );
+                warn!("environment-variable" = variable, "unrecognized environment variable");
             });
         }
     }
@@ -114,9 +105,7 @@ fn correct_spelling(
     let name = misspelled::nearest(typed, names, if is_shared { 1 } else { 2 })?;
     let is_missed = match table::find(name) {
         Some(flag) => flag.has_effect() && !assignments.is_set(name),
-        None => !root_password::VARIABLES
-            .iter()
-            .any(|it| environment.contains_key(*it)),
+        None => !root_password::VARIABLES.iter().any(|it| environment.contains_key(*it)),
     };
     is_missed.then(|| format!("{prefix}_{}", name.to_uppercase().replace('-', "_")))
 }

@@ -146,10 +146,7 @@ impl Flag {
 
     /// Returns the environment variable with this prefix, such as `ETCD_DATA_DIR`.
     pub fn variable(&self, prefix: &str) -> String {
-        format!(
-            "{prefix}_{}",
-            self.name.to_uppercase().replace(['-', '.'], "_")
-        )
+        format!("{prefix}_{}", self.name.to_uppercase().replace(['-', '.'], "_"))
     }
 }
 
@@ -162,12 +159,5 @@ pub(super) const fn row(
     status: Status,
     help: &'static str,
 ) -> Flag {
-    Flag {
-        name,
-        kind,
-        default,
-        status,
-        group,
-        help,
-    }
+    Flag { name, kind, default, status, group, help }
 }

@@ -72,15 +72,8 @@ fn entry(text: &mut String, flag: &Flag) {
         Status::Ignored(_) => " (no effect)",
         _ => "",
     };
-    let default = if flag.name == "data-dir" {
-        "${name}.etcd"
-    } else {
-        flag.default
-    };
-    text.push_str(&format!(
-        "  --{} '{default}'{mark}\n    {}\n",
-        flag.name, flag.help
-    ));
+    let default = if flag.name == "data-dir" { "${name}.etcd" } else { flag.default };
+    text.push_str(&format!("  --{} '{default}'{mark}\n    {}\n", flag.name, flag.help));
     match flag.kind {
         Kind::Gates => {
             for line in crate::gates::known() {

@@ -65,10 +65,7 @@ impl Assignments {
             }
             Status::Ignored(reason) => {
                 self.note(move || {
-                    warn!(
-                        "flag-name" = flag.name,
-                        reason, "flag has no effect and is ignored"
-                    );
+                    warn!("flag-name" = flag.name, reason, "flag has no effect and is ignored");
                 });
             }
             Status::NotYet(sentence) if !value::same(flag.kind, text, flag.default) => {
@@ -102,9 +99,7 @@ impl Assignments {
     /// Reports whether the command line has `name`.
     pub fn is_on_command_line(&self, name: &str) -> bool {
         debug_assert_is_flag(name);
-        self.values
-            .get(name)
-            .is_some_and(|(_, source)| *source == Source::CommandLine)
+        self.values.get(name).is_some_and(|(_, source)| *source == Source::CommandLine)
     }
 
     /// Returns the flags of the command line, by the names that it uses.
@@ -155,10 +150,7 @@ impl Assignments {
 
     /// Records that the setting `name` is ignored, and warns that it should be `correct`.
     pub(crate) fn note_misspelled(&mut self, name: &str, correct: &str) {
-        let setting = Misspelled {
-            name: name.to_owned(),
-            correct: correct.to_owned(),
-        };
+        let setting = Misspelled { name: name.to_owned(), correct: correct.to_owned() };
         self.misspelled.push(setting.clone());
         self.note(move || warn!("{setting}"));
     }
@@ -204,9 +196,8 @@ pub enum Parsed {
 /// Errors: see [`Error::exit_code`]; a word that is not a flag is an error too. Source: Go's
 /// `flag.FlagSet.parseOne`; etcd's `etcdmain/config.go`.
 pub fn command_line(arguments: &[String]) -> Result<Parsed> {
-    if let Some(name) = arguments
-        .first()
-        .filter(|a| ["gateway", "grpc-proxy"].contains(&a.as_str()))
+    if let Some(name) =
+        arguments.first().filter(|a| ["gateway", "grpc-proxy"].contains(&a.as_str()))
     {
         return Err(unusable(format!(
             "kvd has no {name:?} subcommand: it only runs the server; use kvctl or kvutl"
@@ -218,11 +209,7 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
     let mut last_kind = Kind::Text;
     while let Some(argument) = rest.next() {
         let Some(body) = body_of(argument)? else {
-            let positional = if argument == "--" {
-                rest.next()
-            } else {
-                Some(argument)
-            };
+            let positional = if argument == "--" { rest.next() } else { Some(argument) };
             return match positional.map(|word| secrets::shown(last_kind, word)) {
                 Some(word) if assignments.is_set("config") => Err(unusable(format!(
                     "{word:?} is not a valid flag: write --config-file instead of --config"
@@ -243,9 +230,7 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
             };
         };
         last_kind = flag.kind;
-        take(&mut assignments, flag, inline, || {
-            rest.next().map(String::as_str)
-        })?;
+        take(&mut assignments, flag, inline, || rest.next().map(String::as_str))?;
     }
     Ok(Parsed::Run(assignments))
 }
@@ -254,10 +239,7 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
 fn unknown_flag(name: &str) -> Error {
     let flags = most_similar(name).join(" or --");
     let hint = (!flags.is_empty()).then(|| format!("\nDid you mean --{flags}?"));
-    Error::Usage(format!(
-        "flag provided but not defined: -{name}{}",
-        hint.unwrap_or_default()
-    ))
+    Error::Usage(format!("flag provided but not defined: -{name}{}", hint.unwrap_or_default()))
 }
 
 /// Returns the argument without its dashes, or `None` if the flags end there.
@@ -294,16 +276,14 @@ fn take<'a>(
         None if bare => "true",
         None => next().ok_or_else(|| Error::Usage(format!("flag needs an argument: -{name}")))?,
     };
-    assignments
-        .set(flag, value, Source::CommandLine)
-        .map_err(|complaint| {
-            let value = secrets::shown(flag.kind, value);
-            let value = excerpt(&value);
-            let complaint = excerpt(&complaint);
-            Error::Usage(if bare {
-                format!("invalid boolean value {value:?} for -{name}: {complaint}")
-            } else {
-                format!("invalid value {value:?} for flag -{name}: {complaint}")
-            })
+    assignments.set(flag, value, Source::CommandLine).map_err(|complaint| {
+        let value = secrets::shown(flag.kind, value);
+        let value = excerpt(&value);
+        let complaint = excerpt(&complaint);
+        Error::Usage(if bare {
+            format!("invalid boolean value {value:?} for -{name}: {complaint}")
+        } else {
+            format!("invalid value {value:?} for flag -{name}: {complaint}")
         })
+    })
 }

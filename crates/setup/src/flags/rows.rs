@@ -7,13 +7,8 @@ use super::flag::{Flag, Kind, Status, row};
 
 const BBOLT: Status = Ignored("it tunes bbolt, which kvd does not use");
 
-const V2_STAGES: Kind = Choice(&[
-    "not-yet",
-    "write-only",
-    "write-only-skip-check",
-    "write-only-drop-data",
-    "gone",
-]);
+const V2_STAGES: Kind =
+    Choice(&["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]);
 
 // One row for each flag reads better than one line for each field.
 #[rustfmt::skip]

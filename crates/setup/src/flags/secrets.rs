@@ -31,9 +31,7 @@ pub fn shown(kind: Kind, text: &str) -> String {
 pub(super) fn check(flag: &Flag, text: &str) -> Result<(), Complaint> {
     let has_addresses = matches!(flag.kind, Kind::Urls | Kind::Origins)
         || ADDRESSES.contains(&flag.name)
-        || ["http://", "https://"]
-            .iter()
-            .any(|it| text.starts_with(it));
+        || ["http://", "https://"].iter().any(|it| text.starts_with(it));
     if flag.kind.is_secret() || !has_addresses || !text.split(',').any(has_credentials) {
         return Ok(());
     }
@@ -42,9 +40,7 @@ pub(super) fn check(flag: &Flag, text: &str) -> Result<(), Complaint> {
         "discovery-endpoints" => "use --discovery-user and --discovery-password",
         _ => "remove it",
     };
-    Err(format!(
-        "an address must not contain a user, a password or a query: {remedy}"
-    ))
+    Err(format!("an address must not contain a user, a password or a query: {remedy}"))
 }
 
 /// Reports whether an address, or a `NAME=ADDRESS`, has a login or a query.

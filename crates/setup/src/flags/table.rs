@@ -34,20 +34,10 @@ pub(crate) fn most_similar(typed: &str) -> Vec<&'static str> {
     const SUGGESTIONS_MAX: usize = 3;
     let typed = typed.to_lowercase();
     let letters = strip_separators(&typed);
-    let mut names = Vec::from_iter(
-        super::rows::FLAGS
-            .iter()
-            .map(|flag| flag.name)
-            .chain(["help"]),
-    );
+    let mut names = Vec::from_iter(super::rows::FLAGS.iter().map(|flag| flag.name).chain(["help"]));
     let nearest = names
         .iter()
-        .map(|name| {
-            (
-                strsim::osa_distance(&strip_separators(name), &letters),
-                *name,
-            )
-        })
+        .map(|name| (strsim::osa_distance(&strip_separators(name), &letters), *name))
         .min();
     if let Some((distance, name)) = nearest
         && distance <= (letters.len() / 3).min(2)

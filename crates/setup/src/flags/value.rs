@@ -163,11 +163,7 @@ pub fn to_duration(nanos: i64) -> Duration {
 /// Splits a list at its commas and drops empty and repeated parts.
 pub fn list(text: &str) -> Vec<String> {
     let mut parts = Vec::new();
-    for part in text
-        .split(',')
-        .map(str::trim)
-        .filter(|part| !part.is_empty())
-    {
+    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         if !parts.iter().any(|other| other == part) {
             parts.push(part.to_owned());
         }
@@ -187,10 +183,7 @@ mod tests {
         assert_eq!(uint("0"), Ok(0));
         assert_eq!(uint(""), Err("parse error".into()));
         assert_eq!(uint("-1"), Err("parse error".into()));
-        assert_eq!(
-            uint("99999999999999999999999"),
-            Err("value out of range".into())
-        );
+        assert_eq!(uint("99999999999999999999999"), Err("value out of range".into()));
         assert_eq!(int("-5"), Ok(-5));
         assert_eq!(int("-9223372036854775808"), Ok(i64::MIN));
         assert_eq!(int("9223372036854775808"), Err("value out of range".into()));

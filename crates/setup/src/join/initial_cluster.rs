@@ -44,18 +44,12 @@ pub async fn verify(
         cluster.url
     );
     let pairs = matched(settings, &cluster, resolver).await?;
-    let this_member = pairs
-        .iter()
-        .find(|(name, _)| *name == settings.member.name)
-        .map(|(_, member)| *member);
+    let this_member =
+        pairs.iter().find(|(name, _)| *name == settings.member.name).map(|(_, member)| *member);
     let Some(this_member) = this_member else {
         // `Settings::verify_join` found the name in the list, and every entry has a match, so this
         // does not happen.
-        bail!(
-            "the cluster at {} has no member {:?}",
-            cluster.url,
-            settings.member.name
-        );
+        bail!("the cluster at {} has no member {:?}", cluster.url, settings.member.name);
     };
     ensure!(
         this_member.client_urls.is_empty(),
@@ -67,10 +61,7 @@ pub async fn verify(
         name = this_member.name,
     );
     check_version(dialer, &cluster, this_member.id).await?;
-    let others = cluster
-        .members
-        .iter()
-        .filter(|member| member.id != this_member.id);
+    let others = cluster.members.iter().filter(|member| member.id != this_member.id);
     Ok(Join {
         cluster_id: cluster.id,
         member_id: this_member.id,
@@ -176,14 +167,8 @@ pub async fn has_been_bootstrapped(
 
 /// Returns the peer URLs of all other members, sorted.
 fn others(settings: &Settings) -> Vec<String> {
-    let others = settings
-        .initial_cluster
-        .iter()
-        .filter(|(name, _)| **name != settings.member.name);
-    let mut urls: Vec<String> = others
-        .flat_map(|(_, urls)| urls)
-        .map(Url::to_string)
-        .collect();
+    let others = settings.initial_cluster.iter().filter(|(name, _)| **name != settings.member.name);
+    let mut urls: Vec<String> = others.flat_map(|(_, urls)| urls).map(Url::to_string).collect();
     urls.sort();
     urls
 }
@@ -224,9 +209,7 @@ async fn matched<'a>(
     let mut pairs = Vec::new();
     // Most entries match by their texts, which needs no DNS.
     entries.retain(|(name, urls)| {
-        let Some(place) = members
-            .iter()
-            .position(|member| is_same_text(urls, &member.peer_urls))
+        let Some(place) = members.iter().position(|member| is_same_text(urls, &member.peer_urls))
         else {
             return true;
         };
@@ -298,10 +281,8 @@ fn differences(entries: &[(&str, &[Url])], members: &[&Member]) -> String {
             "" => "not started".to_owned(),
             name => format!("{name:?}"),
         };
-        let _ = write!(
-            text,
-            "member {id:x} ({name}) with {urls} is missing from --initial-cluster; "
-        );
+        let _ =
+            write!(text, "member {id:x} ({name}) with {urls} is missing from --initial-cluster; ");
     }
     text.truncate(text.trim_end_matches("; ").len());
     text

@@ -76,11 +76,8 @@ where
 ///
 /// Errors: there is no answer, or it cannot be used.
 pub async fn cluster(dialer: &dyn Dialer, url: &str, limit: Duration) -> Result<Cluster, String> {
-    let HttpResponse {
-        status,
-        headers,
-        body,
-    } = ask(dialer, url, Request::get(url, "/members"), limit).await?;
+    let HttpResponse { status, headers, body } =
+        ask(dialer, url, Request::get(url, "/members"), limit).await?;
     if status != StatusCode::OK {
         return Err(format!("the peer answered {status}"));
     }
@@ -89,12 +86,7 @@ pub async fn cluster(dialer: &dyn Dialer, url: &str, limit: Duration) -> Result<
     if members.is_empty() {
         return Err("the peer knows no members yet".to_owned());
     }
-    Ok(Cluster {
-        url: url.to_owned(),
-        id,
-        is_kvd: headers.contains_key(KVD_VERSION),
-        members,
-    })
+    Ok(Cluster { url: url.to_owned(), id, is_kvd: headers.contains_key(KVD_VERSION), members })
 }
 
 /// Asks the member at `url` if `member` was removed from `cluster`.

@@ -70,11 +70,7 @@ pub(super) async fn compare(
 /// only members of the lower version may join.
 fn window(version: &str, is_downgrading: bool) -> (Version, Version) {
     let (major, minor) = parse(version).unwrap_or(OLDEST);
-    if is_downgrading {
-        ((major, minor + 1), (major, minor + 1))
-    } else {
-        (OLDEST, (major, minor))
-    }
+    if is_downgrading { ((major, minor + 1), (major, minor + 1)) } else { (OLDEST, (major, minor)) }
 }
 
 fn parse(text: &str) -> Option<Version> {

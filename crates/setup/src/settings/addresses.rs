@@ -54,11 +54,11 @@ impl Addresses {
         {
             return Err(Error::AdvertiseClientMissing);
         }
-        match self.listen_http.iter().find(|url| {
-            self.listen_client
-                .iter()
-                .any(|other| other.is_same_place(url))
-        }) {
+        match self
+            .listen_http
+            .iter()
+            .find(|url| self.listen_client.iter().any(|other| other.is_same_place(url)))
+        {
             Some(url) => Err(unusable(format!(
                 "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"
             ))),

@@ -19,9 +19,7 @@ const JWT_LIFETIME: Duration = Duration::from_secs(300);
 /// Errors: name the part that is wrong. The key files are read when the member starts.
 pub(super) fn tokens(text: &str) -> Result<TokenKind> {
     let complain = |what: String| -> Error {
-        unusable(format!(
-            "auth: invalid auth options: {what} in --auth-token={text:?}"
-        ))
+        unusable(format!("auth: invalid auth options: {what} in --auth-token={text:?}"))
     };
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
@@ -43,11 +41,9 @@ pub(super) fn tokens(text: &str) -> Result<TokenKind> {
             let file = |name| options.get(name).filter(|path| !path.is_empty());
             let lifetime = match options.get("ttl").filter(|ttl| !ttl.is_empty()) {
                 None => JWT_LIFETIME,
-                Some(ttl) => value::duration(ttl)
-                    .map(value::to_duration)
-                    .ok_or_else(|| {
-                        complain(format!("invalid ttl {ttl:?} (use a duration such as 10m)"))
-                    })?,
+                Some(ttl) => value::duration(ttl).map(value::to_duration).ok_or_else(|| {
+                    complain(format!("invalid ttl {ttl:?} (use a duration such as 10m)"))
+                })?,
             };
             Ok(TokenKind::Jwt(JwtSettings {
                 sign_method: options.get("sign-method").copied().unwrap_or("").to_owned(),
@@ -56,9 +52,7 @@ pub(super) fn tokens(text: &str) -> Result<TokenKind> {
                 lifetime,
             }))
         }
-        other => Err(complain(format!(
-            "unknown token type {other:?} (use simple or jwt)"
-        ))),
+        other => Err(complain(format!("unknown token type {other:?} (use simple or jwt)"))),
     }
 }
 
@@ -79,10 +73,7 @@ mod tests {
         assert_eq!(jwt.lifetime, Duration::from_secs(600));
         for bad in ["jwt,a", "jwt,a=b=c", "jwt,a=1,a=2", "other", "jwt,ttl=x"] {
             let error = tokens(bad).expect_err(bad);
-            assert!(
-                error.to_string().contains("auth: invalid auth options"),
-                "{error}"
-            );
+            assert!(error.to_string().contains("auth: invalid auth options"), "{error}");
         }
     }
 }

@@ -74,9 +74,7 @@ pub(super) fn read(read: &Reader<'_>, advertise_peer: &[Url]) -> Result<Option<A
     };
     let text = read.text("discovery-dns");
     let discovery = discovery::parse(&text, port).map_err(|entry| {
-        unusable(format!(
-            "--discovery-dns: {entry:?} is neither HOST, HOST:PORT nor file:PATH"
-        ))
+        unusable(format!("--discovery-dns: {entry:?} is neither HOST, HOST:PORT nor file:PATH"))
     })?;
     if discovery.is_empty() {
         let why = "--initial-cluster-state auto needs --discovery-dns: the names or addresses of \
@@ -127,10 +125,8 @@ fn first_listed(name: &str, discovery: &[Source], expect: u32) -> u32 {
         Source::Host { host, .. } => ordinal(host.split('.').next()?),
         Source::File(_) => None,
     });
-    let mut numbers: BTreeSet<u32> = listed
-        .filter(|(listed_set, _)| *listed_set == set)
-        .map(|(_, number)| number)
-        .collect();
+    let mut numbers: BTreeSet<u32> =
+        listed.filter(|(listed_set, _)| *listed_set == set).map(|(_, number)| number).collect();
     // One name for all members, as in a StatefulSet, lists none of them.
     if numbers.is_empty() {
         return 0;
@@ -175,9 +171,7 @@ fn desired(read: &Reader<'_>) -> Result<Option<DesiredFrom>> {
 
 fn is_kubernetes_name(text: &str) -> bool {
     !text.is_empty()
-        && text
-            .chars()
-            .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c))
+        && text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c))
 }
 
 /// Reads `http://HOST:PORT/PATH`.
@@ -219,17 +213,9 @@ mod tests {
             ("a", "a,b,c", 0),
         ] {
             let discovery = discovery::parse(listed, 2380).expect("a list");
-            assert_eq!(
-                first_listed(name, &discovery, 3),
-                first,
-                "{name} of {listed}"
-            );
+            assert_eq!(first_listed(name, &discovery, 3), first, "{name} of {listed}");
         }
         let all = discovery::parse("etcd", 2380).expect("a list");
-        assert_eq!(
-            first_listed("etcd-1", &all, 1),
-            0,
-            "etcd-1 does not begin alone"
-        );
+        assert_eq!(first_listed("etcd-1", &all, 1), 0, "etcd-1 does not begin alone");
     }
 }

@@ -94,9 +94,7 @@ pub(super) fn recovery(read: &Reader<'_>, member: &Config) -> Result<Option<Reco
         (None, 0) => Target::Newest,
         (None, revision) => Target::Revision(i64::try_from(revision).unwrap_or(i64::MAX)),
         (Some(text), 0) => Target::Time(read_time(&text, SystemTime::now()).ok_or_else(|| {
-            unusable(format!(
-                "--restore-at {text:?} is not a valid time: use {TIME_FORMS}"
-            ))
+            unusable(format!("--restore-at {text:?} is not a valid time: use {TIME_FORMS}"))
         })?),
         (Some(_), _) => {
             return Err(unusable(
@@ -104,16 +102,12 @@ pub(super) fn recovery(read: &Reader<'_>, member: &Config) -> Result<Option<Reco
             ));
         }
     };
-    let given = choices
-        .into_iter()
-        .filter_map(|(name, value)| Some(format!("{name}={}", value?)));
+    let given = choices.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
     Ok(Some(Recovery {
         owner,
         choice: Vec::from_iter(given).join(" "),
         // `read` above reports a wrong URL.
-        backup_to: read
-            .non_empty("backup-to")
-            .and_then(|url| Location::parse(&url).ok()),
+        backup_to: read.non_empty("backup-to").and_then(|url| Location::parse(&url).ok()),
         all_are_empty: false,
         follows: !value::list(read.given.get("follow")).is_empty(),
         from: Location::parse(&url)

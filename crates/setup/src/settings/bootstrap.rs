@@ -90,15 +90,10 @@ impl Settings {
                  --initial-advertise-peer-urls={advertised} ({cause})"
             )));
         }
-        let missing: Vec<&str> = advertised
-            .iter()
-            .filter(|url| !listed_urls.contains(url))
-            .map(Url::as_str)
-            .collect();
-        let cluster = urls::join_members(&Members::from([(
-            self.member.name.clone(),
-            listed_urls.to_vec(),
-        )]));
+        let missing: Vec<&str> =
+            advertised.iter().filter(|url| !listed_urls.contains(url)).map(Url::as_str).collect();
+        let cluster =
+            urls::join_members(&Members::from([(self.member.name.clone(), listed_urls.to_vec())]));
         Err(unusable(format!(
             "--initial-advertise-peer-urls has {} but missing from --initial-cluster={cluster}",
             missing.join(",")
@@ -112,9 +107,7 @@ fn no_duplicates(members: &Members) -> Result<()> {
         return Ok(());
     }
     let cluster = urls::join_members(members);
-    Err(unusable(format!(
-        "initial cluster {cluster} has duplicate url"
-    )))
+    Err(unusable(format!("initial cluster {cluster} has duplicate url")))
 }
 
 /// Checks that both lists lead to the same addresses and ports. The error names the difference.
@@ -127,11 +120,7 @@ pub(crate) async fn same_places(
     resolver: &impl Resolve,
 ) -> std::result::Result<(), String> {
     if left.len() != right.len() {
-        return Err(format!(
-            "len({:?}) != len({:?})",
-            urls::texts(left),
-            urls::texts(right)
-        ));
+        return Err(format!("len({:?}) != len({:?})", urls::texts(left), urls::texts(right)));
     }
     if BTreeSet::from_iter(left) == BTreeSet::from_iter(right) {
         return Ok(());

@@ -15,10 +15,7 @@ struct Names {
 
 impl Names {
     fn new(failures: usize, names: &[(&'static str, &'static str)]) -> Names {
-        Names {
-            names: names.to_vec(),
-            failures: AtomicUsize::new(failures),
-        }
+        Names { names: names.to_vec(), failures: AtomicUsize::new(failures) }
     }
 }
 
@@ -33,9 +30,7 @@ impl Resolve for Names {
             return Err(io::Error::other("no such host"));
         }
         let of_host = self.names.iter().filter(|(name, _)| *name == host);
-        Ok(of_host
-            .map(|(_, address)| address.parse().expect("address"))
-            .collect())
+        Ok(of_host.map(|(_, address)| address.parse().expect("address")).collect())
     }
 }
 
@@ -56,10 +51,7 @@ etcd-2=http://etcd-2.etcd:2380 --initial-cluster-state new --data-dir /var/run/e
 #[tokio::test(start_paused = true)]
 async fn the_documents_command_line_comes_up_once_dns_knows_the_pod() {
     let names = Names::new(20, &[("etcd-0", "10.0.0.7"), ("etcd-0.etcd", "10.0.0.7")]);
-    settings(DOCUMENT)
-        .verify_bootstrap(&names)
-        .await
-        .expect("verified");
+    settings(DOCUMENT).verify_bootstrap(&names).await.expect("verified");
     assert_eq!(names.failures.load(Ordering::SeqCst), 0);
 }
 
@@ -67,20 +59,9 @@ async fn the_documents_command_line_comes_up_once_dns_knows_the_pod() {
 async fn names_that_never_resolve_fail_after_30_seconds() {
     let before = Instant::now();
     let names = Names::new(usize::MAX, &[]);
-    let error = settings(DOCUMENT)
-        .verify_bootstrap(&names)
-        .await
-        .expect_err("refused");
-    assert!(
-        before.elapsed() >= Duration::from_secs(29),
-        "{:?}",
-        before.elapsed()
-    );
-    assert!(
-        before.elapsed() <= Duration::from_secs(31),
-        "{:?}",
-        before.elapsed()
-    );
+    let error = settings(DOCUMENT).verify_bootstrap(&names).await.expect_err("refused");
+    assert!(before.elapsed() >= Duration::from_secs(29), "{:?}", before.elapsed());
+    assert!(before.elapsed() <= Duration::from_secs(31), "{:?}", before.elapsed());
     assert_eq!(
         error.to_string(),
         "--initial-cluster has etcd-0=http://etcd-0.etcd:2380 but missing from \
@@ -92,10 +73,7 @@ async fn names_that_never_resolve_fail_after_30_seconds() {
 #[tokio::test(start_paused = true)]
 async fn another_address_is_refused_at_once() {
     let names = Names::new(0, &[("etcd-0", "10.0.0.7"), ("etcd-0.etcd", "10.0.0.8")]);
-    let error = settings(DOCUMENT)
-        .verify_bootstrap(&names)
-        .await
-        .expect_err("refused");
+    let error = settings(DOCUMENT).verify_bootstrap(&names).await.expect_err("refused");
     assert!(error.to_string().contains("resolved urls"), "{error}");
 }
 
@@ -107,10 +85,7 @@ async fn wrong_initial_clusters_are_refused() {
             "--initial-cluster b=http://127.0.0.1:2380",
             "couldn't find local name \"default\" in the initial cluster configuration",
         ),
-        (
-            "--initial-cluster=",
-            "couldn't find local name \"default\" in the initial cluster",
-        ),
+        ("--initial-cluster=", "couldn't find local name \"default\" in the initial cluster"),
         (
             "--name a --initial-cluster a=http://127.0.0.1:1,b=http://127.0.0.1:1 \
              --initial-advertise-peer-urls http://127.0.0.1:1",
@@ -129,15 +104,8 @@ async fn wrong_initial_clusters_are_refused() {
              --initial-cluster=a=http://127.0.0.1:1",
         ),
     ] {
-        let error = settings(line)
-            .verify_bootstrap(&none)
-            .await
-            .expect_err(line)
-            .to_string();
+        let error = settings(line).verify_bootstrap(&none).await.expect_err(line).to_string();
         assert!(error.starts_with(complaint), "{error}");
     }
-    settings("--name x")
-        .verify_bootstrap(&none)
-        .await
-        .expect("defaults fit");
+    settings("--name x").verify_bootstrap(&none).await.expect("defaults fit");
 }

@@ -75,9 +75,7 @@ impl Discovery {
         let mut endpoints = value::list(given.get("discovery-endpoints"));
         endpoints.sort();
         endpoints.dedup();
-        let is_listed = given
-            .given("initial-cluster")
-            .is_some_and(|text| !text.is_empty());
+        let is_listed = given.given("initial-cluster").is_some_and(|text| !text.is_empty());
         let ways = [is_listed, !domain.is_empty(), !endpoints.is_empty()];
         if ways.into_iter().filter(|way| *way).count() > 1 {
             return Err(unusable(
@@ -86,15 +84,11 @@ impl Discovery {
             ));
         }
         if token.is_none() != endpoints.is_empty() {
-            return Err(unusable(
-                "both --discovery-token and --discovery-endpoints must be set",
-            ));
+            return Err(unusable("both --discovery-token and --discovery-endpoints must be set"));
         }
         let text = given.get("discovery-endpoints");
         if !endpoints.is_empty() && text.split(',').any(|endpoint| endpoint.trim().is_empty()) {
-            return Err(unusable(
-                "--discovery-endpoints must not contain empty endpoints",
-            ));
+            return Err(unusable("--discovery-endpoints must not contain empty endpoints"));
         }
         if given.get("discovery-fallback") == "proxy" {
             return Err(unusable(

@@ -15,13 +15,9 @@ pub(super) fn source_cluster(read: &Reader<'_>) -> Result<Option<SourceCluster>>
     let is_read_only = read.bool("follow-read-only");
     if endpoints.is_empty() {
         let others = ["cacert", "cert", "key", "user", "password-file"];
-        let mut others = others
-            .map(|flag| read.non_empty(&format!("follow-{flag}")))
-            .into_iter();
+        let mut others = others.map(|flag| read.non_empty(&format!("follow-{flag}"))).into_iter();
         return if is_read_only || others.any(|text| text.is_some()) {
-            Err(unusable(
-                "the --follow-… flags require endpoints in --follow",
-            ))
+            Err(unusable("the --follow-… flags require endpoints in --follow"))
         } else {
             Ok(None)
         };
@@ -55,18 +51,12 @@ fn with_tls(read: &Reader<'_>, builder: Builder) -> Result<Builder> {
         (None, None) if authority.is_none() => return Ok(builder),
         (None, None) => {}
         _ => {
-            return Err(unusable(
-                "--follow-cert and --follow-key must be given together",
-            ));
+            return Err(unusable("--follow-cert and --follow-key must be given together"));
         }
     }
     if let Some(authority) = authority {
         let text = load(&authority)?;
-        tls = if authority.is_file() {
-            tls.ca(authority)
-        } else {
-            tls.ca_pem(text)
-        };
+        tls = if authority.is_file() { tls.ca(authority) } else { tls.ca_pem(text) };
     }
     Ok(builder.tls(tls))
 }
@@ -87,23 +77,13 @@ fn asks_for_certificates(read: &Reader<'_>) -> bool {
 }
 
 fn account(read: &Reader<'_>) -> Result<Option<Account>> {
-    match (
-        read.given.secret("follow-user"),
-        read.path("follow-password-file"),
-    ) {
+    match (read.given.secret("follow-user"), read.path("follow-password-file")) {
         (Some(user), Some(file)) => {
-            Account::read(user.clone(), file.clone())
-                .map(Some)
-                .map_err(|error| {
-                    unusable(format!(
-                        "--follow-password-file {}: {error}",
-                        file.display()
-                    ))
-                })
+            Account::read(user.clone(), file.clone()).map(Some).map_err(|error| {
+                unusable(format!("--follow-password-file {}: {error}", file.display()))
+            })
         }
         (None, None) => Ok(None),
-        _ => Err(unusable(
-            "--follow-user and --follow-password-file must be given together",
-        )),
+        _ => Err(unusable("--follow-user and --follow-password-file must be given together")),
     }
 }

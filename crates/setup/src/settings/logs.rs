@@ -42,9 +42,7 @@ pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
     let format = given.is_set("log-format").then_some(format);
     let names = value::list(given.get("log-outputs"));
     if names.len() > 1 && names.iter().any(|name| name == "default") {
-        return Err(unusable(
-            "multi logoutput for \"default\" is not supported yet",
-        ));
+        return Err(unusable("multi logoutput for \"default\" is not supported yet"));
     }
     let mut outputs: Vec<LogOutput> = Vec::new();
     for name in names {
@@ -74,18 +72,11 @@ pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
         Some(true) => Some(rotation(given.get("log-rotation-config-json"), &outputs)?),
         _ => None,
     };
-    Ok(LogSettings {
-        level,
-        format,
-        outputs,
-        rotation,
-    })
+    Ok(LogSettings { level, format, outputs, rotation })
 }
 
 fn rotation(json: &str, outputs: &[LogOutput]) -> Result<Rotation> {
-    let files = outputs
-        .iter()
-        .filter(|output| matches!(output, LogOutput::File(_)));
+    let files = outputs.iter().filter(|output| matches!(output, LogOutput::File(_)));
     if files.count() != 1 {
         return Err(unusable(
             "--log-outputs requires a single file path when --log-rotate-config-json is defined",
@@ -93,9 +84,7 @@ fn rotation(json: &str, outputs: &[LogOutput]) -> Result<Rotation> {
     }
     let read = serde_json::from_str(json);
     read.map_err(|error| {
-        unusable(format!(
-            "invalid log rotation config: {error}; see --log-rotation-config-json"
-        ))
+        unusable(format!("invalid log rotation config: {error}; see --log-rotation-config-json"))
     })
 }
 
@@ -109,13 +98,8 @@ mod tests {
         let read = |json| rotation(json, &[LogOutput::Stderr, file.clone()]);
         assert_eq!(read("{}").expect("defaults"), Rotation::default());
         let given = r#"{"maxsize": 5, "MaxAge": 7, "maxbackups": -1, "compress": true, "x": 1}"#;
-        let want = Rotation {
-            maxsize: 5,
-            maxage: 7,
-            maxbackups: -1,
-            compress: true,
-            localtime: false,
-        };
+        let want =
+            Rotation { maxsize: 5, maxage: 7, maxbackups: -1, compress: true, localtime: false };
         assert_eq!(read(given).expect("settings"), want);
         for (json, outputs) in [
             ("{", vec![file.clone()]),

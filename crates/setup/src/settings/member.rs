@@ -104,10 +104,7 @@ pub(super) fn features(read: &Reader<'_>) -> Result<features::Settings> {
 fn timing(read: &Reader<'_>) -> Result<(Duration, Duration)> {
     let heartbeat_ms = read.uint("heartbeat-interval");
     let election_ms = read.uint("election-timeout");
-    for (flag, ms) in [
-        ("heartbeat-interval", heartbeat_ms),
-        ("election-timeout", election_ms),
-    ] {
+    for (flag, ms) in [("heartbeat-interval", heartbeat_ms), ("election-timeout", election_ms)] {
         if ms == 0 {
             return Err(not_positive(flag, "0ms"));
         }
@@ -123,10 +120,7 @@ fn timing(read: &Reader<'_>) -> Result<(Duration, Duration)> {
             "--election-timeout[{election_ms}ms] is too long, and should be set less than 50000ms"
         )));
     }
-    Ok((
-        Duration::from_millis(heartbeat_ms),
-        Duration::from_millis(election_ms),
-    ))
+    Ok((Duration::from_millis(heartbeat_ms), Duration::from_millis(election_ms)))
 }
 
 /// Source: etcd `embed/etcd.go`, `parseCompactionRetention`.
@@ -137,9 +131,7 @@ fn auto_compaction(read: &Reader<'_>) -> Result<AutoCompaction> {
         text => text,
     };
     let complain = || {
-        unusable(format!(
-            "error parsing CompactionRetention: time: invalid duration {retention:?}"
-        ))
+        unusable(format!("error parsing CompactionRetention: time: invalid duration {retention:?}"))
     };
     let number: Option<i64> = retention.parse().ok().filter(|number| *number >= 0);
     match mode.as_str() {
@@ -170,11 +162,9 @@ fn auto_compaction(read: &Reader<'_>) -> Result<AutoCompaction> {
 
 fn watch_progress(read: &Reader<'_>) -> Result<Duration> {
     let interval = read.positive_duration("watch-progress-notify-interval")?;
-    Ok(
-        interval.map_or(limits::WATCH_PROGRESS_INTERVAL, |interval| {
-            interval.max(limits::WATCH_PROGRESS_INTERVAL_MIN)
-        }),
-    )
+    Ok(interval.map_or(limits::WATCH_PROGRESS_INTERVAL, |interval| {
+        interval.max(limits::WATCH_PROGRESS_INTERVAL_MIN)
+    }))
 }
 
 fn auth_settings(read: &Reader<'_>) -> Result<auth::Settings> {
@@ -197,9 +187,7 @@ fn store(read: &Reader<'_>) -> Result<kvd_mvcc::Options> {
             "memory" => EngineKind::Memory,
             _ => EngineKind::Sled,
         },
-        cache_bytes: read
-            .positive_size("storage-cache-bytes")
-            .unwrap_or(defaults.cache_bytes),
+        cache_bytes: read.positive_size("storage-cache-bytes").unwrap_or(defaults.cache_bytes),
         compaction_batch_limit: batch_limit
             .filter(|limit| *limit > 0)
             .unwrap_or(defaults.compaction_batch_limit),

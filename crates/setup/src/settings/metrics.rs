@@ -16,26 +16,14 @@ impl Settings {
         }
         let client_urls = [&self.listen_client_urls[..], &self.listen_client_http_urls].concat();
         for (setting, on) in [
-            (
-                "auto_compaction",
-                !matches!(self.member.auto_compaction, AutoCompaction::Off),
-            ),
+            ("auto_compaction", !matches!(self.member.auto_compaction, AutoCompaction::Off)),
             ("client_mtls", requires_mtls(&client_urls, &self.client_tls)),
-            (
-                "peer_mtls",
-                requires_mtls(&self.listen_peer_urls, &self.peer_tls),
-            ),
+            ("peer_mtls", requires_mtls(&self.listen_peer_urls, &self.peer_tls)),
         ] {
-            metrics
-                .setting_enabled
-                .with_label_values(&[setting])
-                .set(i64::from(on));
+            metrics.setting_enabled.with_label_values(&[setting]).set(i64::from(on));
         }
         for setting in &self.misspelled {
-            metrics
-                .setting_misspelled
-                .with_label_values(&[&setting.name, &setting.correct])
-                .set(1);
+            metrics.setting_misspelled.with_label_values(&[&setting.name, &setting.correct]).set(1);
         }
     }
 }
@@ -44,7 +32,5 @@ impl Settings {
 /// because the other side cannot verify it.
 fn requires_mtls(urls: &[Url], options: &tls::Options) -> bool {
     let is_mutual = !options.is_empty() && options.wants_client_certificate();
-    urls.iter()
-        .map(Url::scheme)
-        .all(|scheme| scheme.is_unix() || scheme.is_tls() && is_mutual)
+    urls.iter().map(Url::scheme).all(|scheme| scheme.is_unix() || scheme.is_tls() && is_mutual)
 }

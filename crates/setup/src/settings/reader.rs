@@ -68,9 +68,7 @@ impl Reader<'_> {
         let nanos = value::duration(self.given.get(name)).unwrap_or(0);
         if nanos < 0 {
             let value = self.given.get(name);
-            return Err(unusable(format!(
-                "--{name} must not be negative (set to {value})"
-            )));
+            return Err(unusable(format!("--{name} must not be negative (set to {value})")));
         }
         Ok(value::to_duration(nanos))
     }

@@ -127,9 +127,7 @@ fn cluster_state(read: &Reader<'_>) -> ClusterState {
 fn feature_gates(read: &Reader<'_>) -> Result<FeatureGates> {
     let mut gates = FeatureGates::default();
     gates.set(&read.given.old_gates()).map_err(unusable)?;
-    gates
-        .set(read.given.get("feature-gates"))
-        .map_err(unusable)?;
+    gates.set(read.given.get("feature-gates")).map_err(unusable)?;
     if gates.is_enabled("LeaseCheckpointPersist") && !gates.is_enabled("LeaseCheckpoint") {
         return Err(unusable(
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint",
@@ -140,10 +138,7 @@ fn feature_gates(read: &Reader<'_>) -> Result<FeatureGates> {
 
 /// Returns the limit of streams. As in grpc-go, 0 means no limit.
 fn streams(value: u64) -> u32 {
-    u32::try_from(value)
-        .ok()
-        .filter(|count| *count > 0)
-        .unwrap_or(u32::MAX)
+    u32::try_from(value).ok().filter(|count| *count > 0).unwrap_or(u32::MAX)
 }
 
 /// Applies the rules that depend on several flags at once.
@@ -186,10 +181,7 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
     let limit = settings.member.request_bytes_max;
     if (Reader { given }).size("max-request-bytes") > limit {
         given.note(move || {
-            warn!(
-                limit,
-                "--max-request-bytes is too large and was reduced to the maximum"
-            )
+            warn!(limit, "--max-request-bytes is too large and was reduced to the maximum")
         });
     }
     let gates = settings.feature_gates.changed();

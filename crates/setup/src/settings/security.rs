@@ -86,9 +86,7 @@ impl Security {
         }
         let is_used = urls().chain(metrics).any(|url| url.scheme().is_tls());
         if is_used && !options.is_empty() {
-            options
-                .check()
-                .map_err(|error| unusable(error.to_string()))?;
+            options.check().map_err(|error| unusable(error.to_string()))?;
         }
         Ok(())
     }
@@ -101,19 +99,14 @@ impl Security {
             && options.is_empty()
             && !options.auto
         {
-            let place = if url.scheme().is_unix() {
-                url.socket_path()
-            } else {
-                url.authority().to_owned()
-            };
+            let place =
+                if url.scheme().is_unix() { url.socket_path() } else { url.authority().to_owned() };
             return Err(unusable(format!(
                 "cannot listen on TLS for {place}: KeyFile and CertFile are not presented"
             )));
         }
         if !options.is_empty() {
-            options
-                .check()
-                .map_err(|error| unusable(error.to_string()))?;
+            options.check().map_err(|error| unusable(error.to_string()))?;
         }
         Ok(())
     }

@@ -19,18 +19,9 @@ use crate::flags::parse::Assignments;
 
 const ATTRIBUTES: &str = "OTEL_RESOURCE_ATTRIBUTES";
 const SERVICE_NAME: &str = "OTEL_SERVICE_NAME";
-const PROTOCOL: [&str; 2] = [
-    "OTEL_EXPORTER_OTLP_TRACES_PROTOCOL",
-    "OTEL_EXPORTER_OTLP_PROTOCOL",
-];
-const ENDPOINT: [&str; 2] = [
-    "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
-    "OTEL_EXPORTER_OTLP_ENDPOINT",
-];
-const HEADERS: [&str; 2] = [
-    "OTEL_EXPORTER_OTLP_TRACES_HEADERS",
-    "OTEL_EXPORTER_OTLP_HEADERS",
-];
+const PROTOCOL: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
+const ENDPOINT: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+const HEADERS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"];
 /// The port of OTLP over gRPC.
 const PORT: u16 = 4317;
 
@@ -55,13 +46,11 @@ pub(crate) fn apply(
     let is_grpc = read_first(environment, PROTOCOL).is_none_or(|(_, protocol)| protocol == "grpc");
     let endpoint = read_first(environment, ENDPOINT)
         .map(|(name, url)| (name, address(url).filter(|_| is_grpc)));
-    let service = read_variable(environment, SERVICE_NAME)
-        .cloned()
-        .or_else(|| {
-            let attributes = traces.attributes.iter().rev();
-            let mut names = attributes.filter(|(name, _)| name == "service.name");
-            names.next().map(|(_, value)| value.clone())
-        });
+    let service = read_variable(environment, SERVICE_NAME).cloned().or_else(|| {
+        let attributes = traces.attributes.iter().rev();
+        let mut names = attributes.filter(|(name, _)| name == "service.name");
+        names.next().map(|(_, value)| value.clone())
+    });
     if !given.is_set("distributed-tracing-address") {
         match endpoint {
             Some((_, Some(address))) => traces.address = address,
@@ -88,17 +77,12 @@ fn read_first<'a>(
     environment: &'a Environment,
     names: [&'static str; 2],
 ) -> Option<(&'static str, &'a String)> {
-    names
-        .into_iter()
-        .find_map(|name| Some((name, read_variable(environment, name)?)))
+    names.into_iter().find_map(|name| Some((name, read_variable(environment, name)?)))
 }
 
 fn ignore(given: &mut Assignments, variable: &'static str, reason: &'static str) {
     given.note(move || {
-        warn!(
-            "environment-variable" = variable,
-            reason, "the environment variable is ignored"
-        );
+        warn!("environment-variable" = variable, reason, "the environment variable is ignored");
     });
 }
 
@@ -157,14 +141,8 @@ mod tests {
     #[test]
     fn variables_are_decoded_and_flags_win() {
         let variables = [
-            (
-                "OTEL_EXPORTER_OTLP_HEADERS",
-                "authorization=Basic%20YTpi, x-a = 1%2C2",
-            ),
-            (
-                "OTEL_RESOURCE_ATTRIBUTES",
-                "deployment.environment=a%20b,service.name=from-list",
-            ),
+            ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Basic%20YTpi, x-a = 1%2C2"),
+            ("OTEL_RESOURCE_ATTRIBUTES", "deployment.environment=a%20b,service.name=from-list"),
             ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector:4000/"),
         ];
         let (traces, ignored) = read(&[], &variables);
@@ -183,10 +161,7 @@ mod tests {
             "--distributed-tracing-address=localhost:1",
         ];
         let (traces, _) = read(&flags, &named);
-        assert_eq!(
-            (&traces.service_name[..], &traces.address[..]),
-            ("flag", "localhost:1")
-        );
+        assert_eq!((&traces.service_name[..], &traces.address[..]), ("flag", "localhost:1"));
         assert_eq!(read(&[], &[]).0.service_name, "etcd");
     }
 

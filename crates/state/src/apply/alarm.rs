@@ -91,12 +91,8 @@ impl Alarms {
 
     fn list_number(&self, kind: i32) -> Vec<AlarmMember> {
         let active = self.active.read();
-        let wanted = active
-            .iter()
-            .filter(|(alarm, _)| kind == 0 || *alarm == kind);
-        wanted
-            .map(|&(alarm, member_id)| AlarmMember { member_id, alarm })
-            .collect()
+        let wanted = active.iter().filter(|(alarm, _)| kind == 0 || *alarm == kind);
+        wanted.map(|&(alarm, member_id)| AlarmMember { member_id, alarm }).collect()
     }
 
     /// Refuses a request that must not be applied during an active alarm.
@@ -117,10 +113,7 @@ impl Alarms {
 
     /// Lists, raises or clears alarms. The response holds the listed or changed ones.
     pub(super) fn apply(&self, writer: &mut Writer, request: &Alarm) -> AlarmResponse {
-        let alarm = AlarmMember {
-            member_id: request.member_id,
-            alarm: request.alarm,
-        };
+        let alarm = AlarmMember { member_id: request.member_id, alarm: request.alarm };
         let alarms = match AlarmAction::try_from(request.action) {
             Ok(AlarmAction::Get) => self.list_number(request.alarm),
             Ok(AlarmAction::Activate) if request.alarm == AlarmType::None as i32 => Vec::new(),
@@ -146,10 +139,7 @@ impl Alarms {
             }
             Err(_) => Vec::new(),
         };
-        AlarmResponse {
-            header: None,
-            alarms,
-        }
+        AlarmResponse { header: None, alarms }
     }
 }
 
@@ -176,8 +166,5 @@ fn shortage_key(member_id: MemberId) -> Bytes {
 
 /// Returns the bit of a kind of alarm. An unknown kind has none, so it refuses nothing.
 fn bit(kind: i32) -> u32 {
-    u32::try_from(kind)
-        .ok()
-        .and_then(|kind| 1_u32.checked_shl(kind))
-        .unwrap_or(0)
+    u32::try_from(kind).ok().and_then(|kind| 1_u32.checked_shl(kind)).unwrap_or(0)
 }

@@ -137,8 +137,7 @@ impl Applier {
         let took = started.elapsed();
         let is_compacted = matches!(result, Err(Error::Store(kvd_mvcc::Error::Compacted { .. })));
         // As in etcd, a compaction below the compacted revision counts as success.
-        self.durations
-            .observe(row, result.is_ok() || is_compacted, took);
+        self.durations.observe(row, result.is_ok() || is_compacted, took);
         self.parts.metrics.applied(row.name, index, took);
         if let Ok(applied) = &result {
             count(&self.parts.metrics, applied);
@@ -225,10 +224,7 @@ impl StateMachine for Applier {
             self.parts.writer.end_entry(entry.index.0);
         }
         let after = self.parts.store.current_revision();
-        assert!(
-            after >= before,
-            "the revision went back from {before} to {after}"
-        );
+        assert!(after >= before, "the revision went back from {before} to {after}");
         let index = position.index;
         self.parts.writer.commit(store_position(position));
         (self.parts.on_applied)(index);
@@ -245,13 +241,8 @@ impl StateMachine for Applier {
 
     fn fork(&mut self, position: Position) -> Result<bool, Fault> {
         let position = store_position(position);
-        fork::fork(
-            &mut self.parts,
-            self.forced_bump,
-            self.forced_seconds,
-            position,
-        )
-        .map_err(|error| Fault::new(error.to_string()))
+        fork::fork(&mut self.parts, self.forced_bump, self.forced_seconds, position)
+            .map_err(|error| Fault::new(error.to_string()))
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, Fault> {
@@ -265,9 +256,9 @@ impl StateMachine for Applier {
         let store = self.parts.store.clone();
         Arc::new(move |chunks, position| {
             let prepared = store.prepare(chunks, store_position(position));
-            Ok(Box::new(prepared.map_err(|error| {
-                Fault::with_source("writing a snapshot failed", error)
-            })?))
+            Ok(Box::new(
+                prepared.map_err(|error| Fault::with_source("writing a snapshot failed", error))?,
+            ))
         })
     }
 
@@ -311,10 +302,7 @@ impl StateMachine for Applier {
 
 /// Converts a position to the form that the store saves.
 pub(crate) fn store_position(position: Position) -> kvd_mvcc::Position {
-    kvd_mvcc::Position {
-        index: position.index.0,
-        bytes: position.bytes,
-    }
+    kvd_mvcc::Position { index: position.index.0, bytes: position.bytes }
 }
 
 /// Counts the operations of a command. As in etcd, a transaction counts by its operations, and once
@@ -369,9 +357,7 @@ pub struct Snapshot(pub SnapshotReader);
 
 impl SnapshotSource for Snapshot {
     fn next_chunk(&mut self) -> Result<Option<Bytes>, Fault> {
-        self.0
-            .next_chunk()
-            .map_err(|error| Fault::with_source("reading a snapshot failed", error))
+        self.0.next_chunk().map_err(|error| Fault::with_source("reading a snapshot failed", error))
     }
 
     fn checksum(&self) -> u32 {

@@ -92,30 +92,24 @@ impl<'a> Change<'a> {
     }
 
     fn role(&self, name: &str) -> Result<authpb::Role, WireError> {
-        self.next
-            .role(name)
-            .cloned()
-            .ok_or(WireError::RoleNameNotFound)
+        self.next.role(name).cloned().ok_or(WireError::RoleNameNotFound)
     }
 
     fn set_user(&mut self, user: authpb::User) {
         let value = user.encode_to_vec().into();
-        self.writer
-            .table_put(Table::AuthUsers, user.name.clone(), value);
+        self.writer.table_put(Table::AuthUsers, user.name.clone(), value);
         self.next.set_user(user);
     }
 
     fn set_role(&mut self, role: authpb::Role) {
         let value = role.encode_to_vec().into();
-        self.writer
-            .table_put(Table::AuthRoles, role.name.clone(), value);
+        self.writer.table_put(Table::AuthRoles, role.name.clone(), value);
         self.next.set_role(role);
     }
 
     fn set_enabled(&mut self, enabled: bool) {
         let value = Bytes::copy_from_slice(&[u8::from(enabled)]);
-        self.writer
-            .table_put(Table::Auth, Bytes::from_static(b"authEnabled"), value);
+        self.writer.table_put(Table::Auth, Bytes::from_static(b"authEnabled"), value);
         self.next.set_enabled(enabled);
     }
 
@@ -123,8 +117,7 @@ impl<'a> Change<'a> {
     fn publish_next(mut self) -> Outcome<Applied> {
         let revision = self.next.revision() + 1;
         let value = Bytes::copy_from_slice(&revision.to_be_bytes());
-        self.writer
-            .table_put(Table::Auth, Bytes::from_static(b"authRevision"), value);
+        self.writer.table_put(Table::Auth, Bytes::from_static(b"authRevision"), value);
         self.next.set_revision(revision);
         self.publish()
     }
@@ -210,11 +203,8 @@ pub(super) fn user_add(
         return Err(WireError::UserNameAlreadyExists.into());
     }
     let options = request.options.unwrap_or_default();
-    let password = if options.no_password {
-        Bytes::new()
-    } else {
-        hashed(&request.hashed_password)?
-    };
+    let password =
+        if options.no_password { Bytes::new() } else { hashed(&request.hashed_password)? };
     change.set_user(authpb::User {
         name: request.name.into(),
         password,
@@ -234,9 +224,7 @@ pub(super) fn user_delete(writer: &mut Writer, auth: &Auth, name: &str) -> Outco
         return Err(WireError::InvalidAuthManagement.into());
     }
     change.user(name)?;
-    change
-        .writer
-        .table_delete(Table::AuthUsers, name.as_bytes());
+    change.writer.table_delete(Table::AuthUsers, name.as_bytes());
     change.next.remove_user(name);
     auth.forget_tokens_of(name);
     change.publish_next()
@@ -329,10 +317,7 @@ pub(super) fn role_add(writer: &mut Writer, auth: &Auth, name: String) -> Outcom
     if change.next.role(&name).is_some() {
         return Err(WireError::RoleNameAlreadyExists.into());
     }
-    change.set_role(authpb::Role {
-        name: name.into(),
-        key_permission: Vec::new(),
-    });
+    change.set_role(authpb::Role { name: name.into(), key_permission: Vec::new() });
     change.publish_next()
 }
 
@@ -346,15 +331,9 @@ pub(super) fn role_delete(writer: &mut Writer, auth: &Auth, name: &str) -> Outco
         return Err(WireError::InvalidAuthManagement.into());
     }
     change.role(name)?;
-    change
-        .writer
-        .table_delete(Table::AuthRoles, name.as_bytes());
+    change.writer.table_delete(Table::AuthRoles, name.as_bytes());
     change.next.remove_role(name);
-    let users: Vec<_> = change
-        .next
-        .users()
-        .map(|user| user.record().clone())
-        .collect();
+    let users: Vec<_> = change.next.users().map(|user| user.record().clone()).collect();
     for mut user in users {
         if without_role(&mut user, name) {
             change.set_user(user);

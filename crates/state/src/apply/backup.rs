@@ -59,10 +59,7 @@ pub(super) fn leave_history(writer: &mut Writer, store: &Store, revision: i64) -
     let ancestor = [RESTORED_FROM, state.history.as_bytes()].concat();
     // A second force before the next upload has revisions that are not those of the history.
     if store.table_get(Table::Meta, &ancestor).is_none() {
-        let fork = Fork {
-            revision,
-            noted_index: state.index,
-        };
+        let fork = Fork { revision, noted_index: state.index };
         writer.table_put(Table::Meta, ancestor.into(), fork.to_string().into());
     }
     state.place.clear();

@@ -30,11 +30,7 @@ const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 ///
 /// Errors: [`Error::Internal`] if a stored record cannot be decoded.
 pub fn members(store: &Store) -> Result<Vec<Member>> {
-    store
-        .table_scan(Table::Members)
-        .into_iter()
-        .map(|(_, record)| decode(record))
-        .collect()
+    store.table_scan(Table::Members).into_iter().map(|(_, record)| decode(record)).collect()
 }
 
 /// Returns one member, or `None` if the cluster does not have it.
@@ -76,10 +72,8 @@ pub(super) fn set_members(
     store: &Store,
     wanted: &[kvd_raft::Member],
 ) -> Result<()> {
-    let mut gone: BTreeSet<MemberId> = members(store)?
-        .iter()
-        .map(|member| MemberId(member.id))
-        .collect();
+    let mut gone: BTreeSet<MemberId> =
+        members(store)?.iter().map(|member| MemberId(member.id)).collect();
     for member in wanted {
         gone.remove(&member.id);
         let stored = member_record(store, member.id)?;
@@ -99,11 +93,7 @@ pub(super) fn set_members(
     }
     for id in gone {
         writer.table_delete(Table::Members, &key(id));
-        writer.table_put(
-            Table::MembersRemoved,
-            Bytes::copy_from_slice(&key(id)),
-            Bytes::new(),
-        );
+        writer.table_put(Table::MembersRemoved, Bytes::copy_from_slice(&key(id)), Bytes::new());
     }
     Ok(())
 }
@@ -142,10 +132,7 @@ pub(super) fn set_version(writer: &mut Writer, version: String) -> Applied {
 }
 
 fn member_record(store: &Store, id: MemberId) -> Result<Option<Member>> {
-    store
-        .table_get(Table::Members, &key(id))
-        .map(decode)
-        .transpose()
+    store.table_get(Table::Members, &key(id)).map(decode).transpose()
 }
 
 fn put_record(writer: &mut Writer, record: &Member) {

@@ -44,20 +44,12 @@ impl Deferred {
 
 /// Adds the `reads` that `applied` lacks.
 pub(super) fn lacking(applied: Applied, reads: Vec<Deferred>) -> Applied {
-    if reads.is_empty() {
-        applied
-    } else {
-        Applied::Unread(Box::new(applied), reads)
-    }
+    if reads.is_empty() { applied } else { Applied::Unread(Box::new(applied), reads) }
 }
 
 /// Returns the read of the pairs that a put or a deletion replaces.
 pub fn previous_pairs(key: &Bytes, range_end: &Bytes) -> RangeRequest {
-    RangeRequest {
-        key: key.clone(),
-        range_end: range_end.clone(),
-        ..RangeRequest::default()
-    }
+    RangeRequest { key: key.clone(), range_end: range_end.clone(), ..RangeRequest::default() }
 }
 
 /// Adds every read to `reads` that the response to `txn` may have.

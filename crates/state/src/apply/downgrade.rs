@@ -45,18 +45,11 @@ pub fn downgrade(store: &Store) -> Result<Downgrade> {
 /// Starts or ends a job.
 pub(super) fn set(writer: &mut Writer, request: DowngradeInfoSet) -> Result<Applied> {
     let DowngradeInfoSet { enabled, version } = request;
-    let job = Downgrade {
-        target_version: if enabled { version } else { String::new() },
-        enabled,
-    };
+    let job = Downgrade { target_version: if enabled { version } else { String::new() }, enabled };
     let stored = serde_json::to_vec(&job)
         .map_err(|error| Error::Internal(format!("a downgrade cannot be stored: {error}")))?;
     writer.table_put(Table::Cluster, Bytes::from_static(KEY), stored.into());
-    let version = if enabled {
-        job.target_version
-    } else {
-        STORAGE_VERSION.to_owned()
-    };
+    let version = if enabled { job.target_version } else { STORAGE_VERSION.to_owned() };
     cluster::set_version(writer, version);
     Ok(Applied::DowngradeSet)
 }

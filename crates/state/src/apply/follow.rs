@@ -102,9 +102,7 @@ pub(crate) fn is_copy(store: &Store) -> Result<bool> {
 
 /// Returns true if `tables` are those of a store that has only a part of its source cluster's keys.
 pub(crate) fn is_partial_copy(tables: &[(Table, Bytes, Bytes)]) -> bool {
-    let entry = tables
-        .iter()
-        .find(|(table, key, _)| *table == Table::Cluster && key == KEY);
+    let entry = tables.iter().find(|(table, key, _)| *table == Table::Cluster && key == KEY);
     let state = entry.and_then(|(.., record)| FollowState::decode(record.clone()).ok());
     state.is_some_and(|state| state.phase() == Phase::Copying)
 }
@@ -112,9 +110,7 @@ pub(crate) fn is_partial_copy(tables: &[(Table, Bytes, Bytes)]) -> bool {
 /// Returns the stored leases in order of ID. A store with a damaged one does not open.
 pub fn stored_leases(store: &Store) -> Vec<LeaseRecord> {
     let records = store.table_scan(Table::Lease).into_iter();
-    records
-        .filter_map(|(_, record)| LeaseRecord::decode(record).ok())
-        .collect()
+    records.filter_map(|(_, record)| LeaseRecord::decode(record).ok()).collect()
 }
 
 /// The cluster that takes the writes.
@@ -223,11 +219,7 @@ impl Following {
     pub async fn wait_for_owner(&self, is_reached: impl Fn(Owner) -> bool) {
         let mut states = self.state.subscribe();
         // `self` has the sender, so this cannot fail.
-        drop(
-            states
-                .wait_for(|state| is_reached(self.owner_in(state)))
-                .await,
-        );
+        drop(states.wait_for(|state| is_reached(self.owner_in(state))).await);
     }
 
     /// Returns true if the store has all keys and leases, as a backup needs.
@@ -447,10 +439,7 @@ impl Following {
 fn note_arrivals(arrivals: &mut VecDeque<Arrival>, records: &[(RevKey, Bytes)], expired: &[i64]) {
     for (key, pair) in records {
         let revision = key.revision().main;
-        if arrivals
-            .back()
-            .is_some_and(|last| last.revision == revision)
-        {
+        if arrivals.back().is_some_and(|last| last.revision == revision) {
             continue;
         }
         // The store has just decoded it.
@@ -492,11 +481,7 @@ fn take_leases(
         .leased_keys()
         .into_iter()
         .map(|(key, to)| {
-            grant(LeaseRecord {
-                id: to,
-                ttl: unknown_ttl,
-                remaining_ttl: 0,
-            });
+            grant(LeaseRecord { id: to, ttl: unknown_ttl, remaining_ttl: 0 });
             LeaseChange { key, from: 0, to }
         })
         .collect();

@@ -19,20 +19,10 @@ pub(super) fn fork(
     seconds: i64,
     position: Position,
 ) -> Result<bool> {
-    let ApplierParts {
-        writer,
-        store,
-        following,
-        on_applied,
-        ..
-    } = parts;
+    let ApplierParts { writer, store, following, on_applied, .. } = parts;
     let is_copy = follow::is_copy(store)?;
     // A copy gets the revisions that it lacks from its source again.
-    let shared_revision = if is_copy {
-        i64::MAX
-    } else {
-        store.current_revision()
-    };
+    let shared_revision = if is_copy { i64::MAX } else { store.current_revision() };
     if bump > 0 && is_copy {
         tracing::warn!(
             "--force-bump-revision is ignored, because the revisions are those of the source cluster"
@@ -42,9 +32,7 @@ pub(super) fn fork(
     if bump > 0 {
         let revision = store.current_revision().checked_add_unsigned(bump);
         let revision = revision.filter(|it| *it < i64::MAX / 2).ok_or_else(|| {
-            StartError::Config(format!(
-                "--force-bump-revision={bump} is too large: use 1000000000"
-            ))
+            StartError::Config(format!("--force-bump-revision={bump} is too large: use 1000000000"))
         })?;
         // As in a restore, a record without a key takes the new revision.
         let marker = Revision::new(revision, 0).key();

@@ -60,9 +60,7 @@ pub(super) fn check_lease(store: &Store, request: &PutRequest) -> Result<(), Wir
 
 /// Returns true if the lease was granted and neither revoked nor expired.
 fn lease_exists(store: &Store, lease: i64) -> bool {
-    store
-        .table_get(Table::Lease, &lease.to_be_bytes())
-        .is_some()
+    store.table_get(Table::Lease, &lease.to_be_bytes()).is_some()
 }
 
 /// Returns true if the put keeps the value or the lease of the pair that it replaces.
@@ -72,11 +70,7 @@ pub(super) fn keeps_something(request: &PutRequest) -> bool {
 
 /// Returns the pair that the put replaces, if the put needs it.
 pub(super) fn previous(txn: &WriteTxn<'_>, request: &PutRequest) -> Outcome<Option<KeyValue>> {
-    if request.prev_kv || keeps_something(request) {
-        Ok(txn.get(&request.key)?)
-    } else {
-        Ok(None)
-    }
+    if request.prev_kv || keeps_something(request) { Ok(txn.get(&request.key)?) } else { Ok(None) }
 }
 
 /// Writes one pair as a part of `txn`. `previous` is the result of [`previous`].
@@ -150,11 +144,7 @@ pub(super) fn delete_range_in(
 /// Returns the revision for the header of an operation: the transaction's own if it has changed
 /// anything, else the current one.
 pub(super) fn revision_in(txn: &WriteTxn<'_>) -> i64 {
-    if txn.changed() {
-        txn.main()
-    } else {
-        txn.main() - 1
-    }
+    if txn.changed() { txn.main() } else { txn.main() - 1 }
 }
 
 /// Schedules a compaction. The store removes the records later.
@@ -167,15 +157,10 @@ pub(super) fn compact(
     request: &CompactionRequest,
 ) -> Outcome<Applied> {
     writer.compact(request.revision)?;
-    Ok(Applied::Compacted {
-        revision: store.current_revision(),
-    })
+    Ok(Applied::Compacted { revision: store.current_revision() })
 }
 
 /// Makes a header that holds only a revision.
 pub(super) fn header(revision: i64) -> ResponseHeader {
-    ResponseHeader {
-        revision,
-        ..ResponseHeader::default()
-    }
+    ResponseHeader { revision, ..ResponseHeader::default() }
 }

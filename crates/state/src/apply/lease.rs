@@ -40,14 +40,7 @@ pub(super) fn grant(
     if leases.contains(id) {
         return Err(WireError::LeaseAlreadyExists.into());
     }
-    store(
-        writer,
-        &LeaseRecord {
-            id,
-            ttl,
-            remaining_ttl: 0,
-        },
-    );
+    store(writer, &LeaseRecord { id, ttl, remaining_ttl: 0 });
     leases.grant(id, ttl);
     Ok(Applied::LeaseGranted { id, ttl })
 }

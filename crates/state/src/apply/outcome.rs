@@ -116,10 +116,6 @@ impl From<WireError> for Failure {
 
 impl From<kvd_mvcc::Error> for Failure {
     fn from(error: kvd_mvcc::Error) -> Failure {
-        if error.is_answer() {
-            Failure::Answer(error.into())
-        } else {
-            Failure::fault(error)
-        }
+        if error.is_answer() { Failure::Answer(error.into()) } else { Failure::fault(error) }
     }
 }

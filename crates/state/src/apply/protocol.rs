@@ -18,11 +18,7 @@ const KEY: &[u8] = b"protocolLevel";
 /// Returns the cluster's protocol level.
 pub fn protocol_level(store: &Store) -> u32 {
     let record = store.table_get(Table::Cluster, KEY);
-    record.map_or(0, |record| {
-        record
-            .first_chunk()
-            .map_or(0, |level| u32::from_be_bytes(*level))
-    })
+    record.map_or(0, |record| record.first_chunk().map_or(0, |level| u32::from_be_bytes(*level)))
 }
 
 /// Returns the entry that gives a new store this level.
@@ -52,9 +48,7 @@ pub(super) fn set(
     request: &SetProtocolLevel,
 ) -> Outcome<Applied> {
     let members = members(store).map_err(Failure::fault)?;
-    let all_support = members
-        .iter()
-        .all(|member| request.members.contains(&member.id));
+    let all_support = members.iter().all(|member| request.members.contains(&member.id));
     if all_support && request.level > protocol_level(store) {
         let (table, key, record) = level_entry(request.level);
         writer.table_put(table, key, record);

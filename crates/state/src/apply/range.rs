@@ -54,10 +54,7 @@ pub struct Pinned<'a> {
 impl<'a> Pinned<'a> {
     /// Pins the current revision.
     pub fn new(store: &'a Store) -> Pinned<'a> {
-        Pinned {
-            store,
-            revision: store.current_revision(),
-        }
+        Pinned { store, revision: store.current_revision() }
     }
 
     /// The pinned revision.
@@ -74,10 +71,7 @@ impl View for Pinned<'_> {
         }
         if options.revision > self.revision {
             let requested = options.revision;
-            return Err(Error::FutureRevision {
-                requested,
-                current: self.revision,
-            });
+            return Err(Error::FutureRevision { requested, current: self.revision });
         }
         let mut result = self.store.range(key, range_end, &options)?;
         result.revision = self.revision;
@@ -112,12 +106,8 @@ pub fn range_within(
         bytes_max: bounds.bytes_max,
         ..options_at_store(request)
     };
-    let RangeResult {
-        kvs,
-        count,
-        revision,
-        ..
-    } = view.range(&request.key, &request.range_end, &options)?;
+    let RangeResult { kvs, count, revision, .. } =
+        view.range(&request.key, &request.range_end, &options)?;
     let mut kvs = arrange(kvs, request)?;
     let mut more = false;
     if let Ok(limit @ 1..) = usize::try_from(request.limit)
@@ -131,16 +121,8 @@ pub fn range_within(
             *kv = without_value(kv)?;
         }
     }
-    let header = Some(ResponseHeader {
-        revision,
-        ..ResponseHeader::default()
-    });
-    Ok(RangeResponse {
-        header,
-        kvs,
-        more,
-        count,
-    })
+    let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
+    Ok(RangeResponse { header, kvs, more, count })
 }
 
 /// Returns true if the request wants the pairs in the order of the store.
@@ -188,9 +170,7 @@ fn limit_at_store(request: &RangeRequest) -> usize {
     if request.limit <= 0 || !is_default_order(request) || has_revision_filters(request) {
         return 0;
     }
-    usize::try_from(request.limit)
-        .unwrap_or(usize::MAX)
-        .saturating_add(1)
+    usize::try_from(request.limit).unwrap_or(usize::MAX).saturating_add(1)
 }
 
 /// Returns the bytes of the pairs that `request` reads from a range of this `size`.
@@ -254,10 +234,7 @@ fn compare(a: &KeyValue, b: &KeyValue, target: SortTarget) -> Ordering {
 }
 
 fn without_value(encoded: &Bytes) -> Result<Bytes> {
-    let kv = KeyValue {
-        value: Bytes::new(),
-        ..decode(encoded)?
-    };
+    let kv = KeyValue { value: Bytes::new(), ..decode(encoded)? };
     Ok(kv.encode_to_vec().into())
 }
 

@@ -29,11 +29,7 @@ pub struct Work {
 impl Work {
     /// Begins with no work.
     pub fn new(is_awaited: bool) -> Work {
-        Work {
-            is_awaited,
-            keys: 0,
-            bytes: 0,
-        }
+        Work { is_awaited, keys: 0, bytes: 0 }
     }
 
     /// Adds visited keys and read bytes.
@@ -60,11 +56,7 @@ impl Work {
         let weight = store.weigh(&request.key, &request.range_end, &options, left);
         weight.is_some_and(|it| {
             // Even without its value, a pair that has changed since is read for its lease.
-            let read = if request.revision > 0 {
-                it.size.bytes
-            } else {
-                0
-            };
+            let read = if request.revision > 0 { it.size.bytes } else { 0 };
             self.add(it.visited.max(1), pair_bytes(request, it.size).max(read))
         })
     }

@@ -105,10 +105,7 @@ pub fn deferred_txn(
         let op = deferred.len();
         let request = without_v2(request);
         deferred.push(Deferred { op, request, pin });
-        Ok(RangeResponse {
-            header: Some(header(current.revision())),
-            ..RangeResponse::default()
-        })
+        Ok(RangeResponse { header: Some(header(current.revision())), ..RangeResponse::default() })
     })?;
     Ok((response, deferred))
 }
@@ -121,11 +118,7 @@ pub fn likely_reads(
     request: &TxnRequest,
     reads: &mut Vec<RangeRequest>,
 ) -> Result<(), Error> {
-    let branch = if holds(store, &request.compare)? {
-        &request.success
-    } else {
-        &request.failure
-    };
+    let branch = if holds(store, &request.compare)? { &request.success } else { &request.failure };
     for request in branch.iter().filter_map(|op| op.request.as_ref()) {
         match request {
             Request::RequestTxn(nested) => likely_reads(store, nested, reads)?,
@@ -144,25 +137,15 @@ fn read_at(
     mut read: impl FnMut(&RangeRequest) -> Result<RangeResponse, Error>,
 ) -> Result<TxnResponse, Error> {
     let succeeded = holds(view, &request.compare)?;
-    let branch = if succeeded {
-        &request.success
-    } else {
-        &request.failure
-    };
+    let branch = if succeeded { &request.success } else { &request.failure };
     for request in select_ranges(branch) {
         check_range(request, revision, store.compacted_revision())?;
     }
     let mut responses = Vec::with_capacity(branch.len());
     for request in select_ranges(branch) {
-        responses.push(ResponseOp {
-            response: Some(Response::ResponseRange(read(request)?)),
-        });
+        responses.push(ResponseOp { response: Some(Response::ResponseRange(read(request)?)) });
     }
-    Ok(TxnResponse {
-        header: Some(header(revision)),
-        succeeded,
-        responses,
-    })
+    Ok(TxnResponse { header: Some(header(revision)), succeeded, responses })
 }
 
 fn select_ranges(branch: &[RequestOp]) -> impl Iterator<Item = &RangeRequest> {
@@ -197,13 +180,7 @@ pub(super) fn txn(
     if let Some(writes) = check.writes {
         quotas::admit(writer, store, metrics, &writes)?;
     }
-    let mut run = Run {
-        txn: writer.txn(),
-        leases,
-        reads,
-        ops: 0,
-        deferred: Vec::new(),
-    };
+    let mut run = Run { txn: writer.txn(), leases, reads, ops: 0, deferred: Vec::new() };
     let mut response = run.txn(request, &mut choices.iter())?;
     leases.change(run.txn.lease_changes());
     let revision = run.txn.end();
@@ -224,11 +201,7 @@ fn next(choices: &mut Choices<'_>) -> Outcome<bool> {
 fn choose(view: &Store, request: &TxnRequest, choices: &mut Vec<bool>) -> Result<(), Error> {
     let succeeded = holds(view, &request.compare)?;
     choices.push(succeeded);
-    for op in if succeeded {
-        &request.success
-    } else {
-        &request.failure
-    } {
+    for op in if succeeded { &request.success } else { &request.failure } {
         if let Some(Request::RequestTxn(nested)) = &op.request {
             choose(view, nested, choices)?;
         }
@@ -248,11 +221,7 @@ struct Check<'a> {
 
 impl<'a> Check<'a> {
     fn txn(&mut self, request: &'a TxnRequest, choices: &mut Choices<'_>) -> Outcome<()> {
-        let branch = if next(choices)? {
-            &request.success
-        } else {
-            &request.failure
-        };
+        let branch = if next(choices)? { &request.success } else { &request.failure };
         for op in branch {
             match &op.request {
                 Some(Request::RequestRange(range)) => {
@@ -288,15 +257,9 @@ impl<'a> Check<'a> {
         if !keeps_something(put) {
             return Ok(());
         }
-        let options = RangeOptions {
-            keys_only: true,
-            ..RangeOptions::default()
-        };
+        let options = RangeOptions { keys_only: true, ..RangeOptions::default() };
         let is_there = !self.store.range(&put.key, &[], &options)?.kvs.is_empty();
-        let is_deleted = self
-            .deleted
-            .iter()
-            .any(|(key, end)| covers(key, end, &put.key));
+        let is_deleted = self.deleted.iter().any(|(key, end)| covers(key, end, &put.key));
         if !is_there || is_deleted {
             return Err(WireError::KeyNotFound.into());
         }
@@ -324,10 +287,7 @@ fn check_range(request: &RangeRequest, current: i64, compacted: i64) -> Result<(
     } else if requested > current {
         Err(Error::FutureRevision { requested, current })
     } else if requested < compacted {
-        Err(Error::Compacted {
-            requested,
-            compacted,
-        })
+        Err(Error::Compacted { requested, compacted })
     } else {
         Ok(())
     }
@@ -345,11 +305,7 @@ struct Run<'a> {
 impl Run<'_> {
     fn txn(&mut self, request: TxnRequest, choices: &mut Choices<'_>) -> Outcome<TxnResponse> {
         let succeeded = next(choices)?;
-        let branch = if succeeded {
-            request.success
-        } else {
-            request.failure
-        };
+        let branch = if succeeded { request.success } else { request.failure };
         let mut responses = Vec::with_capacity(branch.len());
         for op in branch {
             self.ops += 1;
@@ -361,11 +317,7 @@ impl Run<'_> {
         }
         // The revision of a nested response stays zero, as in etcd.
         let header = Some(ResponseHeader::default());
-        Ok(TxnResponse {
-            header,
-            succeeded,
-            responses,
-        })
+        Ok(TxnResponse { header, succeeded, responses })
     }
 
     fn op(&mut self, request: Request, choices: &mut Choices<'_>) -> Outcome<Response> {
@@ -428,11 +380,7 @@ fn compare_holds(view: &(impl View + ?Sized), compare: &Compare) -> Result<bool,
     let target = CompareTarget::try_from(compare.target).ok();
     let mut options = RangeOptions {
         // A long range is read in pages.
-        limit: if compare.range_end.is_empty() {
-            0
-        } else {
-            limits::INLINE_RANGE_KEYS
-        },
+        limit: if compare.range_end.is_empty() { 0 } else { limits::INLINE_RANGE_KEYS },
         count_max: 1,
         // The index has revisions and versions. Values and leases must be fetched.
         keys_only: !matches!(target, Some(CompareTarget::Value | CompareTarget::Lease)),
@@ -442,11 +390,7 @@ fn compare_holds(view: &(impl View + ?Sized), compare: &Compare) -> Result<bool,
     v2::hide(&compare.key, &mut range_end);
     let mut resume: Option<Bytes> = None;
     loop {
-        options.bytes_max = if options.limit > 1 {
-            limits::PIECE_BYTES
-        } else {
-            0
-        };
+        options.bytes_max = if options.limit > 1 { limits::PIECE_BYTES } else { 0 };
         let key = resume.as_ref().unwrap_or(&compare.key);
         let kvs = match view.range(key, &range_end, &options) {
             Err(Error::TooLong) => {

@@ -27,11 +27,7 @@ pub struct Caller {
 impl Caller {
     /// Makes a caller that this cluster has identified by itself.
     pub fn new(user: Arc<str>, revision: u64) -> Caller {
-        Caller {
-            user,
-            revision,
-            adopted_token: None,
-        }
+        Caller { user, revision, adopted_token: None }
     }
 
     /// Makes a caller that no change of users or roles outdates, such as the name in a certificate. Each
@@ -100,27 +96,18 @@ mod tests {
             let value = HeaderValue::from_bytes(value.as_bytes());
             map.append(*name, value.expect("a header value"));
         }
-        Credentials {
-            token: Credentials::token(&map),
-            common_name: Credentials::name(&peer, true),
-        }
+        Credentials { token: Credentials::token(&map), common_name: Credentials::name(&peer, true) }
     }
 
     #[test]
     fn the_token_is_found_as_in_etcd() {
         let token = |headers: &[(&'static str, &str)]| {
-            credentials(headers, PeerInfo::default())
-                .token
-                .as_deref()
-                .map(str::to_owned)
+            credentials(headers, PeerInfo::default()).token.as_deref().map(str::to_owned)
         };
         assert_eq!(token(&[]), None);
         assert_eq!(token(&[("token", "a.1")]).as_deref(), Some("a.1"));
         assert_eq!(token(&[("token", "Bearer a.1")]).as_deref(), Some("a.1"));
-        assert_eq!(
-            token(&[("authorization", "Bearer a.1")]).as_deref(),
-            Some("a.1")
-        );
+        assert_eq!(token(&[("authorization", "Bearer a.1")]).as_deref(), Some("a.1"));
         let both = [("authorization", "b.1"), ("token", "a.1")];
         assert_eq!(token(&both).as_deref(), Some("a.1"));
         assert_eq!(token(&[("token", "\u{e4}.1")]).as_deref(), Some(""));
@@ -128,10 +115,7 @@ mod tests {
 
     #[test]
     fn a_certificate_is_no_user_at_the_gateway() {
-        let mut peer = PeerInfo {
-            common_name: Some("alice".into()),
-            ..PeerInfo::default()
-        };
+        let mut peer = PeerInfo { common_name: Some("alice".into()), ..PeerInfo::default() };
         let name = credentials(&[], peer.clone()).common_name;
         assert_eq!(name.as_deref(), Some("alice"));
         peer.gateway = true;

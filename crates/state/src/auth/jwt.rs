@@ -65,12 +65,7 @@ impl Jwt {
         let private = settings.private_key.as_deref().map(read).transpose()?;
         let public = settings.public_key.as_deref().map(read).transpose()?;
         let keys = Keys::new(algorithm, private, public)?;
-        Ok(Jwt {
-            algorithm,
-            keys,
-            lifetime: settings.lifetime,
-            remembered: Mutex::default(),
-        })
+        Ok(Jwt { algorithm, keys, lifetime: settings.lifetime, remembered: Mutex::default() })
     }
 
     /// Makes a token for `user` at an auth revision.
@@ -151,14 +146,9 @@ pub(super) fn has_expired(token: &str) -> bool {
 }
 
 fn read(path: &Path) -> Result<KeyFile> {
-    let content = kvd_base::settings_file::load(path).map_err(|source| Error::Io {
-        path: path.to_owned(),
-        source,
-    })?;
-    Ok(KeyFile {
-        path: path.to_owned(),
-        content,
-    })
+    let content = kvd_base::settings_file::load(path)
+        .map_err(|source| Error::Io { path: path.to_owned(), source })?;
+    Ok(KeyFile { path: path.to_owned(), content })
 }
 
 fn decode(part: &str) -> Option<Value> {

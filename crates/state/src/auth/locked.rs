@@ -19,13 +19,9 @@ const HOLDER: &str = "\0locked users";
 /// Returns the users in the holder's record, or `None` if none of them has the role root.
 fn held_users(holder: &Role) -> Option<Vec<User>> {
     let records = holder.key_permission.iter();
-    let users: Vec<User> = records
-        .map(|it| User::decode(it.key.clone()).ok())
-        .collect::<Option<_>>()?;
-    let has_root = users
-        .iter()
-        .flat_map(|user| &user.roles)
-        .any(|role| role == ROOT_ROLE);
+    let users: Vec<User> =
+        records.map(|it| User::decode(it.key.clone()).ok()).collect::<Option<_>>()?;
+    let has_root = users.iter().flat_map(|user| &user.roles).any(|role| role == ROOT_ROLE);
     has_root.then_some(users)
 }
 
@@ -42,10 +38,7 @@ impl View {
             ..Permission::default()
         });
         let mut records = self.records_with(Vec::new());
-        records.roles.push(Role {
-            name: HOLDER.into(),
-            key_permission: users.collect(),
-        });
+        records.roles.push(Role { name: HOLDER.into(), key_permission: users.collect() });
         records
     }
 
@@ -80,9 +73,8 @@ pub fn unlock_tables(entries: &mut Vec<(Table, Bytes, Bytes)>) -> bool {
     if !is_enabled || entries.iter().any(|(table, ..)| *table == Table::AuthUsers) {
         return true;
     }
-    let place = entries
-        .iter()
-        .position(|(table, name, _)| *table == Table::AuthRoles && name == HOLDER);
+    let place =
+        entries.iter().position(|(table, name, _)| *table == Table::AuthRoles && name == HOLDER);
     let holder = place.and_then(|place| Role::decode(entries.remove(place).2).ok());
     let Some(users) = holder.as_ref().and_then(held_users) else {
         return false;

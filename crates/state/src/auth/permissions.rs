@@ -46,10 +46,7 @@ impl Permissions {
                 Err(_) => {}
             }
         }
-        Permissions {
-            read: Spans::merge(read),
-            write: Spans::merge(write),
-        }
+        Permissions { read: Spans::merge(read), write: Spans::merge(write) }
     }
 
     /// Returns true if `access` to all keys of a request is permitted.
@@ -175,24 +172,13 @@ mod tests {
         let permissions = readable(&[("a", "b"), ("b", "c"), ("d", ""), ("d\0", "f"), ("x", "\0")]);
         let may =
             |key: &str, end: &str| permissions.allow(Access::Read, key.as_bytes(), end.as_bytes());
-        for (key, end) in [
-            ("a", "c"),
-            ("a", ""),
-            ("bzz", ""),
-            ("d", "f"),
-            ("x", "\0"),
-            ("y", "z"),
-        ] {
+        for (key, end) in [("a", "c"), ("a", ""), ("bzz", ""), ("d", "f"), ("x", "\0"), ("y", "z")]
+        {
             assert!(may(key, end), "{key:?} {end:?}");
         }
-        for (key, end) in [
-            ("a", "d"),
-            ("c", ""),
-            ("a", "\0"),
-            ("\0", "\0"),
-            ("d", "f\0"),
-            ("w", "y"),
-        ] {
+        for (key, end) in
+            [("a", "d"), ("c", ""), ("a", "\0"), ("\0", "\0"), ("d", "f\0"), ("w", "y")]
+        {
             assert!(!may(key, end), "{key:?} {end:?}");
         }
         assert!(!permissions.allow(Access::Write, b"a", b""));
@@ -217,11 +203,7 @@ mod tests {
             ("b", "\0", true),
             ("\0", "\0", true),
         ] {
-            assert_eq!(
-                is_valid_range(key.as_bytes(), end.as_bytes()),
-                valid,
-                "{key:?} {end:?}"
-            );
+            assert_eq!(is_valid_range(key.as_bytes(), end.as_bytes()), valid, "{key:?} {end:?}");
         }
     }
 

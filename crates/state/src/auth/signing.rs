@@ -144,9 +144,7 @@ impl Keys {
             let key = hmac::Key::new(hash.hmac(), &secret.content);
             return Ok(Keys::Secret(Box::new(key)));
         }
-        let private = private
-            .map(|file| Private::read(algorithm, &file))
-            .transpose()?;
+        let private = private.map(|file| Private::read(algorithm, &file)).transpose()?;
         let of_file = public.map(|file| public_key(&file)).transpose()?;
         let of_private = private.as_ref().map(Private::public_key);
         let public = match (of_private, of_file) {
@@ -173,10 +171,7 @@ impl Keys {
                 let text = "auth: token signing attempted with verify-only key";
                 Err(Error::Unknown(text.into()))
             }
-            Keys::Pair {
-                private: Some(private),
-                ..
-            } => private
+            Keys::Pair { private: Some(private), .. } => private
                 .sign(message)
                 .map_err(|_| Error::Internal("a token cannot be signed".into())),
         }
@@ -213,9 +208,7 @@ impl Private {
             }
             Algorithm::Ed => {
                 let key = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der);
-                Ok(Private::Ed(
-                    key.map_err(|_| file.refused("no Ed25519 key"))?,
-                ))
+                Ok(Private::Ed(key.map_err(|_| file.refused("no Ed25519 key"))?))
             }
             Algorithm::Hs(_) => Err(file.refused("no key pair")),
         }

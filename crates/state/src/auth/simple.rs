@@ -53,18 +53,12 @@ pub struct SentToken {
 impl SimpleTokens {
     /// Makes an empty table. Tokens expire after `lifetime` without use.
     pub fn new(lifetime: Duration) -> SimpleTokens {
-        SimpleTokens {
-            lifetime,
-            shards: std::array::from_fn(|_| Mutex::default()),
-        }
+        SimpleTokens { lifetime, shards: std::array::from_fn(|_| Mutex::default()) }
     }
 
     /// Adds a token of `user`.
     pub fn assign(&self, digest: Digest, user: &str, now: Instant) {
-        let token = Token {
-            user: user.into(),
-            ends: now + self.lifetime,
-        };
+        let token = Token { user: user.into(), ends: now + self.lifetime };
         self.shard(&digest).lock().insert(digest, token);
     }
 
@@ -122,10 +116,7 @@ impl SentToken {
     pub fn parse(text: &str) -> Option<SentToken> {
         let (secret, index) = text.split_once('.')?;
         let digest = digest_of(secret)?;
-        Some(SentToken {
-            index: LogIndex(index.parse().ok()?),
-            digest,
-        })
+        Some(SentToken { index: LogIndex(index.parse().ok()?), digest })
     }
 }
 
@@ -158,9 +149,7 @@ mod tests {
     use super::*;
 
     fn hashed(secret: &str) -> Digest {
-        SentToken::parse(&format!("{secret}.7"))
-            .expect("a token")
-            .digest
+        SentToken::parse(&format!("{secret}.7")).expect("a token").digest
     }
 
     #[test]
@@ -179,10 +168,7 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         tokens.assign(digest_of("abc").expect("a digest"), "alice", start);
         assert_eq!(tokens.user(&hashed("abc"), at(9)).as_deref(), Some("alice"));
-        assert_eq!(
-            tokens.user(&hashed("abc"), at(18)).as_deref(),
-            Some("alice")
-        );
+        assert_eq!(tokens.user(&hashed("abc"), at(18)).as_deref(), Some("alice"));
         assert_eq!(tokens.user(&hashed("abc"), at(29)), None);
         assert!(tokens.is_empty());
     }
@@ -206,9 +192,6 @@ mod tests {
         for text in ["", "abc", "abc.", "abc.x", "abc.1.2", "abc.-1"] {
             assert!(SentToken::parse(text).is_none(), "{text:?}");
         }
-        assert_eq!(
-            SentToken::parse("abc.12").expect("a token").index,
-            LogIndex(12)
-        );
+        assert_eq!(SentToken::parse("abc.12").expect("a token").index, LogIndex(12));
     }
 }

@@ -267,9 +267,7 @@ impl Auth {
 
     /// Adds a token of the cluster that this one follows. It expires like a simple one.
     pub(crate) fn adopt_token(&self, digest: Digest, user: &str) {
-        let tokens = self
-            .adopted
-            .get_or_init(|| SimpleTokens::new(self.token_lifetime));
+        let tokens = self.adopted.get_or_init(|| SimpleTokens::new(self.token_lifetime));
         tokens.assign(digest, user, Instant::now());
     }
 
@@ -282,8 +280,7 @@ impl Auth {
     }
 
     pub(crate) fn forget_tokens_of(&self, user: &str) {
-        self.token_tables()
-            .for_each(|tokens| tokens.forget_user(user));
+        self.token_tables().for_each(|tokens| tokens.forget_user(user));
     }
 
     pub(crate) fn forget_tokens(&self) {
@@ -292,8 +289,7 @@ impl Auth {
 
     /// Removes expired tokens.
     pub fn sweep(&self) {
-        self.token_tables()
-            .for_each(|tokens| tokens.sweep(Instant::now()));
+        self.token_tables().for_each(|tokens| tokens.sweep(Instant::now()));
     }
 }
 

@@ -47,9 +47,7 @@ impl User {
 
     /// Returns true if the user was created without a password and cannot log in with one.
     pub fn has_no_password(&self) -> bool {
-        self.record
-            .options
-            .is_some_and(|options| options.no_password)
+        self.record.options.is_some_and(|options| options.no_password)
     }
 
     fn has_role(&self, role: &str) -> bool {
@@ -285,8 +283,7 @@ impl View {
         if self.admin(caller).is_ok() {
             return Ok(());
         }
-        keys.into_iter()
-            .try_for_each(|key| self.keys(caller, access, key, &[]))
+        keys.into_iter().try_for_each(|key| self.keys(caller, access, key, &[]))
     }
 
     /// Checks a put. If it names a lease, the caller must have permission to write all keys of the

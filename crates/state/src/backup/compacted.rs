@@ -34,17 +34,15 @@ impl CompactedRecords {
         } else {
             self.latest.insert(hash, number)
         };
-        self.replaced
-            .extend(previous.map(|number| (revision, number)));
+        self.replaced.extend(previous.map(|number| (revision, number)));
         self.is_removed.push(false);
     }
 
     /// Compacts at `revision`. As in the store, its own tombstones stay, because a watch can begin there.
     pub(super) fn compact(&mut self, revision: i64) {
-        for (records, last) in [
-            (&mut self.replaced, revision),
-            (&mut self.tombstones, revision - 1),
-        ] {
+        for (records, last) in
+            [(&mut self.replaced, revision), (&mut self.tombstones, revision - 1)]
+        {
             let count = records.partition_point(|(ended, _)| *ended <= last);
             for (_, number) in records.drain(..count) {
                 self.is_removed[number] = true;
@@ -73,12 +71,8 @@ mod tests {
     fn a_compaction_keeps_what_readers_and_watchers_of_its_revision_need() {
         // One record for each revision from 1 on. A capital letter deletes its key.
         let history = "aabBcCa";
-        for (revision, expected) in [
-            (1, "aabBcCa"),
-            (4, "-a-BcCa"),
-            (5, "-a--cCa"),
-            (7, "------a"),
-        ] {
+        for (revision, expected) in [(1, "aabBcCa"), (4, "-a-BcCa"), (5, "-a--cCa"), (7, "------a")]
+        {
             let mut records = CompactedRecords::default();
             for (main, key) in (1..).zip(history.bytes()) {
                 let place = RevKey::new(Revision::new(main, 0), key.is_ascii_uppercase());

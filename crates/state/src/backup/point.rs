@@ -158,11 +158,8 @@ impl Point {
     pub fn hash(&mut self, own: HashKv) -> Result<Option<u32>> {
         let compacted = own.compact_revision;
         // Without a compaction every record counts, so no memory is needed for each key.
-        let mut records = if compacted > 0 {
-            self.find_compacted()?
-        } else {
-            CompactedRecords::default()
-        };
+        let mut records =
+            if compacted > 0 { self.find_compacted()? } else { CompactedRecords::default() };
         let deciding = if own.has_keys {
             records.keep_latest();
             self.revision
@@ -246,25 +243,17 @@ impl Point {
 
     /// Returns true for the key of the time of a restored revision.
     fn is_past_time(&self, key: &[u8]) -> bool {
-        key.strip_prefix(TIME)
-            .is_some_and(|revision| revision <= &self.revision.to_be_bytes()[..])
+        key.strip_prefix(TIME).is_some_and(|revision| revision <= &self.revision.to_be_bytes()[..])
     }
 
     /// Adds those of `leases` that the tables lack, because their keys would never expire.
     fn add_leases(&mut self, leases: BTreeSet<i64>, entries: &mut Entries) {
         for id in leases {
-            let key = (
-                Table::Lease as u8,
-                Bytes::copy_from_slice(&id.to_be_bytes()),
-            );
+            let key = (Table::Lease as u8, Bytes::copy_from_slice(&id.to_be_bytes()));
             if self.replay.tables.contains_key(&key) {
                 continue;
             }
-            let unknown = LeaseRecord {
-                id,
-                ttl: UNKNOWN_TTL,
-                remaining_ttl: 0,
-            };
+            let unknown = LeaseRecord { id, ttl: UNKNOWN_TTL, remaining_ttl: 0 };
             let later = self.replay.later_tables.get(&key).cloned();
             entries.push((
                 Table::Lease,

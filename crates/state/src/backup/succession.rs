@@ -69,9 +69,7 @@ impl Summary {
     }
 
     fn has_passed_over(&self, other: &Summary) -> bool {
-        self.ancestors
-            .values()
-            .any(|flags| Fork::parse(flags).is_none())
+        self.ancestors.values().any(|flags| Fork::parse(flags).is_none())
             && self.name != other.name
             && !other.ancestors.contains_key(&self.name)
             && (other.owner.is_none() || other.owner == self.owner)
@@ -137,9 +135,7 @@ impl fmt::Display for Summary {
 
 /// Returns the ancestors that the tables of a store name, each with its flags.
 pub fn ancestors(tables: &Tables) -> HashMap<String, Bytes> {
-    let meta = tables
-        .iter()
-        .filter(|((table, _), _)| *table == Table::Meta as u8);
+    let meta = tables.iter().filter(|((table, _), _)| *table == Table::Meta as u8);
     meta.filter_map(|((_, key), choice)| {
         let name = str::from_utf8(key.strip_prefix(RESTORED_FROM)?).ok()?;
         Some((name.to_owned(), choice.clone()))
@@ -224,9 +220,8 @@ pub fn choose_own(own: &[Summary]) -> Result<Option<&str>> {
 /// Errors: [`StartError::Config`], which names those flags.
 pub fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> Result<()> {
     // The restore itself reports a chosen history that cannot be read.
-    let older = histories
-        .iter()
-        .find(|history| history.name == chosen && history.unreadable.is_none());
+    let older =
+        histories.iter().find(|history| history.name == chosen && history.unreadable.is_none());
     let Some(older) = older else {
         return Ok(());
     };
@@ -267,20 +262,11 @@ pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Res
             continues(history) && history.ancestors[chosen] == choice
         }
     });
-    let Some(Summary {
-        destination,
-        name,
-        revision,
-        last_written,
-        ..
-    }) = made.max_by_key(|history| history.last_written)
+    let Some(Summary { destination, name, revision, last_written, .. }) =
+        made.max_by_key(|history| history.last_written)
     else {
         if let Some(newer) = histories.iter().rfind(continues) {
-            tracing::warn!(
-                chosen,
-                newer = newer.name,
-                "a newer history continues the chosen one"
-            );
+            tracing::warn!(chosen, newer = newer.name, "a newer history continues the chosen one");
         }
         return Ok(());
     };

@@ -48,10 +48,7 @@ pub async fn check_backup(
         tracing::warn!(%url, history, "the backup cannot be read, and may have later writes than this member");
         return Ok(());
     };
-    let later = catalog
-        .segments()
-        .iter()
-        .filter(|it| LogIndex(it.segment.index) > last_index);
+    let later = catalog.segments().iter().filter(|it| LogIndex(it.segment.index) > last_index);
     let Some(revision) = later.map(|it| it.segment.revision).max() else {
         return Ok(());
     };

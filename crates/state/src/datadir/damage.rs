@@ -61,31 +61,22 @@ pub struct Damage {
 impl Damage {
     /// Describes a finding.
     pub fn new(kind: DamageKind, detail: impl fmt::Display) -> Damage {
-        Damage {
-            kind,
-            detail: detail.to_string(),
-            purged_index: 0,
-            is_of_read: false,
-        }
+        Damage { kind, detail: detail.to_string(), purged_index: 0, is_of_read: false }
     }
 
     /// Returns the finding that `error` of the store shows, if it is one.
     pub fn of_store(error: &kvd_mvcc::Error) -> Option<Damage> {
         let is_damage = matches!(error, kvd_mvcc::Error::Corrupt { .. });
-        is_damage.then(|| Damage {
-            is_of_read: true,
-            ..Damage::new(DamageKind::Store, error)
-        })
+        is_damage.then(|| Damage { is_of_read: true, ..Damage::new(DamageKind::Store, error) })
     }
 
     /// Returns the finding that `error` shows, if it is one.
     pub fn of(error: &Error) -> Option<Damage> {
         match error {
             Error::Store(error) => Damage::of_store(error),
-            Error::Raft(kvd_raft::Error::StoreBehindLog { purged, .. }) => Some(Damage {
-                purged_index: purged.0,
-                ..Damage::new(DamageKind::Store, error)
-            }),
+            Error::Raft(kvd_raft::Error::StoreBehindLog { purged, .. }) => {
+                Some(Damage { purged_index: purged.0, ..Damage::new(DamageKind::Store, error) })
+            }
             _ => None,
         }
     }
@@ -117,8 +108,7 @@ impl Marker {
     /// Returns the marker, or `None` if there is none.
     pub fn load(member_dir: &Path) -> Option<Marker> {
         let path = member_dir.join(MARKER);
-        path.exists()
-            .then(|| sealed::load(&path).unwrap_or_default())
+        path.exists().then(|| sealed::load(&path).unwrap_or_default())
     }
 
     /// Errors: [`Error::Io`].

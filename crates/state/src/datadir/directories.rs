@@ -47,15 +47,8 @@ pub fn prepare(config: &Config) -> Result<()> {
 /// Errors: [`Error::Io`].
 pub fn create(dirs: &[&Path]) -> Result<()> {
     for dir in dirs {
-        let at = |source| Error::Io {
-            path: dir.to_path_buf(),
-            source: explain(dir, source),
-        };
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(MODE)
-            .create(dir)
-            .map_err(at)?;
+        let at = |source| Error::Io { path: dir.to_path_buf(), source: explain(dir, source) };
+        fs::DirBuilder::new().recursive(true).mode(MODE).create(dir).map_err(at)?;
         check_access(dir).map_err(at)?;
         let mode = fs::metadata(dir).map_err(at)?.mode() & 0o777;
         if mode != MODE {
@@ -93,10 +86,7 @@ pub fn remove(dir: &Path) -> Result<()> {
     if !dir.exists() {
         return Ok(());
     }
-    fs::remove_dir_all(dir).map_err(|source| Error::Io {
-        path: dir.to_owned(),
-        source,
-    })
+    fs::remove_dir_all(dir).map_err(|source| Error::Io { path: dir.to_owned(), source })
 }
 
 /// Errors: this user may not write in `dir`. Other obstacles are reported by the write that meets them.
@@ -113,9 +103,7 @@ pub fn explain(path: &Path, error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::PermissionDenied {
         return error;
     }
-    let existing = path
-        .ancestors()
-        .find_map(|dir| Some((dir, dir.metadata().ok()?)));
+    let existing = path.ancestors().find_map(|dir| Some((dir, dir.metadata().ok()?)));
     let Some((existing, metadata)) = existing else {
         return error;
     };
@@ -145,11 +133,7 @@ fn refuse_etcds(config: &Config) -> Result<()> {
         remedies::migration(config),
         remedies::stray_snapshot(config)
     );
-    Err(StartError::Identity {
-        path: database,
-        what,
-    }
-    .into())
+    Err(StartError::Identity { path: database, what }.into())
 }
 
 /// Syncs all directories above `dir` on its file system. Stops at the first one that this user may
@@ -178,10 +162,7 @@ mod tests {
     fn a_refused_permission_says_what_to_set_in_kubernetes() {
         let refused = || io::Error::from(io::ErrorKind::PermissionDenied);
         let text = explain(Path::new("/not-there/member"), refused()).to_string();
-        assert!(
-            text.contains("/ belongs to user 0") && text.contains("`runAsUser: 0`"),
-            "{text}"
-        );
+        assert!(text.contains("/ belongs to user 0") && text.contains("`runAsUser: 0`"), "{text}");
         assert!(text.contains("fsGroup"), "{text}");
         let full = explain(Path::new("/"), io::Error::from(io::ErrorKind::StorageFull));
         assert!(!full.to_string().contains("user"), "{full}");

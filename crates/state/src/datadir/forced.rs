@@ -37,10 +37,7 @@ fn path(config: &Config) -> PathBuf {
 /// Errors: [`Error::Io`].
 pub fn resolve(config: &mut Config) -> Result<()> {
     let path = path(config);
-    let failed = |source| Error::Io {
-        path: path.clone(),
-        source,
-    };
+    let failed = |source| Error::Io { path: path.clone(), source };
     match path.metadata() {
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::NotFound || !config.force_new_cluster => {
@@ -116,29 +113,17 @@ pub fn record(config: &Config) -> Result<()> {
 /// Errors: [`Error::Io`].
 pub async fn resolve_unrecorded(config: &mut Config, members: &[Member]) -> Result<()> {
     let voters = members.iter().filter(|member| !member.is_learner);
-    let (this, others): (Vec<&Member>, Vec<&Member>) = voters.partition(|member| {
-        member
-            .peer_ur_ls
-            .iter()
-            .any(|url| config.peer_urls.contains(url))
-    });
+    let (this, others): (Vec<&Member>, Vec<&Member>) = voters
+        .partition(|member| member.peer_ur_ls.iter().any(|url| config.peer_urls.contains(url)));
     // A copy of the data at another address must become a cluster of its own.
     if !config.force_new_cluster || armed_path(config).exists() || this.is_empty() {
         return Ok(());
     }
     let dials = others.iter().map(|other| {
-        timeout(
-            DIAL_WAIT,
-            config
-                .dialer
-                .dial(MemberId(other.id), other.peer_ur_ls.clone()),
-        )
+        timeout(DIAL_WAIT, config.dialer.dial(MemberId(other.id), other.peer_ur_ls.clone()))
     });
-    let running = tasks::join_all(dials)
-        .await
-        .iter()
-        .filter(|dialed| matches!(dialed, Ok(Ok(_))))
-        .count();
+    let running =
+        tasks::join_all(dials).await.iter().filter(|dialed| matches!(dialed, Ok(Ok(_)))).count();
     if running == 0 || 2 * (running + 1) <= others.len() + 1 {
         return Ok(());
     }

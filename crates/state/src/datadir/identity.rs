@@ -129,10 +129,7 @@ pub fn first_cluster_id(cluster: &BTreeMap<String, Vec<String>>, token: &str) ->
 }
 
 pub(super) fn first_8_bytes(digest: &[u8]) -> u64 {
-    digest
-        .iter()
-        .take(8)
-        .fold(0, |id, byte| id << 8 | u64::from(*byte))
+    digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
 
 /// Returns the path of the identity file.
@@ -171,15 +168,8 @@ pub fn resolve(config: &Config, is_blank: bool) -> Result<Resolved> {
                  cluster with another token; if that is the wrong cluster, check --data-dir"
             );
         }
-        let bootstrap = if is_blank {
-            interrupted(config, &identity)
-        } else {
-            None
-        };
-        return Ok(Resolved {
-            identity,
-            bootstrap,
-        });
+        let bootstrap = if is_blank { interrupted(config, &identity) } else { None };
+        return Ok(Resolved { identity, bootstrap });
     }
     if let Some(join) = &config.join {
         let identity = Identity {
@@ -189,18 +179,12 @@ pub fn resolve(config: &Config, is_blank: bool) -> Result<Resolved> {
             peers: join.peers.clone(),
         };
         write(&path, &identity)?;
-        return Ok(Resolved {
-            identity,
-            bootstrap: None,
-        });
+        return Ok(Resolved { identity, bootstrap: None });
     }
     let members = first_members(&config.initial_cluster, &config.initial_cluster_token)?;
     let identity = of_name(&members, &config.name, &config.initial_cluster_token)?;
     write(&path, &identity)?;
-    Ok(Resolved {
-        identity,
-        bootstrap: Some(members),
-    })
+    Ok(Resolved { identity, bootstrap: Some(members) })
 }
 
 /// Returns true if the data in `data_dir` is marked as that of a removed member.
@@ -233,11 +217,8 @@ pub fn outdated(config: &Config, member_id: MemberId, lost: &str) -> String {
     let remedy = if config.rejoins_by_itself {
         "at its next start the member sets this data aside and joins the cluster again".to_owned()
     } else {
-        let wal: String = config
-            .wal_dir
-            .iter()
-            .map(|dir| format!(" and {}", dir.display()))
-            .collect();
+        let wal: String =
+            config.wal_dir.iter().map(|dir| format!(" and {}", dir.display())).collect();
         format!(
             "replace the member: run {}, move {}{wal} away, and start it with the flags that the \
              command prints",
@@ -355,12 +336,7 @@ pub(crate) fn first_members(
             ))
             .into());
         }
-        members.push(Member {
-            id,
-            name: name.clone(),
-            peer_urls: urls.clone(),
-            voter: true,
-        });
+        members.push(Member { id, name: name.clone(), peer_urls: urls.clone(), voter: true });
     }
     Ok(members)
 }
@@ -370,10 +346,7 @@ fn read(path: &Path) -> Result<Option<Identity>> {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(source) => {
-            return Err(Error::Io {
-                path: path.to_owned(),
-                source,
-            });
+            return Err(Error::Io { path: path.to_owned(), source });
         }
     };
     parse(&text).map(Some).ok_or_else(|| {
@@ -399,12 +372,7 @@ fn parse(text: &str) -> Option<Identity> {
     let member_id = MemberId(u64::from_str_radix(field("member_id")?, 16).ok()?);
     let token = field("token")?.to_owned();
     let peers = lines.map(|line| line.strip_prefix("peer=").map(str::to_owned));
-    Some(Identity {
-        cluster_id,
-        member_id,
-        token,
-        peers: peers.collect::<Option<_>>()?,
-    })
+    Some(Identity { cluster_id, member_id, token, peers: peers.collect::<Option<_>>()? })
 }
 
 /// Writes an identity durably.
@@ -421,10 +389,8 @@ pub fn write(path: &Path, identity: &Identity) -> Result<()> {
 
 /// Replaces a file of the member. It is durable on return.
 pub(crate) fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
-    kvd_base::directory::replace(path, 0o666, bytes).map_err(|source| Error::Io {
-        path: path.to_owned(),
-        source,
-    })
+    kvd_base::directory::replace(path, 0o666, bytes)
+        .map_err(|source| Error::Io { path: path.to_owned(), source })
 }
 
 /// Syncs the directory of a file, which makes its name durable.
@@ -433,10 +399,7 @@ pub(super) fn sync_parent(path: &Path) -> Result<()> {
         return Ok(());
     };
     let synced = kvd_base::directory::sync(parent);
-    synced.map_err(|source| Error::Io {
-        path: parent.to_owned(),
-        source,
-    })
+    synced.map_err(|source| Error::Io { path: parent.to_owned(), source })
 }
 
 #[cfg(test)]
@@ -453,12 +416,7 @@ pub(crate) mod tests {
         let urls = ["http://localhost:2380".to_owned()];
         let id = member_id(&urls, "etcd-cluster");
         assert_eq!(format!("{id:x}"), "8e9e05c52164694d");
-        let member = Member {
-            id,
-            name: "default".into(),
-            peer_urls: urls.to_vec(),
-            voter: true,
-        };
+        let member = Member { id, name: "default".into(), peer_urls: urls.to_vec(), voter: true };
         assert_eq!(format!("{:x}", cluster_id(&[member])), "cdf818194e3a8c32");
     }
 
@@ -567,10 +525,7 @@ pub(crate) mod tests {
             peers: vec!["http://other:2380".into()],
         });
         let joined = resolve(&config, true).expect("joined");
-        assert_eq!(
-            (joined.identity.cluster_id, joined.identity.member_id),
-            (7, MemberId(9))
-        );
+        assert_eq!((joined.identity.cluster_id, joined.identity.member_id), (7, MemberId(9)));
         assert_eq!(joined.bootstrap, None);
         config.join = None;
         let again = resolve(&config, true).expect("a restart before anything came");
@@ -588,16 +543,11 @@ pub(crate) mod tests {
             peer_ur_ls: vec![url.into()],
             ..MemberRecord::default()
         };
-        let members = [
-            record(1, "a", "http://localhost:2380"),
-            record(2, "b", "http://other:2380"),
-        ];
+        let members =
+            [record(1, "a", "http://localhost:2380"), record(2, "b", "http://other:2380")];
         assert!(check_place(&config, MemberId(1), &members).is_ok());
         let refused = check_place(&config, MemberId(2), &members).expect_err("refused");
-        assert!(
-            refused.to_string().contains("member 2 (\"b\")"),
-            "{refused}"
-        );
+        assert!(refused.to_string().contains("member 2 (\"b\")"), "{refused}");
         // A member may get another name.
         config.name = "c".into();
         assert!(check_place(&config, MemberId(2), &members).is_ok());

@@ -67,24 +67,19 @@ pub fn check(config: &Config, applied: Option<LogIndex>, has_peers: bool) -> Res
     }
     // Any file of the log shows that its disk is mounted.
     let is_mounted = (config.wal_dir.is_none() && !here.is_symlink())
-        || ["LOCK", wal::VOTE_FILE]
-            .iter()
-            .any(|name| here.join(name).exists());
+        || ["LOCK", wal::VOTE_FILE].iter().any(|name| here.join(name).exists());
     let is_in_place = recorded.as_ref().is_some_and(|dir| is_same(dir, &here));
     let is_deleted = is_mounted && is_in_place && elsewhere.is_none();
     if is_deleted && (has_peers || config.force_new_cluster) {
         return Ok(());
     }
     let hint = match (&elsewhere, &recorded) {
-        (Some(dir), _) => format!(
-            "This member has a log in {}: {}",
-            dir.display(),
-            use_of(dir, config)
-        ),
-        (None, Some(dir)) if !is_same(dir, &here) => format!(
-            "The last start used the log in {}, which is missing as well",
-            dir.display()
-        ),
+        (Some(dir), _) => {
+            format!("This member has a log in {}: {}", dir.display(), use_of(dir, config))
+        }
+        (None, Some(dir)) if !is_same(dir, &here) => {
+            format!("The last start used the log in {}, which is missing as well", dir.display())
+        }
         _ if is_deleted => {
             "If the log is lost for good, restore the newest backup, or start once with \
                             --force-new-cluster to continue without the last writes"
@@ -185,10 +180,7 @@ fn use_of(dir: &Path, config: &Config) -> String {
     if is_same(dir, &config.member_dir().join(INSIDE)) {
         "start without --wal-dir, or move that directory here".to_owned()
     } else {
-        format!(
-            "start with --wal-dir={}, or move that directory here",
-            dir.display()
-        )
+        format!("start with --wal-dir={}, or move that directory here", dir.display())
     }
 }
 
@@ -214,10 +206,7 @@ fn has_log(config: &Config, dir: &Path) -> Result<bool> {
     match wal::exists(config.wal_disk.as_ref(), dir) {
         Ok(exists) => Ok(exists),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(source) => Err(Error::Io {
-            path: dir.to_owned(),
-            source,
-        }),
+        Err(source) => Err(Error::Io { path: dir.to_owned(), source }),
     }
 }
 
@@ -281,9 +270,7 @@ mod tests {
         }
 
         fn refusal(&self, applied: Option<LogIndex>) -> String {
-            check(&self.config, applied, true)
-                .expect_err("refused")
-                .to_string()
+            check(&self.config, applied, true).expect_err("refused").to_string()
         }
     }
 
@@ -304,10 +291,7 @@ mod tests {
             let missing = member.move_to("missing");
             let refused = member.refusal(applied);
             assert!(refused.contains("Is its disk mounted?"), "{refused}");
-            assert!(
-                refused.contains(&format!("log in {}", inside.display())),
-                "{refused}"
-            );
+            assert!(refused.contains(&format!("log in {}", inside.display())), "{refused}");
             assert!(!missing.exists());
             let mount_point = member.move_to("mount-point");
             fs::create_dir_all(mount_point.join("lost+found")).expect("created");
@@ -330,10 +314,7 @@ mod tests {
         fs::remove_dir_all(member.config.wal_path()).expect("removed");
         check(&member.config, Some(LogIndex(1)), true).expect("others have the entries");
         let refused = check(&member.config, Some(LogIndex(1)), false).expect_err("it is alone");
-        assert!(
-            refused.to_string().contains("--force-new-cluster"),
-            "{refused}"
-        );
+        assert!(refused.to_string().contains("--force-new-cluster"), "{refused}");
         let own_disk = member.move_to("own-disk");
         fs::create_dir(&own_disk).expect("created");
         record(&member.config.member_dir(), Some(&own_disk)).expect("recorded");
@@ -353,10 +334,7 @@ mod tests {
         record(&member.config.member_dir(), Some(&moved)).expect("recorded");
         member.config.wal_dir = None;
         let refused = member.refusal(None);
-        assert!(
-            refused.contains(&format!("--wal-dir={}", moved.display())),
-            "{refused}"
-        );
+        assert!(refused.contains(&format!("--wal-dir={}", moved.display())), "{refused}");
         fs::rename(&moved, moved.with_extension("unmounted")).expect("moved");
         let refused = member.refusal(None);
         assert!(refused.contains("missing as well"), "{refused}");
@@ -375,11 +353,7 @@ mod tests {
         let refused = member.refusal(Some(LogIndex(2)));
         assert!(refused.contains("the store has entry 2"), "{refused}");
         let log = wal::Wal::open(wal::Options::new(&inside, OWN.0, OWN.1)).expect("the log");
-        let vote = wal::Vote {
-            term: 2,
-            node: OWN.1,
-            committed: true,
-        };
+        let vote = wal::Vote { term: 2, node: OWN.1, committed: true };
         log.save_vote(vote, Box::new(|_| ())).expect("queued");
         log.close().expect("written");
         let refused = member.refusal(Some(LogIndex(1)));

@@ -40,9 +40,7 @@ pub async fn resolve(
     }
     let is_restored = identity.peers.is_empty()
         && store.table_scan(Table::Members).len() > 1
-        && store
-            .applied()
-            .is_some_and(|position| kvd_raft::is_seeded(position.bytes));
+        && store.applied().is_some_and(|position| kvd_raft::is_seeded(position.bytes));
     let origin = if is_restored {
         let store = store.clone();
         let hashed = tasks::spawn_blocking(move || hash(&store)).await;
@@ -62,10 +60,7 @@ pub async fn resolve(
 ///
 /// Errors: those of the store; [`Error::Io`].
 pub(super) fn record(member_dir: &Path, engine: EngineKind) -> Result<()> {
-    let options = Options {
-        engine,
-        ..Options::default()
-    };
+    let options = Options { engine, ..Options::default() };
     let (store, _) = kvd_mvcc::open(&member_dir.join("store"), options)?;
     let origin = hash(&store);
     store.close();
@@ -73,10 +68,7 @@ pub(super) fn record(member_dir: &Path, engine: EngineKind) -> Result<()> {
 }
 
 fn write(member_dir: &Path, origin: u64) -> Result<()> {
-    write_durably(
-        &member_dir.join(FILE),
-        format!("{origin:016x}\n").as_bytes(),
-    )
+    write_durably(&member_dir.join(FILE), format!("{origin:016x}\n").as_bytes())
 }
 
 fn hash(store: &Store) -> Result<u64> {

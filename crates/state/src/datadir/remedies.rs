@@ -64,11 +64,7 @@ fn member_flags(config: &Config, members: Members) -> String {
 
 /// Returns the flags with which a restore makes the directories of this member.
 pub fn restore_flags(config: &Config, members: Members) -> String {
-    format!(
-        "{} {}",
-        directory_flags(config),
-        member_flags(config, members)
-    )
+    format!("{} {}", directory_flags(config), member_flags(config, members))
 }
 
 fn directory_flags(config: &Config) -> String {
@@ -92,11 +88,7 @@ pub fn ways_out(config: &Config, situation: Situation) -> String {
     let is_alone = situation.members == Members::Single;
     let mut ways = Vec::new();
     if situation.has_whole_log {
-        let marker = if is_alone {
-            ""
-        } else {
-            " and the file damaged beside it"
-        };
+        let marker = if is_alone { "" } else { " and the file damaged beside it" };
         ways.push(format!(
             "The log is complete, so you lose nothing if you move {}{marker} away and start the member",
             config.member_dir().join("store").display()

@@ -24,9 +24,7 @@ pub(super) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     let text = std::fs::read_to_string(path)?;
-    let sealed = text
-        .split_once('\n')
-        .filter(|(seal, json)| *seal == hash(json));
+    let sealed = text.split_once('\n').filter(|(seal, json)| *seal == hash(json));
     let (_, json) = sealed.ok_or(ErrorKind::InvalidData)?;
     Ok(serde_json::from_str(json)?)
 }

@@ -174,10 +174,7 @@ impl Space {
     /// Records a temporary copy of `bytes`.
     pub fn copying(&self, bytes: u64) -> PassingCopy {
         self.passing.fetch_add(bytes, Ordering::Relaxed);
-        PassingCopy {
-            passing: Arc::clone(&self.passing),
-            bytes,
-        }
+        PassingCopy { passing: Arc::clone(&self.passing), bytes }
     }
 
     /// Returns the disk of the store if a copy of `bytes` would make it nearly full.
@@ -223,9 +220,7 @@ impl Space {
     pub fn lacks(&self, cost: u64, waiting: impl FnOnce() -> u64) -> Option<Room> {
         let spent = self
             .credit
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit| {
-                credit.checked_sub(cost)
-            });
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit| credit.checked_sub(cost));
         match spent {
             Ok(_) => None,
             Err(_) => self.measure(waiting() + cost),
@@ -348,11 +343,7 @@ mod tests {
 
     #[test]
     fn a_disk_keeps_a_part_free_and_a_large_one_a_fixed_amount() {
-        let disk = Disk {
-            path: PathBuf::new(),
-            part: STORE_PART,
-            reserve_max: STORE_RESERVE_MAX,
-        };
+        let disk = Disk { path: PathBuf::new(), part: STORE_PART, reserve_max: STORE_RESERVE_MAX };
         assert_eq!(disk.reserve(400 << 20), 100 << 20);
         assert_eq!(disk.reserve(100 << 30), 256 << 20);
     }

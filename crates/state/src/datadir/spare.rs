@@ -46,18 +46,12 @@ pub fn update(member_dir: &Path, peers: Vec<Peer>) -> Result<()> {
         .filter_map(|name| {
             // The first copy stays, because the file may have been damaged since.
             let copy = before.as_ref().and_then(|spare| spare.files.get(name));
-            let text = copy
-                .cloned()
-                .or_else(|| fs::read_to_string(member_dir.join(name)).ok());
+            let text = copy.cloned().or_else(|| fs::read_to_string(member_dir.join(name)).ok());
             Some((name.to_owned(), text?))
         })
         .collect();
     let spare = Spare { files, peers };
-    if before.as_ref() == Some(&spare) {
-        Ok(())
-    } else {
-        sealed::save(&path(member_dir), &spare)
-    }
+    if before.as_ref() == Some(&spare) { Ok(()) } else { sealed::save(&path(member_dir), &spare) }
 }
 
 /// Returns the path of the file if it exists and fails its checksum. A start writes it again.
@@ -74,9 +68,7 @@ pub fn damaged_files(member_dir: &Path) -> Vec<(PathBuf, String)> {
         .into_iter()
         .filter(|file| is_damaged(member_dir, file))
         .filter(|file| is_damaged(member_dir, file));
-    damaged
-        .map(|(name, text)| (member_dir.join(name), text))
-        .collect()
+    damaged.map(|(name, text)| (member_dir.join(name), text)).collect()
 }
 
 fn is_damaged(member_dir: &Path, (name, text): &(String, String)) -> bool {
@@ -97,10 +89,7 @@ pub fn peers(config: &Config) -> Vec<Peer> {
     // The file may be missing, or older than the flags.
     let identity = identity::load(&config.data_dir).ok().flatten();
     let joined = identity.into_iter().flat_map(|identity| identity.peers);
-    let others = config
-        .initial_cluster
-        .iter()
-        .filter(|(name, _)| **name != config.name);
+    let others = config.initial_cluster.iter().filter(|(name, _)| **name != config.name);
     for url in others.flat_map(|(_, urls)| urls.clone()).chain(joined) {
         let is_known = peers.iter().any(|peer| peer.urls.contains(&url));
         if !is_known && !config.peer_urls.contains(&url) {

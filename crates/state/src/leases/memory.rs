@@ -19,10 +19,7 @@ pub struct Memory {
 impl Memory {
     /// Makes empty notes that start at `now`.
     pub fn new(now: Instant) -> Memory {
-        Memory {
-            since: now,
-            renewed: HashMap::new(),
-        }
+        Memory { since: now, renewed: HashMap::new() }
     }
 
     /// Notes a renewal.
@@ -66,9 +63,7 @@ impl Memory {
         let ages = reply.ids.iter().zip(&reply.ages);
         Memory {
             since,
-            renewed: ages
-                .map(|(id, age)| (*id, then(*age).unwrap_or(since)))
-                .collect(),
+            renewed: ages.map(|(id, age)| (*id, then(*age).unwrap_or(since))).collect(),
         }
     }
 }

@@ -20,10 +20,7 @@ fn after(start: Instant, seconds: u64) -> Instant {
 fn a_new_leader_grants_the_whole_ttl_and_an_election_timeout() {
     let start = Instant::now();
     let leases = leases(&[(1, 10), (2, 20)]);
-    assert!(
-        leases.take_expired(after(start, 99), 10).is_empty(),
-        "no leader yet"
-    );
+    assert!(leases.take_expired(after(start, 99), 10).is_empty(), "no leader yet");
     leases.promote(Term(3), start, ELECTION, None);
     assert!(leases.take_expired(after(start, 10), 10).is_empty());
     assert_eq!(leases.take_expired(after(start, 11), 10), [1]);
@@ -56,15 +53,9 @@ fn a_renewal_first_clears_the_checkpoint() {
     ));
     assert_eq!(leases.take_checkpoints(after(start, 301), 10), [(1, 700)]);
     // The lease was taken as expired, and its revoke may be in the log but not applied.
-    assert!(matches!(
-        leases.renew(1, Term(3), after(start, 302)),
-        Renewal::Checkpointed
-    ));
+    assert!(matches!(leases.renew(1, Term(3), after(start, 302)), Renewal::Checkpointed));
     assert!(leases.checkpoint(1, 700).is_some());
-    assert!(matches!(
-        leases.renew(1, Term(3), after(start, 302)),
-        Renewal::Checkpointed
-    ));
+    assert!(matches!(leases.renew(1, Term(3), after(start, 302)), Renewal::Checkpointed));
     assert!(leases.checkpoint(1, 0).is_some());
     leases.cleared(1);
     assert!(matches!(
@@ -84,22 +75,14 @@ fn an_expired_lease_cannot_be_renewed_and_its_waiter_learns_of_the_revoke() {
     let Renewal::Expired(mut second) = leases.renew(2, Term(3), after(start, 10)) else {
         panic!("renewed after its deadline");
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .build()
-        .expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     leases.revoke(1);
     assert!(runtime.block_on(first.changed()).is_err());
-    assert!(matches!(
-        leases.renew(1, Term(3), after(start, 10)),
-        Renewal::Unknown
-    ));
+    assert!(matches!(leases.renew(1, Term(3), after(start, 10)), Renewal::Unknown));
     assert!(!second.has_changed().expect("still waits"));
     leases.demote();
     assert!(runtime.block_on(second.changed()).is_err());
-    assert!(matches!(
-        leases.renew(2, Term(3), after(start, 10)),
-        Renewal::NotPrimary
-    ));
+    assert!(matches!(leases.renew(2, Term(3), after(start, 10)), Renewal::NotPrimary));
 }
 
 #[test]
@@ -107,27 +90,14 @@ fn only_the_leader_of_the_term_renews_and_tells() {
     let start = Instant::now();
     let leases = leases(&[(1, 10)]);
     leases.promote(Term(3), start, Duration::ZERO, None);
-    assert!(matches!(
-        leases.renew(1, Term(4), start),
-        Renewal::NotPrimary
-    ));
+    assert!(matches!(leases.renew(1, Term(4), start), Renewal::NotPrimary));
     let remaining = leases.time_to_live(1, Term(4), start, false);
     assert_eq!(remaining, TimeToLive::NotPrimary);
-    let remaining_of = |ttl| TimeToLive::Known {
-        ttl,
-        granted_ttl: 10,
-        keys: Vec::new(),
-    };
+    let remaining_of = |ttl| TimeToLive::Known { ttl, granted_ttl: 10, keys: Vec::new() };
     let at = start + Duration::from_millis(2500);
     assert_eq!(leases.time_to_live(1, Term(3), at, true), remaining_of(7));
-    assert_eq!(
-        leases.time_to_live(1, Term(3), after(start, 12), true),
-        remaining_of(-2)
-    );
-    assert_eq!(
-        leases.time_to_live(2, Term(3), start, true),
-        TimeToLive::Unknown
-    );
+    assert_eq!(leases.time_to_live(1, Term(3), after(start, 12), true), remaining_of(-2));
+    assert_eq!(leases.time_to_live(2, Term(3), start, true), TimeToLive::Unknown);
 }
 
 #[test]
@@ -154,10 +124,7 @@ fn recalled(members: &[&Leases], now: Instant, is_whole: bool) -> Recalled {
         let (memory, _) = member.recall(Term(4), now).expect("no later leader");
         Memory::heard(&memory, now)
     });
-    Recalled {
-        memories: memories.collect(),
-        is_whole,
-    }
+    Recalled { memories: memories.collect(), is_whole }
 }
 
 #[test]
@@ -181,9 +148,7 @@ fn a_new_leader_grants_what_is_left_since_the_last_renewal_that_any_member_noted
 fn a_lease_that_is_granted_while_the_notes_are_collected_keeps_its_ttl() {
     let start = Instant::now();
     let leases = leases(&[]);
-    let (notes, _) = leases
-        .recall(Term(4), after(start, 8))
-        .expect("no later leader");
+    let (notes, _) = leases.recall(Term(4), after(start, 8)).expect("no later leader");
     let recalled = Recalled {
         // The notes began 8 s ago.
         memories: vec![Memory::heard(&notes, start)],
@@ -214,12 +179,7 @@ fn a_member_without_memory_counts_every_lease_as_renewed_when_it_began() {
     let start = Instant::now();
     let now = after(start, 8);
     // Clients could not renew for a while, so a third of the TTL is left.
-    new.promote(
-        Term(4),
-        now,
-        Duration::ZERO,
-        Some(&recalled(&[&new, &other], now, true)),
-    );
+    new.promote(Term(4), now, Duration::ZERO, Some(&recalled(&[&new, &other], now, true)));
     assert!(new.take_expired(after(start, 11), 10).is_empty());
     assert_eq!(new.take_expired(after(start, 12), 10), [1]);
 }
@@ -228,9 +188,7 @@ fn a_member_without_memory_counts_every_lease_as_renewed_when_it_began() {
 fn declarations_about_renewals_count_for_the_previous_term() {
     let leases = leases(&[]);
     let noted = |leases: &Leases| {
-        let (_, reigns) = leases
-            .recall(Term(9), Instant::now())
-            .expect("no later leader");
+        let (_, reigns) = leases.recall(Term(9), Instant::now()).expect("no later leader");
         reigns.follows(reigns.noted)
     };
     leases.enter(Term(3));
@@ -257,10 +215,7 @@ fn a_stall_does_not_count_and_repeated_stalls_do_not_keep_a_lease() {
     for stall in 1..=8 {
         let now = after(start, 10 * stall);
         // The renewal may run before the task that winds the clock.
-        assert!(matches!(
-            leases.renew(1, Term(3), now),
-            Renewal::Renewed { .. }
-        ));
+        assert!(matches!(leases.renew(1, Term(3), now), Renewal::Renewed { .. }));
         assert_eq!(leases.wind_clock(now), Duration::from_millis(9_750));
         let expired: &[i64] = if stall == 8 { &[2] } else { &[] };
         assert_eq!(leases.take_expired(now, 10), expired, "stall {stall}");

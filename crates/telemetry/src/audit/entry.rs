@@ -106,9 +106,7 @@ impl About {
 
     fn names<const N: usize>(names: [&str; N]) -> About {
         About {
-            names: names
-                .map(|name| start_of(name, NAME_BYTES_MAX).to_owned())
-                .into(),
+            names: names.map(|name| start_of(name, NAME_BYTES_MAX).to_owned()).into(),
             is_truncated: names.iter().any(|name| name.len() > NAME_BYTES_MAX),
             ..About::default()
         }

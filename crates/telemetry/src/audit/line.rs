@@ -76,11 +76,7 @@ mod tests {
     #[test]
     fn keys_are_text_or_base64() {
         let json = |key: &'static [u8], range_end: &'static [u8]| {
-            let op = Op {
-                op: "range",
-                key: key.into(),
-                range_end: range_end.into(),
-            };
+            let op = Op { op: "range", key: key.into(), range_end: range_end.into() };
             serde_json::to_string(&op).expect("JSON")
         };
         assert_eq!(json(b"a\n", b""), r#"{"op":"range","key":"a\n"}"#);

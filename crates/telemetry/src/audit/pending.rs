@@ -88,11 +88,7 @@ impl Pending {
     fn write(&self) {
         let about = &self.about;
         let rpc = self.rpc.trim_start_matches('/');
-        let names = [
-            Some(rpc),
-            self.user.as_deref(),
-            self.peer.common_name.as_deref(),
-        ];
+        let names = [Some(rpc), self.user.as_deref(), self.peer.common_name.as_deref()];
         let [rpc, user, cn] = names.map(|name| Some(start_of(name?, NAME_BYTES_MAX)));
         let line = Line {
             ts: humantime::format_rfc3339_micros(self.came).to_string(),

@@ -45,10 +45,7 @@ impl Sink {
     /// Opens the file and starts the writer. New lines are appended.
     pub(super) fn open(path: &Path, has_room: HasRoom) -> std::io::Result<Sink> {
         let file = open(path)?;
-        let buffer = Arc::new(Buffer {
-            lines: Mutex::default(),
-            wake: Condvar::new(),
-        });
+        let buffer = Arc::new(Buffer { lines: Mutex::default(), wake: Condvar::new() });
         let writer = Writer {
             path: path.to_owned(),
             file,
@@ -59,13 +56,9 @@ impl Sink {
             reported: None,
             buffer: Arc::clone(&buffer),
         };
-        let thread = std::thread::Builder::new()
-            .name("kvd-audit".into())
-            .spawn(move || writer.run())?;
-        Ok(Sink {
-            buffer,
-            writer: Some(thread),
-        })
+        let thread =
+            std::thread::Builder::new().name("kvd-audit".into()).spawn(move || writer.run())?;
+        Ok(Sink { buffer, writer: Some(thread) })
     }
 
     /// Accepts a line, or drops it if too many bytes wait.
@@ -98,11 +91,7 @@ impl Drop for Sink {
 
 /// Opens the file so that only its owner may read it.
 fn open(path: &Path) -> std::io::Result<File> {
-    OpenOptions::new()
-        .create(true)
-        .append(true)
-        .mode(0o600)
-        .open(path)
+    OpenOptions::new().create(true).append(true).mode(0o600).open(path)
 }
 
 struct Writer {
@@ -164,10 +153,7 @@ impl Writer {
         let written = begun.and_then(|()| self.file.write_all(batch));
         self.is_cut = written.is_err();
         if let Err(error) = written {
-            self.lose(
-                count_lines(batch),
-                &format!("it cannot be written: {error}"),
-            );
+            self.lose(count_lines(batch), &format!("it cannot be written: {error}"));
         }
     }
 
@@ -217,11 +203,7 @@ mod tests {
     fn wait_for(path: &Path, text: &str) {
         let end = Instant::now() + Duration::from_secs(20);
         while std::fs::read_to_string(path).unwrap_or_default() != text {
-            assert!(
-                Instant::now() < end,
-                "{text:?} is not in {}",
-                path.display()
-            );
+            assert!(Instant::now() < end, "{text:?} is not in {}", path.display());
             std::thread::sleep(Duration::from_millis(5));
         }
     }

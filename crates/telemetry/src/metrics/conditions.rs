@@ -32,11 +32,7 @@ impl RecentBuckets {
         if count_values(&all) - count_values(&self.newer) >= VALUES_MIN {
             self.older = std::mem::replace(&mut self.newer, all.clone());
         }
-        let before = self
-            .older
-            .iter()
-            .map(|(_, count)| *count)
-            .chain(std::iter::repeat(0.0));
+        let before = self.older.iter().map(|(_, count)| *count).chain(std::iter::repeat(0.0));
         all.into_iter()
             .zip(before)
             .map(|((bound, count), before)| (bound, count - before))
@@ -63,9 +59,7 @@ impl RecentTimes {
 
     /// Returns the same for round trips to all other members.
     pub fn round_trips(&self, metrics: &Metrics) -> Vec<(f64, f64)> {
-        self.round_trips
-            .lock()
-            .of(buckets(&metrics.peer_round_trip))
+        self.round_trips.lock().of(buckets(&metrics.peer_round_trip))
     }
 }
 
@@ -83,9 +77,7 @@ impl Metrics {
         self.health_condition.reset();
         for (name, current) in worst {
             for state in State::ALL {
-                let gauge = self
-                    .health_condition
-                    .with_label_values(&[name, state.name()]);
+                let gauge = self.health_condition.with_label_values(&[name, state.name()]);
                 gauge.set((state == current).into());
             }
         }
@@ -103,10 +95,7 @@ impl Metrics {
 }
 
 fn series(collector: &impl Collector) -> impl Iterator<Item = Metric> {
-    collector
-        .collect()
-        .into_iter()
-        .flat_map(|mut family| family.take_metric())
+    collector.collect().into_iter().flat_map(|mut family| family.take_metric())
 }
 
 /// Adds up the histograms of all series.
@@ -114,10 +103,8 @@ pub(super) fn buckets(histograms: &impl Collector) -> Vec<(f64, f64)> {
     let mut sums: Vec<(f64, f64)> = Vec::new();
     for metric in series(histograms) {
         let histogram = metric.get_histogram();
-        let bounded = histogram
-            .get_bucket()
-            .iter()
-            .map(|it| (it.upper_bound(), it.cumulative_count()));
+        let bounded =
+            histogram.get_bucket().iter().map(|it| (it.upper_bound(), it.cumulative_count()));
         let all = bounded.chain([(f64::INFINITY, histogram.get_sample_count())]);
         for (index, (bound, count)) in all.enumerate() {
             match sums.get_mut(index) {
@@ -132,14 +119,8 @@ pub(super) fn buckets(histograms: &impl Collector) -> Vec<(f64, f64)> {
 fn by_port(gauges: &IntGaugeVec) -> Vec<(String, i64)> {
     let mut values: Vec<(String, i64)> = series(gauges)
         .filter_map(|metric| {
-            let port = metric
-                .get_label()
-                .iter()
-                .find(|label| label.name() == "port")?;
-            Some((
-                port.value().to_owned(),
-                metric.get_gauge().get_value() as i64,
-            ))
+            let port = metric.get_label().iter().find(|label| label.name() == "port")?;
+            Some((port.value().to_owned(), metric.get_gauge().get_value() as i64))
         })
         .collect();
     values.sort();

@@ -79,12 +79,7 @@ impl Method {
     /// Counts the start of a call from `remote`. `None` stands for a Unix socket.
     pub fn begin(self: &Arc<Self>, remote: Option<SocketAddr>) -> OpenCall {
         self.started.inc();
-        OpenCall {
-            method: Arc::clone(self),
-            start: Instant::now(),
-            remote,
-            is_handled: false,
-        }
+        OpenCall { method: Arc::clone(self), start: Instant::now(), remote, is_handled: false }
     }
 
     /// Counts a message of the client.
@@ -217,15 +212,9 @@ impl Families {
             sent: self.sent.with_label_values(&labels),
             handled: CODES
                 .iter()
-                .map(|code| {
-                    self.handled
-                        .with_label_values(&[kind, service, method, *code])
-                })
+                .map(|code| self.handled.with_label_values(&[kind, service, method, *code]))
                 .collect(),
-            handling: self
-                .handling
-                .as_ref()
-                .map(|family| family.with_label_values(&labels)),
+            handling: self.handling.as_ref().map(|family| family.with_label_values(&labels)),
             received_bytes: self.received_bytes.clone(),
             sent_bytes: self.sent_bytes.clone(),
             slow: Arc::clone(&self.slow),
@@ -280,23 +269,14 @@ struct MethodDescriptor {
 
 /// Returns all public RPCs, with the full name of the service.
 fn public_methods() -> Vec<(String, MethodDescriptor)> {
-    let files = [kvd_api::DESCRIPTORS, kvd_api::OTHER_DESCRIPTORS]
-        .into_iter()
-        .flat_map(|bytes| {
-            FileSet::decode(bytes)
-                .expect("the descriptors come from this build")
-                .files
-        });
+    let files = [kvd_api::DESCRIPTORS, kvd_api::OTHER_DESCRIPTORS].into_iter().flat_map(|bytes| {
+        FileSet::decode(bytes).expect("the descriptors come from this build").files
+    });
     let mut methods = Vec::new();
     for file in files {
         for service in file.services {
             let name = format!("{}.{}", file.package, service.name);
-            methods.extend(
-                service
-                    .methods
-                    .into_iter()
-                    .map(|method| (name.clone(), method)),
-            );
+            methods.extend(service.methods.into_iter().map(|method| (name.clone(), method)));
         }
     }
     methods

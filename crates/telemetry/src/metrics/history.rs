@@ -97,15 +97,9 @@ impl Metrics {
             ("leases", read_gauge(&self.leases)),
             ("cpu", Counter(cpu_seconds)),
             ("memory", Gauge(resident_bytes as f64)),
-            (
-                "leader_changes",
-                Gauge(self.leader_changes_seen.get() as f64),
-            ),
+            ("leader_changes", Gauge(self.leader_changes_seen.get() as f64)),
         ];
-        MetricsSample {
-            taken: Instant::now(),
-            measures,
-        }
+        MetricsSample { taken: Instant::now(), measures }
     }
 }
 

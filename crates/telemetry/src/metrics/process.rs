@@ -95,10 +95,7 @@ fn read(path: &str) -> String {
 fn kilobytes(status: &str, name: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     let number = line.and_then(|line| line.split_whitespace().next());
-    number
-        .and_then(|number| number.parse::<u64>().ok())
-        .unwrap_or(0)
-        * 1024
+    number.and_then(|number| number.parse::<u64>().ok()).unwrap_or(0) * 1024
 }
 
 /// Reads field `number` of `/proc/self/stat`, counted from 1. The second field is the program's
@@ -112,8 +109,7 @@ fn field(stat: &str, number: usize) -> f64 {
 /// Reads the start of the machine in seconds since 1970.
 fn boot_seconds(stat: &str) -> f64 {
     let line = stat.lines().find_map(|line| line.strip_prefix("btime "));
-    line.and_then(|text| text.trim().parse().ok())
-        .unwrap_or(0.0)
+    line.and_then(|text| text.trim().parse().ok()).unwrap_or(0.0)
 }
 
 /// The process's metrics.
@@ -139,14 +135,8 @@ impl ProcessMetrics {
             "Total user and system CPU time spent in seconds.",
         );
         ProcessMetrics {
-            resident: int(
-                "process_resident_memory_bytes",
-                "Resident memory size in bytes.",
-            ),
-            virtual_bytes: int(
-                "process_virtual_memory_bytes",
-                "Virtual memory size in bytes.",
-            ),
+            resident: int("process_resident_memory_bytes", "Resident memory size in bytes."),
+            virtual_bytes: int("process_virtual_memory_bytes", "Virtual memory size in bytes."),
             virtual_max: float(
                 "process_virtual_memory_max_bytes",
                 "Maximum amount of virtual memory available in bytes.",
@@ -157,10 +147,7 @@ impl ProcessMetrics {
                 "Start time of the process since unix epoch in seconds.",
             ),
             open_fds: int("process_open_fds", "Number of open file descriptors."),
-            max_fds: int(
-                "process_max_fds",
-                "Maximum number of open file descriptors.",
-            ),
+            max_fds: int("process_max_fds", "Maximum number of open file descriptors."),
             os_fd_used: int("os_fd_used", "The number of used file descriptors."),
             os_fd_limit: int("os_fd_limit", "The file descriptor limit."),
         }
@@ -173,8 +160,7 @@ impl ProcessMetrics {
         self.virtual_bytes.set(clamped(stats.virtual_bytes));
         self.virtual_max.set(stats.virtual_max_bytes as f64);
         // Two scrapes at once may finish in any order, and the counter must not go back.
-        self.cpu
-            .inc_by((stats.cpu_seconds - self.cpu.get()).max(0.0));
+        self.cpu.inc_by((stats.cpu_seconds - self.cpu.get()).max(0.0));
         self.start.set(stats.start_seconds);
         self.open_fds.set(clamped(stats.open_fds));
         self.max_fds.set(clamped(stats.max_fds));

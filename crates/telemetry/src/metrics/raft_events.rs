@@ -38,10 +38,7 @@ impl kvd_raft::Events for Metrics {
 
     fn peer_failed(&self, to: MemberId) {
         self.v2.failed(to);
-        self.table
-            .peer_sent_failures
-            .with_label_values(&[&format!("{to:x}")])
-            .inc();
+        self.table.peer_sent_failures.with_label_values(&[&format!("{to:x}")]).inc();
         self.table.heartbeat_send_failures.inc();
     }
 
@@ -65,10 +62,7 @@ impl kvd_raft::Events for Metrics {
     fn peer_disconnected(&self, to: MemberId) {
         self.set_active(to, 0);
         if let Some(local) = self.local_id.get() {
-            self.table
-                .disconnected_peers
-                .with_label_values(&[local, &format!("{to:x}")])
-                .inc();
+            self.table.disconnected_peers.with_label_values(&[local, &format!("{to:x}")]).inc();
         }
     }
 
@@ -83,10 +77,7 @@ impl kvd_raft::Events for Metrics {
     }
 
     fn snapshot_sending(&self, to: MemberId) {
-        self.table
-            .snapshot_send_inflights
-            .with_label_values(&[&format!("{to:x}")])
-            .inc();
+        self.table.snapshot_send_inflights.with_label_values(&[&format!("{to:x}")]).inc();
     }
 
     fn snapshot_sent_bytes(&self, to: MemberId, bytes: u64, of_about: u64) {
@@ -102,10 +93,7 @@ impl kvd_raft::Events for Metrics {
     }
 
     fn snapshot_receiving(&self, from: MemberId) {
-        self.table
-            .snapshot_receive_inflights
-            .with_label_values(&[&format!("{from:x}")])
-            .inc();
+        self.table.snapshot_receive_inflights.with_label_values(&[&format!("{from:x}")]).inc();
     }
 
     fn snapshot_installing(&self, begins: bool) {
@@ -114,48 +102,24 @@ impl kvd_raft::Events for Metrics {
 
     fn snapshot_sent(&self, to: MemberId, took: Duration, ok: bool) {
         let to = format!("{to:x}");
-        self.table
-            .snapshot_send_inflights
-            .with_label_values(&[&to])
-            .dec();
+        self.table.snapshot_send_inflights.with_label_values(&[&to]).dec();
         if ok {
-            self.table
-                .snapshot_send_success
-                .with_label_values(&[&to])
-                .inc();
-            self.table
-                .snapshot_send_duration
-                .with_label_values(&[&to])
-                .observe(took.as_secs_f64());
+            self.table.snapshot_send_success.with_label_values(&[&to]).inc();
+            self.table.snapshot_send_duration.with_label_values(&[&to]).observe(took.as_secs_f64());
         } else {
-            self.table
-                .snapshot_send_failures
-                .with_label_values(&[&to])
-                .inc();
+            self.table.snapshot_send_failures.with_label_values(&[&to]).inc();
         }
     }
 
     fn snapshot_received(&self, from: MemberId, took: Duration, ok: bool) {
         let from = format!("{from:x}");
-        self.table
-            .snapshot_receive_inflights
-            .with_label_values(&[&from])
-            .dec();
+        self.table.snapshot_receive_inflights.with_label_values(&[&from]).dec();
         if !ok {
-            self.table
-                .snapshot_receive_failures
-                .with_label_values(&[&from])
-                .inc();
+            self.table.snapshot_receive_failures.with_label_values(&[&from]).inc();
             return;
         }
-        self.table
-            .snapshot_receive_success
-            .with_label_values(&[&from])
-            .inc();
-        let duration = self
-            .table
-            .snapshot_receive_duration
-            .with_label_values(&[&from]);
+        self.table.snapshot_receive_success.with_label_values(&[&from]).inc();
+        let duration = self.table.snapshot_receive_duration.with_label_values(&[&from]);
         duration.observe(took.as_secs_f64());
     }
 

@@ -19,10 +19,7 @@ pub struct Slow {
 
 impl Slow {
     pub(super) fn new(limit: Duration) -> Slow {
-        Slow {
-            limit_nanos: AtomicU64::new(nanos(limit)),
-            lines: LogLimit::ten_a_second(),
-        }
+        Slow { limit_nanos: AtomicU64::new(nanos(limit)), lines: LogLimit::ten_a_second() }
     }
 
     /// Sets the limit. Longer durations are slow.

@@ -91,9 +91,7 @@ where
 {
     // This fails only for a wrong row or a duplicate name, and then every test with metrics fails.
     let metric = metric.expect("a metric is well formed");
-    registry
-        .register(Box::new(metric.clone()))
-        .expect("names of metrics are unique");
+    registry.register(Box::new(metric.clone())).expect("names of metrics are unique");
     metric
 }
 

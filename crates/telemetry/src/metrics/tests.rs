@@ -50,24 +50,14 @@ fn everything_that_the_mixin_reads_is_there() {
     metrics.peer_failed(MemberId(0xab));
     let text = metrics.render();
     for name in MIXIN {
-        let is_there = text.lines().any(|line| {
-            line.strip_prefix(name)
-                .is_some_and(|rest| rest.starts_with(['{', ' ']))
-        });
+        let is_there = text
+            .lines()
+            .any(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' '])));
         assert!(is_there, "{name} is missing");
     }
-    assert_eq!(
-        value(&text, "etcd_network_peer_sent_bytes_total{To=\"ab\"}"),
-        10.0
-    );
-    assert_eq!(
-        value(&text, "etcd_network_peer_received_bytes_total{From=\"ab\"}"),
-        20.0
-    );
-    assert_eq!(
-        value(&text, "etcd_server_version{server_version=\"3.7.1\"}"),
-        1.0
-    );
+    assert_eq!(value(&text, "etcd_network_peer_sent_bytes_total{To=\"ab\"}"), 10.0);
+    assert_eq!(value(&text, "etcd_network_peer_received_bytes_total{From=\"ab\"}"), 20.0);
+    assert_eq!(value(&text, "etcd_server_version{server_version=\"3.7.1\"}"), 1.0);
     assert_eq!(value(&text, "etcd_debugging_mvcc_compact_revision"), -1.0);
     assert!(value(&text, "process_resident_memory_bytes") > 1e6);
     assert!(value(&text, "process_open_fds") >= 3.0);
@@ -85,34 +75,19 @@ fn types_are_etcds_where_the_name_suggests_another() {
         ("etcd_server_leader_changes_seen_total", "counter"),
         ("process_cpu_seconds_total", "counter"),
     ] {
-        assert!(
-            text.contains(&format!("# TYPE {name} {kind}\n")),
-            "{name} is no {kind}"
-        );
+        assert!(text.contains(&format!("# TYPE {name} {kind}\n")), "{name} is no {kind}");
     }
-    assert!(
-        !text.contains("grpc_server_handling_seconds"),
-        "only when metrics are extensive"
-    );
+    assert!(!text.contains("grpc_server_handling_seconds"), "only when metrics are extensive");
     // The first and the last bucket of etcd's fsync histogram.
-    value(
-        &text,
-        "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.001\"}",
-    );
-    value(
-        &text,
-        "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"8.192\"}",
-    );
+    value(&text, "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.001\"}");
+    value(&text, "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"8.192\"}");
 }
 
 #[test]
 fn counts_proposals_status_and_requests() {
     let metrics = Metrics::new(Level::Basic, "3.7.1");
     let pending = metrics.proposal_started();
-    assert_eq!(
-        value(&metrics.render(), "etcd_server_proposals_pending"),
-        1.0
-    );
+    assert_eq!(value(&metrics.render(), "etcd_server_proposals_pending"), 1.0);
     drop(pending);
     metrics.proposal_failed();
     metrics.leader_changed(Some(MemberId(5)));
@@ -125,20 +100,12 @@ fn counts_proposals_status_and_requests() {
         ..kvd_raft::Status::default()
     };
     metrics.raft_status(&status, MemberId(5));
-    metrics
-        .client_requests("/etcdserverpb.KV/Range", Some("3.7"))
-        .inc();
-    metrics
-        .client_requests("/etcdserverpb.Watch/Watch", Some("unknown"))
-        .inc();
+    metrics.client_requests("/etcdserverpb.KV/Range", Some("3.7")).inc();
+    metrics.client_requests("/etcdserverpb.Watch/Watch", Some("unknown")).inc();
     for number in 0..2 * API_VERSIONS_MAX {
-        metrics
-            .client_requests("/etcdserverpb.KV/Range", Some(&format!("made-up-{number}")))
-            .inc();
+        metrics.client_requests("/etcdserverpb.KV/Range", Some(&format!("made-up-{number}"))).inc();
     }
-    metrics
-        .client_requests("/etcdserverpb.KV/Range", Some("3.7"))
-        .inc();
+    metrics.client_requests("/etcdserverpb.KV/Range", Some("3.7")).inc();
     metrics.reads.range.observe(false, Duration::from_millis(3));
     metrics.health(true);
     metrics.health_check("readyz", "non_learner", false);
@@ -149,28 +116,13 @@ fn counts_proposals_status_and_requests() {
     assert_eq!(value(&text, "etcd_server_is_leader"), 1.0);
     assert_eq!(value(&text, "etcd_server_proposals_committed_total"), 9.0);
     assert_eq!(value(&text, "etcd_server_id{server_id=\"5\"}"), 1.0);
-    assert_eq!(
-        value(&text, "etcd_network_known_peers{Local=\"5\",Remote=\"5\"}"),
-        1.0
-    );
+    assert_eq!(value(&text, "etcd_network_known_peers{Local=\"5\",Remote=\"5\"}"), 1.0);
     let requests = "etcd_server_client_requests_total";
     let labels = "{client_api_version=\"3.7\",type=\"unary\"}";
     assert_eq!(value(&text, &format!("{requests}{labels}")), 2.0);
-    let versions = text
-        .lines()
-        .filter(|line| line.starts_with(requests))
-        .count();
-    assert!(
-        versions <= 2 * (API_VERSIONS_MAX + 1),
-        "{versions} series by API version"
-    );
-    assert_eq!(
-        value(
-            &text,
-            "etcd_server_range_duration_seconds_count{success=\"false\"}"
-        ),
-        1.0
-    );
+    let versions = text.lines().filter(|line| line.starts_with(requests)).count();
+    assert!(versions <= 2 * (API_VERSIONS_MAX + 1), "{versions} series by API version");
+    assert_eq!(value(&text, "etcd_server_range_duration_seconds_count{success=\"false\"}"), 1.0);
     assert_eq!(value(&text, "etcd_server_health_success"), 1.0);
     let check =
         "etcd_server_healthchecks_total{name=\"non_learner\",status=\"error\",type=\"readyz\"}";
@@ -192,26 +144,14 @@ fn counts_rpcs_by_method_and_code() {
     let text = metrics.render();
     let labels = "grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}";
     let handled = |code: &str| {
-        value(
-            &text,
-            &format!("grpc_server_handled_total{{grpc_code=\"{code}\",{labels}"),
-        )
+        value(&text, &format!("grpc_server_handled_total{{grpc_code=\"{code}\",{labels}"))
     };
     assert_eq!(handled("OK"), 1.0);
     assert_eq!(handled("OutOfRange"), 1.0);
     assert_eq!(handled("Canceled"), 0.0);
-    assert_eq!(
-        value(&text, &format!("grpc_server_started_total{{{labels}")),
-        2.0
-    );
-    assert_eq!(
-        value(&text, &format!("grpc_server_msg_sent_total{{{labels}")),
-        1.0
-    );
-    assert_eq!(
-        value(&text, "etcd_network_client_grpc_sent_bytes_total"),
-        2.0
-    );
+    assert_eq!(value(&text, &format!("grpc_server_started_total{{{labels}")), 2.0);
+    assert_eq!(value(&text, &format!("grpc_server_msg_sent_total{{{labels}")), 1.0);
+    assert_eq!(value(&text, "etcd_network_client_grpc_sent_bytes_total"), 2.0);
     let watch =
         "grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}";
     let canceled = format!("grpc_server_handled_total{{grpc_code=\"Canceled\",{watch}");

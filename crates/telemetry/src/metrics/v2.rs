@@ -53,15 +53,8 @@ impl Kind {
 }
 
 /// First parts of the names in the output, in the order of [`Kind`]. `Success` or `Fail` follows.
-const NAMES: [&str; 7] = [
-    "gets",
-    "sets",
-    "delete",
-    "update",
-    "create",
-    "compareAndSwap",
-    "compareAndDelete",
-];
+const NAMES: [&str; 7] =
+    ["gets", "sets", "delete", "update", "create", "compareAndSwap", "compareAndDelete"];
 
 /// All counters.
 #[derive(Debug)]
@@ -171,10 +164,7 @@ impl Counters {
             let succeeded = succeeded.load(Ordering::Relaxed);
             let failed = failed.load(Ordering::Relaxed);
             // Writing to a String cannot fail.
-            let _ = write!(
-                text,
-                "\"{name}Success\":{succeeded},\"{name}Fail\":{failed},"
-            );
+            let _ = write!(text, "\"{name}Success\":{succeeded},\"{name}Fail\":{failed},");
         }
         let expired = self.expired.load(Ordering::Relaxed);
         let watchers = self.watchers.load(Ordering::Relaxed);

@@ -39,37 +39,22 @@ pub(super) fn number(key: &str, value: i64) -> KeyValue {
 }
 
 fn attribute(key: &str, value: Value) -> KeyValue {
-    KeyValue {
-        key: key.to_owned(),
-        value: Some(AnyValue { value: Some(value) }),
-    }
+    KeyValue { key: key.to_owned(), value: Some(AnyValue { value: Some(value) }) }
 }
 
 fn message(settings: &Settings, spans: Vec<Span>) -> ExportTraceServiceRequest {
-    let further = settings
-        .attributes
-        .iter()
-        .map(|(name, value)| (&name[..], &value[..]));
+    let further = settings.attributes.iter().map(|(name, value)| (&name[..], &value[..]));
     let mut named = BTreeMap::from_iter(further);
     named.insert("service.name", &settings.service_name);
     if !settings.instance_id.is_empty() {
         named.insert("service.instance.id", &settings.instance_id);
     }
-    let attributes = named
-        .into_iter()
-        .map(|(name, value)| text(name, value))
-        .collect();
-    let scope = Scope {
-        name: "kvd".to_owned(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-    };
+    let attributes = named.into_iter().map(|(name, value)| text(name, value)).collect();
+    let scope = Scope { name: "kvd".to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() };
     ExportTraceServiceRequest {
         resource_spans: vec![ResourceSpans {
             resource: Some(Resource { attributes }),
-            scope_spans: vec![ScopeSpans {
-                scope: Some(scope),
-                spans,
-            }],
+            scope_spans: vec![ScopeSpans { scope: Some(scope), spans }],
         }],
     }
 }
@@ -217,10 +202,7 @@ mod tests {
         assert_eq!(sent.expect("the header"), "Bearer token");
         let spans = &request.get_ref().resource_spans[0];
         let resource = spans.resource.as_ref().expect("a resource");
-        assert_eq!(
-            resource.attributes,
-            [text("service.name", "kvd"), text("zone", "a")]
-        );
+        assert_eq!(resource.attributes, [text("service.name", "kvd"), text("zone", "a")]);
         collector.abort();
     }
 }

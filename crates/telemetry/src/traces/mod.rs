@@ -73,10 +73,7 @@ impl Tracer {
     pub fn start(settings: &Settings) -> Tracer {
         let (finished, queue) = mpsc::channel(QUEUE_MAX);
         tokio::spawn(export::run(settings.clone(), queue));
-        Tracer {
-            per_million: settings.per_million,
-            finished,
-        }
+        Tracer { per_million: settings.per_million, finished }
     }
 
     /// Begins the span of a call to `path`, whose client may have sent a `traceparent`. Returns `None` if
@@ -103,10 +100,7 @@ fn parse(value: &[u8]) -> Option<(SpanIds, bool)> {
     let trace = parts.next()?;
     let span = parts.next()?;
     let flags = parts.next()?;
-    let mut place = SpanIds {
-        trace: [0; 16],
-        span: [0; 8],
-    };
+    let mut place = SpanIds { trace: [0; 16], span: [0; 8] };
     let mut flag = [0];
     hex::decode_to_slice(trace, &mut place.trace).ok()?;
     hex::decode_to_slice(span, &mut place.span).ok()?;
@@ -131,17 +125,13 @@ pub struct Span {
 
 /// Begins a span within the call of this task. Returns `None` if the call is not sampled.
 pub fn span(name: &'static str) -> Option<Span> {
-    CURRENT
-        .try_with(|(tracer, place)| Span::begin(tracer, Some(*place), name, Kind::Internal))
-        .ok()
+    CURRENT.try_with(|(tracer, place)| Span::begin(tracer, Some(*place), name, Kind::Internal)).ok()
 }
 
 impl Span {
     fn begin(tracer: &Tracer, parent: Option<SpanIds>, name: &str, kind: Kind) -> Span {
-        let place = SpanIds {
-            trace: parent.map_or_else(random, |parent| parent.trace),
-            span: random(),
-        };
+        let place =
+            SpanIds { trace: parent.map_or_else(random, |parent| parent.trace), span: random() };
         Span {
             tracer: tracer.clone(),
             place,
@@ -181,10 +171,7 @@ impl Drop for Span {
     fn drop(&mut self) {
         self.record.end_time_unix_nano = now();
         // A full queue drops the span.
-        let _full = self
-            .tracer
-            .finished
-            .try_send(std::mem::take(&mut self.record));
+        let _full = self.tracer.finished.try_send(std::mem::take(&mut self.record));
     }
 }
 
@@ -198,10 +185,7 @@ mod tests {
 
     fn tracer(per_million: u64) -> (Tracer, mpsc::Receiver<otlppb::Span>) {
         let (finished, queue) = mpsc::channel(10);
-        let tracer = Tracer {
-            per_million,
-            finished,
-        };
+        let tracer = Tracer { per_million, finished };
         (tracer, queue)
     }
 
@@ -212,11 +196,7 @@ mod tests {
         for (traceparent, at_none, at_all) in [
             (sampled, true, true),
             (left_out, false, false),
-            (
-                "00-00000000000000000000000000000000-b7ad6b7169203331-01",
-                false,
-                true,
-            ),
+            ("00-00000000000000000000000000000000-b7ad6b7169203331-01", false, true),
             ("00-0af7-b7ad6b7169203331-01", false, true),
             ("nonsense", false, true),
         ] {
@@ -235,24 +215,16 @@ mod tests {
         assert!(span("outside").is_none());
         let parent =
             HeaderValue::from_static("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
-        let mut call = tracer
-            .call("/etcdserverpb.KV/Put", Some(&parent))
-            .expect("sampled");
+        let mut call = tracer.call("/etcdserverpb.KV/Put", Some(&parent)).expect("sampled");
         call.around(async { drop(span("inside")) }).await;
         call.answered(Code::Internal);
         drop(call);
         let inside = queue.recv().await.expect("a span");
         let outer = queue.recv().await.expect("a span");
         assert_eq!(outer.name, "etcdserverpb.KV/Put");
-        assert_eq!(
-            outer.parent_span_id,
-            hex::decode("b7ad6b7169203331").expect("hex")
-        );
+        assert_eq!(outer.parent_span_id, hex::decode("b7ad6b7169203331").expect("hex"));
         assert_eq!(outer.status.expect("failed").code(), status::Code::Error);
-        assert_eq!(
-            (inside.name.as_str(), inside.parent_span_id),
-            ("inside", outer.span_id)
-        );
+        assert_eq!((inside.name.as_str(), inside.parent_span_id), ("inside", outer.span_id));
         assert_eq!(inside.trace_id, outer.trace_id);
         assert!(inside.end_time_unix_nano >= inside.start_time_unix_nano);
     }

@@ -82,11 +82,7 @@ fn is_good(
 ) -> bool {
     let algorithms = provider::all().signature_verification_algorithms;
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(NOW));
-    let purpose = if by_client {
-        Purpose::Client
-    } else {
-        Purpose::Server
-    };
+    let purpose = if by_client { Purpose::Client } else { Purpose::Server };
     let roots = Roots::new(trusted.to_vec()).unwrap();
     roots.verify(leaf, &[], purpose, now, &algorithms).is_ok()
 }
@@ -153,13 +149,7 @@ fn a_search_among_issuers_that_sign_each_other_ends() {
     let algorithms = provider::all().signature_verification_algorithms;
     let roots = Roots::new(vec![Authority::new("other", IsCa::NoCa).certificate()]).unwrap();
     let leaf = stranger.issue(|_| {});
-    let verdict = roots.verify(
-        &leaf,
-        &others,
-        Purpose::Client,
-        UnixTime::now(),
-        &algorithms,
-    );
+    let verdict = roots.verify(&leaf, &others, Purpose::Client, UnixTime::now(), &algorithms);
     assert!(explain(&verdict.unwrap_err()).contains("too many"));
 }
 
@@ -175,8 +165,5 @@ fn a_violated_constraint_is_explained_with_the_name_and_the_ca() {
     let leaf = authority.issue(|_| {});
     let verdict = roots.verify(&leaf, &[], Purpose::Client, UnixTime::now(), &algorithms);
     let text = explain(&verdict.unwrap_err());
-    assert!(
-        text.contains(r#""a.test" is not permitted"#) && text.contains("CN=corp"),
-        "{text}"
-    );
+    assert!(text.contains(r#""a.test" is not permitted"#) && text.contains("CN=corp"), "{text}");
 }

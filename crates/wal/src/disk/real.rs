@@ -86,12 +86,8 @@ impl Disk for RealDisk {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(path)?;
+        let file =
+            OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         file.try_lock().map_err(io::Error::from)?;
         Ok(Box::new(RealLock(file)))
     }
@@ -185,10 +181,7 @@ mod tests {
         assert_eq!(file.read_at(&mut buffer, 0).expect("read"), 10);
         assert_eq!(&buffer, b"\0\0\0hello\0\0");
         assert_eq!(file.read_at(&mut buffer, 95).expect("read at the end"), 5);
-        assert_eq!(
-            disk.create(&path).expect_err("exists").kind(),
-            io::ErrorKind::AlreadyExists
-        );
+        assert_eq!(disk.create(&path).expect_err("exists").kind(), io::ErrorKind::AlreadyExists);
         disk.rename(&path, &dir.path().join("b")).expect("rename");
         disk.sync_dir(dir.path()).expect("sync the directory");
         assert_eq!(disk.list(dir.path()).expect("list"), ["b"]);

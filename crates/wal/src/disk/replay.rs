@@ -13,35 +13,14 @@ const BLOCK_BYTES: u64 = 4096;
 /// A change of the disk. Its number is its place in the order.
 #[derive(Debug, Clone)]
 pub(super) enum Event {
-    Create {
-        path: PathBuf,
-        file: u64,
-    },
-    Rename {
-        from: PathBuf,
-        to: PathBuf,
-    },
-    Remove {
-        path: PathBuf,
-    },
-    SyncDir {
-        dir: PathBuf,
-    },
-    Write {
-        file: u64,
-        offset: u64,
-        bytes: Bytes,
-    },
-    Resize {
-        file: u64,
-        bytes: u64,
-    },
-    Sync {
-        file: u64,
-    },
-    FailedSync {
-        file: u64,
-    },
+    Create { path: PathBuf, file: u64 },
+    Rename { from: PathBuf, to: PathBuf },
+    Remove { path: PathBuf },
+    SyncDir { dir: PathBuf },
+    Write { file: u64, offset: u64, bytes: Bytes },
+    Resize { file: u64, bytes: u64 },
+    Sync { file: u64 },
+    FailedSync { file: u64 },
     DropCache,
 }
 
@@ -67,11 +46,7 @@ impl Replay {
     pub(super) fn new(base: &BTreeMap<PathBuf, Vec<u8>>) -> Replay {
         // The same numbers as in `with_files`.
         Replay {
-            names: base
-                .iter()
-                .zip(0..)
-                .map(|((path, _), file)| (path.clone(), file))
-                .collect(),
+            names: base.iter().zip(0..).map(|((path, _), file)| (path.clone(), file)).collect(),
             files: base
                 .iter()
                 .zip(0..)
@@ -128,10 +103,7 @@ impl Replay {
             for event in &waiting {
                 apply_content(&mut content, event, &mut || true);
             }
-            Cached {
-                content,
-                lost: BTreeSet::new(),
-            }
+            Cached { content, lost: BTreeSet::new() }
         });
         // The same event always loses the same blocks, because a reader may have seen the result.
         let mut rng = StdRng::seed_from_u64(number);
@@ -144,8 +116,7 @@ impl Replay {
             }
         }
         let bytes = cached.content.len() as u64;
-        self.waiting
-            .insert(file, vec![Event::Resize { file, bytes }]);
+        self.waiting.insert(file, vec![Event::Resize { file, bytes }]);
     }
 
     /// Returns the files with a failed sync, as readers see them.

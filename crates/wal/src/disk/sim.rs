@@ -94,19 +94,14 @@ impl SimDisk {
 
     /// Creates a disk with these files, all durable.
     pub fn with_files(files: BTreeMap<PathBuf, Vec<u8>>) -> SimDisk {
-        let mut recording = Recording {
-            base: files.clone(),
-            ..Recording::default()
-        };
+        let mut recording = Recording { base: files.clone(), ..Recording::default() };
         for (path, content) in files {
             let file = recording.next_file;
             recording.next_file += 1;
             recording.names.insert(path, file);
             recording.files.insert(file, content);
         }
-        SimDisk {
-            recording: Arc::new(Mutex::new(recording)),
-        }
+        SimDisk { recording: Arc::new(Mutex::new(recording)) }
     }
 
     /// Returns the number of recorded events. A test notes it when a write becomes durable: an
@@ -157,20 +152,13 @@ impl SimDisk {
     pub fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let recording = self.recording.lock();
         let content = |file: &u64| recording.files.get(file).cloned().unwrap_or_default();
-        recording
-            .names
-            .iter()
-            .map(|(path, file)| (path.clone(), content(file)))
-            .collect()
+        recording.names.iter().map(|(path, file)| (path.clone(), content(file))).collect()
     }
 
     /// Injects a fault after `skip` calls of the operation. It affects every later call until
     /// [`SimDisk::heal`].
     pub fn inject(&self, point: FaultPoint, skip: usize, fault: Fault) {
-        self.recording
-            .lock()
-            .faults
-            .push(Armed { point, skip, fault });
+        self.recording.lock().faults.push(Armed { point, skip, fault });
     }
 
     /// Limits the growth of all files together. `None` lifts the limit. A write beyond the limit
@@ -187,13 +175,7 @@ impl SimDisk {
     fn strike(&self, point: FaultPoint) -> io::Result<()> {
         let mut pause = Duration::ZERO;
         let mut errno = None;
-        for armed in self
-            .recording
-            .lock()
-            .faults
-            .iter_mut()
-            .filter(|armed| armed.point == point)
-        {
+        for armed in self.recording.lock().faults.iter_mut().filter(|armed| armed.point == point) {
             if armed.skip > 0 {
                 armed.skip -= 1;
                 continue;
@@ -224,69 +206,42 @@ impl Disk for SimDisk {
         recording.next_file += 1;
         recording.names.insert(path.to_owned(), file);
         recording.files.insert(file, Vec::new());
-        recording.events.push(Event::Create {
-            path: path.to_owned(),
-            file,
-        });
-        Ok(Arc::new(SimFile {
-            disk: self.clone(),
-            file,
-        }))
+        recording.events.push(Event::Create { path: path.to_owned(), file });
+        Ok(Arc::new(SimFile { disk: self.clone(), file }))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let recording = self.recording.lock();
         let file = *recording.names.get(path).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Arc::new(SimFile {
-            disk: self.clone(),
-            file,
-        }))
+        Ok(Arc::new(SimFile { disk: self.clone(), file }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.strike(FaultPoint::Rename)?;
         let mut recording = self.recording.lock();
-        let file = recording
-            .names
-            .remove(from)
-            .ok_or(io::ErrorKind::NotFound)?;
+        let file = recording.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
         recording.names.insert(to.to_owned(), file);
-        recording.events.push(Event::Rename {
-            from: from.to_owned(),
-            to: to.to_owned(),
-        });
+        recording.events.push(Event::Rename { from: from.to_owned(), to: to.to_owned() });
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut recording = self.recording.lock();
-        recording
-            .names
-            .remove(path)
-            .ok_or(io::ErrorKind::NotFound)?;
-        recording.events.push(Event::Remove {
-            path: path.to_owned(),
-        });
+        recording.names.remove(path).ok_or(io::ErrorKind::NotFound)?;
+        recording.events.push(Event::Remove { path: path.to_owned() });
         Ok(())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.strike(FaultPoint::SyncDir)?;
-        self.recording.lock().events.push(Event::SyncDir {
-            dir: dir.to_owned(),
-        });
+        self.recording.lock().events.push(Event::SyncDir { dir: dir.to_owned() });
         Ok(())
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let recording = self.recording.lock();
-        let inside = recording
-            .names
-            .keys()
-            .filter(|path| path.parent() == Some(dir));
-        Ok(inside
-            .filter_map(|path| path.file_name()?.to_str().map(str::to_owned))
-            .collect())
+        let inside = recording.names.keys().filter(|path| path.parent() == Some(dir));
+        Ok(inside.filter_map(|path| path.file_name()?.to_str().map(str::to_owned)).collect())
     }
 
     fn lock(&self, _path: &Path) -> io::Result<Box<dyn DiskLock>> {
@@ -313,9 +268,7 @@ impl SimFile {
         if bytes <= old {
             return old;
         }
-        let granted = recording
-            .space_left
-            .map_or(bytes - old, |left| left.min(bytes - old));
+        let granted = recording.space_left.map_or(bytes - old, |left| left.min(bytes - old));
         if let Some(left) = &mut recording.space_left {
             *left -= granted;
         }
@@ -330,11 +283,7 @@ impl SimFile {
             return Err(io::Error::from_raw_os_error(28));
         }
         let file = self.file;
-        recording
-            .files
-            .entry(file)
-            .or_default()
-            .truncate(bytes as usize);
+        recording.files.entry(file).or_default().truncate(bytes as usize);
         recording.events.push(Event::Resize { file, bytes });
         Ok(())
     }
@@ -351,25 +300,14 @@ impl DiskFile for SimFile {
         let start = (offset as usize).min(content.len());
         content[start..start + fits].copy_from_slice(&bytes[..fits]);
         let bytes = Bytes::copy_from_slice(&bytes[..fits]);
-        recording.events.push(Event::Write {
-            file: self.file,
-            offset,
-            bytes,
-        });
-        if reached < end {
-            Err(io::Error::from_raw_os_error(28))
-        } else {
-            Ok(())
-        }
+        recording.events.push(Event::Write { file: self.file, offset, bytes });
+        if reached < end { Err(io::Error::from_raw_os_error(28)) } else { Ok(()) }
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         self.disk.strike(FaultPoint::Read)?;
         let recording = self.disk.recording.lock();
-        let content = recording
-            .files
-            .get(&self.file)
-            .map_or(&[][..], Vec::as_slice);
+        let content = recording.files.get(&self.file).map_or(&[][..], Vec::as_slice);
         let start = content.len().min(offset as usize);
         let read = buffer.len().min(content.len() - start);
         buffer[..read].copy_from_slice(&content[start..start + read]);
@@ -402,11 +340,7 @@ impl DiskFile for SimFile {
 
     fn preallocate(&self, bytes: u64) -> io::Result<()> {
         self.disk.strike(FaultPoint::Preallocate)?;
-        if self.size()? >= bytes {
-            Ok(())
-        } else {
-            self.resize(bytes)
-        }
+        if self.size()? >= bytes { Ok(()) } else { self.resize(bytes) }
     }
 }
 
@@ -446,33 +380,19 @@ mod tests {
             let image = disk.crash_image(disk.event_count(), seed).files();
             let content = &image[&path("a")];
             for block in content.chunks(4096) {
-                assert!(
-                    block.iter().all(|byte| *byte == block[0]),
-                    "seed {seed}: a torn block"
-                );
+                assert!(block.iter().all(|byte| *byte == block[0]), "seed {seed}: a torn block");
             }
             mixed += usize::from(content.contains(&1) && content.contains(&2));
         }
-        assert!(
-            mixed > 10,
-            "only {mixed} of 100 images mix old and new blocks"
-        );
+        assert!(mixed > 10, "only {mixed} of 100 images mix old and new blocks");
     }
 
     #[test]
     fn an_unsynced_name_is_sometimes_lost() {
         let disk = SimDisk::new();
-        disk.create(&path("a"))
-            .expect("create")
-            .sync_data()
-            .expect("sync");
+        disk.create(&path("a")).expect("create").sync_data().expect("sync");
         let kept = (0..100)
-            .filter(|seed| {
-                !disk
-                    .crash_image(disk.event_count(), *seed)
-                    .files()
-                    .is_empty()
-            })
+            .filter(|seed| !disk.crash_image(disk.event_count(), *seed).files().is_empty())
             .count();
         assert!((10..90).contains(&kept), "kept in {kept} of 100 images");
     }
@@ -489,16 +409,10 @@ mod tests {
         assert_eq!(killed.files()[&path("a")], b"abc");
         let lost = |disk: &SimDisk| {
             let images = (0..50).map(|seed| disk.crash_image(disk.event_count(), seed));
-            images
-                .filter(|image| image.files()[&path("a")].is_empty())
-                .count()
+            images.filter(|image| image.files()[&path("a")].is_empty()).count()
         };
         assert!(lost(&killed) > 0);
-        killed
-            .open(&path("a"))
-            .expect("open")
-            .sync_data()
-            .expect("sync");
+        killed.open(&path("a")).expect("open").sync_data().expect("sync");
         assert_eq!(lost(&killed), 0);
     }
 
@@ -554,10 +468,7 @@ mod tests {
         let file = disk.create(&path("a")).expect("create");
         disk.inject(FaultPoint::Sync, 1, Fault::Errno(5));
         file.sync_data().expect("skipped");
-        assert_eq!(
-            file.sync_data().expect_err("struck").raw_os_error(),
-            Some(5)
-        );
+        assert_eq!(file.sync_data().expect_err("struck").raw_os_error(), Some(5));
         disk.heal();
         file.sync_data().expect("healed");
     }

@@ -27,28 +27,15 @@ fn append(wal: &Wal, term: u64, index: u64, size: usize) -> std::io::Result<()> 
     let (done, outcome) = mpsc::channel();
     let done = Box::new(move |result| done.send(result).expect("a listener"));
     let data = Bytes::from(vec![index as u8; size]);
-    let entry = Entry {
-        id: LogId { term, index },
-        kind: 1,
-        data,
-    };
-    wal.append(vec![entry], done)
-        .map_err(std::io::Error::other)?;
+    let entry = Entry { id: LogId { term, index }, kind: 1, data };
+    wal.append(vec![entry], done).map_err(std::io::Error::other)?;
     outcome.recv().expect("a callback")
 }
 
 fn vote(wal: &Wal, term: u64) {
     let (done, outcome) = mpsc::channel();
     let done = Box::new(move |result| done.send(result).expect("a listener"));
-    wal.save_vote(
-        Vote {
-            term,
-            node: 3,
-            committed: true,
-        },
-        done,
-    )
-    .expect("an open log");
+    wal.save_vote(Vote { term, node: 3, committed: true }, done).expect("an open log");
     outcome.recv().expect("a callback").expect("durable");
 }
 
@@ -72,20 +59,14 @@ fn before_and_after() -> (Files, Files) {
     let after = without_spares(disk.files());
     drop(wal);
     let names = |files: &Files| files.keys().cloned().collect::<Vec<_>>();
-    assert_eq!(
-        names(&before),
-        names(&after),
-        "both states have the same segments"
-    );
+    assert_eq!(names(&before), names(&after), "both states have the same segments");
     (before, after)
 }
 
 /// Returns the file and the byte range of the last frame.
 fn last_frame(before: &Files, after: &Files) -> (PathBuf, std::ops::Range<usize>) {
-    let (path, content) = after
-        .iter()
-        .find(|(path, content)| before[*path] != **content)
-        .expect("a change");
+    let (path, content) =
+        after.iter().find(|(path, content)| before[*path] != **content).expect("a change");
     let differs = |at: &usize| before[path][*at] != content[*at];
     let first = (0..content.len()).find(differs).expect("a first byte");
     let last = (0..content.len()).rfind(differs).expect("a last byte");
@@ -116,9 +97,7 @@ fn a_tail_torn_at_any_byte_is_cut_and_written_on() {
             match kind {
                 0 => bytes[cut..].fill(0),
                 1 => bytes.truncate(cut),
-                _ => bytes[cut..frame.end]
-                    .iter_mut()
-                    .for_each(|byte| *byte = !*byte),
+                _ => bytes[cut..frame.end].iter_mut().for_each(|byte| *byte = !*byte),
             }
             let disk = SimDisk::with_files(files);
             let wal = Wal::open(options(&disk))
@@ -181,11 +160,7 @@ fn damage_after_the_start_is_an_error_and_not_other_content() {
     assert_eq!(wal.read(0..1, 1000).expect("readable").len(), 1);
     match wal.read(0..3, 1000) {
         Err(Error::Corrupt { offset, what, .. }) => {
-            assert_eq!(
-                (offset, what.contains("entry 1 ")),
-                (64 + 78 + 142 + 60, true),
-                "{what}"
-            );
+            assert_eq!((offset, what.contains("entry 1 ")), (64 + 78 + 142 + 60, true), "{what}");
         }
         other => panic!("{other:?}"),
     }
@@ -210,35 +185,20 @@ fn a_full_disk_stops_the_log_and_loses_nothing() {
         assert!(error.contains("no space left"), "{error}");
         assert!(error.contains("free some space"), "{error}");
         assert!(wal.fault().is_some());
-        assert!(
-            append(&wal, 1, acked, 1).is_err(),
-            "a stopped log takes nothing"
-        );
+        assert!(append(&wal, 1, acked, 1).is_err(), "a stopped log takes nothing");
         drop(wal);
         disk.set_space_left(None);
         let wal = Wal::open(options(&disk)).expect("the log again");
         let entries = wal.read(0..u64::MAX, usize::MAX).expect("readable entries");
-        assert!(
-            entries.len() as u64 >= acked,
-            "{} of {acked} entries",
-            entries.len()
-        );
+        assert!(entries.len() as u64 >= acked, "{} of {acked} entries", entries.len());
         append(&wal, 1, entries.len() as u64, 60).expect("durable");
     }
 }
 
 #[test]
 fn a_disk_error_anywhere_stops_the_log_and_loses_nothing() {
-    let points = [
-        FaultPoint::Write,
-        FaultPoint::Sync,
-        FaultPoint::SyncDir,
-        FaultPoint::Rename,
-    ];
-    for (point, skip) in points
-        .iter()
-        .flat_map(|point| (0..12).map(move |skip| (*point, skip)))
-    {
+    let points = [FaultPoint::Write, FaultPoint::Sync, FaultPoint::SyncDir, FaultPoint::Rename];
+    for (point, skip) in points.iter().flat_map(|point| (0..12).map(move |skip| (*point, skip))) {
         let disk = SimDisk::new();
         let wal = Wal::open(options(&disk)).expect("a fresh log");
         disk.inject(point, skip, Fault::Errno(5));
@@ -280,10 +240,7 @@ fn a_disk_that_fills_while_a_spare_is_made_stops_nothing() {
 #[test]
 fn a_spare_that_is_half_filled_with_zeros_keeps_its_entries_through_power_cuts() {
     const ENTRY_BYTES: usize = 700 << 10;
-    let with_long_segments = |disk: &SimDisk| Options {
-        segment_bytes: 1 << 20,
-        ..options(disk)
-    };
+    let with_long_segments = |disk: &SimDisk| Options { segment_bytes: 1 << 20, ..options(disk) };
     let disk = SimDisk::new();
     // The pauses between the zeros then outlast an append, which asks for the next spare.
     disk.inject(FaultPoint::Sync, 0, Fault::Stall(Duration::from_millis(10)));

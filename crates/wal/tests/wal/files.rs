@@ -12,11 +12,7 @@ fn append(wal: &Wal, index: u64, size: usize) {
     let (done, outcome) = mpsc::channel();
     let done = Box::new(move |result| done.send(result).expect("a listener"));
     let id = LogId { term: 1, index };
-    let entry = Entry {
-        id,
-        kind: 1,
-        data: Bytes::from(vec![index as u8; size]),
-    };
+    let entry = Entry { id, kind: 1, data: Bytes::from(vec![index as u8; size]) };
     wal.append(vec![entry], done).expect("an open log");
     outcome.recv().expect("a callback").expect("durable");
 }
@@ -59,11 +55,7 @@ fn purged_segments_are_recycled_and_their_old_frames_never_come_back() {
     for index in 0..200 {
         append(&wal, index, 500);
         if index % 20 == 19 {
-            wal.purge(LogId {
-                term: 1,
-                index: index - 5,
-            })
-            .expect("an open log");
+            wal.purge(LogId { term: 1, index: index - 5 }).expect("an open log");
         }
     }
     append(&wal, 200, 1);
@@ -74,11 +66,7 @@ fn purged_segments_are_recycled_and_their_old_frames_never_come_back() {
     let entries = wal.read(0..u64::MAX, usize::MAX).expect("readable entries");
     let indexes: Vec<u64> = entries.iter().map(|entry| entry.id.index).collect();
     assert_eq!(indexes, (195..=200).collect::<Vec<_>>());
-    assert!(
-        entries
-            .iter()
-            .all(|entry| entry.data.iter().all(|b| *b == entry.id.index as u8))
-    );
+    assert!(entries.iter().all(|entry| entry.data.iter().all(|b| *b == entry.id.index as u8)));
 }
 
 #[test]
@@ -100,9 +88,7 @@ fn surplus_segments_shrink_and_the_rest_of_the_log_stays_whole() {
     wal.purge(LogId { term: 1, index: 9 }).expect("an open log");
     append(&wal, 12, 1);
     wait("a removed segment has shrunk", || {
-        files
-            .iter()
-            .any(|file| file.metadata().expect("a size").len() == MIB as u64)
+        files.iter().any(|file| file.metadata().expect("a size").len() == MIB as u64)
     });
     drop(wal);
     let wal = Wal::open(options).expect("the log again");
@@ -121,11 +107,8 @@ fn a_fresh_log_is_ready_at_once_and_keeps_its_order_under_load() {
     let (done, outcomes) = mpsc::channel();
     for index in 0..2000_u64 {
         let done = done.clone();
-        let entry = Entry {
-            id: LogId { term: 1, index },
-            kind: 1,
-            data: Bytes::from_static(&[7; 99]),
-        };
+        let entry =
+            Entry { id: LogId { term: 1, index }, kind: 1, data: Bytes::from_static(&[7; 99]) };
         let done = Box::new(move |result: std::io::Result<()>| {
             result.expect("durable");
             done.send(index).expect("a listener");

@@ -34,23 +34,14 @@ struct Model {
 impl Model {
     fn last(&self) -> Option<LogId> {
         let last = self.entries.last_key_value();
-        last.map(|(index, (term, _))| LogId {
-            term: *term,
-            index: *index,
-        })
-        .or(self.purged)
+        last.map(|(index, (term, _))| LogId { term: *term, index: *index }).or(self.purged)
     }
 
     fn of(wal: &Wal) -> Model {
         let entries = wal.read(0..u64::MAX, usize::MAX).expect("readable entries");
         Model {
-            entries: entries
-                .into_iter()
-                .map(|e| (e.id.index, (e.id.term, e.data)))
-                .collect(),
-            vote: wal
-                .vote()
-                .map(|vote| (vote.term, vote.node, vote.committed)),
+            entries: entries.into_iter().map(|e| (e.id.index, (e.id.term, e.data))).collect(),
+            vote: wal.vote().map(|vote| (vote.term, vote.node, vote.committed)),
             purged: wal.bounds().0,
         }
     }
@@ -73,10 +64,7 @@ impl Life {
         let change = self.models.len();
         Box::new(move |outcome| {
             if outcome.is_ok() {
-                acked
-                    .lock()
-                    .expect("the list")
-                    .push((change, disk.event_count()));
+                acked.lock().expect("the list").push((change, disk.event_count()));
             }
         })
     }
@@ -95,11 +83,7 @@ impl Life {
                     let longest = if rng.random_bool(0.1) { 20_000 } else { 900 };
                     let data = Bytes::from(vec![rng.random::<u8>(); rng.random_range(0..longest)]);
                     model.entries.insert(index, (term, data.clone()));
-                    entries.push(Entry {
-                        id: LogId { term, index },
-                        kind: 1,
-                        data,
-                    });
+                    entries.push(Entry { id: LogId { term, index }, kind: 1, data });
                 }
                 if rng.random() {
                     wal.append_here(entries, done)?
@@ -109,11 +93,7 @@ impl Life {
             }
             13..=14 => {
                 let term = model.vote.map_or(1, |vote| vote.0) + 1;
-                let vote = Vote {
-                    term,
-                    node: rng.random_range(1..4),
-                    committed: rng.random(),
-                };
+                let vote = Vote { term, node: rng.random_range(1..4), committed: rng.random() };
                 model.vote = Some((vote.term, vote.node, vote.committed));
                 wal.save_vote(vote, done)?;
             }
@@ -128,21 +108,11 @@ impl Life {
                 model.entries.retain(|at, _| *at <= index);
                 wal.truncate_after(Some(LogId { term, index }))?;
                 // The next entries come from another leader.
-                let id = LogId {
-                    term: last.term + 1,
-                    index: index + 1,
-                };
+                let id = LogId { term: last.term + 1, index: index + 1 };
                 self.models.push(model.clone());
                 let done = self.done();
                 model.entries.insert(id.index, (id.term, Bytes::new()));
-                wal.append(
-                    vec![Entry {
-                        id,
-                        kind: 0,
-                        data: Bytes::new(),
-                    }],
-                    done,
-                )?;
+                wal.append(vec![Entry { id, kind: 0, data: Bytes::new() }], done)?;
             }
             16..=17 => {
                 let first = model.entries.first_key_value().map(|(index, _)| *index);
@@ -150,16 +120,10 @@ impl Life {
                     return Ok(());
                 };
                 let upto = if rng.random_bool(0.1) {
-                    LogId {
-                        term: last.term,
-                        index: last.index + rng.random_range(0..9),
-                    }
+                    LogId { term: last.term, index: last.index + rng.random_range(0..9) }
                 } else {
                     let index = rng.random_range(first..=last.index);
-                    LogId {
-                        term: model.entries[&index].0,
-                        index,
-                    }
+                    LogId { term: model.entries[&index].0, index }
                 };
                 model.entries.retain(|at, _| *at > upto.index);
                 model.purged = Some(upto);
@@ -179,17 +143,11 @@ impl Life {
     fn end(self, kill: bool, rng: &mut StdRng) -> (SimDisk, Vec<Model>) {
         let at = rng.random_range(self.opened..=self.disk.event_count());
         let acked = self.acked.lock().expect("the list");
-        let durable = acked
-            .iter()
-            .filter(|(_, events)| *events <= at)
-            .map(|(change, _)| *change);
+        let durable = acked.iter().filter(|(_, events)| *events <= at).map(|(change, _)| *change);
         // Change `n` made model `n`. Model 0 is the durable state at the beginning of the life.
         let least = durable.max().unwrap_or(0);
-        let disk = if kill {
-            self.disk.kill_image(at)
-        } else {
-            self.disk.crash_image(at, rng.random())
-        };
+        let disk =
+            if kill { self.disk.kill_image(at) } else { self.disk.crash_image(at, rng.random()) };
         (disk, self.models[least..].to_vec())
     }
 }
@@ -238,19 +196,12 @@ fn run(seed: u64) {
             possible[0].purged,
             possible[0].last(),
         );
-        assert!(
-            wal.committed() <= recovered.last(),
-            "seed {seed}: committed beyond the log"
-        );
+        assert!(wal.committed() <= recovered.last(), "seed {seed}: committed beyond the log");
         // After a kill, the content is durable only once the log is open. After a power cut it was
         // durable before, so the next cut may also come during the start.
         let opened = if killed { disk.event_count() } else { 0 };
-        let mut this = Life {
-            disk: disk.clone(),
-            models: vec![recovered],
-            acked: Arc::default(),
-            opened,
-        };
+        let mut this =
+            Life { disk: disk.clone(), models: vec![recovered], acked: Arc::default(), opened };
         if rng.random_bool(0.4) {
             disk.inject(FaultPoint::Sync, rng.random_range(0..20), Fault::Errno(5));
         }

@@ -11,29 +11,18 @@ use kvd_wal::{Done, Entry, Error, LogId, Options, Vote, Wal};
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
-const VOTE: Vote = Vote {
-    term: 3,
-    node: 7,
-    committed: true,
-};
+const VOTE: Vote = Vote { term: 3, node: 7, committed: true };
 const LAST: u64 = 9;
 /// The last entry that the state machine has.
 const STORED: u64 = 4;
 
 fn entry(index: u64) -> Entry {
     let data = Bytes::from(format!("the content of entry {index}"));
-    Entry {
-        id: id(index),
-        kind: 1,
-        data,
-    }
+    Entry { id: id(index), kind: 1, data }
 }
 
 fn id(index: u64) -> LogId {
-    LogId {
-        term: 2 + index / 7,
-        index,
-    }
+    LogId { term: 2 + index / 7, index }
 }
 
 fn options(disk: &SimDisk) -> Options {
@@ -48,10 +37,7 @@ fn options(disk: &SimDisk) -> Options {
 
 fn durably(change: impl FnOnce(Done) -> kvd_wal::Result<()>) {
     let (done, outcome) = mpsc::channel();
-    change(Box::new(move |result| {
-        done.send(result).expect("a listener")
-    }))
-    .expect("an open log");
+    change(Box::new(move |result| done.send(result).expect("a listener"))).expect("an open log");
     outcome.recv().expect("a callback").expect("durable");
 }
 
@@ -63,15 +49,7 @@ fn written() -> (SimDisk, Wal) {
     let wal = Wal::open(options).expect("a fresh log");
     for index in 0..=LAST {
         if index % 7 == 0 {
-            durably(|done| {
-                wal.save_vote(
-                    Vote {
-                        term: id(index).term,
-                        ..VOTE
-                    },
-                    done,
-                )
-            });
+            durably(|done| wal.save_vote(Vote { term: id(index).term, ..VOTE }, done));
         }
         durably(|done| wal.append(vec![entry(index)], done));
     }
@@ -94,9 +72,7 @@ fn killed() -> Files {
 fn place(files: &Files, index: u64) -> (PathBuf, usize) {
     let data = entry(index).data;
     let find = |bytes: &[u8]| bytes.windows(data.len()).position(|it| it == data);
-    let mut places = files
-        .iter()
-        .filter_map(|(path, bytes)| Some((path.clone(), find(bytes)?)));
+    let mut places = files.iter().filter_map(|(path, bytes)| Some((path.clone(), find(bytes)?)));
     places.next().expect("the entry")
 }
 
@@ -117,10 +93,7 @@ fn damages(files: &Files) -> Vec<(String, Files)> {
     let donor = files.values().nth(1).expect("a segment")[64..164].to_vec();
     for (path, bytes) in files {
         let mut add = |what: &str, at: usize, edit: &dyn Fn(&mut Vec<u8>)| {
-            all.push((
-                format!("{}: {what} {at}", path.display()),
-                edited(files, path, edit),
-            ));
+            all.push((format!("{}: {what} {at}", path.display()), edited(files, path, edit)));
         };
         for at in (0..bytes.len()).filter(|at| !(200..4096).contains(at) || bytes.len() < 4096) {
             add("flip", at, &|bytes| bytes[at] ^= 1 << (at % 8));
@@ -151,10 +124,7 @@ fn check(disk: &SimDisk, what: &str) -> Wal {
     let vote = wal.vote().map(|vote| (vote.term, vote.node));
     assert_eq!(vote, Some((VOTE.term, VOTE.node)), "{what}");
     let claimed = wal.doubt().map(|doubt| doubt.bound).or(wal.bounds().1);
-    assert!(
-        claimed >= Some(id(LAST)),
-        "{what}: it claims only {claimed:?}"
-    );
+    assert!(claimed >= Some(id(LAST)), "{what}: it claims only {claimed:?}");
     wal
 }
 
@@ -166,21 +136,10 @@ fn after_any_damage_the_log_has_its_entries_or_doubts_it() {
         let disk = SimDisk::with_files(files);
         let wal = check(&disk, &what);
         let doubt = wal.doubt();
-        *if doubt.is_some() {
-            &mut doubts
-        } else {
-            &mut harmless
-        } += 1;
-        assert!(
-            wal.scrub(&mut |_| true)
-                .unwrap_or_else(|error| panic!("{what}: {error}"))
-        );
+        *if doubt.is_some() { &mut doubts } else { &mut harmless } += 1;
+        assert!(wal.scrub(&mut |_| true).unwrap_or_else(|error| panic!("{what}: {error}")));
         let again = check(&SimDisk::with_files(disk.files()), &what);
-        assert_eq!(
-            (again.findings(), again.doubt()),
-            (&[][..], doubt),
-            "{what}"
-        );
+        assert_eq!((again.findings(), again.doubt()), (&[][..], doubt), "{what}");
     }
     assert!(harmless > 300 && doubts > 300, "{harmless}, {doubts}");
 }
@@ -227,15 +186,8 @@ fn the_only_copy_cuts_a_torn_tail_and_refuses_other_losses_without_a_change() {
         edited(&whole, &path, |bytes| bytes[at..].fill(0))
     };
     let wal = open(zeroed(LAST)).0.expect("cut");
-    assert_eq!(
-        (wal.bounds().1, wal.findings().len()),
-        (Some(id(LAST - 1)), 1)
-    );
-    for files in [
-        flipped(&whole, LAST),
-        flipped(&whole, STORED + 1),
-        zeroed(LAST - 1),
-    ] {
+    assert_eq!((wal.bounds().1, wal.findings().len()), (Some(id(LAST - 1)), 1));
+    for files in [flipped(&whole, LAST), flipped(&whole, STORED + 1), zeroed(LAST - 1)] {
         let (refused, disk) = open(files.clone());
         let refusal = refused.expect_err("refused").to_string();
         assert!(refusal.contains("--force-new-cluster"), "{refusal}");
@@ -252,14 +204,7 @@ fn the_doubt_ends_when_the_log_reaches_its_bound() {
     assert!(wal.doubt().is_some());
     durably(|done| wal.append(vec![entry(LAST)], done));
     assert_eq!(wal.doubt(), None);
-    assert_eq!(
-        check(
-            &disk.crash_image(disk.event_count(), 0),
-            "after a power cut"
-        )
-        .doubt(),
-        None
-    );
+    assert_eq!(check(&disk.crash_image(disk.event_count(), 0), "after a power cut").doubt(), None);
 }
 
 #[test]
@@ -279,9 +224,7 @@ fn a_log_of_an_older_version_is_in_doubt_only_if_a_frame_was_begun() {
     let mut old = killed();
     old.retain(|path, _| path.extension().is_some());
     let (path, at) = place(&old, LAST);
-    let old = edited(&old, &path, |bytes| {
-        bytes[at + entry(LAST).data.len()..].fill(0)
-    });
+    let old = edited(&old, &path, |bytes| bytes[at + entry(LAST).data.len()..].fill(0));
     let wal = check(&SimDisk::with_files(old.clone()), "whole");
     assert_eq!((wal.findings(), wal.doubt()), (&[][..], None));
     let wal = check(&SimDisk::with_files(flipped(&old, LAST)), "flipped");
@@ -365,10 +308,7 @@ fn the_memberships_outlive_the_log_until_an_older_version_writes_the_vote() {
     let copy = Path::new("/vote-copy");
     let record = &files(&reopened)[copy][..115];
     let outdated = edited(&outside, copy, |bytes| bytes[..115].copy_from_slice(record));
-    assert_eq!(
-        check(&SimDisk::with_files(outdated), "outdated").memberships(),
-        ""
-    );
+    assert_eq!(check(&SimDisk::with_files(outdated), "outdated").memberships(), "");
 }
 
 #[test]
@@ -383,26 +323,10 @@ fn a_torn_write_is_doubted_only_up_to_its_own_entries() {
     for (what, files, bound) in [
         ("torn", torn.clone(), LAST + 1),
         ("it was synced", synced, u64::MAX),
-        (
-            "truncated",
-            edited(&torn, &path, |bytes| bytes.truncate(at)),
-            u64::MAX,
-        ),
-        (
-            "damaged extent",
-            edited(&torn, &path, |bytes| bytes[at - 48] ^= 1),
-            u64::MAX,
-        ),
-        (
-            "damaged header",
-            edited(&torn, &path, |bytes| bytes[at - 70] ^= 1),
-            u64::MAX,
-        ),
-        (
-            "without the mark",
-            edited(&torn, marks, Vec::clear),
-            u64::MAX,
-        ),
+        ("truncated", edited(&torn, &path, |bytes| bytes.truncate(at)), u64::MAX),
+        ("damaged extent", edited(&torn, &path, |bytes| bytes[at - 48] ^= 1), u64::MAX),
+        ("damaged header", edited(&torn, &path, |bytes| bytes[at - 70] ^= 1), u64::MAX),
+        ("without the mark", edited(&torn, marks, Vec::clear), u64::MAX),
     ] {
         let doubt = check(&SimDisk::with_files(files), what).doubt();
         assert_eq!(doubt.map(|it| it.bound.index), Some(bound), "{what}");
@@ -417,11 +341,7 @@ fn a_power_cut_between_the_pages_of_the_vote_file_loses_no_vote() {
         let id = LogId { index, ..id(LAST) };
         durably(|done| wal.append(vec![Entry { id, ..entry(index) }], done));
     }
-    wal.purge(LogId {
-        index: last - 1,
-        ..id(LAST)
-    })
-    .expect("an open log");
+    wal.purge(LogId { index: last - 1, ..id(LAST) }).expect("an open log");
     let before = files(&disk);
     durably(|done| wal.save_vote(Vote { term: 9, ..VOTE }, done));
     let [marks, copy] = ["/wal/vote", "/vote-copy"].map(Path::new);

@@ -36,17 +36,13 @@ fn kubeadm_keeps_its_objects_in_kvd() -> Result<()> {
 #[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn a_released_cluster_is_updated() -> Result<()> {
     kvd_tests::programs::released()?;
-    in_cluster("a_released_cluster_is_updated", &[], || {
-        session::run("upgrade")
-    })
+    in_cluster("a_released_cluster_is_updated", &[], || session::run("upgrade"))
 }
 
 #[test]
 #[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn a_new_installation_returns_by_itself() -> Result<()> {
-    in_cluster("a_new_installation_returns_by_itself", &[], || {
-        session::run("chart")
-    })
+    in_cluster("a_new_installation_returns_by_itself", &[], || session::run("chart"))
 }
 
 #[test]
@@ -63,26 +59,20 @@ fn the_last_pod_brings_the_cluster_back() -> Result<()> {
 #[test]
 #[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn the_chart_serves_a_parent_chart() -> Result<()> {
-    in_cluster("the_chart_serves_a_parent_chart", &[], || {
-        session::run("dependency")
-    })
+    in_cluster("the_chart_serves_a_parent_chart", &[], || session::run("dependency"))
 }
 
 #[test]
 #[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn the_chart_takes_over_from_etcd() -> Result<()> {
     let settings = [("WITH_ETCD", "yes")];
-    in_cluster("the_chart_takes_over_from_etcd", &settings, || {
-        session::run("migration")
-    })
+    in_cluster("the_chart_takes_over_from_etcd", &settings, || session::run("migration"))
 }
 
 #[test]
 #[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn pods_without_claims_lose_nothing() -> Result<()> {
-    in_cluster("pods_without_claims_lose_nothing", &[], || {
-        session::run("ephemeral")
-    })
+    in_cluster("pods_without_claims_lose_nothing", &[], || session::run("ephemeral"))
 }
 
 fn commands() -> Result<()> {
@@ -122,9 +112,7 @@ fn names_that_come_late() -> Result<Release> {
 fn undisturbed(release: &mut Release) -> Result<()> {
     release.step("grow", |it| it.scale(3))?;
     release.step("update, with more disk", steps::update)?;
-    release.step("lose a disk", |it| {
-        steps::lose_disk(it, it.members.leader()?)
-    })
+    release.step("lose a disk", |it| steps::lose_disk(it, it.members.leader()?))
 }
 
 fn disturbed(release: &mut Release) -> Result<()> {

@@ -52,9 +52,7 @@ impl Release {
     /// Changes values of the chart, and waits until `count` members have them.
     pub fn set(&self, values: &str, count: usize) -> Result<()> {
         let chart = &self.chart;
-        run(&format!(
-            "helm upgrade kvd {chart} --namespace kvd --reuse-values --set {values}"
-        ))?;
+        run(&format!("helm upgrade kvd {chart} --namespace kvd --reuse-values --set {values}"))?;
         self.members.converge(count, DEADLINE)
     }
 

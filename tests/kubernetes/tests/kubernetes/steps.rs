@@ -14,9 +14,7 @@ use crate::release::{DEADLINE, Release};
 pub const OUTAGE: Duration = Duration::from_secs(10);
 
 pub fn lose_pod(release: &Release, place: usize) -> Result<()> {
-    release
-        .members
-        .kubectl(&format!("delete pod etcd-{place}"))?;
+    release.members.kubectl(&format!("delete pod etcd-{place}"))?;
     release.members.converge(3, DEADLINE)
 }
 
@@ -40,11 +38,7 @@ pub fn lose_quorum(release: &Release) -> Result<()> {
     let script = repository().join("deploy/k8s/recover-quorum.sh");
     run(&format!("{} etcd-2", script.display()))?;
     members.converge(3, DEADLINE)?;
-    let read = call(
-        &members.address("etcd-0")?,
-        "/v3/kv/range",
-        &json!({"key": pair["key"]}),
-    )?;
+    let read = call(&members.address("etcd-0")?, "/v3/kv/range", &json!({"key": pair["key"]}))?;
     ensure!(read["kvs"][0]["value"] == pair["value"], "{read}");
     // The survivor must not force another cluster at its next start.
     lose_pod(release, 2)
@@ -58,9 +52,7 @@ pub fn lose_all_pods(release: &Release) -> Result<()> {
 /// Moves the pods away from a node for a while.
 pub fn drain(release: &Release, place: usize) -> Result<()> {
     let node = format!("node-{}", place + 1);
-    run(&format!(
-        "kubectl drain {node} --ignore-daemonsets --delete-emptydir-data --timeout 90s"
-    ))?;
+    run(&format!("kubectl drain {node} --ignore-daemonsets --delete-emptydir-data --timeout 90s"))?;
     run(&format!("kubectl uncordon {node}"))?;
     release.members.converge(3, DEADLINE)
 }
@@ -77,10 +69,7 @@ pub fn update(release: &Release) -> Result<()> {
     let status = call(&members.service()?, "/v3/maintenance/status", &json!({}))?;
     let quota: u64 = status["dbSizeQuota"].as_str().unwrap_or("0").parse()?;
     let settings = members.kubectl("get statefulset etcd --output yaml")?;
-    ensure!(
-        quota > 0 && settings.contains("quota-backend-bytes: auto"),
-        "{status}"
-    );
+    ensure!(quota > 0 && settings.contains("quota-backend-bytes: auto"), "{status}");
     Ok(())
 }
 
@@ -111,9 +100,7 @@ pub fn lose_api(release: &Release) -> Result<()> {
 pub fn lose_names(release: &Release) -> Result<()> {
     let leader = release.members.leader()?;
     let silent = Paused::new("dns")?;
-    release
-        .members
-        .kubectl(&format!("delete pod etcd-{leader}"))?;
+    release.members.kubectl(&format!("delete pod etcd-{leader}"))?;
     std::thread::sleep(OUTAGE);
     drop(silent);
     release.members.converge(3, DEADLINE)
@@ -126,14 +113,10 @@ pub fn lose_node(release: &Release) -> Result<()> {
         .map(|place| members.node(&format!("etcd-{place}")))
         .collect::<Result<Vec<String>>>()?;
     // The clients of the test are on the first node.
-    let place = nodes
-        .iter()
-        .position(|node| node != "node-1")
-        .context("all pods are on the first node")?;
+    let place =
+        nodes.iter().position(|node| node != "node-1").context("all pods are on the first node")?;
     let node = &nodes[place];
-    run(&format!(
-        "nsenter --net=/proc/1/ns/net ip link set to-{node} down"
-    ))?;
+    run(&format!("nsenter --net=/proc/1/ns/net ip link set to-{node} down"))?;
     run(&format!("kubectl delete node {node}"))?;
     members.kubectl(&format!("delete pvc data-etcd-{place} --wait=false"))?;
     members.kubectl(&format!("delete pod etcd-{place} --force"))?;
@@ -146,9 +129,7 @@ pub fn signal(place: usize, signal: &str) -> Result<()> {
         "for id in $(pgrep -x kvd); do [ \"$(nsenter --target $id --uts hostname)\" != etcd-{place} ] || \
          kill -{signal} $id; done"
     );
-    let done = std::process::Command::new("sh")
-        .args(["-c", &script])
-        .status()?;
+    let done = std::process::Command::new("sh").args(["-c", &script]).status()?;
     ensure!(done.success(), "{script}: {done}");
     Ok(())
 }

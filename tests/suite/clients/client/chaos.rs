@@ -38,12 +38,7 @@ const TTL: i64 = 2;
 fn owner(endpoint: &str, seed: u64, folder: &std::path::Path) -> Result<Process> {
     let mut command = Command::new(std::env::current_exe()?);
     command
-        .args([
-            "client::chaos::an_owner",
-            "--exact",
-            "--ignored",
-            "--nocapture",
-        ])
+        .args(["client::chaos::an_owner", "--exact", "--ignored", "--nocapture"])
         .env(ENDPOINT, endpoint)
         .env("KVD_SEED", seed.to_string())
         .stdin(Stdio::null());
@@ -120,16 +115,8 @@ async fn check(client: Client, holds: Arc<AtomicUsize>) -> Result<usize> {
                 .revision(kv.mod_revision)
                 .sort(SortTarget::Create, SortOrder::Ascend)
                 .limit(1);
-            let first = client
-                .get("l/", options)
-                .await?
-                .kvs
-                .first()
-                .map(|kv| kv.create_revision);
-            ensure!(
-                first == Some(token),
-                "{text} wrote while {first:?} held the lock"
-            );
+            let first = client.get("l/", options).await?.kvs.first().map(|kv| kv.create_revision);
+            ensure!(first == Some(token), "{text} wrote while {first:?} held the lock");
             if by == "end" {
                 return Ok(writes);
             }

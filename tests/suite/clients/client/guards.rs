@@ -27,10 +27,7 @@ async fn a_lock_or_term_that_is_over_is_no_permission() -> Result<()> {
     ensure!(!writes(&client, mutex.is_owner()).await?, "unlocked");
 
     let mut election = Election::new(&session, "e");
-    ensure!(
-        !writes(&client, election.is_leader()).await?,
-        "no candidate"
-    );
+    ensure!(!writes(&client, election.is_leader()).await?, "no candidate");
     election.campaign("a").await?;
     ensure!(writes(&client, election.is_leader()).await?, "the leader");
     election.resign().await?;
@@ -53,9 +50,7 @@ async fn a_lock_that_took_too_long_owns_nothing() -> Result<()> {
     wait_keys(&client, "l/", 1).await?;
     holder.unlock().await?;
     let mut next = Mutex::new(&one, "l");
-    timeout(DEADLINE, next.lock())
-        .await
-        .context("somebody who gave up is waited for")??;
+    timeout(DEADLINE, next.lock()).await.context("somebody who gave up is waited for")??;
     Ok(())
 }
 

@@ -99,9 +99,7 @@ async fn a_lock_comes_though_the_member_of_its_watch_is_cut_off() -> Result<()> 
         member.wait_ready(2 * DEADLINE).await?;
     }
     let majority = [1, 2].map(|index| cluster.members[index].client_url());
-    let client = Client::builder(majority.clone())
-        .request_timeout(DEADLINE)
-        .build()?;
+    let client = Client::builder(majority.clone()).request_timeout(DEADLINE).build()?;
     let holder = Session::new(&client, 60).await?.lock("l").await?;
     let alone = Client::builder([cluster.members[0].client_url()]).build()?;
     let waiting = queue_up(&alone, &alone).await?;

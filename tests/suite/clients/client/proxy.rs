@@ -20,9 +20,7 @@ async fn renewals_and_events_pass_the_proxy() -> Result<()> {
     proxy.args(["--endpoints", &cluster.members[0].client_address()]);
     proxy.arg("--data-dir").arg(cluster.folder().join("proxy"));
     let _proxy = Process::start(proxy, cluster.folder(), "proxy.log")?;
-    let client = Client::builder([address])
-        .request_timeout(Duration::from_secs(60))
-        .build()?;
+    let client = Client::builder([address]).request_timeout(Duration::from_secs(60)).build()?;
 
     // The proxy answers a second renewal of a lease only when its own next one is due.
     for _ in 0..5 {

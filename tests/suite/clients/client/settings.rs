@@ -131,16 +131,11 @@ async fn a_namespace_is_a_store_of_its_own() -> Result<()> {
     let (_cluster, client) = start().await?;
     let part = client.namespace("a/").namespace("b/");
     client.put("a/c", "outside", PutOptions::new()).await?;
-    let mut watch = part
-        .watch("", WatchOptions::new().prefix().prev_kv())
-        .await?;
+    let mut watch = part.watch("", WatchOptions::new().prefix().prev_kv()).await?;
     let key = String::from("k");
     part.put(&key, "1", PutOptions::new()).await?;
     let create = Txn::new()
-        .when([
-            Compare::version(&key).greater(0),
-            Compare::version("c").equal(0),
-        ])
+        .when([Compare::version(&key).greater(0), Compare::version("c").equal(0)])
         .and_then([
             Op::put(&key, "2", PutOptions::new().prev_kv()),
             Op::get("", GetOptions::new().prefix()),
@@ -193,10 +188,7 @@ async fn operations_run_alone_and_each_request_is_told() -> Result<()> {
     let future = GetOptions::new().revision(1_000);
     ensure!(client.get("a", future).await.is_err());
     let lines = lines.lock().expect("no panic before");
-    ensure!(
-        *lines == ["Txn true", "Txn true", "Txn true", "Range false"],
-        "{lines:?}"
-    );
+    ensure!(*lines == ["Txn true", "Txn true", "Txn true", "Range false"], "{lines:?}");
     Ok(())
 }
 

@@ -24,20 +24,12 @@ async fn a_lease_is_renewed_though_nobody_asks_for_the_answers() -> Result<()> {
         ensure!(left > 0, "the lease is gone");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    let answer = renewals
-        .next()
-        .await
-        .context("called gone while it lives")?;
+    let answer = renewals.next().await.context("called gone while it lives")?;
     ensure!(answer.ttl > 0);
     client.lease_revoke(lease.id).await?;
     let ended = timeout(DEADLINE, async { while renewals.next().await.is_some() {} });
     ended.await.context("nobody told that the lease is gone")?;
-    ensure!(
-        renewals
-            .try_next()
-            .await
-            .is_err_and(|why| why.is_lease_not_found())
-    );
+    ensure!(renewals.try_next().await.is_err_and(|why| why.is_lease_not_found()));
     Ok(())
 }
 
@@ -51,9 +43,7 @@ async fn a_watch_that_is_not_read_falls_behind_alone() -> Result<()> {
     let mut read = stream.watch("w/", options()).await?;
     // Each event is read before the next is written, so each comes in a response of its own.
     for number in 0..EVENTS {
-        client
-            .put("w/a", number.to_string(), PutOptions::new())
-            .await?;
+        client.put("w/a", number.to_string(), PutOptions::new()).await?;
         let next = timeout(DEADLINE, read.next())
             .await
             .with_context(|| format!("silent at {number}"))??;
@@ -79,10 +69,8 @@ async fn a_watch_that_is_not_read_falls_behind_alone() -> Result<()> {
 
 /// Returns the error of a watch that cannot begin.
 async fn refused(endpoint: String, tls: TlsOptions) -> Result<String> {
-    let client = Client::builder([endpoint])
-        .tls(tls)
-        .request_timeout(Duration::from_secs(1))
-        .build()?;
+    let client =
+        Client::builder([endpoint]).tls(tls).request_timeout(Duration::from_secs(1)).build()?;
     let began = timeout(DEADLINE, client.watch("a", WatchOptions::new()));
     match began.await.context("silence")? {
         Err(error @ Error::NoConnection { .. }) => Ok(error.to_string()),

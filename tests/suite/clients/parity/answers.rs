@@ -55,13 +55,11 @@ fn hide_leases(range: &mut RangeResponse) -> Result<()> {
 }
 
 fn hide_nested_leases(txn: &mut TxnResponse) -> Result<()> {
-    txn.responses
-        .iter_mut()
-        .try_for_each(|op| match &mut op.response {
-            Some(Response::ResponseRange(range)) => hide_leases(range),
-            Some(Response::ResponseTxn(nested)) => hide_nested_leases(nested),
-            _ => Ok(()),
-        })
+    txn.responses.iter_mut().try_for_each(|op| match &mut op.response {
+        Some(Response::ResponseRange(range)) => hide_leases(range),
+        Some(Response::ResponseTxn(nested)) => hide_nested_leases(nested),
+        _ => Ok(()),
+    })
 }
 
 #[derive(Debug)]
@@ -103,11 +101,7 @@ fn rich_op(random: &mut StdRng, revision: i64, depth: u32) -> Op {
         });
         let compares = 0..random.random_range(0..3);
         let compare = compares.map(|_| random_compare(random, revision)).collect();
-        return Op::RequestTxn(TxnRequest {
-            compare,
-            success,
-            failure,
-        });
+        return Op::RequestTxn(TxnRequest { compare, success, failure });
     }
     let mut op = random_op(random, revision, false);
     match (&mut op, random.random_range(0..10)) {
@@ -159,10 +153,7 @@ async fn transcript(program: Option<&Path>, seed: u64) -> Result<Vec<String>> {
                 answer!(kv.compact(CompactionRequest { revision, physical }))
             }
         };
-        let mut hash = maintenance
-            .hash_kv(HashKvRequest::default())
-            .await?
-            .into_inner();
+        let mut hash = maintenance.hash_kv(HashKvRequest::default()).await?.into_inner();
         let current = hash.header.take().context("a header")?.revision;
         if current > revision {
             let response = timeout(Duration::from_secs(30), events.message()).await??;
@@ -182,10 +173,7 @@ async fn random_requests_get_the_answers_of_etcd() -> Result<()> {
     let (actual, expected) =
         tokio::try_join!(transcript(None, seed), transcript(Some(&etcd), seed))?;
     for (number, (kvd, etcd)) in actual.iter().zip(&expected).enumerate() {
-        ensure!(
-            kvd == etcd,
-            "request {number} differs\nkvd: {kvd}\netcd: {etcd}"
-        );
+        ensure!(kvd == etcd, "request {number} differs\nkvd: {kvd}\netcd: {etcd}");
     }
     Ok(())
 }

@@ -137,10 +137,7 @@ impl Work {
             (rounds, keys)
         });
         let (rounds, keys): (Vec<_>, Vec<_>) = join_all(loops).await.into_iter().unzip();
-        let mut tally = Tally {
-            keys: keys.concat(),
-            ..Tally::default()
-        };
+        let mut tally = Tally { keys: keys.concat(), ..Tally::default() };
         for (took, result) in rounds.into_iter().flatten() {
             tally.slowest = tally.slowest.max(took);
             match result {
@@ -176,19 +173,9 @@ impl Work {
                 let mut events = watch(channel, key, "").await?;
                 kv.put(put(key, "")).await?;
                 keys.push(key.to_owned());
-                let get = RangeRequest {
-                    key: key.to_owned().into(),
-                    ..RangeRequest::default()
-                };
+                let get = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
                 assert_eq!(kv.range(get).await?.get_ref().count, 1, "a stale read");
-                ensure!(
-                    !events
-                        .message()
-                        .await?
-                        .context("an event")?
-                        .events
-                        .is_empty()
-                );
+                ensure!(!events.message().await?.context("an event")?.events.is_empty());
             }
             Work::Lease => {
                 let mut leases = LeaseClient::new(channel);
@@ -205,11 +192,7 @@ impl Work {
             Work::Compact => {
                 let written = kv.put(put(&format!("many/{:06}", LISTED - 1), "")).await?;
                 let revision = written.get_ref().header.context("a header")?.revision;
-                kv.compact(CompactionRequest {
-                    revision,
-                    physical: false,
-                })
-                .await?;
+                kv.compact(CompactionRequest { revision, physical: false }).await?;
             }
             Work::List(pace) => {
                 let answer = pace.read(kv.range(list())).await?;

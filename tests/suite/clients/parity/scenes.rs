@@ -37,45 +37,21 @@ enum Fault {
 }
 
 /// A writer of up to 10 MB a second.
-const STEADY: Work = Bulk {
-    loops: 20,
-    bytes: 100_000,
-};
-const CROWD: Work = Bulk {
-    loops: 500,
-    bytes: 4_000,
-};
-const LARGE: Work = Bulk {
-    loops: 4,
-    bytes: 1_000_000,
-};
+const STEADY: Work = Bulk { loops: 20, bytes: 100_000 };
+const CROWD: Work = Bulk { loops: 500, bytes: 4_000 };
+const LARGE: Work = Bulk { loops: 4, bytes: 1_000_000 };
 
 /// Name, fault, and the special clients of member 1. Each member that stays also has two ordinary ones.
 const SCENES: [(&str, Fault, &[Work]); 9] = [
     ("slow disks", Fault::Syncs(&[0, 1, 2], "100ms"), &[CROWD]),
-    (
-        "uneven disks",
-        Fault::Syncs(&[0, 1, 2], "25ms:when=1+10"),
-        &[STEADY],
-    ),
+    ("uneven disks", Fault::Syncs(&[0, 1, 2], "25ms:when=1+10"), &[STEADY]),
     ("slow follower", Fault::Syncs(&[2], "300ms"), &[STEADY]),
     (
         "slow readers",
         Fault::None,
-        &[
-            List(Slow),
-            List(Paused),
-            Snapshot(Slow),
-            Snapshot(Paused),
-            Snapshot(Quick),
-            Compact,
-        ],
+        &[List(Slow), List(Paused), Snapshot(Slow), Snapshot(Paused), Snapshot(Quick), Compact],
     ),
-    (
-        "slow watchers",
-        Fault::None,
-        &[STEADY, Watch(Quick), Watch(Slow), Watch(Paused)],
-    ),
+    ("slow watchers", Fault::None, &[STEADY, Watch(Quick), Watch(Slow), Watch(Paused)]),
     ("bulk loads", Fault::None, &[CROWD, LARGE, List(Quick)]),
     ("one-way leader", Fault::OneWay(0), &[]),
     ("one-way follower", Fault::OneWay(2), &[]),
@@ -109,27 +85,16 @@ async fn start(program: Option<&Path>, fault: Fault) -> Result<(Cluster, Option<
 }
 
 async fn replace(cluster: &mut Cluster, program: Option<&Path>) -> Result<()> {
-    let id = cluster.members[2]
-        .status()
-        .await?
-        .header
-        .context("a header")?
-        .member_id;
+    let id = cluster.members[2].status().await?.header.context("a header")?.member_id;
     let mut new = Member::new("m2", &cluster.folder().join("new"))?;
     let members = cluster.members[0].cluster().await?;
     // Both refuse a change until the members have been connected for a while.
     wait::until("the removal", READY_DEADLINE, || async {
-        Ok(members
-            .clone()
-            .member_remove(MemberRemoveRequest { id })
-            .await?)
+        Ok(members.clone().member_remove(MemberRemoveRequest { id }).await?)
     })
     .await?;
     wait::until("the addition", READY_DEADLINE, || async {
-        let request = MemberAddRequest {
-            peer_ur_ls: vec![new.peer_url()],
-            is_learner: false,
-        };
+        let request = MemberAddRequest { peer_ur_ls: vec![new.peer_url()], is_learner: false };
         Ok(members.clone().member_add(request).await?)
     })
     .await?;
@@ -188,33 +153,18 @@ async fn play(
 #[ignore = "takes minutes: make parity"]
 async fn kvd_serves_every_client_that_etcd_serves() -> Result<()> {
     let filter = std::env::var("KVD_SCENE").unwrap_or_default();
-    let scenes: Vec<_> = SCENES
-        .into_iter()
-        .filter(|it| it.0.contains(&filter))
-        .collect();
+    let scenes: Vec<_> = SCENES.into_iter().filter(|it| it.0.contains(&filter)).collect();
     ensure!(!scenes.is_empty(), "no scene has {filter:?} in its name");
     let mut failures = Vec::new();
     for (name, fault, special) in scenes {
         println!("{name}: served rounds and the slowest one, kvd / etcd");
-        let staying = if fault == Fault::Replacement {
-            1..2
-        } else {
-            0..3
-        };
+        let staying = if fault == Fault::Replacement { 1..2 } else { 0..3 };
         let ordinary = staying.flat_map(|member| [(member, Small), (member, Lease)]);
-        let clients: Vec<_> = ordinary
-            .chain(special.iter().map(|work| (1, *work)))
-            .collect();
-        let expected = play(Some(&etcd()?), fault, &clients)
-            .await
-            .context("etcd")?;
+        let clients: Vec<_> = ordinary.chain(special.iter().map(|work| (1, *work))).collect();
+        let expected = play(Some(&etcd()?), fault, &clients).await.context("etcd")?;
         let actual = play(None, fault, &clients).await.context("kvd")?;
         for (((member, work), kvd), etcd) in clients.iter().zip(actual).zip(expected) {
-            let remark = if kvd.slowest > 2 * etcd.slowest {
-                ", over twice etcd's"
-            } else {
-                ""
-            };
+            let remark = if kvd.slowest > 2 * etcd.slowest { ", over twice etcd's" } else { "" };
             println!(
                 "  m{member} {work:?}: {} / {}, {:.0?} / {:.0?}{remark}",
                 kvd.served, etcd.served, kvd.slowest, etcd.slowest
@@ -252,10 +202,7 @@ async fn a_member_that_none_can_dial_refuses_and_is_not_ready() -> Result<()> {
         let read = kv.clone().range(list()).await.err();
         for error in [write, read] {
             let error = error.context("the member serves")?;
-            ensure!(
-                WireError::of(&error) == Some(WireError::NoLeader),
-                "{error}"
-            );
+            ensure!(WireError::of(&error) == Some(WireError::NoLeader), "{error}");
         }
         Ok(())
     })

@@ -19,9 +19,7 @@ async fn the_page_opens_with_the_certificate_of_a_user() -> Result<()> {
            head -c 900000 /dev/zero | kvctl put queue/1; kvctl del queue/1"#,
     )?;
 
-    let pack = MANUAL
-        .lines()
-        .find(|line| line.starts_with("openssl pkcs12"));
+    let pack = MANUAL.lines().find(|line| line.starts_with("openssl pkcs12"));
     // A user would type the password, and import both files in the browser's settings.
     production.run(&format!(
         "{} -passout pass:secret
@@ -36,16 +34,10 @@ async fn the_page_opens_with_the_certificate_of_a_user() -> Result<()> {
     // This is the name of a forwarded port.
     browser.open(&format!("{}/ui/", url.replace("127.0.0.1", "localhost")))?;
     sign_in(browser, "root", ROOT_PASSWORD).await?;
-    browser
-        .until("document.querySelectorAll('tbody .state.good').length === 3")
-        .await?;
-    browser
-        .until("document.body.innerText.split('\\n? ').length <= 2")
-        .await?;
+    browser.until("document.querySelectorAll('tbody .state.good').length === 3").await?;
+    browser.until("document.body.innerText.split('\\n? ').length <= 2").await?;
     browser.eval("location.hash = '#/keys'")?;
-    browser
-        .until("document.querySelector('.share a')?.textContent === 'queue/'")
-        .await?;
+    browser.until("document.querySelector('.share a')?.textContent === 'queue/'").await?;
     browser.eval("location.hash = '#/keys?k=widget'")?;
     browser.until_shown("spec:\n  replicas: 2").await?;
     charts_and_runbooks(browser).await?;
@@ -73,18 +65,12 @@ async fn charts_and_runbooks(browser: &Browser) -> Result<()> {
     browser.until_shown("etcdMembersDown").await?;
     look(browser, "runbooks")?;
     browser.click(".manual a", "The store is full")?;
-    browser
-        .until("document.activeElement.dataset.section === 'the-store-is-full'")
-        .await?;
+    browser.until("document.activeElement.dataset.section === 'the-store-is-full'").await?;
     browser.click("nav a", "Runbooks")?;
     browser.until_shown("etcdMembersDown").await?;
-    browser
-        .until("!document.body.innerText.includes('.md')")
-        .await?;
+    browser.until("!document.body.innerText.includes('.md')").await?;
     browser.click(".manual a", "look up an error")?;
-    browser
-        .until("document.activeElement.dataset.section === 'errors'")
-        .await?;
+    browser.until("document.activeElement.dataset.section === 'errors'").await?;
     let missing = browser.run(
         "const { PAGES } = await import(new URL('runbooks.js', location));
          const responses = await Promise.all(PAGES.map((page) => fetch(`${page}.md`)));

@@ -15,10 +15,7 @@ fn tab_to(browser: &Browser, control: &str) -> Result<()> {
         browser.press(&keys::TAB.to_string())?;
         if browser.eval(ACTIVE)? == json!(control) {
             let outline = browser.eval("getComputedStyle(document.activeElement).outlineStyle")?;
-            ensure!(
-                outline != json!("none"),
-                "the focus on {control} is not seen"
-            );
+            ensure!(outline != json!("none"), "the focus on {control} is not seen");
             return Ok(());
         }
     }
@@ -34,27 +31,18 @@ async fn keys_are_made_changed_and_deleted_by_keyboard_alone() -> Result<()> {
     let address = cluster.members[0].client_address();
     // The address that is in every configuration leads to the page.
     browser.open(&format!("http://{address}/"))?;
-    browser
-        .until("document.querySelectorAll('tbody tr').length === 1")
-        .await?;
+    browser.until("document.querySelectorAll('tbody tr').length === 1").await?;
 
     // Tab reaches the views and everything in the frame.
     for control in ["Cluster", "Metrics", "?"] {
         tab_to(browser, control)?;
     }
     browser.press(&keys::ENTER.to_string())?;
-    browser
-        .until("document.querySelector('dialog[open]')")
-        .await?;
+    browser.until("document.querySelector('dialog[open]')").await?;
     the_focus_stays_in_the_dialog(browser)?;
     browser.press(&keys::ESCAPE.to_string())?;
-    browser
-        .until("!document.querySelector('dialog[open]')")
-        .await?;
-    ensure!(
-        browser.eval(ACTIVE)? == json!("?"),
-        "the focus goes back to where it was"
-    );
+    browser.until("!document.querySelector('dialog[open]')").await?;
+    ensure!(browser.eval(ACTIVE)? == json!("?"), "the focus goes back to where it was");
 
     create(browser, &address).await?;
     change(browser, &address).await?;
@@ -70,18 +58,12 @@ fn the_focus_stays_in_the_dialog(browser: &Browser) -> Result<()> {
         for _ in 0..6 {
             browser.press(&press)?;
             let inside = "document.querySelector('dialog').contains(document.activeElement)";
-            ensure!(
-                browser.eval(inside)? == json!(true),
-                "the focus left the dialog"
-            );
+            ensure!(browser.eval(inside)? == json!(true), "the focus left the dialog");
         }
     }
     // Shortcuts of the page behind the dialog do nothing.
     browser.press("2")?;
-    ensure!(
-        browser.eval("location.hash")? == json!(""),
-        "the page behind reacts"
-    );
+    ensure!(browser.eval("location.hash")? == json!(""), "the page behind reacts");
     Ok(())
 }
 
@@ -92,9 +74,7 @@ async fn review_and_write(browser: &Browser) -> Result<()> {
         .until("document.querySelector('dialog h2').textContent === 'Review the change'")
         .await?;
     browser.press(&keys::ENTER.to_string())?;
-    browser
-        .until("!document.querySelector('dialog[open]')")
-        .await?;
+    browser.until("!document.querySelector('dialog[open]')").await?;
     Ok(())
 }
 
@@ -103,9 +83,7 @@ async fn create(browser: &Browser, address: &str) -> Result<()> {
     browser.until_shown("No keys here.").await?;
     browser.until_shown("Create the first key…").await?;
     browser.press("n")?;
-    browser
-        .until("document.activeElement.name === 'key'")
-        .await?;
+    browser.until("document.activeElement.name === 'key'").await?;
     // A key must have a name.
     browser.press(&keys::ENTER.to_string())?;
     browser.until_shown("The key must not be empty.").await?;
@@ -115,9 +93,7 @@ async fn create(browser: &Browser, address: &str) -> Result<()> {
     browser.press("{\"a\":1}")?;
     tab_to(browser, "Format JSON")?;
     browser.press(&keys::ENTER.to_string())?;
-    browser
-        .until("document.querySelector('dialog textarea').value.includes('\"a\": 1')")
-        .await?;
+    browser.until("document.querySelector('dialog textarea').value.includes('\"a\": 1')").await?;
     review_and_write(browser).await?;
     browser
         .until("document.querySelector('.keyname')?.textContent === '/config/\\\\x00name'")
@@ -130,20 +106,13 @@ async fn create(browser: &Browser, address: &str) -> Result<()> {
 
 async fn change(browser: &Browser, address: &str) -> Result<()> {
     browser.press("e")?;
-    browser
-        .until("document.activeElement.name === 'value'")
-        .await?;
+    browser.until("document.activeElement.name === 'value'").await?;
     browser.eval("(document.activeElement.select(), true)")?;
     browser.press("\"second\"")?;
     review_and_write(browser).await?;
-    browser
-        .until("document.querySelector('.value')?.innerText.trim() === '\"second\"'")
-        .await?;
+    browser.until("document.querySelector('.value')?.innerText.trim() === '\"second\"'").await?;
     let changed = get(address, "/config/\0name")?;
-    ensure!(
-        changed == Some(("\"second\"".into(), "2".into())),
-        "{changed:?}"
-    );
+    ensure!(changed == Some(("\"second\"".into(), "2".into())), "{changed:?}");
     Ok(())
 }
 
@@ -151,9 +120,7 @@ async fn change(browser: &Browser, address: &str) -> Result<()> {
 /// not seen.
 async fn somebody_else_is_faster(browser: &Browser, address: &str) -> Result<()> {
     browser.press("e")?;
-    browser
-        .until("document.activeElement.name === 'value'")
-        .await?;
+    browser.until("document.activeElement.name === 'value'").await?;
     browser.eval("(document.activeElement.select(), true)")?;
     browser.press("mine")?;
     put(address, "/config/\0name", "theirs")?;
@@ -173,31 +140,20 @@ async fn somebody_else_is_faster(browser: &Browser, address: &str) -> Result<()>
         .until("document.querySelector('dialog h2').textContent === 'Review the change'")
         .await?;
     browser.press(&keys::ENTER.to_string())?;
-    browser
-        .until("!document.querySelector('dialog[open]')")
-        .await?;
+    browser.until("!document.querySelector('dialog[open]')").await?;
     let written = get(address, "/config/\0name")?;
     ensure!(written == Some(("mine".into(), "4".into())), "{written:?}");
     Ok(())
 }
 
 async fn delete(browser: &Browser, address: &str) -> Result<()> {
-    browser
-        .until("document.querySelector('.value')?.innerText.trim() === 'mine'")
-        .await?;
+    browser.until("document.querySelector('.value')?.innerText.trim() === 'mine'").await?;
     browser.press("d")?;
     // The safe answer has the focus.
-    browser
-        .until("document.activeElement.textContent === 'Cancel'")
-        .await?;
+    browser.until("document.activeElement.textContent === 'Cancel'").await?;
     browser.press(&keys::ENTER.to_string())?;
-    browser
-        .until("!document.querySelector('dialog[open]')")
-        .await?;
-    ensure!(
-        get(address, "/config/\0name")?.is_some(),
-        "Cancel deletes nothing"
-    );
+    browser.until("!document.querySelector('dialog[open]')").await?;
+    ensure!(get(address, "/config/\0name")?.is_some(), "Cancel deletes nothing");
     let question = "document.querySelector('dialog .block')?.textContent === '/config/\\\\x00name'";
     browser.press_until("d", question).await?;
     tab_to(browser, "Delete")?;
@@ -213,28 +169,18 @@ async fn the_list(browser: &Browser, address: &str) -> Result<()> {
         put(address, format!("/list/{name}"), name)?;
     }
     browser.press("/")?;
-    browser
-        .until("document.activeElement.name === 'prefix'")
-        .await?;
+    browser.until("document.activeElement.name === 'prefix'").await?;
     browser.press("/list/")?;
     browser.press(&keys::ENTER.to_string())?;
-    browser
-        .until("document.querySelectorAll('.keylist li').length === 3")
-        .await?;
+    browser.until("document.querySelectorAll('.keylist li').length === 3").await?;
     browser.press(&keys::TAB.to_string())?;
     tab_to(browser, "New key…")?;
     browser.press(&keys::TAB.to_string())?;
-    browser
-        .until("document.activeElement.closest('.keylist')")
-        .await?;
+    browser.until("document.activeElement.closest('.keylist')").await?;
     browser.press(&keys::DOWN.to_string())?;
     browser.press(&keys::ENTER.to_string())?;
-    browser
-        .until("document.querySelector('.keyname')?.textContent === '/list/b'")
-        .await?;
+    browser.until("document.querySelector('.keyname')?.textContent === '/list/b'").await?;
     browser.press("j")?;
-    browser
-        .until("document.querySelector('.keyname')?.textContent === '/list/c'")
-        .await?;
+    browser.until("document.querySelector('.keyname')?.textContent === '/list/c'").await?;
     Ok(())
 }

@@ -39,10 +39,7 @@ pub async fn turn() -> Result<Turn> {
 pub async fn turn_with(home: Option<&Path>) -> Result<Turn> {
     let guard = TURN.lock().await;
     let browser = Browser::start(home).await?;
-    Ok(Turn {
-        browser,
-        _guard: guard,
-    })
+    Ok(Turn { browser, _guard: guard })
 }
 
 pub fn encode(bytes: impl AsRef<[u8]>) -> String {

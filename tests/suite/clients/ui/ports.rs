@@ -19,33 +19,20 @@ async fn a_port_for_monitoring_shows_members_and_metrics_and_no_keys() -> Result
     let url = format!("http://127.0.0.1:{}", port.number());
     let cluster = Cluster::start(1, &["--listen-metrics-urls", &url]).await?;
     browser.open(&url)?;
-    browser
-        .until("document.querySelectorAll('tbody .state.good').length === 1")
-        .await?;
+    browser.until("document.querySelectorAll('tbody .state.good').length === 1").await?;
     let views =
         browser.eval("[...document.querySelectorAll('nav a')].map((a) => a.textContent)")?;
-    ensure!(
-        views == json!(["Cluster", "Metrics", "Runbooks"]),
-        "{views}"
-    );
+    ensure!(views == json!(["Cluster", "Metrics", "Runbooks"]), "{views}");
     look(browser, "monitoring-cluster")?;
     browser.click("nav a", "Metrics")?;
-    browser
-        .until("document.querySelectorAll('.plot').length >= 10")
-        .await?;
+    browser.until("document.querySelectorAll('.plot').length >= 10").await?;
     no_complaints(browser)?;
     let address = format!("127.0.0.1:{}", port.number());
     let reply = http::post(&address, "/v3/kv/range", "{\"key\":\"Zm9v\"}")?;
-    ensure!(
-        reply.status == 404,
-        "no keys on a port for monitoring: {reply:?}"
-    );
+    ensure!(reply.status == 404, "no keys on a port for monitoring: {reply:?}");
     succeed(&cluster.members[0], "put private 1")?;
     succeed(&cluster.members[0], "quota set private --keys=1")?;
-    for (address, is_shown) in [
-        (address, false),
-        (cluster.members[0].client_address(), true),
-    ] {
+    for (address, is_shown) in [(address, false), (cluster.members[0].client_address(), true)] {
         let reply = format!("{:?}", http::get(&address, "/v1/members?findings")?);
         ensure!(reply.contains("private") == is_shown, "{reply}");
     }
@@ -85,13 +72,7 @@ async fn the_page_can_be_switched_off_and_members_are_told_to_those_who_may_know
     let port = Port::reserve()?;
     let monitoring = format!("127.0.0.1:{}", port.number());
     let url = format!("http://{monitoring}");
-    let line = [
-        "--enable-ui=false",
-        "--bcrypt-cost",
-        "4",
-        "--listen-metrics-urls",
-        &url,
-    ];
+    let line = ["--enable-ui=false", "--bcrypt-cost", "4", "--listen-metrics-urls", &url];
     let cluster = Cluster::start(1, &line).await?;
     let member = &cluster.members[0];
     let client = member.client_address();
@@ -112,27 +93,16 @@ async fn the_page_can_be_switched_off_and_members_are_told_to_those_who_may_know
     assert_eq!(this_member["id"], reply["member_id"], "{reply}");
     assert_eq!(this_member["lag"], json!(0), "{reply}");
 
-    for line in [
-        "user add root:pw",
-        "user grant-role root root",
-        "auth enable",
-    ] {
+    for line in ["user add root:pw", "user grant-role root root", "auth enable"] {
         let arguments: Vec<&str> = line.split(' ').collect();
         let output = member.kvctl(&arguments)?;
         ensure!(output.status.success(), "{line}: {output:?}");
     }
     let reply = http::get(&client, "/v1/members")?;
     assert_eq!(reply.status, 400, "{reply:?}");
-    assert_eq!(
-        reply.json()?["message"],
-        json!("etcdserver: user name is empty")
-    );
-    let login = http::post(
-        &client,
-        "/v3/auth/authenticate",
-        r#"{"name":"root","password":"pw"}"#,
-    )?
-    .json()?;
+    assert_eq!(reply.json()?["message"], json!("etcdserver: user name is empty"));
+    let login = http::post(&client, "/v3/auth/authenticate", r#"{"name":"root","password":"pw"}"#)?
+        .json()?;
     let token = login["token"].as_str().context("a token")?;
     let headers = format!("Authorization: {token}\r\n");
     let reply = http::request_with(&client, "GET", "/v1/members", &headers, "")?;
@@ -162,7 +132,5 @@ async fn a_quorum_loss_is_told_without_a_login() -> Result<()> {
     })
     .await?;
     turn.browser.open(&cluster.members[0].client_url())?;
-    turn.browser
-        .until_shown("you cannot sign in. It cannot reach the members")
-        .await
+    turn.browser.until_shown("you cannot sign in. It cannot reach the members").await
 }

@@ -41,9 +41,7 @@ fn make_users(member: &Member, authority: &str) -> Result<()> {
 }
 
 pub(super) async fn sign_in(browser: &Browser, user: &str, password: &str) -> Result<()> {
-    browser
-        .until("document.querySelector('dialog[open] [name=user]')")
-        .await?;
+    browser.until("document.querySelector('dialog[open] [name=user]')").await?;
     browser.eval("(document.querySelector('[name=user]').value = '', document.querySelector('[name=password]').value = '', document.querySelector('[name=user]').focus(), true)")?;
     browser.press(&format!("{user}{}{password}{}", keys::TAB, keys::ENTER))
 }
@@ -56,47 +54,27 @@ async fn users_sign_in_over_tls_and_do_what_they_may() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let files = Authority::new("authority")?.member_files(folder.path())?;
     let ca = files.authority;
-    let line = [
-        "--cert-file",
-        &files.cert,
-        "--key-file",
-        &files.key,
-        "--bcrypt-cost",
-        "4",
-    ];
+    let line = ["--cert-file", &files.cert, "--key-file", &files.key, "--bcrypt-cost", "4"];
     let mut cluster = Cluster::prepare_with_tls(1, &line, (true, false))?;
     cluster.start_all().await?;
     let member = &cluster.members[0];
     make_users(member, &ca)?;
 
     browser.open(&format!("{}/ui/", member.client_url()))?;
-    browser
-        .until("document.querySelector('dialog[open] [name=user]')")
-        .await?;
+    browser.until("document.querySelector('dialog[open] [name=user]')").await?;
     look(browser, "sign-in")?;
     sign_in(browser, "alice", "wrong").await?;
-    browser
-        .until_shown("authentication failed, invalid user ID or password")
-        .await?;
+    browser.until_shown("authentication failed, invalid user ID or password").await?;
     sign_in(browser, "alice", "alicepw").await?;
-    browser
-        .until("document.querySelectorAll('tbody tr').length === 1")
-        .await?;
-    browser
-        .until("document.querySelector('#user').textContent === 'alice'")
-        .await?;
+    browser.until("document.querySelectorAll('tbody tr').length === 1").await?;
+    browser.until("document.querySelector('#user').textContent === 'alice'").await?;
     what_a_reader_sees(browser).await?;
     who_am_i(browser).await?;
 
     // The session survives a reload, but only in this tab.
     browser.reload()?;
-    browser
-        .until("document.querySelector('#user').textContent === 'alice'")
-        .await?;
-    ensure!(
-        browser.eval("localStorage.length")? == json!(0),
-        "no token is kept for ever"
-    );
+    browser.until("document.querySelector('#user').textContent === 'alice'").await?;
+    ensure!(browser.eval("localStorage.length")? == json!(0), "no token is kept for ever");
 
     the_session_ends(browser, member, &ca).await?;
     root_writes(browser).await?;
@@ -105,27 +83,19 @@ async fn users_sign_in_over_tls_and_do_what_they_may() -> Result<()> {
 
 async fn what_a_reader_sees(browser: &Browser) -> Result<()> {
     browser.click("nav a", "Keys")?;
-    browser
-        .until_shown("Permission denied: none of your roles allows this.")
-        .await?;
+    browser.until_shown("Permission denied: none of your roles allows this.").await?;
     browser.until_shown("alice may read:").await?;
     look(browser, "keys-denied")?;
     browser.click("main a", "/app/*")?;
-    browser
-        .until("document.querySelectorAll('.keylist li').length === 1")
-        .await?;
+    browser.until("document.querySelectorAll('.keylist li').length === 1").await?;
     browser.click(".keylist .name", "name")?;
-    browser
-        .until_shown("Read only: alice has no permission to write this key.")
-        .await?;
+    browser.until_shown("Read only: alice has no permission to write this key.").await?;
     let buttons = browser.eval("[...document.querySelectorAll('.detail button')].some((b) => /Edit|Delete/.test(b.textContent))")?;
     ensure!(buttons == json!(false), "a reader is offered to write");
     look(browser, "key-read-only")?;
     // The member refuses a request that the page cannot check, and the page shows the reason.
     browser.press("n")?;
-    browser
-        .until("document.activeElement.name === 'key'")
-        .await?;
+    browser.until("document.activeElement.name === 'key'").await?;
     browser.press("new")?;
     browser.press(&format!("{}{}", keys::CONTROL, keys::ENTER))?;
     browser
@@ -134,13 +104,9 @@ async fn what_a_reader_sees(browser: &Browser) -> Result<()> {
     browser.press(&keys::ENTER.to_string())?;
     browser.until("document.querySelector('dialog [role=alert]:not([hidden])')?.textContent.startsWith('Permission denied')").await?;
     browser.press(&keys::ESCAPE.to_string())?;
-    browser
-        .until("!document.querySelector('dialog[open]')")
-        .await?;
+    browser.until("!document.querySelector('dialog[open]')").await?;
     browser.eval("location.hash = '#/watch?k=/secret'")?;
-    browser
-        .until_shown("Permission denied: none of your roles allows this.")
-        .await
+    browser.until_shown("Permission denied: none of your roles allows this.").await
 }
 
 async fn who_am_i(browser: &Browser) -> Result<()> {
@@ -163,14 +129,10 @@ async fn the_session_ends(browser: &Browser, member: &Member, ca: &str) -> Resul
     let output = kvctl_with_input(&[&line[..], &change].concat(), "changed\n")?;
     ensure!(output.status.success(), "{output:?}");
     browser.press("r")?;
-    browser
-        .until_shown("Your session has ended. Please sign in again.")
-        .await?;
+    browser.until_shown("Your session has ended. Please sign in again.").await?;
     look(browser, "session-ended")?;
     sign_in(browser, "alice", "changed").await?;
-    browser
-        .until("!document.querySelector('dialog[open]')")
-        .await?;
+    browser.until("!document.querySelector('dialog[open]')").await?;
     browser.until_shown("Read only").await
 }
 
@@ -178,14 +140,10 @@ async fn root_writes(browser: &Browser) -> Result<()> {
     browser.click("#user", "alice")?;
     browser.click("button", "Sign out")?;
     sign_in(browser, "root", "rootpw").await?;
-    browser
-        .until("document.querySelector('#user').textContent === 'root'")
-        .await?;
+    browser.until("document.querySelector('#user').textContent === 'root'").await?;
     browser.until("[...document.querySelectorAll('.detail button')].some((b) => b.textContent === 'Delete…')").await?;
     browser.press("d")?;
-    browser
-        .until("document.activeElement.textContent === 'Cancel'")
-        .await?;
+    browser.until("document.activeElement.textContent === 'Cancel'").await?;
     browser.click("button", "Delete")?;
     browser.until_shown("was deleted at revision").await?;
     users_and_roles(browser).await
@@ -196,32 +154,18 @@ async fn users_and_roles(browser: &Browser) -> Result<()> {
     browser.click("nav a", "Users")?;
     browser.until_shown("read /app/*").await?;
     look(browser, "users")?;
-    let shows = |text: &str| {
-        format!(
-            "document.querySelector('main').innerText.includes({})",
-            json!(text)
-        )
-    };
+    let shows =
+        |text: &str| format!("document.querySelector('main').innerText.includes({})", json!(text));
     browser.click("button", "New role…")?;
     browser.press(&format!("jobs{}", keys::ENTER))?;
-    browser
-        .until(&format!(
-            "!document.querySelector('dialog') && {}",
-            shows("jobs")
-        ))
-        .await?;
+    browser.until(&format!("!document.querySelector('dialog') && {}", shows("jobs"))).await?;
     browser.click("[aria-label='New permission for jobs']", "Permission…")?;
     browser.eval("(document.querySelector('dialog [name=key]').value = '/jobs/', true)")?;
     browser.click("dialog button", "Grant")?;
     browser.until_shown("read /jobs/*").await?;
     browser.click("button", "New user…")?;
     browser.press(&format!("bob{}bobpw{}", keys::TAB, keys::ENTER))?;
-    browser
-        .until(&format!(
-            "!document.querySelector('dialog') && {}",
-            shows("bob")
-        ))
-        .await?;
+    browser.until(&format!("!document.querySelector('dialog') && {}", shows("bob"))).await?;
     browser.eval("(() => { const s = document.querySelector('[aria-label=\"Grant bob a role\"]'); s.value = 'jobs'; s.dispatchEvent(new Event('change')); return true; })()")?;
     browser
         .until("document.querySelector('[aria-label=\"Revoke the role jobs from bob\"]')")

@@ -23,11 +23,7 @@ fn fill(address: &str) -> Result<String> {
         put(address, "/app/database", value.to_string())?;
     }
     put(address, "/app/motd", "Welcome.\nClosed on Sunday.\n")?;
-    put(
-        address,
-        "/app/motd",
-        "Welcome.\nClosed on Saturday.\nThere is tea.\n",
-    )?;
+    put(address, "/app/motd", "Welcome.\nClosed on Saturday.\nThere is tea.\n")?;
     put(address, b"/bin/\x00\xff", (0..=255u8).collect::<Vec<u8>>())?;
     put(address, HOSTILE, HOSTILE)?;
     put(address, "/big", "0123456789abcde\n".repeat(8_192))?;
@@ -35,11 +31,7 @@ fn fill(address: &str) -> Result<String> {
         .map(|i| json!({ "request_put": { "key": encode(format!("/pods/web-{i:03}")), "value": encode("Running") } }))
         .collect();
     call(address, "kv/txn", &json!({ "success": operations }))?;
-    let granted = call(
-        address,
-        "lease/grant",
-        &json!({ "TTL": "900", "ID": "74565" }),
-    )?;
+    let granted = call(address, "lease/grant", &json!({ "TTL": "900", "ID": "74565" }))?;
     let lease = granted["ID"].as_str().unwrap_or_default().to_owned();
     for key in ["/services/a", "/services/b"] {
         let body = json!({ "key": encode(key), "value": encode("10.0.0.1:80"), "lease": lease });
@@ -80,19 +72,13 @@ async fn every_view_shows_what_the_cluster_has() -> Result<()> {
     a_compaction(browser, &address).await?;
     cluster.members[2].kill()?;
     browser.until_shown("2 of 3 reachable").await?;
-    browser
-        .until("document.querySelector('tbody .state.bad')")
-        .await?;
+    browser.until("document.querySelector('tbody .state.bad')").await?;
     browser.until_shown("down since ").await?;
     browser.until_shown("kvctl member replace m2").await?;
     the_findings_of_doctor(browser, &cluster.members[0]).await?;
     look(browser, "cluster-one-down")?;
-    cluster.members[0]
-        .terminate(Duration::from_secs(30))
-        .await?;
-    browser
-        .until_shown("This member has not responded since")
-        .await?;
+    cluster.members[0].terminate(Duration::from_secs(30)).await?;
+    browser.until_shown("This member has not responded since").await?;
     look(browser, "no-answer")
 }
 
@@ -101,16 +87,11 @@ async fn the_findings_of_doctor(browser: &Browser, member: &Member) -> Result<()
     ensure!(is_set, "{text}");
     wait::until("the same findings", PATIENCE, || async {
         let (_, text) = run(member, "doctor -w json")?;
-        let findings = text
-            .lines()
-            .flat_map(serde_json::from_str::<serde_json::Value>);
+        let findings = text.lines().flat_map(serde_json::from_str::<serde_json::Value>);
         let problems = Vec::from_iter(findings.map(|it| it["problem"].clone()));
         let script = "[...document.querySelectorAll('.problems strong')].map(it => it.textContent)";
         let shown = browser.eval(script)?;
-        ensure!(
-            problems.len() >= 2 && shown == json!(problems),
-            "{shown}\n{text}"
-        );
+        ensure!(problems.len() >= 2 && shown == json!(problems), "{shown}\n{text}");
         Ok(())
     })
     .await
@@ -120,22 +101,14 @@ async fn the_cluster(browser: &Browser) -> Result<()> {
     browser
         .until("document.querySelectorAll('[aria-label=Members] tbody tr').length === 3")
         .await?;
-    browser
-        .until("document.querySelectorAll('tbody .state.good').length === 3")
-        .await?;
+    browser.until("document.querySelectorAll('tbody .state.good').length === 3").await?;
     browser.until_shown("3 of 3 reachable").await?;
     browser.until_shown("tolerates 1 failure").await?;
     let leaders = browser.eval("document.querySelectorAll('tbody .role-leader').length")?;
     ensure!(leaders == json!(1), "{leaders} leaders");
-    browser
-        .until("document.querySelectorAll('.checks .good').length === 4")
-        .await?;
-    browser
-        .until("document.querySelector('#health').textContent === 'cluster healthy'")
-        .await?;
-    browser
-        .until("document.querySelectorAll('tbody th a[href$=\"/ui/\"]').length === 3")
-        .await?;
+    browser.until("document.querySelectorAll('.checks .good').length === 4").await?;
+    browser.until("document.querySelector('#health').textContent === 'cluster healthy'").await?;
+    browser.until("document.querySelectorAll('tbody th a[href$=\"/ui/\"]').length === 3").await?;
     browser.until_shown(" of 2.00 GiB").await?;
     browser.until_shown("no corruption alarm").await?;
     browser.until_shown("Request latency, p99").await?;
@@ -150,18 +123,12 @@ async fn an_alarm(browser: &Browser, address: &str) -> Result<()> {
     let alarm = |action| json!({ "action": action, "memberID": id, "alarm": "NOSPACE" });
     call(address, "maintenance/alarm", &alarm("ACTIVATE"))?;
     browser.until_shown("NOSPACE raised by m0.").await?;
-    browser
-        .until("document.querySelectorAll('tbody .state.bad').length === 1")
-        .await?;
-    browser
-        .until("document.querySelector('#health').textContent === 'alarm NOSPACE'")
-        .await?;
+    browser.until("document.querySelectorAll('tbody .state.bad').length === 1").await?;
+    browser.until("document.querySelector('#health').textContent === 'alarm NOSPACE'").await?;
     look(browser, "cluster-alarm")?;
     // The alarm offers what ends it.
     browser.click(".alarmed button", "Compact…")?;
-    browser
-        .until_shown("Removes the history of all keys")
-        .await?;
+    browser.until_shown("Removes the history of all keys").await?;
     browser.click("dialog button", "Cancel")?;
     browser.until_shown("kvctl compaction now").await?;
     browser.click(".alarmed button", "Defragment…")?;
@@ -169,9 +136,7 @@ async fn an_alarm(browser: &Browser, address: &str) -> Result<()> {
     browser.until_shown("Defragment: done.").await?;
     browser.click(".alarmed button", "Disarm alarms…")?;
     browser.click("dialog button", "Disarm alarms")?;
-    browser
-        .until("!document.querySelector('.alarmed').checkVisibility()")
-        .await?;
+    browser.until("!document.querySelector('.alarmed').checkVisibility()").await?;
     Ok(())
 }
 
@@ -183,10 +148,7 @@ async fn a_compaction(browser: &Browser, address: &str) -> Result<()> {
     browser.click("dialog button", "Compact")?;
     browser.until_shown("Compact: done.").await?;
     let old = json!({ "key": encode("/last"), "revision": last["header"]["revision"] });
-    ensure!(
-        call(address, "kv/range", &old).is_err(),
-        "the old value can still be read"
-    );
+    ensure!(call(address, "kv/range", &old).is_err(), "the old value can still be read");
     Ok(())
 }
 
@@ -201,47 +163,33 @@ async fn the_keys(browser: &Browser) -> Result<()> {
         .await?;
     browser.click(".keylist .name", "/pods/")?;
     browser.until_shown("100 keys and more at revision").await?;
-    browser
-        .until("document.querySelector('.keylist .name').textContent === 'web-000'")
-        .await?;
-    browser
-        .until("document.querySelector('.keyname')?.textContent === '/pods/web-000'")
-        .await?;
+    browser.until("document.querySelector('.keylist .name').textContent === 'web-000'").await?;
+    browser.until("document.querySelector('.keyname')?.textContent === '/pods/web-000'").await?;
     browser.eval("location.hash = '#/keys?as=containing&p=eb-11'")?;
     browser.until_shown("10 keys at revision").await?;
     browser.eval("location.hash = '#/keys?as=list'")?;
     browser.until_shown("1–100 of 127 keys at revision").await?;
     browser.click("button", "Next 100")?;
-    browser
-        .until("document.querySelectorAll('.keylist li').length === 127")
-        .await?;
+    browser.until("document.querySelectorAll('.keylist li').length === 127").await?;
     look(browser, "keys")?;
     browser.eval("(document.querySelector('[name=way]').value = 'folders', document.querySelector('[name=prefix]').value = '/app/', true)")?;
     browser.click("button", "Search")?;
-    browser
-        .until("document.querySelectorAll('.keylist li').length === 2")
-        .await?;
+    browser.until("document.querySelectorAll('.keylist li').length === 2").await?;
     // Show the store as it was before the message of the day.
     browser.eval("(document.querySelector('[name=revision]').value = '2', true)")?;
     browser.click("button", "Search")?;
     browser.until_shown("1 key at revision 2").await?;
     browser.eval("(document.querySelector('[name=revision]').value = 'x', true)")?;
     browser.click("button", "Search")?;
-    browser
-        .until_shown("The revision must be a positive integer.")
-        .await?;
+    browser.until_shown("The revision must be a positive integer.").await?;
     Ok(())
 }
 
 async fn a_key(browser: &Browser) -> Result<()> {
     browser.eval("location.hash = '#/keys?p=/app/&k=/app/database'")?;
     browser.until_shown("5434").await?;
-    browser
-        .until("document.querySelectorAll('.versions li').length === 3")
-        .await?;
-    browser
-        .until_shown("the key did not exist before that")
-        .await?;
+    browser.until("document.querySelectorAll('.versions li').length === 3").await?;
+    browser.until_shown("the key did not exist before that").await?;
     browser.eval("(document.querySelector('.versions details').open = true, true)")?;
     browser
         .until("document.querySelector('.versions .diff .gone')?.textContent.includes('5433')")
@@ -250,30 +198,19 @@ async fn a_key(browser: &Browser) -> Result<()> {
         .until("/\\d:\\d\\d/.test(document.querySelector('.versions summary').textContent)")
         .await?;
     look(browser, "key")?;
-    for (tab, text) in [
-        ("Hex", "00000000  7b 22"),
-        ("Text", "{\"host\""),
-        ("JSON", "\"host\": "),
-    ] {
+    for (tab, text) in [("Hex", "00000000  7b 22"), ("Text", "{\"host\""), ("JSON", "\"host\": ")] {
         browser.click("[role=tab]", tab)?;
         browser
-            .until(&format!(
-                "document.querySelector('.value').innerText.includes({})",
-                json!(text)
-            ))
+            .until(&format!("document.querySelector('.value').innerText.includes({})", json!(text)))
             .await?;
     }
     broken_json(browser).await?;
     browser.eval("location.hash = '#/keys?k=/bin/' + encodeURIComponent('\\\\x00\\\\xff')")?;
     browser.until_shown("f0 f1 f2 f3 f4 f5 f6 f7").await?;
     browser.eval("location.hash = '#/keys?k=/big'")?;
-    browser
-        .until_shown("The first 32.0 KiB of 128 KiB.")
-        .await?;
+    browser.until_shown("The first 32.0 KiB of 128 KiB.").await?;
     browser.click("button", "Show all")?;
-    browser
-        .until("document.querySelector('.value pre').textContent.length === 131072")
-        .await?;
+    browser.until("document.querySelector('.value pre').textContent.length === 131072").await?;
     browser.eval("location.hash = '#/keys?k=/nothing'")?;
     browser.until_shown("There is no such key.").await
 }
@@ -283,54 +220,32 @@ async fn changes(browser: &Browser, address: &str) -> Result<()> {
     for (key, value) in [("/undo/a", "old"), ("/undo/b", "old")] {
         put(address, key, value)?;
     }
-    call(
-        address,
-        "lease/grant",
-        &json!({ "ID": "4711", "TTL": "600" }),
-    )?;
-    call(
-        address,
-        "kv/put",
-        &json!({ "key": encode("/undo/lock"), "lease": "4711" }),
-    )?;
+    call(address, "lease/grant", &json!({ "ID": "4711", "TTL": "600" }))?;
+    call(address, "kv/put", &json!({ "key": encode("/undo/lock"), "lease": "4711" }))?;
     let last = put(address, "/undo/c", "old")?;
     call(address, "lease/revoke", &json!({ "ID": "4711" }))?;
     put(address, "/undo/a", "new")?;
     put(address, "/undo/d", "new")?;
-    call(
-        address,
-        "kv/deleterange",
-        &json!({ "key": encode("/undo/b") }),
-    )?;
+    call(address, "kv/deleterange", &json!({ "key": encode("/undo/b") }))?;
     browser.eval("location.hash = '#/keys?p=/undo/'")?;
     browser.until_shown("3 keys at revision").await?;
     browser.click("button", "Changes…")?;
     let since = last["header"]["revision"].as_str().unwrap_or_default();
-    browser
-        .until("document.querySelector('[name=since]')")
-        .await?;
-    browser.eval(&format!(
-        "(document.querySelector('[name=since]').value = '{since}', true)"
-    ))?;
+    browser.until("document.querySelector('[name=since]')").await?;
+    browser.eval(&format!("(document.querySelector('[name=since]').value = '{since}', true)"))?;
     browser.click("button", "Compare")?;
-    browser
-        .until_shown("1 added, 2 removed, 1 changed from revision")
-        .await?;
+    browser.until_shown("1 added, 2 removed, 1 changed from revision").await?;
     browser.eval("(document.querySelector('.events details').open = true, true)")?;
     browser
         .until("document.querySelector('.events .diff .new')?.textContent.includes('new')")
         .await?;
     look(browser, "changes")?;
     browser.click("button", "Undo these changes…")?;
-    browser
-        .until_shown("Skip (attached to a lease) 1 key:")
-        .await?;
+    browser.until_shown("Skip (attached to a lease) 1 key:").await?;
     browser.click("dialog button", "Undo")?;
     browser.until_shown("3 keys reverted to revision").await?;
     // It compares again, and everything but the lock is as it was.
-    browser
-        .until_shown("0 added, 1 removed, 0 changed from revision")
-        .await?;
+    browser.until_shown("0 added, 1 removed, 0 changed from revision").await?;
     for (key, value) in [
         ("/undo/a", Some("old")),
         ("/undo/b", Some("old")),
@@ -365,9 +280,7 @@ async fn several_keys(browser: &Browser, address: &str) -> Result<()> {
     // A key that another client writes in the meantime is not deleted without a further question.
     put(address, "/old/a/2", "new")?;
     browser.click("dialog button", "Delete 3 keys")?;
-    browser
-        .until_shown("Other clients have changed keys in the meantime.")
-        .await?;
+    browser.until_shown("Other clients have changed keys in the meantime.").await?;
     ensure!(get(address, "/old/b")?.is_some(), "nothing is deleted yet");
     browser.click("dialog button", "Delete 3 keys")?;
     browser.until_shown("3 keys deleted.").await?;
@@ -389,9 +302,7 @@ async fn several_keys(browser: &Browser, address: &str) -> Result<()> {
 /// Makes valid JSON invalid in the editor, which says so before it is saved.
 async fn broken_json(browser: &Browser) -> Result<()> {
     browser.click("button", "Edit…")?;
-    browser
-        .until("document.querySelector('dialog textarea')")
-        .await?;
+    browser.until("document.querySelector('dialog textarea')").await?;
     browser.eval("(document.querySelector('dialog textarea').value = '{', true)")?;
     browser.click("dialog button", "Review…")?;
     browser.until_shown("the new one is not:").await?;
@@ -416,24 +327,14 @@ async fn earlier_lives(browser: &Browser, address: &str) -> Result<()> {
     call(address, "kv/deleterange", &delete)?;
     put(address, "/app/phoenix", "third")?;
     browser.eval("location.hash = '#/keys?p=/app/&k=/app/phoenix'")?;
-    browser
-        .until("document.querySelectorAll('.versions > li').length === 6")
-        .await?;
+    browser.until("document.querySelectorAll('.versions > li').length === 6").await?;
     browser.click("button", "Older versions")?;
-    browser
-        .until_shown("the key did not exist before that")
-        .await?;
+    browser.until_shown("the key did not exist before that").await?;
     let script = "[...document.querySelectorAll('.versions > li')].map((e) => \
                  e.classList.contains('deletion') ? 'deleted' : \
                  e.querySelector('.muted').textContent.split(' · ')[0])";
-    let expected = json!([
-        "version 1, now",
-        "deleted",
-        "version 1",
-        "deleted",
-        "version 2",
-        "version 1"
-    ]);
+    let expected =
+        json!(["version 1, now", "deleted", "version 1", "deleted", "version 2", "version 1"]);
     let versions = browser.eval(script)?;
     ensure!(versions == expected, "{versions}");
     browser.eval("(document.querySelectorAll('.versions details')[2].open = true, true)")?;
@@ -444,15 +345,11 @@ async fn earlier_lives(browser: &Browser, address: &str) -> Result<()> {
     call(address, "kv/deleterange", &delete)?;
     browser.eval("location.hash = '#/keys?k=/app/phoenix'")?;
     browser.until_shown("There is no such key.").await?;
-    browser
-        .until("document.querySelector('.versions > li.deletion + li details')")
-        .await?;
+    browser.until("document.querySelector('.versions > li.deletion + li details')").await?;
     browser.eval("(document.querySelector('.versions details').open = true, true)")?;
     browser.until_shown("third").await?;
     browser.click("button", "Edit from this version…")?;
-    browser
-        .until("document.querySelector('dialog[open] textarea')?.value === 'third'")
-        .await?;
+    browser.until("document.querySelector('dialog[open] textarea')?.value === 'third'").await?;
     browser.click("button", "Cancel")?;
 
     put(address, "/app/phoenix", "fourth")?;
@@ -461,35 +358,21 @@ async fn earlier_lives(browser: &Browser, address: &str) -> Result<()> {
     browser.eval("location.hash = '#/keys?p=/app/&k=/app/phoenix'")?;
     browser.until_shown("was compacted.").await?;
     let versions = browser.eval(script)?;
-    let expected = json!([
-        "version 1, now",
-        "deleted",
-        "version 1",
-        "deleted",
-        "version 1"
-    ]);
+    let expected = json!(["version 1, now", "deleted", "version 1", "deleted", "version 1"]);
     ensure!(versions == expected, "{versions}");
     Ok(())
 }
 
 async fn hostile_names(browser: &Browser) -> Result<()> {
-    let open = format!(
-        "location.hash = '#/keys?k=' + encodeURIComponent({})",
-        json!(HOSTILE)
-    );
+    let open = format!("location.hash = '#/keys?k=' + encodeURIComponent({})", json!(HOSTILE));
     browser.eval(&open)?;
     browser
-        .until(&format!(
-            "document.querySelector('.value pre')?.textContent === {}",
-            json!(HOSTILE)
-        ))
+        .until(&format!("document.querySelector('.value pre')?.textContent === {}", json!(HOSTILE)))
         .await?;
     let made = browser.eval("document.querySelectorAll('main img, main script').length")?;
     ensure!(made == json!(0), "a value became markup");
     browser.press("d")?;
-    browser
-        .until("document.querySelector('dialog[open]')")
-        .await?;
+    browser.until("document.querySelector('dialog[open]')").await?;
     look(browser, "hostile-delete")?;
     browser.click("button", "Cancel")?;
     let title = browser.eval("document.title")?;
@@ -503,14 +386,8 @@ async fn the_watch(browser: &Browser, address: &str) -> Result<()> {
     put(address, "/live/a", "one")?;
     put(address, "/live/a", "two")?;
     put(address, "/other", "unseen")?;
-    call(
-        address,
-        "kv/deleterange",
-        &json!({ "key": encode("/live/a") }),
-    )?;
-    browser
-        .until("document.querySelectorAll('.events li').length === 3")
-        .await?;
+    call(address, "kv/deleterange", &json!({ "key": encode("/live/a") }))?;
+    browser.until("document.querySelectorAll('.events li').length === 3").await?;
     let kinds =
         browser.eval("[...document.querySelectorAll('.events .tag')].map((e) => e.textContent)")?;
     ensure!(kinds == json!(["deleted", "changed", "created"]), "{kinds}");
@@ -523,18 +400,14 @@ async fn the_watch(browser: &Browser, address: &str) -> Result<()> {
     put(address, "/live/b", "held")?;
     browser.until_shown("paused, 1 waiting").await?;
     browser.click("button", "Resume")?;
-    browser
-        .until("document.querySelectorAll('.events li').length === 4")
-        .await?;
+    browser.until("document.querySelectorAll('.events li').length === 4").await?;
     browser.click("button", "Stop")?;
     browser.until_shown("Stopped.").await?;
     // Return from the past to the current revision.
     browser.click("button", "Clear")?;
     browser.eval("(document.querySelector('[name=from]').value = '2', document.querySelector('[name=key]').value = '/app/database', true)")?;
     browser.click("button", "Start")?;
-    browser
-        .until("document.querySelectorAll('.events li').length === 3")
-        .await?;
+    browser.until("document.querySelectorAll('.events li').length === 3").await?;
     browser.click("button", "Stop")
 }
 
@@ -545,17 +418,13 @@ async fn the_leases(browser: &Browser, address: &str) -> Result<()> {
     look(browser, "leases")?;
     // A key shows for how long it has to live, and a new one can get a time.
     browser.eval("location.hash = '#/keys?p=/services/&k=/services/a'")?;
-    browser
-        .until("document.querySelectorAll('.keylist .lifetime').length === 2")
-        .await?;
+    browser.until("document.querySelectorAll('.keylist .lifetime').length === 2").await?;
     browser
         .until("/Time to live\\s+1\\d min( \\d+ s)? by lease/.test(document.body.innerText)")
         .await?;
     look(browser, "key-with-lease")?;
     browser.press("n")?;
-    browser
-        .until("document.activeElement.name === 'key'")
-        .await?;
+    browser.until("document.activeElement.name === 'key'").await?;
     browser.eval("(document.activeElement.value = '/services/short', true)")?;
     browser.eval("(document.querySelector('[name=lease]').value = '2h', true)")?;
     browser.click("dialog button", "Review…")?;
@@ -578,10 +447,7 @@ async fn the_leases(browser: &Browser, address: &str) -> Result<()> {
     look(browser, "lease-revoke")?;
     browser.click("button", "Revoke")?;
     browser.until_shown("There are no leases.").await?;
-    ensure!(
-        get(address, "/services/a")?.is_none(),
-        "the lease's keys are gone"
-    );
+    ensure!(get(address, "/services/a")?.is_none(), "the lease's keys are gone");
     Ok(())
 }
 
@@ -591,9 +457,7 @@ async fn a_secret(browser: &Browser, address: &str) -> Result<()> {
                    \x0a\x04\x0a\x02db\x12\x0d\x0a\x02pw\x12\x07hunter2";
     put(address, "/registry/secrets/db", secret)?;
     browser.eval("location.hash = '#/keys?k=/registry/secrets/db'")?;
-    browser
-        .until_shown("kind: Secret\nmetadata:\n  name: db\ndata:\n  pw: <hidden, mark")
-        .await?;
+    browser.until_shown("kind: Secret\nmetadata:\n  name: db\ndata:\n  pw: <hidden, mark").await?;
     let is_shown = browser.eval("document.body.textContent.includes('hunter2')")?;
     ensure!(is_shown == json!(false), "the secret is in the page");
     look(browser, "secret")?;
@@ -624,9 +488,7 @@ async fn the_metrics(browser: &Browser, address: &str) -> Result<()> {
         "(() => { const f = document.querySelector('[name=metric]'); f.value = 'etcd_server_has_leader'; \
          f.dispatchEvent(new Event('input')); return true; })()",
     )?;
-    browser
-        .until("document.querySelectorAll('.all-metrics tbody tr').length === 1")
-        .await?;
+    browser.until("document.querySelectorAll('.all-metrics tbody tr').length === 1").await?;
     look(browser, "metrics")
 }
 
@@ -651,9 +513,6 @@ async fn the_frame(browser: &Browser) -> Result<()> {
     browser.until("document.querySelector('nav a')").await?;
     ensure!(browser.eval(background)? == dark, "the theme is kept");
     browser.press("t")?;
-    ensure!(
-        browser.eval("localStorage.length")? == json!(0),
-        "nothing else is stored"
-    );
+    ensure!(browser.eval("localStorage.length")? == json!(0), "nothing else is stored");
     Ok(())
 }

@@ -41,11 +41,7 @@ async fn wall_clocks_that_jump_change_nothing() -> Result<()> {
     let before = set.wait_members(0, &ALL).await?;
     // Each clock jumps by its own amount, several times, forwards and backwards.
     let mut written = Vec::new();
-    for shifts in [
-        [DAY, -DAY, 0],
-        [-10 * YEAR, 40 * YEAR, 1],
-        [40 * YEAR, -10 * YEAR, -DAY],
-    ] {
+    for shifts in [[DAY, -DAY, 0], [-10 * YEAR, 40 * YEAR, 1], [40 * YEAR, -10 * YEAR, -DAY]] {
         for (clock, shift) in clocks.iter().zip(shifts) {
             clock.write_all_at(&shift.to_ne_bytes(), 0)?;
         }
@@ -118,9 +114,7 @@ impl Ahead {
         // Entering the namespace before this line would freeze its offsets, and end the holder.
         let mut line = String::new();
         BufReader::new(ahead.holder.stdout.take().context("a pipe")?).read_line(&mut line)?;
-        let (uptime, _) = line
-            .split_once('.')
-            .context("this machine gives no time namespaces")?;
+        let (uptime, _) = line.split_once('.').context("this machine gives no time namespaces")?;
         ensure!(uptime.parse::<u64>()? >= seconds.parse::<u64>()?, "{line}");
         Ok(ahead)
     }

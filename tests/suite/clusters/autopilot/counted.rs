@@ -55,21 +55,16 @@ async fn members_without_numbers_or_names_are_found_and_counted() -> Result<()> 
     let ended = set.members[2].wait_exit(SOON).await?;
     ensure!(ended.success(), "{ended}: {}", set.members[2].log());
     set.start(2)?;
-    set.wait_reason(2, "joining", "3 members are wanted, and as many answer")
-        .await?;
+    set.wait_reason(2, "joining", "3 members are wanted, and as many answer").await?;
     wanted.set(4);
     set.members[2].wait_ready(SOON).await?;
-    let four = set
-        .wait_members(0, &["alpha", "beta", "delta", "gamma"])
-        .await?;
+    let four = set.wait_members(0, &["alpha", "beta", "delta", "gamma"]).await?;
 
     // A member that stops while all are wanted stays in the cluster.
     set.members[1].terminate(SOON).await?;
     set.start(1)?;
     set.members[1].wait_ready(SOON).await?;
-    let again = set
-        .wait_members(0, &["alpha", "beta", "delta", "gamma"])
-        .await?;
+    let again = set.wait_members(0, &["alpha", "beta", "delta", "gamma"]).await?;
     ensure!(again == four, "{again:?}, not {four:?}");
 
     // A member comes back at another address, with its old URL.
@@ -85,9 +80,7 @@ async fn members_without_numbers_or_names_are_found_and_counted() -> Result<()> 
     std::fs::write(set.names_file(), places.join("\n"))?;
     set.start(1)?;
     set.members[1].wait_ready(SOON).await?;
-    let again = set
-        .wait_members(0, &["alpha", "beta", "delta", "gamma"])
-        .await?;
+    let again = set.wait_members(0, &["alpha", "beta", "delta", "gamma"]).await?;
     ensure!(again == four, "{again:?}, not {four:?}");
 
     // There are two more members than wanted. Those that stop leave, until the wanted number is

@@ -24,10 +24,7 @@ async fn come_back(set: &mut Set, index: usize) -> Result<()> {
     let Err(first) = set.members[index].wait_ready(SOON).await else {
         return Ok(());
     };
-    let ended = set.members[index]
-        .wait_exit(SOON)
-        .await
-        .with_context(|| format!("{first:#}"))?;
+    let ended = set.members[index].wait_exit(SOON).await.with_context(|| format!("{first:#}"))?;
     ensure!(ended.success(), "{ended}: {}", set.members[index].log());
     set.start(index)?;
     set.members[index].wait_ready(SOON).await
@@ -61,25 +58,15 @@ async fn a_member_killed_at_each_step_of_joining_gets_there() -> Result<()> {
     }
     set.start(3)?;
     set.members[3].wait_ready(SOON).await?;
-    set.wait_members(0, &["db-0", "db-1", "db-2", "db-3"])
-        .await?;
+    set.wait_members(0, &["db-0", "db-1", "db-2", "db-3"]).await?;
     Ok(())
 }
 
 /// The steps of leaving. Two members leave at once, and each is killed at one of the steps.
 const LEAVING: [[&str; 2]; 3] = [
-    [
-        "this member is leaving the cluster permanently",
-        "\"action\":\"leave\"",
-    ],
-    [
-        "received signal; shutting down...",
-        "leadership handed over",
-    ],
-    [
-        "the member has stopped",
-        "this member is leaving the cluster",
-    ],
+    ["this member is leaving the cluster permanently", "\"action\":\"leave\""],
+    ["received signal; shutting down...", "leadership handed over"],
+    ["the member has stopped", "this member is leaving the cluster"],
 ];
 
 #[tokio::test]
@@ -151,19 +138,14 @@ async fn a_member_removed_before_its_first_contact_joins_anew() -> Result<()> {
     kill_at(&mut set, 1, "starting a member").await?;
     let added = super::set::list(&set.members[0]).await?;
     let learner = added.iter().find(|member| member.is_learner);
-    let id = learner
-        .with_context(|| format!("no learner: {added:?}"))?
-        .id;
+    let id = learner.with_context(|| format!("no learner: {added:?}"))?.id;
     let removed = set.members[0].kvctl(&["member", "remove", &format!("{id:x}")])?;
     ensure!(removed.status.success(), "{removed:?}");
     set.start(1)?;
     let ended = set.members[1].wait_exit(SOON).await?;
     let log = set.members[1].log();
     ensure!(ended.success(), "{ended}: {log}");
-    ensure!(
-        log.contains("permanently removed from the cluster"),
-        "{log}"
-    );
+    ensure!(log.contains("permanently removed from the cluster"), "{log}");
     let listen = set.members[1].peer_url();
     set.members[1].add_arguments(&["--listen-peer-urls", &listen]);
     set.start(1)?;

@@ -29,11 +29,7 @@ use serde_json::Value;
 use set::{SOON, Set, has, id_of, list, put};
 
 fn copy(from: &std::path::Path, to: &std::path::Path) -> Result<()> {
-    let status = std::process::Command::new("cp")
-        .arg("-a")
-        .arg(from)
-        .arg(to)
-        .status()?;
+    let status = std::process::Command::new("cp").arg("-a").arg(from).arg(to).status()?;
     ensure!(status.success(), "cp: {status}");
     Ok(())
 }
@@ -90,10 +86,7 @@ async fn a_raced_bootstrap_always_makes_one_cluster() -> Result<()> {
         put(&set.members[1], "a").await?;
         ensure!(has(&set.members[2], "a").await?);
     }
-    ensure!(
-        list(&stranger.members[0]).await?.len() == 1,
-        "it is left alone"
-    );
+    ensure!(list(&stranger.members[0]).await?.len() == 1, "it is left alone");
     Ok(())
 }
 
@@ -124,11 +117,7 @@ async fn a_member_that_lost_its_disk_comes_back_as_another() -> Result<()> {
     ensure!(ended.success(), "{ended}: {}", set.members[2].log());
     set.start(2)?;
     set.members[2].wait_ready(SOON).await?;
-    ensure!(
-        set.members[2].log().contains("set aside"),
-        "{}",
-        set.members[2].log()
-    );
+    ensure!(set.members[2].log().contains("set aside"), "{}", set.members[2].log());
     ensure!(data.join("member.removed").is_dir());
     let last = set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
     ensure!(id_of(&last, "db-2")? != lost && id_of(&last, "db-2")? != id_of(&after, "db-2")?);
@@ -156,10 +145,7 @@ async fn a_member_with_an_older_copy_of_its_disk_joins_anew() -> Result<()> {
     set.start(2)?;
     let ended = set.members[2].wait_exit(SOON).await?;
     let log = set.members[2].log();
-    ensure!(
-        !ended.success() && log.contains("an older copy"),
-        "{ended}: {log}"
-    );
+    ensure!(!ended.success() && log.contains("an older copy"), "{ended}: {log}");
     set.start(2)?;
     set.members[2].wait_ready(SOON).await?;
     let after = set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
@@ -180,15 +166,9 @@ async fn a_member_that_comes_while_the_quorum_is_lost_waits_and_says_so() -> Res
     set.wait_reason(2, "waiting", "has no leader").await?;
     let output = set.members[2].kvctl(&["autopilot", "status"])?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    ensure!(
-        text.contains("has no leader") && text.contains("seen: "),
-        "{text}"
-    );
+    ensure!(text.contains("has no leader") && text.contains("seen: "), "{text}");
     let health = http::get(&set.members[2].client_address(), "/readyz")?;
-    ensure!(
-        health.status == 503 && health.body.contains("not a member yet"),
-        "{health:?}"
-    );
+    ensure!(health.status == 503 && health.body.contains("not a member yet"), "{health:?}");
     ensure!(http::get(&set.members[2].client_address(), "/livez")?.status == 200);
     set.start(1)?;
     set.members[2].wait_ready(SOON).await?;
@@ -198,19 +178,13 @@ async fn a_member_that_comes_while_the_quorum_is_lost_waits_and_says_so() -> Res
     for index in 0..3 {
         let json = set.members[index].kvctl(&["autopilot", "status", "-w", "json"])?;
         let status: Value = serde_json::from_slice(&json.stdout)?;
-        ensure!(
-            status["from_leader"] == true && status["voters"] == 3,
-            "{status:#}"
-        );
+        ensure!(status["from_leader"] == true && status["voters"] == 3, "{status:#}");
         ensure!(status["failure_tolerance"] == 1, "{status:#}");
         ensure!(status["name"] == format!("db-{index}"), "{status:#}");
     }
     let output = set.members[0].kvctl(&["autopilot", "status", "-w", "table"])?;
     let table = String::from_utf8(output.stdout)?;
-    ensure!(
-        table.contains("LAST CONTACT") && table.contains("replace"),
-        "{table}"
-    );
+    ensure!(table.contains("LAST CONTACT") && table.contains("replace"), "{table}");
     let metrics = http::get(&set.members[0].client_address(), "/metrics")?.body;
     ensure!(metrics.contains("kvd_autopilot_healthy"), "{metrics}");
     Ok(())
@@ -226,8 +200,7 @@ async fn two_members_with_one_name_and_foreign_disks_are_refused() -> Result<()>
     set.add("db-2", "twin", &[])?;
     set.show(&[0, 1, 2, 3])?;
     set.start(3)?;
-    set.wait_reason(3, "refused", "two members with one name")
-        .await?;
+    set.wait_reason(3, "refused", "two members with one name").await?;
     set.members[3].kill()?;
 
     // Try a disk of another cluster with the same token, then one with another token.
@@ -240,8 +213,7 @@ async fn two_members_with_one_name_and_foreign_disks_are_refused() -> Result<()>
     std::fs::rename(&data, &aside)?;
     copy(&other.members[2].data_dir(), &data)?;
     set.start(2)?;
-    set.wait_reason(2, "refused", "belong to another cluster")
-        .await?;
+    set.wait_reason(2, "refused", "belong to another cluster").await?;
     set.members[2].kill()?;
     set.members[2].add_arguments(&["--initial-cluster-token=third"]);
     set.start(2)?;
@@ -268,20 +240,14 @@ async fn who_stops_for_good_leaves_and_who_restarts_does_not() -> Result<()> {
     set.members[2].terminate(SOON).await?;
     set.start(2)?;
     set.members[2].wait_ready(SOON).await?;
-    ensure!(
-        set.wait_members(0, &["db-0", "db-1", "db-2"]).await? == three,
-        "a restart"
-    );
+    ensure!(set.wait_members(0, &["db-0", "db-1", "db-2"]).await? == three, "a restart");
 
     // No member leaves while the number of replicas cannot be read.
     std::fs::write(set.replicas_file(), "three")?;
     set.members[2].terminate(SOON).await?;
     set.start(2)?;
     set.members[2].wait_ready(SOON).await?;
-    ensure!(
-        set.wait_members(0, &["db-0", "db-1", "db-2"]).await? == three,
-        "unreadable"
-    );
+    ensure!(set.wait_members(0, &["db-0", "db-1", "db-2"]).await? == three, "unreadable");
     wait::until("the reason", SOON, || async {
         let status = set.status(0)?;
         let error = status["desired_error"].as_str().unwrap_or_default();
@@ -372,14 +338,8 @@ async fn flags_of_auto_mode_that_do_not_fit_are_refused() -> Result<()> {
     for (arguments, expected) in [
         (&[][..], "needs --discovery-dns"),
         (&["--discovery-dns=http://a"], "neither HOST, HOST:PORT"),
-        (
-            &["--discovery-dns=a", "--autopilot-bootstrap-expect=0"],
-            "from 1 to 31",
-        ),
-        (
-            &["--discovery-dns=a", "--autopilot-statefulset=A B"],
-            "neither NAME",
-        ),
+        (&["--discovery-dns=a", "--autopilot-bootstrap-expect=0"], "from 1 to 31"),
+        (&["--discovery-dns=a", "--autopilot-statefulset=A B"], "neither NAME"),
         (
             &[
                 "--discovery-dns=a",
@@ -389,17 +349,11 @@ async fn flags_of_auto_mode_that_do_not_fit_are_refused() -> Result<()> {
             "are mutually exclusive",
         ),
         (
-            &[
-                "--discovery-dns=a",
-                "--autopilot-desired-replicas-url=https://a:1/b",
-            ],
+            &["--discovery-dns=a", "--autopilot-desired-replicas-url=https://a:1/b"],
             "http://HOST:PORT/PATH",
         ),
         (
-            &[
-                "--discovery-dns=a",
-                "--autopilot-desired-replicas-url=http://a",
-            ],
+            &["--discovery-dns=a", "--autopilot-desired-replicas-url=http://a"],
             "http://HOST:PORT/PATH",
         ),
     ] {
@@ -408,10 +362,7 @@ async fn flags_of_auto_mode_that_do_not_fit_are_refused() -> Result<()> {
             .args(arguments)
             .output()?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(
-            !output.status.success() && stderr.contains(expected),
-            "{arguments:?}: {stderr}"
-        );
+        ensure!(!output.status.success() && stderr.contains(expected), "{arguments:?}: {stderr}");
     }
     Ok(())
 }

@@ -52,11 +52,7 @@ async fn empty_members_join_the_survivor_and_never_act_on_its_flag() -> Result<(
     set.members[0].kill()?;
     set.start(0)?;
     set.members[0].wait_ready(SOON).await?;
-    ensure!(
-        set.members[0]
-            .log()
-            .contains("--force-new-cluster is ignored")
-    );
+    ensure!(set.members[0].log().contains("--force-new-cluster is ignored"));
     all_have_the_key(&set).await
 }
 
@@ -127,14 +123,8 @@ async fn run(set: &mut Set, line: &str) -> Result<String> {
 async fn check_advice(set: &Set, recover: &str) -> Result<()> {
     wait::until("the advice", SOON, || async {
         let findings = printed::at(&set.members[2], "! kvctl doctor 2>&1")?;
-        ensure!(
-            printed::command(&findings, "deploy/")? == recover,
-            "{findings}"
-        );
-        ensure!(
-            findings.matches("only a cluster that has a quorum").count() == 2,
-            "{findings}"
-        );
+        ensure!(printed::command(&findings, "deploy/")? == recover, "{findings}");
+        ensure!(findings.matches("only a cluster that has a quorum").count() == 2, "{findings}");
         let waiting = printed::at(&set.members[0], "! kvctl doctor --command-timeout=1s")?;
         ensure!(waiting.contains("is not a member yet: "), "{waiting}");
         let status = printed::at(&set.members[0], printed::command(&waiting, "kvctl")?)?;
@@ -146,10 +136,7 @@ async fn check_advice(set: &Set, recover: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_steps_for_kubernetes_keep_the_data_of_the_last_pod() -> Result<()> {
-    let section = RUNBOOK
-        .split_once("### On Kubernetes")
-        .context("the section")?
-        .1;
+    let section = RUNBOOK.split_once("### On Kubernetes").context("the section")?.1;
     let block = section.split("```").nth(1).context("commands")?;
     let [_, claims, pods, recover] = block.lines().collect::<Vec<_>>()[..] else {
         anyhow::bail!("other commands: {block}");
@@ -157,10 +144,7 @@ async fn the_steps_for_kubernetes_keep_the_data_of_the_last_pod() -> Result<()> 
     let mut set = start().await?;
     publish_pods(&set)?;
     let refusal = run(&mut set, recover).await?;
-    ensure!(
-        refusal.contains("etcd-0 has data") && refusal.contains("exit: failed"),
-        "{refusal}"
-    );
+    ensure!(refusal.contains("etcd-0 has data") && refusal.contains("exit: failed"), "{refusal}");
 
     // In the second loss, the survivor still has the flag of the first.
     for is_first in [true, false] {

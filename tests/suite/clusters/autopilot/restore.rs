@@ -9,10 +9,7 @@ const NAMES: [&str; 3] = ["db-0", "db-1", "db-2"];
 
 /// Returns the members that have restored the backup since their last start.
 fn restorers(set: &Set) -> Vec<&str> {
-    let members = set
-        .members
-        .iter()
-        .filter(|member| member.log().contains("restored the backup"));
+    let members = set.members.iter().filter(|member| member.log().contains("restored the backup"));
     members.map(|member| member.name()).collect()
 }
 
@@ -39,12 +36,7 @@ async fn an_owner_waits_for_the_destination_and_restores_only_its_own_history() 
     let folder = tempfile::tempdir()?;
     let destination = folder.path().join("late");
     let to = format!("--backup-to=file://{}", destination.display());
-    let flags = [
-        &to,
-        "--backup-interval=200ms",
-        "--restore-own-backup",
-        "--backup-owner=a",
-    ];
+    let flags = [&to, "--backup-interval=200ms", "--restore-own-backup", "--backup-owner=a"];
     let mut set = Set::new(3, &flags)?;
     set.show(&[0, 1, 2])?;
     (0..3).try_for_each(|index| set.start(index))?;

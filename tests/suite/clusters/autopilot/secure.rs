@@ -17,9 +17,7 @@ struct Admin {
 
 impl Admin {
     fn new(flags: &[&str]) -> Admin {
-        Admin {
-            flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
-        }
+        Admin { flags: flags.iter().map(|flag| (*flag).to_owned()).collect() }
     }
 
     fn run(&self, set: &Set, at: usize, words: &[&str]) -> Result<String> {
@@ -46,20 +44,15 @@ impl Admin {
             }
             members.sort();
             let is_whole = status["healthy"] == true && status["voters"] == names.len();
-            ensure!(
-                is_whole && members.iter().map(|(name, _)| name).eq(names),
-                "{status:#}"
-            );
+            ensure!(is_whole && members.iter().map(|(name, _)| name).eq(names), "{status:#}");
             Ok(members.into_iter().map(|(_, id)| id).collect())
         })
         .await
     }
 
     async fn put(&self, set: &Set, at: usize, key: &str) -> Result<()> {
-        wait::until("a write", SOON, || async {
-            self.run(set, at, &["put", key, "v"]).map(drop)
-        })
-        .await
+        wait::until("a write", SOON, || async { self.run(set, at, &["put", key, "v"]).map(drop) })
+            .await
     }
 
     async fn has(&self, set: &Set, at: usize, key: &str) -> Result<bool> {
@@ -89,10 +82,7 @@ impl Admin {
         set.start(2)?;
         set.members[2].wait_ready(SOON).await?;
         let healed = self.settled(set, 1, &four).await?;
-        ensure!(
-            healed[2] != before[2] && healed[3] == grown[3],
-            "{healed:?}"
-        );
+        ensure!(healed[2] != before[2] && healed[3] == grown[3], "{healed:?}");
         ensure!(self.has(set, 2, "before").await?, "db-2 is back");
 
         wait::until("db-3 leads", SOON, || async {
@@ -164,10 +154,7 @@ async fn members_with_tls_on_both_ports_join_heal_and_leave() -> Result<()> {
     let admin = Admin::new(&["--cacert", &ca, "--cert", &cert, "--key", &key]);
     admin.joins_heals_and_leaves(&mut set).await?;
     let unknown = Admin::new(&["--cacert", &ca]);
-    ensure!(
-        unknown.status(&set, 0).is_err(),
-        "without a certificate nothing is told"
-    );
+    ensure!(unknown.status(&set, 0).is_err(), "without a certificate nothing is told");
 
     // Members refuse to talk to one with a certificate of another authority. It reports that.
     let (_secret, [cert, key, ca]) = secret(folder.path(), "others", "stranger")?;
@@ -190,12 +177,8 @@ async fn members_with_tls_on_both_ports_join_heal_and_leave() -> Result<()> {
     wait::until("it is seen that nobody answers", SOON, || async {
         let status = set.status(4)?;
         let processes = status["seen"].as_array().context("seen")?;
-        let is_refused = |process: &Value| {
-            process["state"]
-                .as_str()
-                .unwrap_or_default()
-                .contains("cert")
-        };
+        let is_refused =
+            |process: &Value| process["state"].as_str().unwrap_or_default().contains("cert");
         ensure!(
             status["phase"] == "waiting"
                 && processes.len() >= 3
@@ -228,15 +211,9 @@ async fn members_of_a_cluster_with_users_join_heal_and_leave() -> Result<()> {
     root.joins_heals_and_leaves(&mut set).await?;
 
     let status = root.status(&set, 2)?;
-    ensure!(
-        status["from_leader"] == true && status["voters"] == 3,
-        "{status:#}"
-    );
+    ensure!(status["from_leader"] == true && status["voters"] == 3, "{status:#}");
     let status = nobody.status(&set, 2)?;
-    ensure!(
-        status == json!({ "healthy": status["healthy"] }),
-        "{status:#}"
-    );
+    ensure!(status == json!({ "healthy": status["healthy"] }), "{status:#}");
     // The member that lost its disk knows the same users and tokens as the others.
     let address = set.members[2].client_address();
     let plain = http::get(&address, "/v1/autopilot")?;
@@ -245,15 +222,8 @@ async fn members_of_a_cluster_with_users_join_heal_and_leave() -> Result<()> {
     let denied = format!("{:#}", result.err().context("it must be refused")?);
     ensure!(denied.contains("user name is empty"), "{denied}");
     let who = json!({ "name": "root", "password": "secret" }).to_string();
-    let reply = http::post(
-        &set.members[0].client_address(),
-        "/v3/auth/authenticate",
-        &who,
-    )?;
-    let token = reply.json()?["token"]
-        .as_str()
-        .unwrap_or_default()
-        .to_owned();
+    let reply = http::post(&set.members[0].client_address(), "/v3/auth/authenticate", &who)?;
+    let token = reply.json()?["token"].as_str().unwrap_or_default().to_owned();
     ensure!(!token.is_empty(), "{reply:?}");
     wait::until("the token counts there too", SOON, || async {
         let reply = http::request_with(
@@ -263,10 +233,7 @@ async fn members_of_a_cluster_with_users_join_heal_and_leave() -> Result<()> {
             &format!("Authorization: {token}\r\n"),
             &json!({ "key": "YmVmb3Jl" }).to_string(),
         )?;
-        ensure!(
-            reply.status == 200 && reply.body.contains("\"count\":\"1\""),
-            "{reply:?}"
-        );
+        ensure!(reply.status == 200 && reply.body.contains("\"count\":\"1\""), "{reply:?}");
         Ok(())
     })
     .await

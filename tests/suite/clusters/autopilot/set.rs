@@ -25,10 +25,7 @@ impl Set {
     /// none.
     pub fn new(count: usize, arguments: &[&str]) -> Result<Set> {
         let folder = tempfile::Builder::new().prefix("kvd-test-").tempdir()?;
-        let mut set = Set {
-            members: Vec::new(),
-            folder,
-        };
+        let mut set = Set { members: Vec::new(), folder };
         set.show(&[])?;
         std::fs::write(set.replicas_file(), count.to_string())?;
         for number in 0..count {
@@ -55,10 +52,7 @@ impl Set {
 
     /// Gives the members a file with the wanted number, so that they may leave.
     pub fn add_replicas_file(&mut self) {
-        let flag = format!(
-            "--autopilot-desired-replicas-file={}",
-            self.replicas_file().display()
-        );
+        let flag = format!("--autopilot-desired-replicas-file={}", self.replicas_file().display());
         for member in &mut self.members {
             member.add_arguments(&[&flag]);
         }
@@ -78,9 +72,7 @@ impl Set {
 
     /// Sets the members whose addresses the name server returns.
     pub fn show(&self, indices: &[usize]) -> Result<()> {
-        let addresses = indices
-            .iter()
-            .map(|index| self.members[*index].peer_address());
+        let addresses = indices.iter().map(|index| self.members[*index].peer_address());
         let lines: Vec<String> = addresses.collect();
         let part = self.folder.path().join("names.part");
         std::fs::write(&part, lines.join("\n"))?;
@@ -113,10 +105,7 @@ impl Set {
         wait::until(text, SOON, || async {
             let status = self.status(index)?;
             let reason = status["reason"].as_str().unwrap_or_default();
-            ensure!(
-                reason.contains(text) && status["phase"] == phase,
-                "{status:#}"
-            );
+            ensure!(reason.contains(text) && status["phase"] == phase, "{status:#}");
             Ok(())
         })
         .await
@@ -134,10 +123,7 @@ impl Set {
                 "{member_names:?}, not {names:?}: {:#}",
                 self.status(at)?
             );
-            ensure!(
-                members.iter().all(|member| !member.is_learner),
-                "{members:?}"
-            );
+            ensure!(members.iter().all(|member| !member.is_learner), "{members:?}");
             let status = self.status(at)?;
             ensure!(status["healthy"] == true, "{status:#}");
             Ok(members)
@@ -148,13 +134,7 @@ impl Set {
 
 pub async fn list(member: &Member) -> Result<Vec<Record>> {
     let request = MemberListRequest { linearizable: true };
-    Ok(member
-        .cluster()
-        .await?
-        .member_list(request)
-        .await?
-        .into_inner()
-        .members)
+    Ok(member.cluster().await?.member_list(request).await?.into_inner().members)
 }
 
 pub async fn put(member: &Member, key: &str) -> Result<()> {
@@ -164,10 +144,7 @@ pub async fn put(member: &Member, key: &str) -> Result<()> {
 
 /// Reports whether a member has a key. The member may have been a learner until shortly before.
 pub async fn has(member: &Member, key: &str) -> Result<bool> {
-    let request = RangeRequest {
-        key: Bytes::from(key.to_owned()),
-        ..RangeRequest::default()
-    };
+    let request = RangeRequest { key: Bytes::from(key.to_owned()), ..RangeRequest::default() };
     wait::until("a read", SOON, || async {
         let reply = member.kv().await?.range(request.clone()).await?;
         Ok(reply.into_inner().count == 1)
@@ -177,7 +154,5 @@ pub async fn has(member: &Member, key: &str) -> Result<bool> {
 
 pub fn id_of(members: &[Record], name: &str) -> Result<u64> {
     let member = members.iter().find(|member| member.name == name);
-    Ok(member
-        .with_context(|| format!("no {name} in {members:?}"))?
-        .id)
+    Ok(member.with_context(|| format!("no {name} in {members:?}"))?.id)
 }

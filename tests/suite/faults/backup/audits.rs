@@ -26,9 +26,8 @@ async fn wait_red(member: &Member, cause: &str) -> Result<()> {
     wait::until("a bad condition", SOON, || async {
         let list: Value = http::get(&member.client_address(), "/v1/conditions")?.json()?;
         let mut conditions = list["conditions"].as_array().context("a list")?.iter();
-        let condition = conditions
-            .find(|it| it["name"] == "backup_restorable")
-            .context("the condition")?;
+        let condition =
+            conditions.find(|it| it["name"] == "backup_restorable").context("the condition")?;
         ensure!(
             condition["state"] == "bad" && condition["cause"].to_string().contains(cause),
             "{condition}"
@@ -37,10 +36,7 @@ async fn wait_red(member: &Member, cause: &str) -> Result<()> {
     })
     .await?;
     let status = status(member)?;
-    ensure!(
-        status["is_complete"] == false && status["restorable_since"].is_null(),
-        "{status}"
-    );
+    ensure!(status["is_complete"] == false && status["restorable_since"].is_null(), "{status}");
     ensure!(
         member.metric("kvd_backup_restorable")? == 0.0
             && member.metric("kvd_backup_age_seconds")? > 0.0
@@ -117,21 +113,12 @@ async fn a_lost_delta_is_a_gap_and_fails_a_verification_once() -> Result<()> {
     let lost = format!("-{:016}-{:016}-", revisions[2], revisions[1]);
     bucket.change(|objects| objects.retain(|name, _| !name.contains(&lost)));
     let status = wait_status(member, |status| !status["gaps"][0].is_null()).await?;
-    ensure!(
-        status["gaps"][0]["first_revision"] == revisions[2],
-        "{status}"
-    );
-    ensure!(
-        status["ranges"][1]["first_revision"] == revisions[4],
-        "{status}"
-    );
+    ensure!(status["gaps"][0]["first_revision"] == revisions[2], "{status}");
+    ensure!(status["ranges"][1]["first_revision"] == revisions[4], "{status}");
     let output = member.kvctl(&["backup", "verify"])?;
     ensure!(!output.status.success() && String::from_utf8(output.stderr)?.contains("missing"));
     let text = kvctl(member, &["backup", "verify"])?;
-    ensure!(
-        text.contains(", equal") && text.contains("\ngap "),
-        "{text}"
-    );
+    ensure!(text.contains(", equal") && text.contains("\ngap "), "{text}");
     Ok(())
 }
 
@@ -146,12 +133,8 @@ async fn a_restore_falls_back_from_a_damaged_full_backup() -> Result<()> {
     wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].kill()?;
     bucket.change(|objects| {
-        let newest = objects
-            .iter_mut()
-            .rfind(|(name, _)| name.contains("/full/"));
-        newest
-            .map(|(_, object)| object.truncate(40))
-            .context("a full backup")
+        let newest = objects.iter_mut().rfind(|(name, _)| name.contains("/full/"));
+        newest.map(|(_, object)| object.truncate(40)).context("a full backup")
     })?;
     let dir = cluster.folder().join("restored");
     let said = restore(URL, &[], &dir, &bucket.variables())?;
@@ -193,17 +176,8 @@ async fn a_member_that_stops_uploads_its_last_changes_or_warns() -> Result<()> {
     bucket.set(Behavior::Silent);
     cluster.start_all().await?;
     cluster.members[0].put("a", "lost").await?;
-    ensure!(
-        cluster.members[0]
-            .terminate(Duration::from_secs(25))
-            .await?
-            .success()
-    );
-    ensure!(
-        cluster.members[0]
-            .log()
-            .contains("before its last changes were backed up")
-    );
+    ensure!(cluster.members[0].terminate(Duration::from_secs(25)).await?.success());
+    ensure!(cluster.members[0].log().contains("before its last changes were backed up"));
     Ok(())
 }
 
@@ -218,22 +192,9 @@ async fn a_cluster_expires_only_the_history_that_it_was_restored_from() -> Resul
         histories.push(status["history"].as_str().context("a history")?.to_owned());
         cluster.members[0].kill()?;
     }
-    let mut cluster = Cluster::prepare(
-        1,
-        &[
-            "--backup-to",
-            URL,
-            "--backup-interval=200ms",
-            "--backup-keep=3s",
-        ],
-    )?;
-    super::restore_member(
-        &cluster,
-        0,
-        URL,
-        &["--history", &histories[1]],
-        &bucket.variables(),
-    )?;
+    let mut cluster =
+        Cluster::prepare(1, &["--backup-to", URL, "--backup-interval=200ms", "--backup-keep=3s"])?;
+    super::restore_member(&cluster, 0, URL, &["--history", &histories[1]], &bucket.variables())?;
     bucket.give_to(&mut cluster.members[0]);
     cluster.start_all().await?;
     let has = |history: &str| bucket.names().iter().any(|name| name.contains(history));
@@ -243,18 +204,8 @@ async fn a_cluster_expires_only_the_history_that_it_was_restored_from() -> Resul
     })
     .await?;
     let listed = String::from_utf8(kvutl(&["backup", "list", URL], &bucket.variables())?.stdout)?;
-    ensure!(
-        listed.lines().count() == 2 && listed.contains(&histories[0]),
-        "{listed}"
-    );
-    let delete = [
-        "backup",
-        "delete",
-        URL,
-        "--history",
-        &histories[0],
-        "--force",
-    ];
+    ensure!(listed.lines().count() == 2 && listed.contains(&histories[0]), "{listed}");
+    let delete = ["backup", "delete", URL, "--history", &histories[0], "--force"];
     ensure!(!kvutl(&delete[..5], &bucket.variables())?.status.success() && has(&histories[0]));
     ensure!(kvutl(&delete, &bucket.variables())?.status.success() && !has(&histories[0]));
     ensure!(newest_value(&cluster, &bucket)? == "1");

@@ -123,10 +123,7 @@ impl Bucket {
     /// Returns the variables with which a program finds the bucket.
     pub fn variables(&self) -> [(&'static str, String); 4] {
         [
-            (
-                "AWS_ENDPOINT_URL",
-                format!("http://127.0.0.1:{}", self.port.number()),
-            ),
+            ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{}", self.port.number())),
             ("AWS_ACCESS_KEY_ID", "test".to_owned()),
             ("AWS_SECRET_ACCESS_KEY", SECRET.to_owned()),
             ("AWS_REGION", "us-east-1".to_owned()),
@@ -197,9 +194,7 @@ async fn answer(
             return Ok(refusal(400, "InvalidRequest"));
         }
         Behavior::NeedsKey(id)
-            if !head.headers["authorization"]
-                .to_str()
-                .is_ok_and(|it| it.contains(id)) =>
+            if !head.headers["authorization"].to_str().is_ok_and(|it| it.contains(id)) =>
         {
             return Ok(refusal(403, "InvalidAccessKeyId"));
         }

@@ -74,14 +74,7 @@ async fn wait_until(is_reached: impl Fn() -> bool) -> Result<()> {
 }
 
 async fn start(bucket: &Bucket) -> Result<(Cluster, Clock)> {
-    let arguments = [
-        "--backup-to",
-        URL,
-        "--backup-interval",
-        "200ms",
-        "--backup-keep",
-        "1h",
-    ];
+    let arguments = ["--backup-to", URL, "--backup-interval", "200ms", "--backup-keep", "1h"];
     let mut cluster = Cluster::prepare(1, &arguments)?;
     bucket.give_to(&mut cluster.members[0]);
     let clock = Clock::give_to(&mut cluster)?;
@@ -112,17 +105,9 @@ async fn a_clock_that_jumps_removes_nothing_and_holds_nothing_up() -> Result<()>
     let variables = bucket.variables();
     for revision in &revisions {
         let dir = cluster.folder().join(revision.to_string());
-        restore(
-            URL,
-            &["--revision", &revision.to_string()],
-            &dir,
-            &variables,
-        )?;
+        restore(URL, &["--revision", &revision.to_string()], &dir, &variables)?;
         let (restored, value) = read(&dir, "a")?;
-        ensure!(
-            restored == *revision && value.is_some(),
-            "{restored}: {value:?}"
-        );
+        ensure!(restored == *revision && value.is_some(), "{restored}: {value:?}");
     }
     // The wrong times are before this one, by the clock of the bucket.
     let time = format!("@{}", now.as_secs());
@@ -140,14 +125,9 @@ async fn old_objects_go_as_soon_as_the_bucket_lets_them() -> Result<()> {
     let member = &cluster.members[0];
     let mut revisions = Vec::new();
     let mut first = Vec::new();
-    for (day, behavior) in [
-        Behavior::Works,
-        Behavior::Works,
-        Behavior::Retains,
-        Behavior::Works,
-    ]
-    .into_iter()
-    .enumerate()
+    for (day, behavior) in [Behavior::Works, Behavior::Works, Behavior::Retains, Behavior::Works]
+        .into_iter()
+        .enumerate()
     {
         bucket.set(behavior);
         let jump = || set_both_ahead(&bucket, &clock, 25 * u32::try_from(day)?);
@@ -170,17 +150,9 @@ async fn old_objects_go_as_soon_as_the_bucket_lets_them() -> Result<()> {
     // The oldest full backup that is left has all revisions, because none was compacted.
     for revision in &revisions {
         let dir = cluster.folder().join(revision.to_string());
-        restore(
-            URL,
-            &["--revision", &revision.to_string()],
-            &dir,
-            &variables,
-        )?;
+        restore(URL, &["--revision", &revision.to_string()], &dir, &variables)?;
         let (restored, value) = read(&dir, "a")?;
-        ensure!(
-            restored == *revision && value.is_some(),
-            "{restored}: {value:?}"
-        );
+        ensure!(restored == *revision && value.is_some(), "{restored}: {value:?}");
     }
     Ok(())
 }
@@ -209,18 +181,13 @@ async fn a_verification_finds_damage_from_before_the_newest_full_backup() -> Res
     member.put("a", "1").await?;
     wait_fresh(member).await?;
     bucket.change(|objects| {
-        let deltas = objects
-            .iter_mut()
-            .filter(|(name, _)| name.contains("/part/"));
+        let deltas = objects.iter_mut().filter(|(name, _)| name.contains("/part/"));
         deltas.for_each(|(_, delta)| delta.truncate(delta.len() - 1));
     });
     set_both_ahead(&bucket, &clock, 25)?;
     let status = wait_verification(member, false).await?;
     let error = status["proof"]["error"].to_string();
-    ensure!(
-        error.contains("part/") && error.contains("damaged"),
-        "{status}"
-    );
+    ensure!(error.contains("part/") && error.contains("damaged"), "{status}");
     Ok(())
 }
 
@@ -261,10 +228,7 @@ async fn a_quiet_moment_in_the_window_is_found_after_a_cleanup() -> Result<()> {
     let revision = member.put("a", "quiet").await?;
     wait_fresh(member).await?;
     super::kvctl(member, &["backup", "now"])?;
-    let at = format!(
-        "--at=@{}",
-        SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + 5400
-    );
+    let at = format!("--at=@{}", SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + 5400);
     // A member stamps one write a second.
     quiet_moment().await?;
     set_both_ahead(&bucket, &clock, 2)?;

@@ -31,10 +31,7 @@ async fn a_private_ca_and_a_proxy_come_from_their_variables() -> Result<()> {
         )?;
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let secure = (
-        "AWS_ENDPOINT_URL",
-        format!("https://{}", listener.local_addr()?),
-    );
+    let secure = ("AWS_ENDPOINT_URL", format!("https://{}", listener.local_addr()?));
     let plain = bucket.variables()[0].1.clone();
     let address = plain.replace("http://", "");
     // The tasks end with the runtime of the test.
@@ -58,21 +55,13 @@ async fn a_private_ca_and_a_proxy_come_from_their_variables() -> Result<()> {
         error.contains("signed by unknown authority") && error.contains("AWS_CA_BUNDLE"),
         "{error}"
     );
-    restore(
-        URL,
-        &[],
-        &dir,
-        &with(&[secure, ("AWS_CA_BUNDLE", files.authority)]),
-    )?;
+    restore(URL, &[], &dir, &with(&[secure, ("AWS_CA_BUNDLE", files.authority)]))?;
     ensure!(read(&dir, "a")?.1.as_deref() == Some("1"));
 
     // The bucket is the proxy of a port at which nothing listens.
     let closed = Port::reserve()?;
     let dir = cluster.folder().join("proxied");
-    let endpoint = (
-        "AWS_ENDPOINT_URL",
-        format!("http://127.0.0.1:{}", closed.number()),
-    );
+    let endpoint = ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{}", closed.number()));
     restore(URL, &[], &dir, &with(&[endpoint, ("AWS_PROXY_URL", plain)]))?;
     ensure!(read(&dir, "a")?.1.as_deref() == Some("1"));
     Ok(())

@@ -19,10 +19,7 @@ async fn a_clone_that_alone_takes_writes_is_reported_and_gets_a_branch() -> Resu
     wait_fresh(&production.members[0]).await?;
     production.members[0].terminate(SOON).await?;
     let mut clone = Cluster::prepare(1, &["--backup-to", URL, "--backup-interval=200ms"])?;
-    copy_dir(
-        &production.members[0].data_dir(),
-        &clone.members[0].data_dir(),
-    )?;
+    copy_dir(&production.members[0].data_dir(), &clone.members[0].data_dir())?;
     bucket.give_to(&mut clone.members[0]);
     clone.start_all().await?;
     for _ in 0..3 {
@@ -61,19 +58,11 @@ async fn a_restored_copy_leaves_the_history_of_a_quiet_cluster() -> Result<()> {
     let history = format!("/{}/", status["history"].as_str().context("a history")?);
     let objects = || {
         HashSet::<String>::from_iter(
-            bucket
-                .names()
-                .into_iter()
-                .filter(|name| name.contains(&history)),
+            bucket.names().into_iter().filter(|name| name.contains(&history)),
         )
     };
     let before = objects();
-    let flags = [
-        "--backup-to",
-        URL,
-        "--backup-interval=200ms",
-        "--backup-keep=1s",
-    ];
+    let flags = ["--backup-to", URL, "--backup-interval=200ms", "--backup-keep=1s"];
     let mut copy = Cluster::prepare(1, &flags)?;
     restore_member(&copy, 0, URL, &[], &bucket.variables())?;
     bucket.give_to(&mut copy.members[0]);

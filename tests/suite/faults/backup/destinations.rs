@@ -38,19 +38,12 @@ async fn a_bucket_that_fails_for_a_while_loses_nothing() -> Result<()> {
     member.put("a", "0").await?;
     wait_fresh(member).await?;
     let mut revisions = Vec::new();
-    for (status, code) in [
-        (403, "InvalidAccessKeyId"),
-        (503, "SlowDown"),
-        (507, "QuotaExceeded"),
-    ] {
+    for (status, code) in [(403, "InvalidAccessKeyId"), (503, "SlowDown"), (507, "QuotaExceeded")] {
         bucket.set(Behavior::Fails(status, code));
         for _ in 0..20 {
             let begin = Instant::now();
             revisions.push(member.put("a", code).await?);
-            ensure!(
-                begin.elapsed() < Duration::from_secs(5),
-                "a put waited for the backup"
-            );
+            ensure!(begin.elapsed() < Duration::from_secs(5), "a put waited for the backup");
         }
         wait_failure(member, code).await?;
         ensure!(member.metric("kvd_backup_failures_total")? > 0.0);
@@ -65,10 +58,7 @@ async fn a_bucket_that_fails_for_a_while_loses_nothing() -> Result<()> {
     bucket.set(Behavior::Slow(Duration::from_millis(300)));
     let begin = Instant::now();
     revisions.push(member.put("a", "slow").await?);
-    ensure!(
-        begin.elapsed() < Duration::from_secs(5),
-        "a put waited for the backup"
-    );
+    ensure!(begin.elapsed() < Duration::from_secs(5), "a put waited for the backup");
     wait_fresh(member).await?;
     bucket.set(Behavior::Works);
     ensure!(!member.log().contains(SECRET), "the log has the secret");
@@ -107,10 +97,7 @@ async fn a_missing_delta_is_told_and_what_is_there_comes_back() -> Result<()> {
     })?;
     let error = refused(URL, &[], &dir, &variables)?;
     let last = format!("to {}", revisions[2]);
-    ensure!(
-        error.contains("missing") && error.contains(&last),
-        "{error}"
-    );
+    ensure!(error.contains("missing") && error.contains(&last), "{error}");
     let point = revisions[2].to_string();
     restore(URL, &["--revision", &point], &dir, &variables)?;
     ensure!(read(&dir, "a")?.1.as_deref() == Some("2"));
@@ -122,10 +109,7 @@ async fn a_missing_delta_is_told_and_what_is_there_comes_back() -> Result<()> {
     bucket.change(|objects| objects.insert(name, damaged.into()));
     let dir = cluster.folder().join("again");
     let error = refused(URL, &[], &dir, &variables)?;
-    ensure!(
-        error.contains("damaged") && error.contains(&lost),
-        "{error}"
-    );
+    ensure!(error.contains("damaged") && error.contains(&lost), "{error}");
     Ok(())
 }
 
@@ -135,14 +119,7 @@ async fn a_verification_finds_planted_damage_and_a_new_full_backup_heals_it() ->
     let url = format!("file://{}", destination.path().display());
     let mut cluster = Cluster::start(
         1,
-        &[
-            "--backup-to",
-            &url,
-            "--backup-interval",
-            "200ms",
-            "--backup-verify-interval",
-            "1s",
-        ],
+        &["--backup-to", &url, "--backup-interval", "200ms", "--backup-verify-interval", "1s"],
     )
     .await?;
     cluster.members[0].put("a", "1").await?;
@@ -173,9 +150,8 @@ async fn a_verification_finds_planted_damage_and_a_new_full_backup_heals_it() ->
 fn newest(destination: &Path, folder: &str) -> Result<PathBuf> {
     let history = fs::read_dir(destination)?.next().context("a history")??;
     let entries = fs::read_dir(history.path().join(folder))?;
-    let paths: Result<Vec<PathBuf>, _> = entries
-        .map(|entry| entry.map(|entry| entry.path()))
-        .collect();
+    let paths: Result<Vec<PathBuf>, _> =
+        entries.map(|entry| entry.map(|entry| entry.path())).collect();
     paths?.into_iter().max().context("an object")
 }
 
@@ -191,14 +167,7 @@ async fn an_encrypted_backup_needs_its_key() -> Result<()> {
     };
     let key = file("key", "a")?;
     let other = file("other", "b")?;
-    let arguments = [
-        "--backup-to",
-        &url,
-        "--backup-interval",
-        "200ms",
-        "--backup-key-file",
-        &key,
-    ];
+    let arguments = ["--backup-to", &url, "--backup-interval", "200ms", "--backup-key-file", &key];
     let mut cluster = Cluster::start(1, &arguments).await?;
     cluster.members[0].put("a", "visible").await?;
     wait_fresh(&cluster.members[0]).await?;
@@ -207,24 +176,14 @@ async fn an_encrypted_backup_needs_its_key() -> Result<()> {
     for point in [&[][..], &["--backup-key-file", &other]] {
         let error = refused(&url, point, &dir, &[])?;
         ensure!(error.contains("--backup-key-file"), "{error}");
-        ensure!(
-            !error.contains("be restored") && !error.contains("--revision"),
-            "{error}"
-        );
+        ensure!(!error.contains("be restored") && !error.contains("--revision"), "{error}");
     }
     restore(&url, &["--backup-key-file", &key], &dir, &[])?;
     ensure!(read(&dir, "a")?.1.as_deref() == Some("visible"));
 
     // As a file for the snapshot tools.
     let snapshot = cluster.folder().join("snapshot.db").display().to_string();
-    let arguments = [
-        "restore",
-        &url,
-        "--backup-key-file",
-        &key,
-        "--to-file",
-        &snapshot,
-    ];
+    let arguments = ["restore", &url, "--backup-key-file", &key, "--to-file", &snapshot];
     let output = kvutl(&arguments, &[])?;
     ensure!(output.status.success(), "{output:?}");
     let output = kvutl(&["snapshot", "status", &snapshot], &[])?;
@@ -246,10 +205,7 @@ async fn a_compaction_that_overtakes_the_upload_leaves_a_gap_with_a_name() -> Re
     bucket.set(Behavior::Fails(503, "SlowDown"));
     let lost = member.put("a", "lost").await?;
     let kept = member.put("a", "kept").await?;
-    let request = CompactionRequest {
-        revision: kept,
-        physical: true,
-    };
+    let request = CompactionRequest { revision: kept, physical: true };
     member.kv().await?.compact(request).await?;
     wait::until("the compaction", SOON, || async {
         ensure!(member.log().contains("finished compaction"));
@@ -264,10 +220,7 @@ async fn a_compaction_that_overtakes_the_upload_leaves_a_gap_with_a_name() -> Re
     let variables = bucket.variables();
     let dir = cluster.folder().join("restored");
     let error = refused(URL, &["--revision", &lost.to_string()], &dir, &variables)?;
-    ensure!(
-        error.contains(&format!("to {before}, {kept} to")),
-        "{error}"
-    );
+    ensure!(error.contains(&format!("to {before}, {kept} to")), "{error}");
     restore(URL, &["--revision", &before.to_string()], &dir, &variables)?;
     ensure!(read(&dir, "a")?.1.as_deref() == Some("before"));
     let dir = cluster.folder().join("newest");
@@ -310,11 +263,7 @@ fn count_private_files(dir: &Path) -> Result<usize> {
         let path = entry?.path();
         let metadata = path.metadata()?;
         let mode = metadata.permissions().mode() & 0o777;
-        ensure!(
-            mode & 0o077 == 0 || metadata.len() == 0,
-            "{} has mode {mode:o}",
-            path.display()
-        );
+        ensure!(mode & 0o077 == 0 || metadata.len() == 0, "{} has mode {mode:o}", path.display());
         count += if metadata.is_dir() {
             count_private_files(&path)?
         } else {

@@ -19,25 +19,14 @@ const BUMP: i64 = 1_000_000_000;
 
 /// Returns the commands of kvctl below a heading.
 fn commands<const N: usize>(page: &'static str, heading: &str) -> Result<[&'static str; N]> {
-    let (_, rest) = page
-        .split_once(&format!("# {heading}\n"))
-        .context("the heading")?;
-    let lines = rest
-        .lines()
-        .take_while(|line| !line.starts_with('#'))
-        .map(str::trim);
+    let (_, rest) = page.split_once(&format!("# {heading}\n")).context("the heading")?;
+    let lines = rest.lines().take_while(|line| !line.starts_with('#')).map(str::trim);
     let commands: Vec<&str> = lines.filter(|line| line.starts_with("kvctl ")).collect();
-    commands[..]
-        .try_into()
-        .with_context(|| format!("{commands:?}"))
+    commands[..].try_into().with_context(|| format!("{commands:?}"))
 }
 
 fn run(production: &Production, member: &Member, line: &str) -> Result<String> {
-    printed::succeed(
-        production
-            .shell(line)?
-            .env("KVCTL_ENDPOINTS", member.client_url()),
-    )
+    printed::succeed(production.shell(line)?.env("KVCTL_ENDPOINTS", member.client_url()))
 }
 
 /// Runs `line` until it succeeds and prints `text`.
@@ -62,10 +51,7 @@ async fn overwrite(production: &Production) -> Result<()> {
     for _ in 0..30 {
         wait::until("an overwrite", SOON, || async {
             let revision = member.put("large", "x".repeat(20_000)).await?;
-            let compaction = CompactionRequest {
-                revision,
-                physical: false,
-            };
+            let compaction = CompactionRequest { revision, physical: false };
             Ok(member.kv().await?.compact(compaction).await?)
         })
         .await?;
@@ -98,10 +84,8 @@ fn lose(members: &mut [Member]) -> Result<()> {
 async fn add_others(production: &mut Production, lines: [&str; 2]) -> Result<()> {
     for (index, line) in (1..).zip(lines) {
         let members = &production.cluster.members;
-        let line = line.replace(
-            &format!("http://10.0.0.{}:2380", index + 1),
-            &members[index].peer_url(),
-        );
+        let line =
+            line.replace(&format!("http://10.0.0.{}:2380", index + 1), &members[index].peer_url());
         let settings = wait_for(production, &members[0], &line, "").await?;
         printed::add_settings(&mut production.cluster.members[index], &settings);
         production.cluster.restart(index).await?;
@@ -123,35 +107,21 @@ async fn check_recovered(production: &Production, member: &Member, value: &str) 
     ensure!(run(production, member, &get)?.trim() == value);
     ensure!(run(production, member, "kvctl auth status")?.contains("true"));
     ensure!(wait::until("a put", SOON, || member.put("after", "1")).await? > BUMP);
-    wait_for(production, member, "kvctl doctor 2>&1", "nothing was found")
-        .await
-        .map(drop)
+    wait_for(production, member, "kvctl doctor 2>&1", "nothing was found").await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_members_are_lost_and_later_all() -> Result<()> {
     let mut production = Production::start(&[]).await?;
     overwrite(&production).await?;
-    wait_for(
-        &production,
-        &production.cluster.members[0],
-        "kvctl backup status",
-        ", equal",
-    )
-    .await?;
+    wait_for(&production, &production.cluster.members[0], "kvctl backup status", ", equal").await?;
     // No upload can be ahead of the leader.
     let write = "kvctl move-leader m0; kvctl put last survivor";
     wait_for(&production, &production.cluster.members[0], write, "OK").await?;
     lose(&mut production.cluster.members[1..])?;
     let [doctor, first, second] = commands(INCIDENTS, QUORUM_LOSS)?;
     let survivor = &production.cluster.members[0];
-    wait_for(
-        &production,
-        survivor,
-        &format!("! {doctor}"),
-        "The newest copy is member m0",
-    )
-    .await?;
+    wait_for(&production, survivor, &format!("! {doctor}"), "The newest copy is member m0").await?;
     let flags = Vec::from_iter(printed::command(INCIDENTS, "--force-new-cluster ")?.split(' '));
     production.cluster.members[0].kill()?;
     production.cluster.members[0].add_arguments(&flags);
@@ -161,10 +131,7 @@ async fn two_members_are_lost_and_later_all() -> Result<()> {
     check_recovered(&production, &production.cluster.members[2], "survivor").await?;
     wait::until("a verification of the new history", SOON, || async {
         let status: Value = serde_json::from_str(&production.run("kvctl backup status -w json")?)?;
-        ensure!(
-            status["proof"]["revision"].as_i64() > Some(BUMP),
-            "{status}"
-        );
+        ensure!(status["proof"]["revision"].as_i64() > Some(BUMP), "{status}");
         Ok(())
     })
     .await?;
@@ -193,20 +160,10 @@ async fn two_members_are_lost_and_the_backup_is_ahead_of_the_survivor() -> Resul
     wait_for(&production, survivor, &with_password, verdict).await?;
     let save = format!("! kvctl snapshot save saved.db --user=root:{ROOT_PASSWORD} 2>&1");
     wait_for(&production, survivor, &save, "kvutl snapshot save").await?;
-    let findings = wait_for(
-        &production,
-        survivor,
-        "! kvctl doctor",
-        "--restore-from=file",
-    )
-    .await?;
+    let findings = wait_for(&production, survivor, "! kvctl doctor", "--restore-from=file").await?;
     ensure!(!findings.contains("--force-new-cluster"), "{findings}");
     lose(&mut production.cluster.members[..1])?;
-    restore(
-        &mut production,
-        printed::command(&findings, "--restore-from")?,
-    )
-    .await?;
+    restore(&mut production, printed::command(&findings, "--restore-from")?).await?;
     check_recovered(&production, &production.cluster.members[2], "backup").await
 }
 
@@ -253,11 +210,7 @@ async fn the_source_of_a_standby_returns_empty() -> Result<()> {
     for line in lines {
         run(&production, &standby, line)?;
     }
-    let lease = run(
-        &production,
-        &standby,
-        "kvctl lease timetolive $(kvctl lease list | tail -1)",
-    )?;
+    let lease = run(&production, &standby, "kvctl lease timetolive $(kvctl lease list | tail -1)")?;
     ensure!(lease.contains("TTL(900s)"), "{lease}");
     check_recovered(&production, &standby, "standby").await
 }

@@ -41,12 +41,7 @@ async fn a_survivor_with_all_writes_replaces_its_parent_and_dates_its_bump() -> 
     write_and_stop(&mut cluster, "forced").await?;
     wait_next_second().await?;
     let dir = cluster.folder().join("restored");
-    restore(
-        URL,
-        &["--bump-revision=1000", "--mark-compacted"],
-        &dir,
-        &bucket.variables(),
-    )?;
+    restore(URL, &["--bump-revision=1000", "--mark-compacted"], &dir, &bucket.variables())?;
     ensure!(read(&dir, "a")? == (2003, Some("forced".to_owned())));
     let dated = Vec::from_iter(open(&dir)?.revision_times().iter().map(|it| it.0));
     ensure!(dated.contains(&1002) && dated.contains(&2003), "{dated:?}");
@@ -61,10 +56,7 @@ async fn the_writes_that_a_survivor_lacked_are_reported_and_not_passed_over() ->
     let data = cluster.members[0].data_dir();
     let run = |line: &str| {
         printed::succeed(
-            printed::shell(line)?
-                .envs(bucket.variables())
-                .env("DATA", &data)
-                .current_dir(&folder),
+            printed::shell(line)?.envs(bucket.variables()).env("DATA", &data).current_dir(&folder),
         )
     };
     write_and_stop(&mut cluster, "old").await?;
@@ -74,11 +66,7 @@ async fn the_writes_that_a_survivor_lacked_are_reported_and_not_passed_over() ->
     run("rm -r \"$DATA\"; mv behind \"$DATA\"")?;
     force(&mut cluster).await?;
     wait_fresh(&cluster.members[0]).await?;
-    let doctor = || {
-        anyhow::Ok(String::from_utf8(
-            cluster.members[0].kvctl(&["doctor"])?.stdout,
-        )?)
-    };
+    let doctor = || anyhow::Ok(String::from_utf8(cluster.members[0].kvctl(&["doctor"])?.stdout)?);
     let findings = wait::until("the finding", SOON, || async {
         let findings = doctor()?;
         ensure!(findings.contains("revisions 3 to 3"), "{findings}");
@@ -86,19 +74,11 @@ async fn the_writes_that_a_survivor_lacked_are_reported_and_not_passed_over() ->
     })
     .await?;
     ensure!(refused(URL, &[], &folder.join("restored"), &bucket.variables())?.contains(&parent));
-    ensure!(
-        run(&format!(
-            "! kvd --restore-dry-run --restore-from={URL} 2>&1"
-        ))?
-        .contains(&parent)
-    );
+    ensure!(run(&format!("! kvd --restore-dry-run --restore-from={URL} 2>&1"))?.contains(&parent));
     run(printed::command(&findings, "kvutl restore")?)?;
     run("kvutl snapshot restore lost.db --data-dir=saved")?;
     ensure!(read(&folder.join("saved"), "a")? == (3, Some("lost".to_owned())));
-    run(&format!(
-        "{} --force",
-        printed::command(&findings, "kvutl backup delete")?
-    ))?;
+    run(&format!("{} --force", printed::command(&findings, "kvutl backup delete")?))?;
     wait::until("the end of the finding", SOON, || async {
         ensure!(!doctor()?.contains(&parent));
         Ok(())

@@ -43,10 +43,7 @@ async fn the_loss_of_the_uploading_member_and_then_of_all_costs_one_interval() -
     let (restored, value) = read(&dir, "a")?;
     // A put whose answer was lost is not among them.
     if let Some((_, _, wanted)) = written.iter().find(|(revision, ..)| *revision == restored) {
-        ensure!(
-            value.as_ref() == Some(wanted),
-            "{value:?} instead of {wanted}"
-        );
+        ensure!(value.as_ref() == Some(wanted), "{value:?} instead of {wanted}");
     }
     ensure!(value.is_some(), "the key is missing");
     let lost = written.iter().find(|(revision, ..)| *revision > restored);
@@ -94,12 +91,7 @@ async fn a_compaction_waits_for_the_backup_also_after_a_restart_of_all() -> Resu
     }
     for (revision, value) in revisions {
         let dir = cluster.folder().join(revision.to_string());
-        restore(
-            URL,
-            &["--revision", &revision.to_string()],
-            &dir,
-            &bucket.variables(),
-        )?;
+        restore(URL, &["--revision", &revision.to_string()], &dir, &bucket.variables())?;
         ensure!(read(&dir, "a")? == (revision, Some(value)));
     }
     Ok(())

@@ -103,9 +103,7 @@ async fn uploads_that_end_after_their_timeout_damage_nothing() -> Result<()> {
     wait_fresh(member).await?;
     kvctl(member, &["backup", "verify"])?;
     let mut count = printed::shell("ls nfs-mount*/*/full | wc -l")?;
-    let chunks: u32 = printed::succeed(count.current_dir(cluster.folder()))?
-        .trim()
-        .parse()?;
+    let chunks: u32 = printed::succeed(count.current_dir(cluster.folder()))?.trim().parse()?;
     ensure!(chunks >= 3, "the late full backup has lost a chunk");
     compare(&mut cluster, &url, &[]).await
 }

@@ -20,11 +20,7 @@ async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_comp
         let path = folder.path().join(format!("{digits}.key"));
         fs::write(
             &path,
-            String::from_iter(
-                digits
-                    .chars()
-                    .map(|digit| digit.to_string().repeat(64) + "\n"),
-            ),
+            String::from_iter(digits.chars().map(|digit| digit.to_string().repeat(64) + "\n")),
         )?;
         anyhow::Ok(format!("--backup-key-file={}", path.display()))
     };
@@ -48,10 +44,7 @@ async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_comp
     let first = format!("--revision={}", revisions[0]);
     let error = refused(URL, &[&first, &file("c")?], &dir, &variables)?;
     ensure!(error.contains("is encrypted with the key "), "{error}");
-    ensure!(
-        !error.contains("missing") && error.contains("Alternatively, choose"),
-        "{error}"
-    );
+    ensure!(!error.contains("missing") && error.contains("Alternatively, choose"), "{error}");
     restore(URL, &[&first, &file("c")?, &file("a")?], &dir, &variables)?;
     ensure!(read(&dir, "a")?.1.as_deref() == Some("a"));
 
@@ -59,12 +52,7 @@ async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_comp
     let plain = format!("--revision={unencrypted}");
     let error = refused(URL, &[&plain, &file("a")?], &dir, &variables)?;
     ensure!(error.contains("--allow-unencrypted"), "{error}");
-    restore(
-        URL,
-        &[&plain, &file("a")?, "--allow-unencrypted"],
-        &dir,
-        &variables,
-    )?;
+    restore(URL, &[&plain, &file("a")?, "--allow-unencrypted"], &dir, &variables)?;
     ensure!(read(&dir, "a")?.1.as_deref() == Some("plain"));
     Ok(())
 }

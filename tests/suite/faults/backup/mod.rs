@@ -74,12 +74,7 @@ fn restore_member(
         cluster.initial_cluster(),
         "--initial-cluster-token=test",
     ];
-    restore(
-        url,
-        &[&flags, point].concat(),
-        &member.data_dir(),
-        variables,
-    )
+    restore(url, &[&flags, point].concat(), &member.data_dir(), variables)
 }
 
 /// Runs kvctl, which must succeed. Returns what it printed.
@@ -95,10 +90,7 @@ fn refused(url: &str, point: &[&str], dir: &Path, variables: &[(&str, String)]) 
     let arguments = [&["restore", url, "--data-dir", &dir], point].concat();
     let output = kvutl(&arguments, variables)?;
     ensure!(!output.status.success(), "{output:?}");
-    ensure!(
-        !Path::new(&dir).join("member").exists(),
-        "a part of the data is there"
-    );
+    ensure!(!Path::new(&dir).join("member").exists(), "a part of the data is there");
     Ok(String::from_utf8(output.stderr)?)
 }
 
@@ -111,12 +103,7 @@ fn read(data_dir: &Path, key: &str) -> Result<(i64, Option<String>)> {
     let store = open(data_dir)?;
     let range = store.range(key.as_bytes(), b"", &RangeOptions::default())?;
     store.close();
-    let kv = range
-        .kvs
-        .first()
-        .cloned()
-        .map(KeyValue::decode)
-        .transpose()?;
+    let kv = range.kvs.first().cloned().map(KeyValue::decode).transpose()?;
     let value = kv.map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
     Ok((range.revision, value))
 }
@@ -141,10 +128,8 @@ async fn wait_status(member: &Member, is_wanted: impl Fn(&Value) -> bool) -> Res
 
 /// Waits until the backup has everything.
 async fn wait_fresh(member: &Member) -> Result<Value> {
-    wait_status(member, |status| {
-        status["is_complete"] == true && !status["full_copy"].is_null()
-    })
-    .await
+    wait_status(member, |status| status["is_complete"] == true && !status["full_copy"].is_null())
+        .await
 }
 
 /// Waits until the last verification has passed, or has failed.

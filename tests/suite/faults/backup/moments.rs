@@ -34,22 +34,12 @@ struct Moment {
 async fn look(member: &Member) -> Result<Moment> {
     let hash = member.hash_kv(0).await?;
     let mut leases = LeaseClient::new(member.channel().await?);
-    let leases = leases
-        .lease_leases(LeaseLeasesRequest {})
-        .await?
-        .into_inner()
-        .leases;
-    let mut leases: Vec<Bytes> = leases
-        .iter()
-        .map(|lease| Bytes::copy_from_slice(&lease.id.to_be_bytes()))
-        .collect();
+    let leases = leases.lease_leases(LeaseLeasesRequest {}).await?.into_inner().leases;
+    let mut leases: Vec<Bytes> =
+        leases.iter().map(|lease| Bytes::copy_from_slice(&lease.id.to_be_bytes())).collect();
     leases.sort();
     let mut auth = AuthClient::new(member.channel().await?);
-    let users = auth
-        .user_list(AuthUserListRequest {})
-        .await?
-        .into_inner()
-        .users;
+    let users = auth.user_list(AuthUserListRequest {}).await?.into_inner().users;
     let mut users: Vec<Bytes> = users.into_iter().map(Bytes::from).collect();
     users.sort();
     Ok(Moment {
@@ -70,9 +60,7 @@ async fn change(member: &Member, random: &mut StdRng, step: usize) -> Result<()>
     match random.random_range(0..12) {
         0 => {
             // The lease may exist.
-            let _ = leases
-                .lease_grant(LeaseGrantRequest { id, ttl: 3600 })
-                .await;
+            let _ = leases.lease_grant(LeaseGrantRequest { id, ttl: 3600 }).await;
         }
         5 => {
             // The lease may not exist.
@@ -91,18 +79,12 @@ async fn change(member: &Member, random: &mut StdRng, step: usize) -> Result<()>
             auth.user_add(request).await?;
         }
         3 => {
-            let request = DeleteRangeRequest {
-                key: key.into(),
-                ..DeleteRangeRequest::default()
-            };
+            let request = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
             member.kv().await?.delete_range(request).await?;
         }
         4 if step > 30 => {
             let revision = member.hash_kv(0).await?.hash_revision - random.random_range(0..10);
-            let request = CompactionRequest {
-                revision,
-                physical: false,
-            };
+            let request = CompactionRequest { revision, physical: false };
             // It may be compacted already.
             let _ = member.kv().await?.compact(request).await;
         }
@@ -198,9 +180,7 @@ async fn any_moment_comes_back_although_members_are_killed() -> Result<()> {
         exact += usize::from(compare(moment, &url, &["--revision", &revision], &cluster)?);
     }
     ensure!(exact >= chosen.len() / 2, "only {exact} moments are exact");
-    let timed = moments
-        .iter()
-        .filter_map(|moment| Some((moment, moment.time?)));
+    let timed = moments.iter().filter_map(|moment| Some((moment, moment.time?)));
     for (moment, time) in timed {
         let seconds = time.duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
         let text = format!("@{seconds}");
@@ -223,36 +203,16 @@ async fn a_restored_cluster_begins_a_history_of_its_own() -> Result<()> {
     old.members[0].kill()?;
 
     let mut new = Cluster::prepare(1, &arguments)?;
-    super::restore_member(
-        &new,
-        0,
-        &url,
-        &["--bump-revision=1000", "--mark-compacted"],
-        &[],
-    )?;
+    super::restore_member(&new, 0, &url, &["--bump-revision=1000", "--mark-compacted"], &[])?;
     new.start_all().await?;
     let read = new.members[0].kvctl(&["get", "a", "--print-value-only"])?;
     ensure!(read.stdout == b"1\n", "{read:?}");
-    ensure!(
-        new.members[0].put("a", "2").await? > 1000,
-        "the revision was not raised"
-    );
+    ensure!(new.members[0].put("a", "2").await? > 1000, "the revision was not raised");
     let status = wait_fresh(&new.members[0]).await?;
     ensure!(status["history"] != history, "{status}");
     let own = new.members[0].kvctl(&["history", "a", "--from-backup", &url])?;
-    ensure!(
-        String::from_utf8_lossy(&own.stdout).contains("version 2"),
-        "{own:?}"
-    );
-    let revert = [
-        "revert",
-        "a",
-        "--to=2",
-        "--from-backup",
-        &url,
-        "--backup-history",
-        history,
-    ];
+    ensure!(String::from_utf8_lossy(&own.stdout).contains("version 2"), "{own:?}");
+    let revert = ["revert", "a", "--to=2", "--from-backup", &url, "--backup-history", history];
     let question = String::from_utf8(new.members[0].kvctl(&revert)?.stderr)?;
     ensure!(question.contains("from another cluster"), "{question}");
     for command in [["diff", "a", "--from=2"], ["get", "a", "--rev=2"]] {
@@ -264,25 +224,12 @@ async fn a_restored_cluster_begins_a_history_of_its_own() -> Result<()> {
 
     let dir = new.folder().join("restored");
     let error = super::refused(&url, &[], &dir, &[])?;
-    ensure!(
-        error.contains("--history") && error.contains(history),
-        "{error}"
-    );
+    ensure!(error.contains("--history") && error.contains(history), "{error}");
     restore(&url, &["--history", history], &dir, &[])?;
-    let arguments = [
-        "history",
-        "a",
-        "--from-backup",
-        &url,
-        "--backup-history",
-        history,
-    ];
+    let arguments = ["history", "a", "--from-backup", &url, "--backup-history", history];
     let output = new.members[0].kvctl(&arguments)?;
     let text = String::from_utf8(output.stdout)?;
-    ensure!(
-        text.contains("version 1") && !text.contains("version 2"),
-        "{text}"
-    );
+    ensure!(text.contains("version 1") && !text.contains("version 2"), "{text}");
     let store = open(&dir)?;
     let range = store.range(b"a", b"", &RangeOptions::default())?;
     ensure!(range.kvs.len() == 1 && range.revision < 1000, "{range:?}");

@@ -45,9 +45,7 @@ async fn a_destination_that_was_silent_or_gone_is_used_again_soon() -> Result<()
     }
     wait_failure(&cluster.members[0], "no answer within").await?;
     // A request that waits does not hold up a stop.
-    let ended = cluster.members[0]
-        .terminate(Duration::from_secs(25))
-        .await?;
+    let ended = cluster.members[0].terminate(Duration::from_secs(25)).await?;
     ensure!(ended.success(), "{ended}");
     bucket.refuse().await;
     cluster.start_all().await?;
@@ -96,19 +94,10 @@ async fn a_full_folder_is_told_and_goes_on_when_there_is_room() -> Result<()> {
 async fn a_bucket_that_lists_late_is_neither_damaged_nor_another_one() -> Result<()> {
     let bucket = Bucket::start().await?;
     bucket.set(Behavior::ListsLate(Duration::from_secs(2)));
-    let arguments = [
-        "--backup-to",
-        URL,
-        "--backup-interval",
-        "300ms",
-        "--backup-verify-interval",
-        "1s",
-    ];
+    let arguments =
+        ["--backup-to", URL, "--backup-interval", "300ms", "--backup-verify-interval", "1s"];
     let mut cluster = Cluster::prepare(3, &arguments)?;
-    cluster
-        .members
-        .iter_mut()
-        .for_each(|member| bucket.give_to(member));
+    cluster.members.iter_mut().for_each(|member| bucket.give_to(member));
     cluster.start_all().await?;
     let uploader = super::uploader(&cluster).await?;
     cluster.members[uploader].kill()?;

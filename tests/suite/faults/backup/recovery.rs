@@ -48,10 +48,7 @@ async fn an_empty_cluster_names_the_flags_that_restore_the_lost_one() -> Result<
     let bucket = Bucket::start().await?;
     let history = lose_cluster(&bucket).await?;
     let mut cluster = start(&bucket, &[]).await?;
-    let flags = [
-        format!("--restore-from={URL}"),
-        format!("--restore-history={history}"),
-    ];
+    let flags = [format!("--restore-from={URL}"), format!("--restore-history={history}")];
     wait::until("the notice", SOON, || async {
         let said = String::from_utf8(cluster.members[0].kvctl(&["doctor"])?.stdout)?;
         ensure!(flags.iter().all(|flag| said.contains(flag)), "{said}");
@@ -76,10 +73,7 @@ async fn an_empty_cluster_names_the_flags_that_restore_the_lost_one() -> Result<
     ensure!(!said.contains("--restore-from"), "{said}");
     // At the next disaster the same flags would lose "newer".
     let status = wait_fresh(&cluster.members[0]).await?;
-    let advice = format!(
-        "--restore-history={}",
-        status["history"].as_str().context("a history")?
-    );
+    let advice = format!("--restore-history={}", status["history"].as_str().context("a history")?);
     lose_disk(&mut cluster.members[0])?;
     fails_to_start(&mut cluster.members[0], &advice).await?;
     // Without a choice, the history that has replaced the lost one and the empty one counts.
@@ -96,11 +90,7 @@ async fn a_dry_run_reads_the_backup_even_without_system_cas_and_writes_nothing()
     let folder = tempfile::tempdir()?;
     let dry_run = |flags: &str| {
         let line = format!("SSL_CERT_FILE=/dev/null SSL_CERT_DIR=. kvd --restore-dry-run {flags}");
-        printed::succeed(
-            printed::shell(&line)?
-                .envs(bucket.variables())
-                .current_dir(&folder),
-        )
+        printed::succeed(printed::shell(&line)?.envs(bucket.variables()).current_dir(&folder))
     };
     let from = format!("--restore-from={URL}");
     dry_run(&from)?;
@@ -191,10 +181,7 @@ async fn flags_that_may_have_made_an_unreadable_history_are_refused() -> Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_that_cannot_restore_fails() -> Result<()> {
     let bucket = Bucket::start().await?;
-    for (size, reason) in [
-        (1, "there is no backup"),
-        (3, "only one member may restore"),
-    ] {
+    for (size, reason) in [(1, "there is no backup"), (3, "only one member may restore")] {
         let mut cluster = Cluster::prepare(size, &["--restore-from", URL])?;
         let initial_cluster = cluster.initial_cluster().to_owned();
         let member = &mut cluster.members[0];
@@ -212,33 +199,16 @@ async fn a_member_of_several_that_keeps_the_flag_and_loses_its_disk_does_not_res
 {
     let bucket = Bucket::start().await?;
     lose_cluster(&bucket).await?;
-    let flags = [
-        "--restore-from",
-        URL,
-        "--backup-to",
-        URL,
-        "--backup-interval=200ms",
-    ];
+    let flags = ["--restore-from", URL, "--backup-to", URL, "--backup-interval=200ms"];
     let mut cluster = Cluster::prepare(2, &flags)?;
     let both = cluster.initial_cluster().to_owned();
-    let [first, second] = &mut cluster.members[..] else {
-        unreachable!("two members")
-    };
+    let [first, second] = &mut cluster.members[..] else { unreachable!("two members") };
     bucket.give_to(first);
     bucket.give_to(second);
     start_alone(first)?;
     first.wait_ready(SOON).await?;
     wait_fresh(first).await?;
-    kvctl(
-        first,
-        &[
-            "member",
-            "add",
-            second.name(),
-            "--peer-urls",
-            &second.peer_url(),
-        ],
-    )?;
+    kvctl(first, &["member", "add", second.name(), "--peer-urls", &second.peer_url()])?;
     second.add_arguments(&["--initial-cluster-state=existing"]);
     second.start(&both)?;
     second.wait_ready(SOON).await?;
@@ -251,10 +221,7 @@ async fn a_member_of_several_that_keeps_the_flag_and_loses_its_disk_does_not_res
     let refusal = printed::at(second, printed::command(&log, "kvctl member replace")?);
     ensure!(refusal.is_err_and(|error| error.to_string().contains("is not a quorum")));
     second.kill()?;
-    let advice = format!(
-        "--restore-history={}",
-        status["history"].as_str().context("a history")?
-    );
+    let advice = format!("--restore-history={}", status["history"].as_str().context("a history")?);
     fails_to_start(first, &format!("If all data is lost, add {advice}")).await?;
     first.add_arguments(&[&advice]);
     start_alone(first)?;

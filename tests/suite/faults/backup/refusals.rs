@@ -10,10 +10,7 @@ use super::bucket::{Behavior, Bucket};
 use super::{SOON, URL, wait_fresh};
 
 fn prepare() -> Result<Cluster> {
-    Cluster::prepare(
-        1,
-        &[&format!("--backup-to={URL}"), "--backup-interval=200ms"],
-    )
+    Cluster::prepare(1, &[&format!("--backup-to={URL}"), "--backup-interval=200ms"])
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -47,11 +44,9 @@ async fn a_time_after_the_end_is_read_only_if_the_cluster_was_quiet() -> Result<
     let member = &cluster.members[0];
     member.put("color", "red").await?;
     wait_fresh(member).await?;
-    let mut get = printed::shell(&format!(
-        "kvctl get color --at=@$(date +%s) --from-backup={URL}"
-    ))?;
-    get.envs(bucket.variables())
-        .env("KVCTL_ENDPOINTS", member.client_url());
+    let mut get =
+        printed::shell(&format!("kvctl get color --at=@$(date +%s) --from-backup={URL}"))?;
+    get.envs(bucket.variables()).env("KVCTL_ENDPOINTS", member.client_url());
     let written = printed::at(member, "date +%s")?;
     wait::until("the next second", SOON, || async {
         ensure!(printed::at(member, "date +%s")? != written);
@@ -62,9 +57,6 @@ async fn a_time_after_the_end_is_read_only_if_the_cluster_was_quiet() -> Result<
     bucket.set(Behavior::RefusesAbove(0));
     member.put("color", "green").await?;
     let refusal = format!("{:?}", printed::succeed(&mut get));
-    ensure!(
-        refusal.contains("the backup ends with revision 2 of 2"),
-        "{refusal}"
-    );
+    ensure!(refusal.contains("the backup ends with revision 2 of 2"), "{refusal}");
     Ok(())
 }

@@ -38,10 +38,7 @@ fn backups_of_every_release_restore() -> Result<()> {
         restore(&url, &key, &newest, &[])?;
         let store = open(&newest)?;
         let restored = store.hash_history(0)?;
-        ensure!(
-            (restored.revision, restored.hash) == (158, hash),
-            "{restored:?}"
-        );
+        ensure!((restored.revision, restored.hash) == (158, hash), "{restored:?}");
         ensure!(
             names(&store, Table::AuthUsers) == ["alice", "root"]
                 && names(&store, Table::Lease).len() == 1

@@ -23,10 +23,7 @@ pub async fn quiet_moment() -> Result<String> {
 /// Grants a lease. Returns its ID.
 fn grant(cluster: &Cluster) -> Result<i64> {
     let said = kvctl(&cluster.members[0], &["lease", "grant", "3600"])?;
-    Ok(i64::from_str_radix(
-        said.split(' ').nth(1).context("an ID")?,
-        16,
-    )?)
+    Ok(i64::from_str_radix(said.split(' ').nth(1).context("an ID")?, 16)?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,28 +50,15 @@ async fn a_key_from_before_a_restart_has_its_lease() -> Result<()> {
     wait_fresh(&cluster.members[0]).await?;
     bucket.set(Behavior::Fails(403, "AccessDenied"));
     let lease = grant(&cluster)?;
-    let revision = cluster.members[0]
-        .put_with_lease("lock", "held", lease)
-        .await?;
-    kvctl(
-        &cluster.members[0],
-        &["lease", "revoke", &format!("{lease:x}")],
-    )?;
+    let revision = cluster.members[0].put_with_lease("lock", "held", lease).await?;
+    kvctl(&cluster.members[0], &["lease", "revoke", &format!("{lease:x}")])?;
     cluster.members[0].terminate(SOON).await?;
     bucket.set(Behavior::Works);
     cluster.start_all().await?;
     wait_fresh(&cluster.members[0]).await?;
     let dir = cluster.folder().join("restored");
-    let said = restore(
-        URL,
-        &[&format!("--revision={revision}")],
-        &dir,
-        &bucket.variables(),
-    )?;
-    ensure!(
-        read(&dir, "lock")?.1.is_some() && said.contains("granted again"),
-        "{said}"
-    );
+    let said = restore(URL, &[&format!("--revision={revision}")], &dir, &bucket.variables())?;
+    ensure!(read(&dir, "lock")?.1.is_some() && said.contains("granted again"), "{said}");
     let store = open(&dir)?;
     ensure!(names(&store, Table::Lease) == [&lease.to_be_bytes()[..]]);
     store.close();
@@ -107,12 +91,7 @@ async fn each_branch_of_a_cloned_member_has_its_own_data() -> Result<()> {
         }
         cluster.members[0].kill()?;
     }
-    let question = refused(
-        URL,
-        &[],
-        &cluster.folder().join("none"),
-        &bucket.variables(),
-    )?;
+    let question = refused(URL, &[], &cluster.folder().join("none"), &bucket.variables())?;
     for (revision, value) in ends {
         let (before, _) = question
             .split_once(&format!(" with revision {revision} "))
@@ -136,9 +115,7 @@ async fn members_that_were_restored_from_another_state_or_started_empty_stay_out
     let mut cluster = Cluster::prepare(5, &[])?;
     let variables = bucket.variables();
     let said = restore_member(&cluster, 0, URL, &[], &variables)?;
-    let (_, same) = said
-        .split_once("the other members with ")
-        .context(said.clone())?;
+    let (_, same) = said.split_once("the other members with ").context(said.clone())?;
     let same: Vec<&str> = same.split_whitespace().collect();
     // The source goes on, and the revision stays.
     grant(&old)?;
@@ -169,12 +146,7 @@ async fn members_that_were_restored_from_another_state_or_started_empty_stay_out
             Ok(())
         })
         .await?;
-        ensure!(
-            !member
-                .kvctl(&["--command-timeout=1s", "get", "a"])?
-                .status
-                .success()
-        );
+        ensure!(!member.kvctl(&["--command-timeout=1s", "get", "a"])?.status.success());
     }
     Ok(())
 }

@@ -10,11 +10,8 @@ use super::{kvctl, read, restore, wait_fresh, wait_verification};
 async fn a_restore_writes_no_compacted_record() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let url = format!("file://{}", folder.path().display());
-    let cluster = Cluster::start(
-        1,
-        &[&format!("--backup-to={url}"), "--backup-interval=200ms"],
-    )
-    .await?;
+    let cluster =
+        Cluster::start(1, &[&format!("--backup-to={url}"), "--backup-interval=200ms"]).await?;
     let member = &cluster.members[0];
     wait_fresh(member).await?;
     member.put("key", "compacted-value").await?;
@@ -39,10 +36,7 @@ async fn a_verification_without_memory_fails_on_every_member() -> Result<()> {
     wait_fresh(&cluster.members[1]).await?;
     ensure!(kvctl(&cluster.members[0], &["backup", "verify"]).is_err());
     let status = wait_verification(&cluster.members[1], false).await?;
-    ensure!(
-        status["proof"].to_string().contains("more memory"),
-        "{status}"
-    );
+    ensure!(status["proof"].to_string().contains("more memory"), "{status}");
     Ok(())
 }
 

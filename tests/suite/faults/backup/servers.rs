@@ -22,10 +22,7 @@ fn program(name: &str) -> Result<PathBuf> {
 
 async fn works_as_s3(port: &Port) -> Result<()> {
     let variables = [
-        (
-            "AWS_ENDPOINT_URL",
-            format!("http://127.0.0.1:{}", port.number()),
-        ),
+        ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{}", port.number())),
         ("AWS_ACCESS_KEY_ID", "test".to_owned()),
         ("AWS_SECRET_ACCESS_KEY", SECRET.to_owned()),
         ("AWS_REGION", "us-east-1".to_owned()),
@@ -35,14 +32,8 @@ async fn works_as_s3(port: &Port) -> Result<()> {
 
 /// Backs up to `url`, and restores from it.
 async fn works(url: &str, variables: &[(&str, String)]) -> Result<()> {
-    let arguments = [
-        "--backup-to",
-        url,
-        "--backup-interval",
-        "200ms",
-        "--backup-verify-interval",
-        "1s",
-    ];
+    let arguments =
+        ["--backup-to", url, "--backup-interval", "200ms", "--backup-verify-interval", "1s"];
     let mut cluster = Cluster::prepare(1, &arguments)?;
     for (name, value) in variables {
         cluster.members[0].set_variable(name, value);
@@ -55,23 +46,14 @@ async fn works(url: &str, variables: &[(&str, String)]) -> Result<()> {
     wait_fresh(&cluster.members[0]).await?;
     let member = &cluster.members[0];
     wait::until("a verification", SOON, || async {
-        ensure!(
-            member.metric("kvd_backup_last_proof_ok")? == 1.0,
-            "{}",
-            super::status(member)?
-        );
+        ensure!(member.metric("kvd_backup_last_proof_ok")? == 1.0, "{}", super::status(member)?);
         Ok(())
     })
     .await?;
     let wanted = member.hash_kv(revisions[15]).await?.hash;
     cluster.members[0].kill()?;
     let dir = cluster.folder().join("restored");
-    restore(
-        url,
-        &["--revision", &revisions[15].to_string()],
-        &dir,
-        variables,
-    )?;
+    restore(url, &["--revision", &revisions[15].to_string()], &dir, variables)?;
     let store = open(&dir)?;
     ensure!(store.hash_history(0)?.hash == wanted);
     store.close();
@@ -123,14 +105,8 @@ async fn rclone_holds_a_backup_for_google_cloud() -> Result<()> {
     let key_file = folder.path().join("account.json");
     fs::write(&key_file, account.to_string())?;
     let variables = [
-        (
-            "GOOGLE_APPLICATION_CREDENTIALS",
-            key_file.display().to_string(),
-        ),
-        (
-            "GOOGLE_BASE_URL",
-            format!("http://127.0.0.1:{}", port.number()),
-        ),
+        ("GOOGLE_APPLICATION_CREDENTIALS", key_file.display().to_string()),
+        ("GOOGLE_BASE_URL", format!("http://127.0.0.1:{}", port.number())),
     ];
     works("gs://bucket/prod", &variables).await
 }

@@ -14,13 +14,8 @@ async fn old_and_new_members_continue_and_verify_one_encrypted_history() -> Resu
     std::fs::write(folder.path().join("key"), "a".repeat(64))?;
     let url = format!("file://{}", folder.path().display());
     let key = format!("--backup-key-file={}/key", folder.path().display());
-    let arguments = [
-        "--backup-to",
-        &url,
-        &key,
-        "--backup-interval=200ms",
-        "--backup-verify-interval=1s",
-    ];
+    let arguments =
+        ["--backup-to", &url, &key, "--backup-interval=200ms", "--backup-verify-interval=1s"];
     let mut cluster = Cluster::start_program(Some(&old), 3, &arguments).await?;
     wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].terminate(SOON).await?;
@@ -29,16 +24,8 @@ async fn old_and_new_members_continue_and_verify_one_encrypted_history() -> Resu
     let mut revisions = Vec::new();
     for (turn, (uploader, stopped)) in [(0, 1), (1, 0), (0, 1)].into_iter().enumerate() {
         // The leader's turn comes last.
-        let id = cluster.members[2]
-            .status()
-            .await?
-            .header
-            .context("a header")?
-            .member_id;
-        kvctl(
-            &cluster.members[cluster.leader().await?],
-            &["move-leader", &format!("{id:x}")],
-        )?;
+        let id = cluster.members[2].status().await?.header.context("a header")?.member_id;
+        kvctl(&cluster.members[cluster.leader().await?], &["move-leader", &format!("{id:x}")])?;
         cluster.members[stopped].terminate(SOON).await?;
         let member = &cluster.members[uploader];
         let revision = member.put("a", turn.to_string()).await?;

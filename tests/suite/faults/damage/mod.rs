@@ -25,11 +25,8 @@ use prost::Message;
 
 const SOON: Duration = Duration::from_secs(90);
 /// With these flags the log soon lacks the first entries, and reads go to the engine.
-const FLAGS: [&str; 3] = [
-    "--snapshot-count=10",
-    "--snapshot-catchup-entries=5",
-    "--storage-cache-bytes=1",
-];
+const FLAGS: [&str; 3] =
+    ["--snapshot-count=10", "--snapshot-catchup-entries=5", "--storage-cache-bytes=1"];
 const KEYS: usize = 1000;
 /// The beginning of a value in the middle.
 const NEEDLE: &[u8] = b"value-00500-";
@@ -47,10 +44,7 @@ async fn fill(cluster: &Cluster) -> Result<()> {
     for first in (0..KEYS).step_by(50) {
         let puts = (first..first + 50).map(|it| Op::put(key(it), value(it), PutOptions::new()));
         let txn = Txn::new().and_then(puts);
-        wait::until("a write", SOON, || async {
-            Ok(client.txn(txn.clone()).await?)
-        })
-        .await?;
+        wait::until("a write", SOON, || async { Ok(client.txn(txn.clone()).await?) }).await?;
     }
     cluster.equal_hashes(SOON).await.map(drop)
 }
@@ -68,14 +62,10 @@ fn store_dir(member: &Member) -> PathBuf {
 
 /// Writes `mebibytes` more. Five fill a segment, so that the next start does not read it.
 async fn pad(cluster: &Cluster, mebibytes: usize) -> Result<()> {
-    let client = Client::builder(cluster.client_urls())
-        .request_timeout(SOON)
-        .build()?;
+    let client = Client::builder(cluster.client_urls()).request_timeout(SOON).build()?;
     for number in 0..4 * mebibytes {
         wait::until("a write", SOON, || async {
-            Ok(client
-                .set(format!("pad{number}"), "x".repeat(256 << 10))
-                .await?)
+            Ok(client.set(format!("pad{number}"), "x".repeat(256 << 10)).await?)
         })
         .await?;
     }
@@ -90,8 +80,7 @@ fn break_structure(member: &Member) -> Result<()> {
 /// Counts the stores that the members have sent for repairs since their starts.
 fn transfers(cluster: &Cluster) -> usize {
     let logs = cluster.members.iter().map(Member::log);
-    logs.map(|log| log.matches("sending the store").count())
-        .sum()
+    logs.map(|log| log.matches("sending the store").count()).sum()
 }
 
 async fn stop_all(cluster: &mut Cluster) -> Result<()> {
@@ -102,22 +91,15 @@ async fn stop_all(cluster: &mut Cluster) -> Result<()> {
 }
 
 fn decode(answer: RangeResponse) -> Result<Vec<KeyValue>> {
-    Ok(answer
-        .kvs
-        .into_iter()
-        .map(KeyValue::decode)
-        .collect::<Result<_, _>>()?)
+    Ok(answer.kvs.into_iter().map(KeyValue::decode).collect::<Result<_, _>>()?)
 }
 
 /// Reads all keys at a member, linearizably. Returns the member's refusal, or `Ok` for a right answer.
 ///
 /// Panics at a wrong answer.
 async fn read_all(member: &Member) -> Result<()> {
-    let request = RangeRequest {
-        key: "key".into(),
-        range_end: "kez".into(),
-        ..RangeRequest::default()
-    };
+    let request =
+        RangeRequest { key: "key".into(), range_end: "kez".into(), ..RangeRequest::default() };
     let reading = async { anyhow::Ok(member.kv().await?.range(request).await?) };
     let answer = tokio::time::timeout(Duration::from_secs(5), reading).await??;
     let pairs = decode(answer.into_inner())?;

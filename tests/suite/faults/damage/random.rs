@@ -20,24 +20,16 @@ const SCRUBBED: &str = "the scrub found no damage";
 
 /// Writes the seed of a round, as the last write before the damage.
 async fn write_seed(member: &Member, seed: u64) -> Result<()> {
-    let put = PutRequest {
-        key: "seed".into(),
-        value: seed.to_string().into(),
-        ..PutRequest::default()
-    };
-    wait::until("a write", SOON, || async {
-        Ok(member.kv().await?.put(put.clone()).await?)
-    })
-    .await?;
+    let put =
+        PutRequest { key: "seed".into(), value: seed.to_string().into(), ..PutRequest::default() };
+    wait::until("a write", SOON, || async { Ok(member.kv().await?.put(put.clone()).await?) })
+        .await?;
     Ok(())
 }
 
 /// Panics at a wrong answer.
 async fn read_seed(member: &Member, seed: u64) -> Result<()> {
-    let get = RangeRequest {
-        key: "seed".into(),
-        ..RangeRequest::default()
-    };
+    let get = RangeRequest { key: "seed".into(), ..RangeRequest::default() };
     let pairs = decode(member.kv().await?.range(get).await?.into_inner())?;
     assert!(pairs[0].value == seed.to_string(), "a write is lost");
     Ok(())
@@ -94,9 +86,7 @@ async fn damage_at_random(engine: &str) -> Result<()> {
     let first = env_number("KVD_SEED").unwrap_or(1);
     let mut outcomes = BTreeMap::<&str, u32>::new();
     for seed in first..first + env_number("KVD_DAMAGES").unwrap_or(3) {
-        *outcomes
-            .entry(round(&mut cluster, seed).await?)
-            .or_default() += 1;
+        *outcomes.entry(round(&mut cluster, seed).await?).or_default() += 1;
         println!("{engine}: {outcomes:?}");
     }
     cluster.equal_hashes(SOON).await.map(drop)

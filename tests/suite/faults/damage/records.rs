@@ -24,9 +24,11 @@ async fn restart_with_a_bit_each(cluster: &mut Cluster) -> Result<()> {
 
 /// Returns a transaction that every member applies by reading the value `number`.
 fn comparing(number: usize) -> Txn {
-    Txn::new()
-        .when([Compare::value(key(number)).equal(value(number))])
-        .and_then([Op::put("compared", "", PutOptions::new())])
+    Txn::new().when([Compare::value(key(number)).equal(value(number))]).and_then([Op::put(
+        "compared",
+        "",
+        PutOptions::new(),
+    )])
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,20 +40,14 @@ async fn reads_and_entries_get_damaged_records_from_peers_without_a_restart() ->
         member.wait_ready(SOON).await?;
     }
     let client = Client::builder(cluster.client_urls()).build()?;
-    wait::until("the transaction", SOON, || async {
-        Ok(client.txn(comparing(100)).await?)
-    })
-    .await?;
+    wait::until("the transaction", SOON, || async { Ok(client.txn(comparing(100)).await?) })
+        .await?;
     until_logged(&cluster.members[0], "fetched copies").await?;
     cluster.equal_hashes(SOON).await?;
     for member in &cluster.members {
         wait::until("all keys", SOON, || read_all(member)).await?;
         until_repaired(member, 1).await?;
-        ensure!(
-            !member.log().contains("restarting to repair"),
-            "{}",
-            member.log()
-        );
+        ensure!(!member.log().contains("restarting to repair"), "{}", member.log());
     }
     stop_all(&mut cluster).await?;
     for member in &cluster.members {
@@ -116,33 +112,14 @@ async fn a_single_member_rewrites_damaged_garbage() -> Result<()> {
     // First in the open segment, which a start reads, and then in a sealed one.
     for (count, padding) in [(1, 0), (2, 5)] {
         let client = Client::builder(cluster.client_urls()).build()?;
-        for name in [
-            "before",
-            "before",
-            "before",
-            "forgotten",
-            "after",
-            "after",
-            "after",
-        ] {
-            client
-                .set("gone", format!("{name}{}", "-".repeat(2000)))
-                .await?;
+        for name in ["before", "before", "before", "forgotten", "after", "after", "after"] {
+            client.set("gone", format!("{name}{}", "-".repeat(2000))).await?;
         }
-        client
-            .txn(Txn::new().and_then([Op::delete("gone", DeleteOptions::new())]))
-            .await?;
+        client.txn(Txn::new().and_then([Op::delete("gone", DeleteOptions::new())])).await?;
         pad(&cluster, padding).await?;
         let member = &mut cluster.members[0];
         let revision = member.status().await?.header.unwrap_or_default().revision;
-        member
-            .kv()
-            .await?
-            .compact(CompactionRequest {
-                revision,
-                physical: true,
-            })
-            .await?;
+        member.kv().await?.compact(CompactionRequest { revision, physical: true }).await?;
         member.terminate(SOON).await?;
         damage::zero_pages(&store_dir(member), b"forgotten")?;
         cluster.restart(0).await?;
@@ -154,11 +131,8 @@ async fn a_single_member_rewrites_damaged_garbage() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_of_the_engine_and_the_log_are_repeated() -> Result<()> {
     let mut cluster = filled(1, &["--scrub-interval=1s"]).await?;
-    let library = shim::compile_for_reads(
-        cluster.folder(),
-        "flaky-reads",
-        include_str!("flaky_reads.c"),
-    )?;
+    let library =
+        shim::compile_for_reads(cluster.folder(), "flaky-reads", include_str!("flaky_reads.c"))?;
     let garble = cluster.folder().join("garble");
     stop_all(&mut cluster).await?;
     cluster.members[0].set_variable("LD_PRELOAD", library.display());
@@ -213,18 +187,11 @@ async fn a_single_member_rewrites_footers_and_headers_and_small_files() -> Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_member_starts_without_several_pages_of_garbage() -> Result<()> {
     let mut cluster = filled(1, &[]).await?;
-    let client = Client::builder(cluster.client_urls())
-        .request_timeout(SOON)
-        .build()?;
+    let client = Client::builder(cluster.client_urls()).request_timeout(SOON).build()?;
     for number in 0..25 {
-        client
-            .set("dead", format!("dead-{number}-{}", "x".repeat(1000)))
-            .await?;
+        client.set("dead", format!("dead-{number}-{}", "x".repeat(1000))).await?;
     }
-    printed::at(
-        &cluster.members[0],
-        "kvctl compact 46 --physical --command-timeout=90s",
-    )?;
+    printed::at(&cluster.members[0], "kvctl compact 46 --physical --command-timeout=90s")?;
     stop_all(&mut cluster).await?;
     for needle in ["dead-5-", "dead-18-"] {
         damage::zero_pages(&store_dir(&cluster.members[0]), needle.as_bytes())?;

@@ -20,10 +20,7 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
     let mut cluster = filled(1, &["--backup-to", &url]).await?;
     let snapshot = cluster.folder().join("snapshot").display().to_string();
     let saving = format!("kvctl backup now; kvctl snapshot save {snapshot}");
-    wait::until("a backup", SOON, || async {
-        printed::at(&cluster.members[0], &saving)
-    })
-    .await?;
+    wait::until("a backup", SOON, || async { printed::at(&cluster.members[0], &saving) }).await?;
     cluster.members[0].terminate(SOON).await?;
     let store = store_dir(&cluster.members[0]);
     let remedy = check_remedy(&cluster.members[0].data_dir(), None);
@@ -31,18 +28,12 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
     damage::flip(&store, NEEDLE)?;
     let output = check()?;
     let report = String::from_utf8_lossy(&output.stdout);
-    ensure!(
-        !output.status.success() && report.contains("store: DAMAGED"),
-        "{output:?}"
-    );
+    ensure!(!output.status.success() && report.contains("store: DAMAGED"), "{output:?}");
     cluster.spawn(0)?;
     let status = cluster.members[0].wait_exit(SOON).await?;
     let log = cluster.members[0].log();
     ensure!(status.code() == Some(1), "{status}");
-    ensure!(
-        log.contains("the record of revision") && log.contains("kvutl restore"),
-        "{log}"
-    );
+    ensure!(log.contains("the record of revision") && log.contains("kvutl restore"), "{log}");
     // With its bit back, the store is whole.
     damage::flip(&store, &[&[NEEDLE[0] ^ 0x10], &NEEDLE[1..]].concat())?;
     ensure!(check()?.status.success());
@@ -51,10 +42,7 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
 
     let restore = printed::command(&log, "kvutl restore")?;
     let of_snapshot = printed::command(&log, "snapshot restore")?.replace("FILE", &snapshot);
-    for line in [
-        restore.replace("URL", &url),
-        restore.replace("restore URL", &of_snapshot),
-    ] {
+    for line in [restore.replace("URL", &url), restore.replace("restore URL", &of_snapshot)] {
         cluster.members[0].kill()?;
         fs::remove_dir_all(cluster.members[0].data_dir())?;
         printed::succeed(&mut printed::shell(&line)?)?;
@@ -94,28 +82,22 @@ async fn damage_that_is_met_while_an_entry_is_applied_stops_the_member() -> Resu
     let client = Client::builder(cluster.client_urls()).build()?;
     // These fill the segment, so that the next start does not read it.
     for batch in 0..120 {
-        let put = |number| {
-            Op::put(
-                format!("more{batch}-{number}"),
-                "x".repeat(900),
-                PutOptions::new(),
-            )
-        };
+        let put =
+            |number| Op::put(format!("more{batch}-{number}"), "x".repeat(900), PutOptions::new());
         client.txn(Txn::new().and_then((0..100).map(put))).await?;
     }
     cluster.members[0].terminate(SOON).await?;
     cluster.restart(0).await?;
     damage::zero_pages(&store_dir(&cluster.members[0]), NEEDLE)?;
-    let txn = Txn::new()
-        .when([Compare::value("key00500").equal("v")])
-        .or_else([Op::put("k", "v", PutOptions::new())]);
+    let txn = Txn::new().when([Compare::value("key00500").equal("v")]).or_else([Op::put(
+        "k",
+        "v",
+        PutOptions::new(),
+    )]);
     ensure!(client.txn(txn).await.is_err());
     let status = cluster.members[0].wait_exit(SOON).await?;
     let log = cluster.members[0].log();
-    ensure!(
-        !status.success() && log.contains("the record of revision"),
-        "{log}"
-    );
+    ensure!(!status.success() && log.contains("the record of revision"), "{log}");
     Ok(())
 }
 
@@ -131,16 +113,8 @@ async fn a_tie_between_members_that_pass_their_checks_raises_the_alarm() -> Resu
     ensure!(end.is_err_and(|error| error.to_string().contains("corrupt cluster")));
     wait::until("the alarm", SOON, || async {
         let mut maintenance = cluster.members[1].maintenance().await?;
-        let alarms = maintenance
-            .alarm(AlarmRequest::default())
-            .await?
-            .into_inner()
-            .alarms;
-        ensure!(
-            alarms
-                .iter()
-                .any(|it| it.alarm == AlarmType::Corrupt as i32)
-        );
+        let alarms = maintenance.alarm(AlarmRequest::default()).await?.into_inner().alarms;
+        ensure!(alarms.iter().any(|it| it.alarm == AlarmType::Corrupt as i32));
         Ok(())
     })
     .await?;
@@ -168,10 +142,7 @@ async fn a_member_gives_up_on_a_disk_that_spoils_three_repairs() -> Result<()> {
         cluster.spawn(0)?;
         let status = cluster.members[0].wait_exit(SOON).await?;
         let log = cluster.members[0].log();
-        ensure!(
-            !status.success() && log.contains("the disk of this member is bad"),
-            "{log}"
-        );
+        ensure!(!status.success() && log.contains("the disk of this member is bad"), "{log}");
         wait::until("the senders' log lines", SOON, || async {
             ensure!(transfers(&cluster) >= before + tries);
             Ok(())
@@ -198,14 +169,8 @@ async fn a_damaged_member_that_was_removed_exits_at_each_start() -> Result<()> {
         others.push(other.cluster().await?);
     }
     wait::until("the removal", SOON, || async {
-        let removed = others[0]
-            .clone()
-            .member_remove(MemberRemoveRequest { id })
-            .await;
-        let list = others[1]
-            .clone()
-            .member_list(MemberListRequest::default())
-            .await?;
+        let removed = others[0].clone().member_remove(MemberRemoveRequest { id }).await;
+        let list = others[1].clone().member_list(MemberListRequest::default()).await?;
         ensure!(list.into_inner().members.len() == 2, "{removed:?}");
         Ok(())
     })

@@ -16,11 +16,7 @@ use super::{
 };
 
 async fn member_ids(member: &Member) -> Result<Vec<u64>> {
-    let list = member
-        .cluster()
-        .await?
-        .member_list(MemberListRequest::default())
-        .await?;
+    let list = member.cluster().await?.member_list(MemberListRequest::default()).await?;
     Ok(list.into_inner().members.iter().map(|it| it.id).collect())
 }
 
@@ -32,14 +28,11 @@ async fn a_start_finds_damage_and_the_member_repairs_itself_as_the_same_member()
     let ids = member_ids(&cluster.members[victim]).await?;
     let store = store_dir(&cluster.members[victim]);
     let identity = store.with_file_name("identity");
-    let damages: [&dyn Fn() -> Result<()>; 3] = [
-        &|| damage::flip(&store, NEEDLE),
-        &|| Ok(fs::remove_dir_all(&store)?),
-        &|| {
+    let damages: [&dyn Fn() -> Result<()>; 3] =
+        [&|| damage::flip(&store, NEEDLE), &|| Ok(fs::remove_dir_all(&store)?), &|| {
             fs::write(&identity, "")?;
             damage::flip(&store, b"clusterVersion")
-        },
-    ];
+        }];
     // The first stop changes the leader, so the new store is of a term that the member's log lacks.
     for (count, damage) in (1..).zip(damages) {
         cluster.members[victim].terminate(SOON).await?;
@@ -51,10 +44,7 @@ async fn a_start_finds_damage_and_the_member_repairs_itself_as_the_same_member()
     let member = &cluster.members[victim];
     ensure!(member_ids(member).await? == ids);
     let conditions = http::get(&member.client_address(), "/v1/conditions")?.body;
-    ensure!(
-        conditions.contains("4 findings and 3 repairs"),
-        "{conditions}"
-    );
+    ensure!(conditions.contains("4 findings and 3 repairs"), "{conditions}");
     Ok(())
 }
 
@@ -72,11 +62,7 @@ async fn a_scrub_finds_what_no_client_reads() -> Result<()> {
     until_logged(member, "this member has repaired itself").await?;
     until_repaired(member, 1).await?;
     for member in &cluster.members {
-        let alarms = member
-            .maintenance()
-            .await?
-            .alarm(AlarmRequest::default())
-            .await?;
+        let alarms = member.maintenance().await?.alarm(AlarmRequest::default()).await?;
         ensure!(alarms.into_inner().alarms.is_empty());
     }
     // The repair is durable.
@@ -118,18 +104,12 @@ async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -
         ensure!(probe("/health")?.status == 503);
         ensure!(member.metric("kvd_damage_findings_total")? == 1.0);
         let ready = probe("/readyz")?;
-        ensure!(
-            ready.status == 503 && ready.body.contains("repairs"),
-            "{ready:?}"
-        );
+        ensure!(ready.status == 503 && ready.body.contains("repairs"), "{ready:?}");
         ensure!(read_all(member).await.is_err());
     }
     wait::until("the advice", SOON, || async {
         let advice = printed::at(&cluster.members[0], "! kvctl get key00500 2>&1")?;
-        ensure!(
-            advice.contains("start the others, and point --endpoints at one"),
-            "{advice}"
-        );
+        ensure!(advice.contains("start the others, and point --endpoints at one"), "{advice}");
         Ok(())
     })
     .await?;
@@ -138,13 +118,8 @@ async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -
     for index in 0..3 {
         cluster.spawn(index)?;
     }
-    let get = format!(
-        "kvctl get key00500 --endpoints={}",
-        cluster.members[2].client_url()
-    );
-    let pair = wait::until("the remedy", SOON, || async {
-        printed::at(&cluster.members[0], &get)
-    });
+    let get = format!("kvctl get key00500 --endpoints={}", cluster.members[2].client_url());
+    let pair = wait::until("the remedy", SOON, || async { printed::at(&cluster.members[0], &get) });
     ensure!(pair.await?.contains("value-00500-"));
     until_repaired(&cluster.members[0], 1).await?;
     until_repaired(&cluster.members[1], 1).await

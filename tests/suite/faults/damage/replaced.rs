@@ -10,17 +10,12 @@ use kvd_tests::{programs, wait};
 use super::{SOON, decode, until_logged};
 
 async fn replace_and_compact(cluster: &Cluster) -> Result<()> {
-    let client = Client::builder(cluster.client_urls())
-        .request_timeout(SOON)
-        .build()?;
+    let client = Client::builder(cluster.client_urls()).request_timeout(SOON).build()?;
     client.set("config", "old").await?;
     let delete = Op::delete("a", DeleteOptions::new().from_key());
     let put = Op::put("config", "new", PutOptions::new());
     client.txn(Txn::new().and_then([delete, put])).await?;
-    let request = CompactionRequest {
-        revision: 3,
-        physical: true,
-    };
+    let request = CompactionRequest { revision: 3, physical: true };
     cluster.members[0].kv().await?.compact(request).await?;
     for member in &cluster.members {
         until_logged(member, "finished compaction").await?;
@@ -30,10 +25,7 @@ async fn replace_and_compact(cluster: &Cluster) -> Result<()> {
 
 async fn until_key_is_read(member: &Member) -> Result<()> {
     let read = wait::until("the key", SOON, || async {
-        let request = RangeRequest {
-            key: "config".into(),
-            ..RangeRequest::default()
-        };
+        let request = RangeRequest { key: "config".into(), ..RangeRequest::default() };
         let pairs = decode(member.kv().await?.range(request).await?.into_inner())?;
         ensure!(pairs.len() == 1 && pairs[0].value == "new", "{pairs:?}");
         Ok(())
@@ -67,9 +59,7 @@ async fn older_members_that_lose_the_key_outvote_nobody_and_get_it_with_their_up
         member.add_arguments(&["--corrupt-check-time=100ms"]);
     }
     cluster.start_all().await?;
-    let client = Client::builder(cluster.client_urls())
-        .request_timeout(SOON)
-        .build()?;
+    let client = Client::builder(cluster.client_urls()).request_timeout(SOON).build()?;
     for leader in [0, 2] {
         cluster.move_leader(leader).await?;
         client.set("other", "").await?;

@@ -18,9 +18,7 @@ fn run(line: &str) -> Result<String> {
 
 fn modified(dir: &Path) -> Result<Vec<(SystemTime, PathBuf)>> {
     let files = damage::files(dir)?.into_iter();
-    files
-        .map(|path| Ok((path.metadata()?.modified()?, path)))
-        .collect()
+    files.map(|path| Ok((path.metadata()?.modified()?, path))).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,19 +44,11 @@ async fn the_error_names_the_key_and_its_ways_out_work() -> Result<()> {
     ensure!(!log.contains("kvctl put"), "it cannot start: {log}");
     let file = cluster.folder().join("salvaged").display().to_string();
     let list = run(&printed::command(&log, "kvutl snapshot save")?.replace("FILE", &file))?;
-    ensure!(
-        list.contains("key \"a\"") && list.contains("key \"b\""),
-        "{list}"
-    );
+    ensure!(list.contains("key \"a\"") && list.contains("key \"b\""), "{list}");
 
     fs::remove_dir_all(&store)?;
     cluster.restart(0).await?;
-    assert_eq!(
-        printed::at(&cluster.members[0], "kvctl get a c")?
-            .matches("precious")
-            .count(),
-        2
-    );
+    assert_eq!(printed::at(&cluster.members[0], "kvctl get a c")?.matches("precious").count(), 2);
 
     cluster.members[0].kill()?;
     fs::remove_dir_all(cluster.members[0].data_dir())?;
@@ -91,19 +81,13 @@ async fn a_copy_of_a_running_member_starts_unless_its_backup_is_ahead() -> Resul
     .await?;
     cluster.members[0].kill()?;
     // An archiver reads this file last.
-    fs::copy(
-        data_dir.join("member/wal/vote"),
-        copy.join("member/wal/vote"),
-    )?;
+    fs::copy(data_dir.join("member/wal/vote"), copy.join("member/wal/vote"))?;
     fs::remove_dir_all(&data_dir)?;
     fs::rename(&copy, &data_dir)?;
     cluster.spawn(0)?;
     cluster.members[0].wait_exit(SOON).await?;
     let log = cluster.members[0].log();
-    ensure!(
-        log.contains("its backup is ahead") && log.contains("--force-new-cluster"),
-        "{log}"
-    );
+    ensure!(log.contains("its backup is ahead") && log.contains("--force-new-cluster"), "{log}");
 
     fs::remove_dir_all(bucket.path())?;
     copy_dir(&earlier_bucket, bucket.path())?;
@@ -134,10 +118,7 @@ async fn offline_tools_write_nothing_and_a_start_notices_a_stray_snapshot() -> R
     ))?;
     assert_eq!(output.matches("value-").count(), KEYS);
     assert_eq!(modified(&data_dir)?, before);
-    fs::rename(
-        data_dir.with_file_name("db"),
-        data_dir.join("member/snap/db"),
-    )?;
+    fs::rename(data_dir.with_file_name("db"), data_dir.join("member/snap/db"))?;
     cluster.restart(0).await?;
     until_logged(&cluster.members[0], "kvutl snapshot restore FILE").await
 }
@@ -202,10 +183,7 @@ async fn a_damaged_value_can_be_overwritten_and_compacted_as_the_error_says() ->
 
     cluster.restart(0).await?;
     let member = &mut cluster.members[0];
-    printed::at(
-        member,
-        &printed::command(&log, "kvctl put")?.replace("KEY", "a"),
-    )?;
+    printed::at(member, &printed::command(&log, "kvctl put")?.replace("KEY", "a"))?;
     printed::at(member, printed::command(&log, "kvctl compaction")?)?;
     member.terminate(SOON).await?;
     member.add_arguments(&["--scrub-interval=1s"]);
@@ -222,10 +200,7 @@ async fn check_says_that_a_running_member_uses_its_directory() -> Result<()> {
     let data_dir = cluster.members[0].data_dir();
     for flag in ["", "--wal-dir=missing"] {
         let output = run(&format!("! kvutl check {} {flag} 2>&1", data_dir.display()))?;
-        ensure!(
-            output.contains("is in use") && !output.contains("DAMAGED"),
-            "{output}"
-        );
+        ensure!(output.contains("is in use") && !output.contains("DAMAGED"), "{output}");
     }
     Ok(())
 }

@@ -19,10 +19,7 @@ async fn repair_with(config_file: &str) -> Result<()> {
         auth-token: jwt,priv-key=jwt,sign-method=HS256\n\
         peer-transport-security: {cert-file: tls.crt, key-file: /dev/fd/7}\n"
         .to_owned();
-    for flag in cluster.members[0]
-        .command_line(cluster.initial_cluster())
-        .chunks(2)
-    {
+    for flag in cluster.members[0].command_line(cluster.initial_cluster()).chunks(2) {
         config += &format!("{}: {}\n", &flag[0][2..], flag[1]);
     }
     fs::write(folder.join("config"), config)?;

@@ -17,12 +17,7 @@ use super::{KEYS, key, value};
 const LAST_INDEX: u64 = 40;
 
 fn options(engine: EngineKind) -> Options {
-    Options {
-        engine,
-        cache_bytes: 0,
-        segment_bytes_min: 128 << 10,
-        ..Options::default()
-    }
+    Options { engine, cache_bytes: 0, segment_bytes_min: 128 << 10, ..Options::default() }
 }
 
 /// Writes a history with long values, deletions, a table and a compaction. Returns the logical digest.
@@ -44,10 +39,7 @@ fn write_history(dir: &Path, engine: EngineKind) -> Result<Option<LogicalDigest>
             writer.compact(28)?;
         }
         writer.end_entry(index);
-        writer.commit(Position {
-            index,
-            bytes: Bytes::new(),
-        });
+        writer.commit(Position { index, bytes: Bytes::new() });
     }
     store.wait_compacted(28);
     Ok(store.logical_digest(LAST_INDEX)?)
@@ -67,11 +59,8 @@ fn read(store: &Store) -> Vec<kvd_mvcc::Result<u32>> {
         }
         Ok(crc)
     };
-    let gets = (0..KEYS)
-        .step_by(7)
-        .map(|number| range(key(number).as_bytes(), b""));
-    gets.chain([range(b"", b"\0"), store.hash(), snapshot()])
-        .collect()
+    let gets = (0..KEYS).step_by(7).map(|number| range(key(number).as_bytes(), b""));
+    gets.chain([range(b"", b"\0"), store.hash(), snapshot()]).collect()
 }
 
 /// Returns true if the store has noticed damage.
@@ -80,10 +69,7 @@ fn is_noticed(store: &Store, expected: &[u32]) -> Result<bool> {
     let mut has_failed = false;
     for (answer, expected) in read(store).into_iter().zip(expected) {
         has_failed |= answer.is_err();
-        ensure!(
-            !answer.is_ok_and(|answer| answer != *expected),
-            "a wrong answer"
-        );
+        ensure!(!answer.is_ok_and(|answer| answer != *expected), "a wrong answer");
     }
     match scrubbed {
         Ok(()) if has_failed => bail!("a read fails after the scrub has passed"),
@@ -145,19 +131,12 @@ fn a_sled_store_with_misplaced_leaves_is_refused() -> Result<()> {
     let folder = tempfile::tempdir()?;
     write_history(folder.path(), EngineKind::Sled)?;
     for path in damage::files(&folder.path().join("db/1/slabs"))? {
-        let slot: usize = path
-            .file_name()
-            .context("a name")?
-            .to_string_lossy()
-            .parse()?;
+        let slot: usize = path.file_name().context("a name")?.to_string_lossy().parse()?;
         let mut slots = std::fs::read(&path)?;
         slots.rotate_left(slot);
         std::fs::write(&path, slots)?;
     }
     let refusal = kvd_mvcc::open(folder.path(), options(EngineKind::Sled)).err();
-    ensure!(
-        matches!(refusal, Some(Error::Corrupt { .. })),
-        "{refusal:?}"
-    );
+    ensure!(matches!(refusal, Some(Error::Corrupt { .. })), "{refusal:?}");
     Ok(())
 }

@@ -52,10 +52,7 @@ async fn a_repair_without_room_fetches_nothing_and_the_doctor_names_the_disk() -
     for member in &cluster.members[..2] {
         wait::until("the finding", SOON, || async {
             let findings = printed::at(member, "! kvctl doctor --command-timeout=2s")?;
-            ensure!(
-                findings.contains("Free some space on its disk"),
-                "{findings}"
-            );
+            ensure!(findings.contains("Free some space on its disk"), "{findings}");
             Ok(())
         })
         .await?;
@@ -73,11 +70,7 @@ async fn repairs_pause_longer_until_a_comparison_agrees() -> Result<()> {
     // Alone, the member gets no comparison.
     let current = store_dir(&cluster.members[0]).join("CURRENT");
     let whole = fs::read(&current)?;
-    for text in [
-        "the store is not repaired",
-        "1 repair did not help",
-        "2 repairs did not help",
-    ] {
+    for text in ["the store is not repaired", "1 repair did not help", "2 repairs did not help"] {
         break_structure(&cluster.members[0])?;
         cluster.spawn(0)?;
         until_logged(&cluster.members[0], text).await?;

@@ -26,10 +26,7 @@ const AS_ROOT: &str = "Authorization: Basic cm9vdDpwdw==\r\n";
 async fn line(path: &Path, what: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<Value> {
     wait::until(what, DEADLINE, || async {
         let text = fs::read_to_string(path)?;
-        let lines: Vec<Value> = text
-            .lines()
-            .map(serde_json::from_str)
-            .collect::<Result<_, _>>()?;
+        let lines: Vec<Value> = text.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
         let line = lines.into_iter().find(|line| is_wanted(line));
         line.with_context(|| format!("{what} is not in the audit log"))
     })
@@ -51,33 +48,22 @@ async fn requests_are_written_down_without_what_is_secret() -> Result<()> {
     let range = r#"{"key":"aw=="}"#;
     http::post(&member.client_address(), "/v3/kv/range", range)?;
 
-    let put = line(&path, "the put", |line| {
-        line["rpc"] == "etcdserverpb.KV/Put" && line["code"] == "Ok"
-    })
-    .await?;
+    let put =
+        line(&path, "the put", |line| line["rpc"] == "etcdserverpb.KV/Put" && line["code"] == "Ok")
+            .await?;
     assert_eq!(put["user"], "alice");
     assert_eq!(put["ops"], json!([{"op": "put", "key": "k"}]));
-    ensure!(
-        put["ts"].as_str().is_some_and(|ts| ts.ends_with('Z')),
-        "{put}"
-    );
+    ensure!(put["ts"].as_str().is_some_and(|ts| ts.ends_with('Z')), "{put}");
     ensure!(put["ms"].is_number(), "{put}");
-    let denied = line(&path, "the refusal", |line| {
-        line["code"] == "PermissionDenied"
-    })
-    .await?;
+    let denied = line(&path, "the refusal", |line| line["code"] == "PermissionDenied").await?;
     assert_eq!(denied["ops"][0]["key"], "not-mine");
     let nobody = line(&path, "the gateway", |line| line["gateway"] == json!(true)).await?;
     ensure!(nobody["user"].is_null(), "{nobody}");
     assert_eq!(nobody["code"], "InvalidArgument");
-    let grant = line(&path, "the grant", |line| {
-        line["rpc"] == "etcdserverpb.Auth/RoleGrantPermission"
-    })
-    .await?;
-    assert_eq!(
-        (&grant["names"], &grant["user"]),
-        (&json!(["staff"]), &json!("root"))
-    );
+    let grant =
+        line(&path, "the grant", |line| line["rpc"] == "etcdserverpb.Auth/RoleGrantPermission")
+            .await?;
+    assert_eq!((&grant["names"], &grant["user"]), (&json!(["staff"]), &json!("root")));
 
     let text = fs::read_to_string(&path)?;
     for secret in [
@@ -98,10 +84,7 @@ async fn requests_are_written_down_without_what_is_secret() -> Result<()> {
         Ok(())
     })
     .await?;
-    line(&path, "a put after the rotation", |line| {
-        line["rpc"] == "etcdserverpb.KV/Put"
-    })
-    .await?;
+    line(&path, "a put after the rotation", |line| line["rpc"] == "etcdserverpb.KV/Put").await?;
     Ok(())
 }
 
@@ -130,10 +113,7 @@ async fn a_list_of_folders_is_logged_as_one_call_with_its_range() -> Result<()> 
 
     // This ends the token that the member has cached for the password.
     root.put("a/b", "").await?;
-    printed::at(
-        member,
-        "echo pw | kvctl --user=root:pw user passwd root --interactive=false",
-    )?;
+    printed::at(member, "echo pw | kvctl --user=root:pw user passwd root --interactive=false")?;
     let reply = http::request_with(&member.client_address(), "GET", "/v1/folders", AS_ROOT, "")?;
     ensure!(reply.json()?["folders"][0]["keys"] == 1, "{reply:?}");
     Ok(())
@@ -187,11 +167,7 @@ async fn every_rpc_and_route_has_a_line_with_the_code_that_the_client_got() -> R
     ensure!(paths().len() > 60, "{:?}", paths());
     for path in paths() {
         // The gateway refuses this body before there is a call.
-        let method = if path.starts_with("/v3/") {
-            "POST"
-        } else {
-            "GET"
-        };
+        let method = if path.starts_with("/v3/") { "POST" } else { "GET" };
         let reply = http::request_with(&member.client_address(), method, &path, &token, "[")?;
         let route = format!("{method} {}", path.split('?').next().unwrap_or_default());
         let logged = line(&log, &route, |line| line["rpc"] == route).await?;
@@ -201,18 +177,14 @@ async fn every_rpc_and_route_has_a_line_with_the_code_that_the_client_got() -> R
         }
     }
 
-    for (login, user, code) in [
-        (AS_ROOT, json!("root"), "Ok"),
-        ("", Value::Null, "Unauthenticated"),
-    ] {
+    for (login, user, code) in
+        [(AS_ROOT, json!("root"), "Ok"), ("", Value::Null, "Unauthenticated")]
+    {
         let path = "/v2/keys/a%20b?value=hidden-value";
         let reply = http::request_with(&member.client_address(), "PUT", path, login, "")?;
         let is_put = |line: &Value| line["rpc"] == "PUT /v2/keys/a%20b" && line["code"] == code;
         let put = line(&log, "a put by v2", is_put).await?;
-        assert_eq!(
-            (&put["user"], &put["status"]),
-            (&user, &json!(reply.status))
-        );
+        assert_eq!((&put["user"], &put["status"]), (&user, &json!(reply.status)));
         assert_eq!(put["ops"], json!([{"op": "put", "key": "/a b"}]));
     }
     ensure!(!fs::read_to_string(&log)?.contains("hidden-value"));
@@ -238,10 +210,7 @@ async fn failed_logins_with_long_names_write_little() -> Result<()> {
     ensure!(fs::metadata(&path)?.len() < 200_000);
     let log = member.log();
     let warnings = log.matches("invalid authentication").count() as u64;
-    ensure!(
-        (1..=10 * seconds).contains(&warnings),
-        "{warnings} in {seconds} s"
-    );
+    ensure!((1..=10 * seconds).contains(&warnings), "{warnings} in {seconds} s");
     ensure!(log.lines().all(|line| line.len() < 10_000));
     Ok(())
 }

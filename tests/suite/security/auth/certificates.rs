@@ -33,18 +33,11 @@ impl Setup {
         let authority = Authority::new("authority")?;
         let folder = tempfile::tempdir()?;
         let member = authority.issue(&Leaf::new("member", 1))?;
-        let mut line = vec![
-            "--client-cert-auth".to_owned(),
-            "--peer-client-cert-auth".to_owned(),
-        ];
+        let mut line = vec!["--client-cert-auth".to_owned(), "--peer-client-cert-auth".to_owned()];
         for (name, content, flags) in [
             ("tls.crt", &member.cert, ["--cert-file", "--peer-cert-file"]),
             ("tls.key", &member.key, ["--key-file", "--peer-key-file"]),
-            (
-                "ca.crt",
-                &authority.pem(),
-                ["--trusted-ca-file", "--peer-trusted-ca-file"],
-            ),
+            ("ca.crt", &authority.pem(), ["--trusted-ca-file", "--peer-trusted-ca-file"]),
         ] {
             let path = folder.path().join(name);
             std::fs::write(&path, content)?;
@@ -52,19 +45,11 @@ impl Setup {
                 line.extend([flag.to_owned(), path.display().to_string()]);
             }
         }
-        let line: Vec<&str> = line
-            .iter()
-            .map(String::as_str)
-            .chain(CHEAP)
-            .chain(extra.iter().copied())
-            .collect();
+        let line: Vec<&str> =
+            line.iter().map(String::as_str).chain(CHEAP).chain(extra.iter().copied()).collect();
         let mut cluster = Cluster::prepare_with_tls(3, &line, (true, true))?;
         cluster.start_all().await?;
-        Ok(Setup {
-            authority,
-            cluster,
-            _folder: folder,
-        })
+        Ok(Setup { authority, cluster, _folder: folder })
     }
 
     fn identity(&self, common_name: &str) -> Result<Identity> {
@@ -75,10 +60,7 @@ impl Setup {
     /// Returns a client with a certificate for that name and no token.
     async fn named(&self, common_name: &str, member: &Member) -> Result<Session> {
         let identity = self.identity(common_name)?;
-        Ok(Session {
-            channel: identity.channel(&member.client_address()).await?,
-            token: None,
-        })
+        Ok(Session { channel: identity.channel(&member.client_address()).await?, token: None })
     }
 }
 
@@ -90,10 +72,7 @@ async fn add_user(root: &Session, name: &str, role: &str) -> Result<()> {
         ..AuthUserAddRequest::default()
     };
     root.auth().user_add(root.with(add)).await?;
-    let grant = AuthUserGrantRoleRequest {
-        user: name.into(),
-        role: role.into(),
-    };
+    let grant = AuthUserGrantRoleRequest { user: name.into(), role: role.into() };
     root.auth().user_grant_role(root.with(grant)).await?;
     Ok(())
 }
@@ -123,19 +102,13 @@ async fn a_certificates_name_is_the_user_except_through_the_gateway() -> Result<
     let alice = setup.named("alice", second).await?;
     kvd_tests::wait::until("auth on every member", PATIENCE, || async {
         alice.put("k", "v").await?;
-        ensure!(
-            refusal(alice.put("other", "v").await) == DENIED,
-            "no auth yet"
-        );
+        ensure!(refusal(alice.put("other", "v").await) == DENIED, "no auth yet");
         Ok(())
     })
     .await?;
     ensure!(alice.get("k").await? == 1, "what was put is read");
     let list = AuthUserListRequest {};
-    ensure!(
-        refusal(alice.auth().user_list(alice.with(list)).await) == DENIED,
-        "alice is no root"
-    );
+    ensure!(refusal(alice.auth().user_list(alice.with(list)).await) == DENIED, "alice is no root");
     root.auth().user_list(root.with(list)).await?;
     let reason = refusal(alice.authenticate("alice", "").await);
     ensure!(reason.contains("authentication failed"), "{reason}");
@@ -200,10 +173,7 @@ async fn kvds_own_calls_know_the_user_of_a_certificate() -> Result<()> {
         let key = file("key", &leaf.key)?;
         let status = member.kvctl(&[&authority, &cert, &key, "autopilot", "status"])?;
         let has_members = String::from_utf8_lossy(&status.stdout).contains(&member.peer_url());
-        ensure!(
-            status.status.success() && has_members == is_user,
-            "{status:?}"
-        );
+        ensure!(status.status.success() && has_members == is_user, "{status:?}");
     }
     let report = ReportRequest {};
     let take_over = TakeOverRequest::default();
@@ -214,22 +184,13 @@ async fn kvds_own_calls_know_the_user_of_a_certificate() -> Result<()> {
         alice.busiest(report).await.map(drop),
         alice.follow(report).await.map(drop),
         alice.take_over(take_over).await.map(drop),
-        alice
-            .check_follow(CheckFollowRequest::default())
-            .await
-            .map(drop),
+        alice.check_follow(CheckFollowRequest::default()).await.map(drop),
         alice.give_back(report).await.map(drop),
     ] {
         ensure!(refused.is_err_and(|status| status.message() == DENIED));
     }
     root.busiest(report).await?;
-    ensure!(
-        root.follow(report)
-            .await?
-            .get_ref()
-            .text
-            .contains(r#""phase":"none""#)
-    );
+    ensure!(root.follow(report).await?.get_ref().text.contains(r#""phase":"none""#));
     let refused = root.take_over(take_over).await;
     ensure!(refused.is_err_and(|status| status.message() == "this cluster follows no other one"));
     Ok(())

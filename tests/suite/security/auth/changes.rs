@@ -21,9 +21,7 @@ const ROUNDS: usize = 60;
 async fn change_roles(root: &Session) -> Result<()> {
     loop {
         root.add_role("passing").await?;
-        let delete = AuthRoleDeleteRequest {
-            role: "passing".into(),
-        };
+        let delete = AuthRoleDeleteRequest { role: "passing".into() };
         root.auth().role_delete(root.with(delete)).await?;
     }
 }
@@ -32,10 +30,7 @@ async fn change_roles(root: &Session) -> Result<()> {
 async fn work(user: &Session, lease: i64) -> Result<()> {
     user.put("k", "v").await?;
     assert_eq!(user.get("k").await?, 1);
-    let range = RangeRequest {
-        key: "k".into(),
-        ..RangeRequest::default()
-    };
+    let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
     let mut chunks = user.kv().range_stream(user.with(range)).await?;
     while chunks.get_mut().message().await?.is_some() {}
 
@@ -56,9 +51,7 @@ async fn work(user: &Session, lease: i64) -> Result<()> {
         })),
     };
     let requests = user.with(iter([create]).chain(pending()));
-    let mut watch = WatchClient::new(user.channel.clone())
-        .watch(requests)
-        .await?;
+    let mut watch = WatchClient::new(user.channel.clone()).watch(requests).await?;
     let created = watch.get_mut().message().await?;
     assert_eq!(created.map(|it| it.cancel_reason).as_deref(), Some(""));
     Ok(())

@@ -44,11 +44,9 @@ async fn tokens_and_users_are_those_of_the_cluster() -> Result<()> {
     cluster.members[leader].kill()?;
     let other = (leader + 1) % 3;
     let elsewhere = alice.at(&cluster.members[other]).await?;
-    wait::until(
-        "a put by another leader",
-        Duration::from_secs(20),
-        || async { Ok(elsewhere.put("k", "w").await?) },
-    )
+    wait::until("a put by another leader", Duration::from_secs(20), || async {
+        Ok(elsewhere.put("k", "w").await?)
+    })
     .await?;
     cluster.restart(leader).await?;
     let again = Session::of(&cluster.members[leader], "alice").await?;
@@ -70,18 +68,13 @@ async fn tokens_and_users_are_those_of_the_cluster() -> Result<()> {
         assert_eq!(refusal(old.get("k").await), INVALID);
         assert_eq!(root.at(member).await?.get("k").await?, 1);
         let refused = refusal(old.authenticate("alice", PASSWORD).await);
-        assert_eq!(
-            refused,
-            "etcdserver: authentication failed, invalid user ID or password"
-        );
+        assert_eq!(refused, "etcdserver: authentication failed, invalid user ID or password");
     }
     let mut alice = again.clone();
     alice.token = Some(again.authenticate("alice", "other").await?);
     assert_eq!(alice.get("k").await?, 1);
 
-    let delete = AuthUserDeleteRequest {
-        name: "alice".into(),
-    };
+    let delete = AuthUserDeleteRequest { name: "alice".into() };
     root.auth().user_delete(root.with(delete)).await?;
     root.add_user("alice", "staff").await?;
     for member in &cluster.members {
@@ -111,24 +104,15 @@ impl EqualAuth for Cluster {
             ensure!(metrics.contains(&line), "no {line:?}");
             revisions.push(status.auth_revision);
         }
-        ensure!(
-            revisions.windows(2).all(|pair| pair[0] == pair[1]),
-            "{revisions:?}"
-        );
+        ensure!(revisions.windows(2).all(|pair| pair[0] == pair[1]), "{revisions:?}");
         Ok(())
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn users_survive_restarts_and_arrive_with_snapshots() -> Result<()> {
-    let arguments = [
-        CHEAP[0],
-        CHEAP[1],
-        "--snapshot-count",
-        "20",
-        "--snapshot-catchup-entries",
-        "5",
-    ];
+    let arguments =
+        [CHEAP[0], CHEAP[1], "--snapshot-count", "20", "--snapshot-catchup-entries", "5"];
     let mut cluster = Cluster::start(3, &arguments).await?;
     let leader = cluster.leader().await?;
     let behind = (leader + 1) % 3;
@@ -143,10 +127,7 @@ async fn users_survive_restarts_and_arrive_with_snapshots() -> Result<()> {
     cluster.restart(behind).await?;
     let alice = Session::of(&cluster.members[behind], "alice").await?;
     assert_eq!(alice.get("k").await?, 1);
-    assert_eq!(
-        refusal(alice.put("k", "").await),
-        "etcdserver: permission denied"
-    );
+    assert_eq!(refusal(alice.put("k", "").await), "etcdserver: permission denied");
 
     for index in 0..3 {
         cluster.members[index].kill()?;
@@ -162,9 +143,7 @@ async fn users_survive_restarts_and_arrive_with_snapshots() -> Result<()> {
     unnamed.await?;
     let root = Session::of(member, "root").await?;
     assert_eq!(root.get("k").await?, 1);
-    root.auth()
-        .auth_disable(root.with(AuthDisableRequest {}))
-        .await?;
+    root.auth().auth_disable(root.with(AuthDisableRequest {})).await?;
     assert_eq!(nobody.get("k").await?, 1);
     Ok(())
 }

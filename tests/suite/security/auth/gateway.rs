@@ -23,10 +23,7 @@ async fn the_gateway_takes_tokens() -> Result<()> {
     let range = r#"{"key":"aw=="}"#;
     let reply = http::post(&address, "/v3/kv/range", range)?;
     assert_eq!(reply.status, 400, "{reply:?}");
-    assert_eq!(
-        reply.json()?["message"],
-        json!("etcdserver: user name is empty")
-    );
+    assert_eq!(reply.json()?["message"], json!("etcdserver: user name is empty"));
 
     let credentials = r#"{"name":"root","password":"pw"}"#;
     let reply = http::post(&address, "/v3/auth/authenticate", credentials)?.json()?;
@@ -39,10 +36,7 @@ async fn the_gateway_takes_tokens() -> Result<()> {
     let headers = "Authorization: nonsense\r\n";
     let reply = http::request_with(&address, "POST", "/v3/kv/range", headers, range)?;
     assert_eq!(reply.status, 401, "{reply:?}");
-    assert_eq!(
-        reply.json()?["message"],
-        json!("etcdserver: invalid auth token")
-    );
+    assert_eq!(reply.json()?["message"], json!("etcdserver: invalid auth token"));
 
     let credentials = r#"{"name":"root","password":"wrong"}"#;
     let reply = http::post(&address, "/v3/auth/authenticate", credentials)?;
@@ -94,11 +88,7 @@ async fn streams_of_the_gateway_admit_whom_they_should() -> Result<()> {
     let exact = Session::of(member, "exact").await?;
     let grant = LeaseGrantRequest { ttl: 600, id: 77 };
     root.lease().lease_grant(root.with(grant)).await?;
-    let put = PutRequest {
-        key: "k".into(),
-        lease: 77,
-        ..PutRequest::default()
-    };
+    let put = PutRequest { key: "k".into(), lease: 77, ..PutRequest::default() };
     root.kv().put(root.with(put)).await?;
     // This key makes `exact` the leader of the election `k`.
     exact.put("k/1", "leader").await?;
@@ -118,13 +108,7 @@ async fn streams_of_the_gateway_admit_whom_they_should() -> Result<()> {
         (
             "/v3/watch",
             r#"{"create_request":{"key":"aw=="}}"#,
-            [
-                empty,
-                invalid,
-                denied,
-                "\"created\":true",
-                "\"created\":true",
-            ],
+            [empty, invalid, denied, "\"created\":true", "\"created\":true"],
         ),
         (
             "/v3/lease/keepalive",
@@ -136,21 +120,14 @@ async fn streams_of_the_gateway_admit_whom_they_should() -> Result<()> {
             r#"{"name":"aw=="}"#,
             [empty, invalid, denied, "bGVhZGVy", "bGVhZGVy"],
         ),
-        (
-            "/v3/maintenance/snapshot",
-            "{}",
-            [empty, invalid, denied, denied, "\"blob\""],
-        ),
+        ("/v3/maintenance/snapshot", "{}", [empty, invalid, denied, denied, "\"blob\""]),
     ] {
         for ((caller, token), wanted) in callers.iter().zip(answers) {
             let answer = first_line(&address, path, token.as_deref(), body)?;
             ensure!(answer.contains(wanted), "{path} with {caller}: {answer}");
             let refused = [empty, invalid, denied];
             let is_refused = refused.iter().any(|text| answer.contains(text));
-            ensure!(
-                is_refused == refused.contains(&wanted),
-                "{path} with {caller}: {answer}"
-            );
+            ensure!(is_refused == refused.contains(&wanted), "{path} with {caller}: {answer}");
         }
     }
     Ok(())
@@ -160,10 +137,7 @@ async fn streams_of_the_gateway_admit_whom_they_should() -> Result<()> {
 fn ask(address: &str, path: &str, headers: &str) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(PATIENCE))?;
-    write!(
-        stream,
-        "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{headers}\r\n"
-    )?;
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{headers}\r\n")?;
     // The head arrives at once, and then the watch has begun.
     let mut byte = [0];
     stream.read_exact(&mut byte)?;
@@ -242,21 +216,14 @@ async fn v2_is_for_root_alone_while_auth_is_on() -> Result<()> {
     let alice = "YWxpY2U6cHc=";
     for (caller, headers) in [
         ("nobody", String::new()),
-        (
-            "a wrong password",
-            format!("Authorization: Basic {wrong}\r\n"),
-        ),
+        ("a wrong password", format!("Authorization: Basic {wrong}\r\n")),
         ("another user", format!("Authorization: Basic {alice}\r\n")),
         ("a token", format!("Authorization: {token}\r\n")),
         ("nonsense", "Authorization: Basic !\r\n".to_owned()),
     ] {
         let reply = put(&headers)?;
         assert_eq!(reply.status, 401, "{caller}: {reply:?}");
-        assert_eq!(
-            reply.json()?["errorCode"],
-            json!(110),
-            "{caller}: {reply:?}"
-        );
+        assert_eq!(reply.json()?["errorCode"], json!(110), "{caller}: {reply:?}");
         for path in ["/v2/keys/a", "/v2/keys/a?wait=true", "/v2/members"] {
             let reply = http::request_with(&address, "GET", path, &headers, "")?;
             assert_eq!(reply.status, 401, "{path} by {caller}: {reply:?}");

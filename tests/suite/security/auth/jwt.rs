@@ -65,26 +65,14 @@ async fn a_web_token_is_as_old_as_the_users_and_as_good_as_its_key() -> Result<(
     ensure!(alice.at(reader).await?.get("k").await? == 1, "verified");
     let reason = refusal(alice.at(other).await?.get("k").await);
     ensure!(reason == "etcdserver: invalid auth token", "{reason}");
-    let reason = refusal(
-        alice
-            .at(reader)
-            .await?
-            .authenticate("alice", PASSWORD)
-            .await,
-    );
+    let reason = refusal(alice.at(reader).await?.authenticate("alice", PASSWORD).await);
     ensure!(reason.contains("verify-only key"), "{reason}");
 
     // The gateway accepts these tokens, too.
     let token = alice.token.clone().context("a token")?;
     let headers = format!("Authorization: {token}\r\n");
     let ask = |address: &str| {
-        http::request_with(
-            address,
-            "POST",
-            "/v3/kv/range",
-            &headers,
-            r#"{"key":"aw=="}"#,
-        )
+        http::request_with(address, "POST", "/v3/kv/range", &headers, r#"{"key":"aw=="}"#)
     };
     ensure!(ask(&reader.client_address())?.status == 200, "by JSON");
 
@@ -96,22 +84,14 @@ async fn a_web_token_is_as_old_as_the_users_and_as_good_as_its_key() -> Result<(
     };
     root.auth().user_change_password(root.with(change)).await?;
     ensure!(refusal(alice.get("k").await) == OLD, "after a new password");
-    ensure!(
-        refusal(alice.put("k", "w").await) == OLD,
-        "nor can it write"
-    );
+    ensure!(refusal(alice.put("k", "w").await) == OLD, "nor can it write");
     ensure!(ask(&maker.client_address())?.body.contains(OLD), "by JSON");
     let mut again = alice.clone();
     again.token = Some(alice.authenticate("alice", "other").await?);
     again.put("k", "x").await?;
-    ensure!(
-        refusal(root.add_role("late").await) == OLD,
-        "an administrator's token is no better"
-    );
+    ensure!(refusal(root.add_role("late").await) == OLD, "an administrator's token is no better");
     let root = Session::of(maker, "root").await?;
-    let delete = AuthUserDeleteRequest {
-        name: "alice".into(),
-    };
+    let delete = AuthUserDeleteRequest { name: "alice".into() };
     root.auth().user_delete(root.with(delete)).await?;
     let reason = refusal(again.get("k").await);
     ensure!(reason == OLD, "{reason}");

@@ -24,23 +24,15 @@ fn bytes(text: &str) -> Bytes {
 }
 
 fn op(request: request_op::Request) -> RequestOp {
-    RequestOp {
-        request: Some(request),
-    }
+    RequestOp { request: Some(request) }
 }
 
 fn put_op(key: &str) -> RequestOp {
-    op(request_op::Request::RequestPut(PutRequest {
-        key: bytes(key),
-        ..PutRequest::default()
-    }))
+    op(request_op::Request::RequestPut(PutRequest { key: bytes(key), ..PutRequest::default() }))
 }
 
 fn nested(txn: TxnRequest) -> TxnRequest {
-    TxnRequest {
-        success: vec![op(request_op::Request::RequestTxn(txn))],
-        ..TxnRequest::default()
-    }
+    TxnRequest { success: vec![op(request_op::Request::RequestTxn(txn))], ..TxnRequest::default() }
 }
 
 async fn txn(session: &Session, txn: TxnRequest) -> String {
@@ -52,41 +44,27 @@ async fn transactions_are_checked_in_every_branch_and_depth() -> Result<()> {
     let (_cluster, root, alice) = one_member().await?;
     root.permit("staff", Type::Readwrite, "mine", "").await?;
     root.put("secret", "s").await?;
-    let secret = RangeRequest {
-        key: bytes("secret"),
-        ..RangeRequest::default()
-    };
+    let secret = RangeRequest { key: bytes("secret"), ..RangeRequest::default() };
     let read = || op(request_op::Request::RequestRange(secret.clone()));
     let refused = [
         TxnRequest {
-            compare: vec![Compare {
-                key: bytes("secret"),
-                ..Compare::default()
-            }],
+            compare: vec![Compare { key: bytes("secret"), ..Compare::default() }],
             ..TxnRequest::default()
         },
-        TxnRequest {
-            success: vec![put_op("secret")],
-            ..TxnRequest::default()
-        },
+        TxnRequest { success: vec![put_op("secret")], ..TxnRequest::default() },
         // Permissions also apply to the branch that does not run.
         TxnRequest {
             success: vec![put_op("mine")],
             failure: vec![put_op("secret")],
             ..TxnRequest::default()
         },
+        TxnRequest { success: vec![read()], ..TxnRequest::default() },
         TxnRequest {
-            success: vec![read()],
-            ..TxnRequest::default()
-        },
-        TxnRequest {
-            success: vec![op(request_op::Request::RequestDeleteRange(
-                DeleteRangeRequest {
-                    key: bytes("\0"),
-                    range_end: bytes("\0"),
-                    ..DeleteRangeRequest::default()
-                },
-            ))],
+            success: vec![op(request_op::Request::RequestDeleteRange(DeleteRangeRequest {
+                key: bytes("\0"),
+                range_end: bytes("\0"),
+                ..DeleteRangeRequest::default()
+            }))],
             ..TxnRequest::default()
         },
     ];
@@ -95,17 +73,11 @@ async fn transactions_are_checked_in_every_branch_and_depth() -> Result<()> {
         let deep = nested(nested(request));
         assert_eq!(txn(&alice, deep.clone()).await, DENIED, "{deep:?}");
     }
-    let allowed = nested(TxnRequest {
-        success: vec![put_op("mine")],
-        ..TxnRequest::default()
-    });
+    let allowed = nested(TxnRequest { success: vec![put_op("mine")], ..TxnRequest::default() });
     alice.kv().txn(alice.with(allowed)).await?;
     assert_eq!(root.get("secret").await?, 1);
     // A serializable read needs the same permissions.
-    let serializable = RangeRequest {
-        serializable: true,
-        ..secret
-    };
+    let serializable = RangeRequest { serializable: true, ..secret };
     let answer = alice.kv().range(alice.with(serializable)).await;
     assert_eq!(refusal(answer), DENIED);
     Ok(())
@@ -116,16 +88,9 @@ async fn previous_pairs_need_the_permission_to_read() -> Result<()> {
     let (_cluster, root, alice) = one_member().await?;
     root.permit("staff", Type::Write, "w", "").await?;
     root.put("w", "secret").await?;
-    let put = |prev_kv| PutRequest {
-        key: bytes("w"),
-        prev_kv,
-        ..PutRequest::default()
-    };
-    let delete = |prev_kv| DeleteRangeRequest {
-        key: bytes("w"),
-        prev_kv,
-        ..DeleteRangeRequest::default()
-    };
+    let put = |prev_kv| PutRequest { key: bytes("w"), prev_kv, ..PutRequest::default() };
+    let delete =
+        |prev_kv| DeleteRangeRequest { key: bytes("w"), prev_kv, ..DeleteRangeRequest::default() };
     assert_eq!(refusal(alice.kv().put(alice.with(put(true))).await), DENIED);
     let answer = alice.kv().delete_range(alice.with(delete(true))).await;
     assert_eq!(refusal(answer), DENIED);
@@ -133,10 +98,7 @@ async fn previous_pairs_need_the_permission_to_read() -> Result<()> {
         request_op::Request::RequestPut(put(true)),
         request_op::Request::RequestDeleteRange(delete(true)),
     ] {
-        let request = TxnRequest {
-            success: vec![op(request)],
-            ..TxnRequest::default()
-        };
+        let request = TxnRequest { success: vec![op(request)], ..TxnRequest::default() };
         assert_eq!(txn(&alice, request).await, DENIED);
     }
     alice.kv().put(alice.with(put(false))).await?;
@@ -150,11 +112,7 @@ async fn leases_are_as_secret_and_as_safe_as_their_keys() -> Result<()> {
     root.permit("staff", Type::Readwrite, "mine", "").await?;
     let grant = LeaseGrantRequest { ttl: 600, id: 7 };
     alice.lease().lease_grant(alice.with(grant)).await?;
-    let with_lease = |key: &str| PutRequest {
-        key: bytes(key),
-        lease: 7,
-        ..PutRequest::default()
-    };
+    let with_lease = |key: &str| PutRequest { key: bytes(key), lease: 7, ..PutRequest::default() };
     alice.kv().put(alice.with(with_lease("mine"))).await?;
     root.kv().put(root.with(with_lease("secret"))).await?;
 
@@ -164,27 +122,15 @@ async fn leases_are_as_secret_and_as_safe_as_their_keys() -> Result<()> {
     let revoke = alice.lease().lease_revoke(request).await;
     assert_eq!(refusal(revoke), DENIED);
     let ask = |keys| LeaseTimeToLiveRequest { id: 7, keys };
-    let lease = alice
-        .lease()
-        .lease_time_to_live(alice.with(ask(true)))
-        .await;
+    let lease = alice.lease().lease_time_to_live(alice.with(ask(true))).await;
     assert_eq!(refusal(lease), DENIED);
-    let listed = alice
-        .lease()
-        .lease_leases(alice.with(LeaseLeasesRequest {}))
-        .await;
+    let listed = alice.lease().lease_leases(alice.with(LeaseLeasesRequest {})).await;
     assert_eq!(refusal(listed), DENIED);
-    let lease = alice
-        .lease()
-        .lease_time_to_live(alice.with(ask(false)))
-        .await?;
+    let lease = alice.lease().lease_time_to_live(alice.with(ask(false))).await?;
     assert_eq!(lease.into_inner().granted_ttl, 600);
 
     root.permit("staff", Type::Read, "secret", "").await?;
-    let lease = alice
-        .lease()
-        .lease_time_to_live(alice.with(ask(true)))
-        .await?;
+    let lease = alice.lease().lease_time_to_live(alice.with(ask(true))).await?;
     assert_eq!(lease.into_inner().keys, [bytes("mine"), bytes("secret")]);
     let request = alice.with(LeaseRevokeRequest { id: 7 });
     let revoke = alice.lease().lease_revoke(request).await;
@@ -204,10 +150,7 @@ async fn alarms_are_raised_by_administrators_alone() -> Result<()> {
         alarm: AlarmType::Nospace as i32,
     };
     let mut maintenance = cluster.members[0].maintenance().await?;
-    assert_eq!(
-        refusal(maintenance.alarm(alice.with(raise())).await),
-        DENIED
-    );
+    assert_eq!(refusal(maintenance.alarm(alice.with(raise())).await), DENIED);
     let refused = maintenance.alarm(raise()).await;
     assert_eq!(refusal(refused), "etcdserver: user name is empty");
     let alarms = maintenance.alarm(root.with(raise())).await?.into_inner();
@@ -230,10 +173,7 @@ async fn nothing_of_a_refusal_tells_which_users_there_are() -> Result<()> {
         answers.push(status.map(|status| (status.code(), status.message().to_owned())));
     }
     assert!(answers[0].is_some());
-    assert!(
-        answers.iter().all(|answer| *answer == answers[0]),
-        "{answers:?}"
-    );
+    assert!(answers.iter().all(|answer| *answer == answers[0]), "{answers:?}");
     Ok(())
 }
 

@@ -97,10 +97,7 @@ fn is_one(member: &Member, name: &str, labels: &[&str]) -> Result<bool> {
 async fn a_call_whose_message_comes_after_a_new_password_is_refused() -> Result<()> {
     let (cluster, root, alice) = one_member().await?;
     let member = &cluster.members[0];
-    let grant = AuthUserGrantRoleRequest {
-        user: "alice".into(),
-        role: "root".into(),
-    };
+    let grant = AuthUserGrantRoleRequest { user: "alice".into(), role: "root".into() };
     root.auth().user_grant_role(root.with(grant)).await?;
     let token = alice.token.context("alice's token")?;
     let disable = begin(member, "/etcdserverpb.Auth/AuthDisable", &token)?;

@@ -26,10 +26,8 @@ async fn grant(session: &Session, id: i64) -> Result<()> {
 }
 
 async fn lock(session: &Session, name: &'static str, lease: i64) -> Result<LockResponse, Status> {
-    let mut request = session.with(LockRequest {
-        name: Bytes::from_static(name.as_bytes()),
-        lease,
-    });
+    let mut request =
+        session.with(LockRequest { name: Bytes::from_static(name.as_bytes()), lease });
     request.set_timeout(PATIENCE);
     let mut locks = LockClient::new(session.channel.clone());
     Ok(locks.lock(request).await?.into_inner())
@@ -72,14 +70,8 @@ async fn a_lock_needs_its_prefix_and_no_more() -> Result<()> {
         ensure!(refused == DENIED, "{name:?}: {refused}");
     }
     // A user who may only read can neither lock nor unlock.
-    ensure!(
-        refusal(lock(&reader, "l", 3).await) == DENIED,
-        "a reader locks"
-    );
-    ensure!(
-        refusal(unlock(&reader, first.key.clone()).await) == DENIED,
-        "a reader unlocks"
-    );
+    ensure!(refusal(lock(&reader, "l", 3).await) == DENIED, "a reader locks");
+    ensure!(refusal(unlock(&reader, first.key.clone()).await) == DENIED, "a reader unlocks");
     let nobody = Session::anonymous(&cluster.members[0]).await?;
     let refused = refusal(lock(&nobody, "l", 3).await);
     ensure!(refused == "etcdserver: user name is empty", "{refused}");
@@ -125,13 +117,8 @@ async fn an_election_needs_its_prefix_and_no_more() -> Result<()> {
     assert_eq!(leader.key, "e/1");
 
     // A user who may read can ask for the leader and observe its proclamations.
-    let ask = |name: &'static str| LeaderRequest {
-        name: Bytes::from_static(name.as_bytes()),
-    };
-    let mut observed = election(&reader)
-        .observe(reader.with(ask("e")))
-        .await?
-        .into_inner();
+    let ask = |name: &'static str| LeaderRequest { name: Bytes::from_static(name.as_bytes()) };
+    let mut observed = election(&reader).observe(reader.with(ask("e"))).await?.into_inner();
     let response = tokio::time::timeout(PATIENCE, observed.message()).await??;
     let pair = response.and_then(|it| it.kv).context("the leader")?;
     assert_eq!(&pair.value[..], b"one");
@@ -139,22 +126,16 @@ async fn an_election_needs_its_prefix_and_no_more() -> Result<()> {
         leader: Some(leader.clone()),
         value: Bytes::from_static(value.as_bytes()),
     };
-    let refused = election(&reader)
-        .proclaim(reader.with(proclaim("mine")))
-        .await;
+    let refused = election(&reader).proclaim(reader.with(proclaim("mine"))).await;
     ensure!(refusal(refused) == DENIED, "a reader proclaims");
-    election(&locker)
-        .proclaim(locker.with(proclaim("two")))
-        .await?;
+    election(&locker).proclaim(locker.with(proclaim("two"))).await?;
     let response = tokio::time::timeout(PATIENCE, observed.message()).await??;
     let pair = response.and_then(|it| it.kv).context("the new value")?;
     assert_eq!(&pair.value[..], b"two");
     let hidden = election(&reader).leader(reader.with(ask("f"))).await;
     ensure!(refusal(hidden) == DENIED, "another election");
 
-    let resign = || ResignRequest {
-        leader: Some(leader.clone()),
-    };
+    let resign = || ResignRequest { leader: Some(leader.clone()) };
     let refused = election(&reader).resign(reader.with(resign())).await;
     ensure!(refusal(refused) == DENIED, "a reader resigns for another");
     election(&locker).resign(locker.with(resign())).await?;

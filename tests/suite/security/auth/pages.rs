@@ -39,10 +39,7 @@ async fn only_users_see_names_and_urls_of_members() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut member = Member::new(NAME, folder.path())?;
     member.add_arguments(&CHEAP);
-    member.add_arguments(&[
-        "--enable-pprof",
-        &format!("--listen-metrics-urls=http://{metrics}"),
-    ]);
+    member.add_arguments(&["--enable-pprof", &format!("--listen-metrics-urls=http://{metrics}")]);
     member.start(&format!("{NAME}={}", member.peer_url()))?;
     member.wait_ready(SOON).await?;
     let root = Session::enable(&member).await?;
@@ -101,9 +98,6 @@ async fn a_process_that_waits_beside_a_cluster_with_users_names_no_member() -> R
     })
     .await?;
     let reply = http::get(&waiting.client_address(), "/readyz")?;
-    ensure!(
-        reply.status == 503 && reply.body.contains("its log"),
-        "{reply:?}"
-    );
+    ensure!(reply.status == 503 && reply.body.contains("its log"), "{reply:?}");
     Ok(())
 }

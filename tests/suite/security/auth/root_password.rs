@@ -31,10 +31,7 @@ async fn three_new_members_serve_no_client_without_a_login() -> Result<()> {
         first_requests.push(tokio::spawn(async move {
             let put = r#"{"key":"YQ=="}"#;
             let send = || http::request_within(SOON, &address, "POST", "/v3/kv/put", "", put);
-            wait::until("an answer", SOON, || async {
-                tokio::task::block_in_place(send)
-            })
-            .await
+            wait::until("an answer", SOON, || async { tokio::task::block_in_place(send) }).await
         }));
     }
     for request in first_requests {
@@ -67,10 +64,7 @@ async fn a_start_continues_after_each_step_and_not_after_auth_disable() -> Resul
         let restored = std::process::Command::new(kvd_tests::member::binary("kvutl")?)
             .args(["snapshot", "restore", &file, "--name=m0"])
             .args(["--initial-cluster", cluster.initial_cluster()])
-            .args([
-                "--initial-advertise-peer-urls",
-                &cluster.members[0].peer_url(),
-            ])
+            .args(["--initial-advertise-peer-urls", &cluster.members[0].peer_url()])
             .arg("--data-dir")
             .arg(cluster.members[0].data_dir())
             .output()?;
@@ -78,10 +72,7 @@ async fn a_start_continues_after_each_step_and_not_after_auth_disable() -> Resul
         cluster.members[0].set_variable(VARIABLE, PASSWORD);
         cluster.start_all().await?;
         let status = run(&cluster.members[0], "auth status")?;
-        ensure!(
-            status.contains(&format!("Status: {is_closed}")),
-            "{steps:?}: {status}"
-        );
+        ensure!(status.contains(&format!("Status: {is_closed}")), "{steps:?}: {status}");
     }
     Ok(())
 }
@@ -104,10 +95,7 @@ async fn an_existing_open_cluster_stays_open_and_warns() -> Result<()> {
         cluster.restart(0).await?;
         run(&cluster.members[0], "put a b")?;
         let log = cluster.members[0].log();
-        ensure!(
-            log.contains("is open") && log.contains("kvctl auth enable"),
-            "{log}"
-        );
+        ensure!(log.contains("is open") && log.contains("kvctl auth enable"), "{log}");
     }
     Ok(())
 }

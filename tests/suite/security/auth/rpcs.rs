@@ -101,10 +101,7 @@ fn row(rpc: &str) -> Option<(May, Vec<u8>)> {
 }
 
 fn kv_row(method: &str) -> Option<(May, Vec<u8>)> {
-    let range = RangeRequest {
-        key: bytes("k"),
-        ..RangeRequest::default()
-    };
+    let range = RangeRequest { key: bytes("k"), ..RangeRequest::default() };
     let put = PutRequest {
         key: bytes("k"),
         value: bytes("v"),
@@ -112,22 +109,14 @@ fn kv_row(method: &str) -> Option<(May, Vec<u8>)> {
         lease: LEASE,
         ..PutRequest::default()
     };
-    let delete = DeleteRangeRequest {
-        key: bytes("k"),
-        ..DeleteRangeRequest::default()
-    };
+    let delete = DeleteRangeRequest { key: bytes("k"), ..DeleteRangeRequest::default() };
     Some(match method {
         "Range" | "RangeStream" => (May::Keys, range.encode_to_vec()),
         "Put" => (May::Keys, put.encode_to_vec()),
         "DeleteRange" => (May::Keys, delete.encode_to_vec()),
         "Txn" => {
-            let put = RequestOp {
-                request: Some(request_op::Request::RequestPut(put)),
-            };
-            let txn = TxnRequest {
-                success: vec![put],
-                ..TxnRequest::default()
-            };
+            let put = RequestOp { request: Some(request_op::Request::RequestPut(put)) };
+            let txn = TxnRequest { success: vec![put], ..TxnRequest::default() };
             (May::Keys, txn.encode_to_vec())
         }
         "Compact" => (May::Admin, CompactionRequest::default().encode_to_vec()),
@@ -138,13 +127,8 @@ fn kv_row(method: &str) -> Option<(May, Vec<u8>)> {
 fn stream_or_lease_row(method: &str) -> Option<(May, Vec<u8>)> {
     Some(match method {
         "Watch" => {
-            let create = WatchCreateRequest {
-                key: bytes("k"),
-                ..WatchCreateRequest::default()
-            };
-            let request = WatchRequest {
-                request_union: Some(RequestUnion::CreateRequest(create)),
-            };
+            let create = WatchCreateRequest { key: bytes("k"), ..WatchCreateRequest::default() };
+            let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
             (May::Keys, request.encode_to_vec())
         }
         "LeaseGrant" => {
@@ -152,15 +136,9 @@ fn stream_or_lease_row(method: &str) -> Option<(May, Vec<u8>)> {
             (May::User, grant.encode_to_vec())
         }
         "LeaseRevoke" => (May::Keys, LeaseRevokeRequest { id: LEASE }.encode_to_vec()),
-        "LeaseKeepAlive" => (
-            May::Keys,
-            LeaseKeepAliveRequest { id: LEASE }.encode_to_vec(),
-        ),
+        "LeaseKeepAlive" => (May::Keys, LeaseKeepAliveRequest { id: LEASE }.encode_to_vec()),
         "LeaseTimeToLive" => {
-            let ask = LeaseTimeToLiveRequest {
-                id: LEASE,
-                keys: true,
-            };
+            let ask = LeaseTimeToLiveRequest { id: LEASE, keys: true };
             (May::Keys, ask.encode_to_vec())
         }
         "LeaseLeases" => (May::Keys, Vec::new()),
@@ -183,15 +161,10 @@ fn admin_row(method: &str) -> Option<(May, Vec<u8>)> {
         }
         "MemberRemove" => (May::Admin, MemberRemoveRequest { id: 1 }.encode_to_vec()),
         "MemberUpdate" | "MemberPromote" => (May::Admin, vec![8, 1]),
-        "MoveLeader" => (
-            May::Admin,
-            MoveLeaderRequest { target_id: 1 }.encode_to_vec(),
-        ),
+        "MoveLeader" => (May::Admin, MoveLeaderRequest { target_id: 1 }.encode_to_vec()),
         "Downgrade" => {
-            let validate = DowngradeRequest {
-                version: "nonsense".into(),
-                ..DowngradeRequest::default()
-            };
+            let validate =
+                DowngradeRequest { version: "nonsense".into(), ..DowngradeRequest::default() };
             (May::Admin, validate.encode_to_vec())
         }
         "Defragment" | "Hash" | "HashKV" | "Snapshot" => (May::Admin, Vec::new()),
@@ -231,30 +204,15 @@ fn auth_row(method: &str) -> Option<(May, Vec<u8>)> {
 }
 
 fn lock_row(method: &str) -> Option<(May, Vec<u8>)> {
-    let leader = Some(LeaderKey {
-        name: bytes("k"),
-        key: bytes("k/1"),
-        rev: 1,
-        lease: LEASE,
-    });
+    let leader = Some(LeaderKey { name: bytes("k"), key: bytes("k/1"), rev: 1, lease: LEASE });
     Some(match method {
         "Lock" => {
             let name = bytes("k");
-            (
-                May::Keys,
-                LockRequest { name, lease: LEASE }.encode_to_vec(),
-            )
+            (May::Keys, LockRequest { name, lease: LEASE }.encode_to_vec())
         }
-        "Unlock" => (
-            May::Keys,
-            UnlockRequest { key: bytes("k/1") }.encode_to_vec(),
-        ),
+        "Unlock" => (May::Keys, UnlockRequest { key: bytes("k/1") }.encode_to_vec()),
         "Campaign" => {
-            let campaign = CampaignRequest {
-                name: bytes("k"),
-                lease: LEASE,
-                value: bytes("v"),
-            };
+            let campaign = CampaignRequest { name: bytes("k"), lease: LEASE, value: bytes("v") };
             (May::Keys, campaign.encode_to_vec())
         }
         "Proclaim" => {
@@ -284,21 +242,13 @@ pub async fn call(session: &Session, rpc: &str, message: Vec<u8>) -> Result<Byte
         futures_util::stream::iter([message]),
         futures_util::stream::pending(),
     );
-    let is_stream = ["Watch/Watch", "LeaseKeepAlive"]
-        .iter()
-        .any(|stream| rpc.ends_with(stream));
+    let is_stream = ["Watch/Watch", "LeaseKeepAlive"].iter().any(|stream| rpc.ends_with(stream));
     let answer = async {
         let mut answers = if is_stream {
-            client
-                .streaming(session.with(messages), path, Raw)
-                .await?
-                .into_inner()
+            client.streaming(session.with(messages), path, Raw).await?.into_inner()
         } else {
             let once = futures_util::stream::StreamExt::take(messages, 1);
-            client
-                .streaming(session.with(once), path, Raw)
-                .await?
-                .into_inner()
+            client.streaming(session.with(once), path, Raw).await?.into_inner()
         };
         let first = answers.message().await?.unwrap_or_default();
         Ok(first)
@@ -343,19 +293,12 @@ pub fn rpcs(descriptors: &[u8]) -> Result<BTreeSet<String>> {
 
 /// Restores the key and its lease after the earlier calls.
 pub async fn restore(root: &Session) -> Result<()> {
-    let grant = LeaseGrantRequest {
-        ttl: 600,
-        id: LEASE,
-    };
+    let grant = LeaseGrantRequest { ttl: 600, id: LEASE };
     match root.lease().lease_grant(root.with(grant)).await {
         Err(status) if status.code() != Code::FailedPrecondition => return Err(status.into()),
         _ => {}
     }
-    let put = PutRequest {
-        key: bytes("k"),
-        lease: LEASE,
-        ..PutRequest::default()
-    };
+    let put = PutRequest { key: bytes("k"), lease: LEASE, ..PutRequest::default() };
     root.kv().put(root.with(put)).await?;
     Ok(())
 }
@@ -378,9 +321,8 @@ async fn every_rpc_admits_whom_it_should() -> Result<()> {
     let denied = Some("etcdserver: permission denied");
     let mut failures = Vec::new();
     // AuthDisable comes last.
-    let (last, others): (Vec<_>, Vec<_>) = rpcs(kvd_api::DESCRIPTORS)?
-        .into_iter()
-        .partition(|rpc| rpc.ends_with("AuthDisable"));
+    let (last, others): (Vec<_>, Vec<_>) =
+        rpcs(kvd_api::DESCRIPTORS)?.into_iter().partition(|rpc| rpc.ends_with("AuthDisable"));
     for rpc in others.iter().chain(&last) {
         let (may, message) = row(rpc).with_context(|| format!("{rpc} has no row in this test"))?;
         let expected = match may {
@@ -391,13 +333,7 @@ async fn every_rpc_admits_whom_it_should() -> Result<()> {
             May::Admin => [empty, invalid, denied, denied, None],
         };
         let callers = [&nobody, &wrong, &plain, &exact, &root];
-        let names = [
-            "no token",
-            "a wrong token",
-            "no permission",
-            "the permission",
-            "root",
-        ];
+        let names = ["no token", "a wrong token", "no permission", "the permission", "root"];
         for ((caller, name), expected) in callers.iter().zip(names).zip(expected) {
             restore(&root).await?;
             let reason = refusal(caller, rpc, message.clone()).await?;

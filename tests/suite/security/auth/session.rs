@@ -35,10 +35,7 @@ pub struct Session {
 
 impl Session {
     pub async fn anonymous(member: &Member) -> Result<Session> {
-        Ok(Session {
-            channel: member.channel().await?,
-            token: None,
-        })
+        Ok(Session { channel: member.channel().await?, token: None })
     }
 
     /// Logs a user in with the usual password.
@@ -50,10 +47,7 @@ impl Session {
 
     /// Returns a session with the same token at another member.
     pub async fn at(&self, member: &Member) -> Result<Session> {
-        Ok(Session {
-            channel: member.channel().await?,
-            token: self.token.clone(),
-        })
+        Ok(Session { channel: member.channel().await?, token: self.token.clone() })
     }
 
     pub fn with<T>(&self, message: T) -> Request<T> {
@@ -79,10 +73,7 @@ impl Session {
     }
 
     pub async fn authenticate(&self, user: &str, password: &str) -> Result<String, Status> {
-        let request = AuthenticateRequest {
-            name: user.into(),
-            password: password.into(),
-        };
+        let request = AuthenticateRequest { name: user.into(), password: password.into() };
         Ok(self.auth().authenticate(request).await?.into_inner().token)
     }
 
@@ -93,10 +84,8 @@ impl Session {
     }
 
     pub async fn get(&self, key: &str) -> Result<usize, Status> {
-        let request = RangeRequest {
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            ..RangeRequest::default()
-        };
+        let request =
+            RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..RangeRequest::default() };
         let reply = self.kv().range(self.with(request)).await?;
         Ok(reply.into_inner().kvs.len())
     }
@@ -108,10 +97,7 @@ impl Session {
             ..AuthUserAddRequest::default()
         };
         self.auth().user_add(self.with(add)).await?;
-        let grant = AuthUserGrantRoleRequest {
-            user: name.into(),
-            role: role.into(),
-        };
+        let grant = AuthUserGrantRoleRequest { user: name.into(), role: role.into() };
         self.auth().user_grant_role(self.with(grant)).await?;
         Ok(())
     }
@@ -158,9 +144,7 @@ pub async fn one_member() -> Result<(Cluster, Session, Session)> {
     let root = Session::enable(&cluster.members[0]).await?;
     root.add_role("staff").await?;
     root.add_user("alice", "staff").await?;
-    let alice = Session::of(&cluster.members[0], "alice")
-        .await
-        .context("alice authenticates")?;
+    let alice = Session::of(&cluster.members[0], "alice").await.context("alice authenticates")?;
     Ok((cluster, root, alice))
 }
 

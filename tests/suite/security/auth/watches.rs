@@ -33,10 +33,7 @@ impl Watcher {
         let mut request = session.with(ReceiverStream::new(receiver));
         request.metadata_mut().remove("grpc-timeout");
         let responses = client.watch(request).await?.into_inner();
-        Ok(Watcher {
-            requests,
-            responses,
-        })
+        Ok(Watcher { requests, responses })
     }
 
     async fn create(&mut self, key: &str, range_end: &str) -> Result<WatchResponse> {
@@ -45,21 +42,14 @@ impl Watcher {
             range_end: Bytes::copy_from_slice(range_end.as_bytes()),
             ..WatchCreateRequest::default()
         };
-        let request = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create)),
-        };
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         self.requests.send(request).await?;
         self.next().await
     }
 
     /// Checks that the stream ends with Unavailable and `reason`, without any response before.
     async fn expect_end(&mut self, reason: &str) -> Result<()> {
-        let status: Status = self
-            .next()
-            .await
-            .err()
-            .context("a response came")?
-            .downcast()?;
+        let status: Status = self.next().await.err().context("a response came")?.downcast()?;
         ensure!(
             status.code() == Code::Unavailable && status.message().contains(reason),
             "{status}"
@@ -80,19 +70,9 @@ async fn watches_are_for_whole_ranges_that_may_be_read() -> Result<()> {
     root.permit("staff", Type::Read, "p/", "p0").await?;
     root.permit("staff", Type::Write, "w", "").await?;
     let mut watcher = Watcher::open(&alice).await?;
-    for (key, end) in [
-        ("k", "l"),
-        ("k", "\0"),
-        ("j", "l"),
-        ("w", ""),
-        ("", "\0"),
-        ("p", "p0"),
-    ] {
+    for (key, end) in [("k", "l"), ("k", "\0"), ("j", "l"), ("w", ""), ("", "\0"), ("p", "p0")] {
         let refused = watcher.create(key, end).await?;
-        ensure!(
-            refused.created && refused.canceled,
-            "{key:?} {end:?}: {refused:?}"
-        );
+        ensure!(refused.created && refused.canceled, "{key:?} {end:?}: {refused:?}");
         assert_eq!(refused.watch_id, -1);
         assert_eq!(
             refused.cancel_reason,
@@ -101,10 +81,7 @@ async fn watches_are_for_whole_ranges_that_may_be_read() -> Result<()> {
     }
     for (key, end) in [("k", ""), ("k", "k\0"), ("p/", "p0"), ("p/a", "p/b")] {
         let created = watcher.create(key, end).await?;
-        ensure!(
-            created.created && !created.canceled,
-            "{key:?} {end:?}: {created:?}"
-        );
+        ensure!(created.created && !created.canceled, "{key:?} {end:?}: {created:?}");
     }
     // A watch on one key gets no events of other keys.
     root.put("k/next", "secret").await?;
@@ -149,9 +126,7 @@ async fn a_watch_ends_with_its_permission() -> Result<()> {
         key: Bytes::from_static(b"a"),
         range_end: Bytes::new(),
     };
-    root.auth()
-        .role_revoke_permission(root.with(revoke))
-        .await?;
+    root.auth().role_revoke_permission(root.with(revoke)).await?;
     root.put("a", "after").await?;
     root.put("b", "after").await?;
     watcher.expect_end("permission denied").await?;
@@ -204,35 +179,18 @@ async fn a_permission_check_without_a_quorum_is_no_final_refusal() -> Result<()>
 async fn the_rust_client_logs_in_and_resumes_or_reports_why_not() -> Result<()> {
     let cluster = Cluster::start(1, &CHEAP).await?;
     let member = &cluster.members[0];
-    Session::anonymous(member)
-        .await?
-        .add_user("root", "root")
-        .await?;
+    Session::anonymous(member).await?.add_user("root", "root").await?;
     let set_password = "echo $NEW | kvctl --user=root:old user passwd root --interactive=false";
     printed::at(member, &format!("NEW=old; {set_password}"))?;
-    let client = Client::builder([member.client_url()])
-        .user("root", "old")
-        .build()?;
+    let client = Client::builder([member.client_url()]).user("root", "old").build()?;
     let mut watch = client.watch("k", WatchOptions::new()).await?;
     let patience = Duration::from_secs(30);
     for change in ["kvctl auth enable", set_password] {
-        printed::at(
-            member,
-            &format!("NEW=old; {change} && kvctl --user=root:old put k v"),
-        )?;
-        assert_eq!(
-            tokio::time::timeout(patience, watch.next())
-                .await??
-                .events
-                .len(),
-            1
-        );
+        printed::at(member, &format!("NEW=old; {change} && kvctl --user=root:old put k v"))?;
+        assert_eq!(tokio::time::timeout(patience, watch.next()).await??.events.len(), 1);
     }
     printed::at(member, &format!("NEW=new; {set_password}"))?;
     let end = tokio::time::timeout(patience, watch.next()).await?;
-    ensure!(
-        format!("{end:?}").contains("authentication failed"),
-        "{end:?}"
-    );
+    ensure!(format!("{end:?}").contains("authentication failed"), "{end:?}");
     Ok(())
 }

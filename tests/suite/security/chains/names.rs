@@ -48,14 +48,8 @@ pub(super) fn from_cases(cases: &[Case]) -> Result<Vec<Chain>> {
     let mut chains = Vec::new();
     for (permitted, excluded, names) in cases {
         let label = format!("permits [{permitted}], excludes [{excluded}], signs [{names}]");
-        let content = der(
-            0x30,
-            &[subtrees(0xa0, permitted)?, subtrees(0xa1, excluded)?].concat(),
-        );
-        let names = der(
-            0x30,
-            &encode_all(&format!("ip:127.0.0.1 {names}"))?.concat(),
-        );
+        let content = der(0x30, &[subtrees(0xa0, permitted)?, subtrees(0xa1, excluded)?].concat());
+        let names = der(0x30, &encode_all(&format!("ip:127.0.0.1 {names}"))?.concat());
         let names = CustomExtension::from_oid_content(&[2, 5, 29, 17], names);
         for (shape, is_critical) in [("o-", true), ("-o-", false)] {
             let mut constraints =
@@ -95,11 +89,7 @@ pub(super) fn chains() -> Result<Vec<Chain>> {
 
 fn subtrees(tag: u8, names: &str) -> Result<Vec<u8>> {
     let list = Vec::from_iter(encode_all(names)?.iter().flat_map(|name| der(0x30, name)));
-    Ok(if list.is_empty() {
-        list
-    } else {
-        der(tag, &list)
-    })
+    Ok(if list.is_empty() { list } else { der(tag, &list) })
 }
 
 fn encode_all(names: &str) -> Result<Vec<Vec<u8>>> {

@@ -20,32 +20,18 @@ pub struct Curl {
 
 impl Curl {
     pub fn new(cluster: &Cluster) -> Curl {
-        Curl {
-            url: cluster.members[0].client_url(),
-            folder: cluster.folder().to_owned(),
-        }
+        Curl { url: cluster.members[0].client_url(), folder: cluster.folder().to_owned() }
     }
 
     fn command(&self, request: &str) -> Result<Command> {
         let mut lines = request.split('|');
-        let (method, rest) = lines
-            .next()
-            .and_then(|line| line.split_once(' '))
-            .context("a method")?;
+        let (method, rest) =
+            lines.next().and_then(|line| line.split_once(' ')).context("a method")?;
         let mut curl = Command::new("curl");
-        curl.args([
-            "-sSN",
-            "-m300",
-            "--noproxy",
-            "*",
-            "--compressed",
-            "-HExpect:",
-            "-X",
-            method,
-        ])
-        .args(lines.flat_map(|header| ["-H", header]))
-        .arg(format!("{}/v1/kv{rest}", self.url))
-        .current_dir(&self.folder);
+        curl.args(["-sSN", "-m300", "--noproxy", "*", "--compressed", "-HExpect:", "-X", method])
+            .args(lines.flat_map(|header| ["-H", header]))
+            .arg(format!("{}/v1/kv{rest}", self.url))
+            .current_dir(&self.folder);
         Ok(curl)
     }
 
@@ -89,9 +75,7 @@ impl Answer {
     pub fn header(&self, wanted: &str) -> Result<&str> {
         let mut headers = self.head.lines().filter_map(|line| line.split_once(": "));
         let header = headers.find(|(name, _)| name.eq_ignore_ascii_case(wanted));
-        Ok(header
-            .with_context(|| format!("no {wanted} in {}", self.head))?
-            .1)
+        Ok(header.with_context(|| format!("no {wanted} in {}", self.head))?.1)
     }
 }
 

@@ -21,10 +21,7 @@ async fn a_member_never_holds_the_whole_json_of_a_list() -> Result<()> {
     let before = cluster.members[0].peak_memory()?;
     let length = curl.get(200, "/zeros/?prefix")?.body.len() as u64;
     let growth = cluster.members[0].peak_memory()?.saturating_sub(before);
-    ensure!(
-        length > 120_000_000 && growth < length,
-        "{growth} bytes for {length}"
-    );
+    ensure!(length > 120_000_000 && growth < length, "{growth} bytes for {length}");
     Ok(())
 }
 

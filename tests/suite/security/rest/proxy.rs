@@ -21,9 +21,7 @@ pub fn nginx(cluster: &Cluster, address: &str) -> Result<Process> {
     );
     fs::write(cluster.folder().join("nginx.conf"), config)?;
     let mut nginx = Command::new("nginx");
-    nginx
-        .args(["-e", "stderr", "-c", "nginx.conf", "-p"])
-        .arg(cluster.folder());
+    nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(cluster.folder());
     Process::start(nginx, cluster.folder(), "nginx.log")
 }
 

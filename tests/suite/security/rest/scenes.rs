@@ -54,11 +54,9 @@ async fn play_through(start: fn(&Cluster, &str) -> Result<Process>) -> Result<()
     let proxy = start(&cluster, &address)?;
     let mut curl = Curl::new(&cluster);
     curl.url = format!("http://{address}");
-    wait::until("the proxy", SOON, || async {
-        curl.put("long", [b'x'; 5000])
-    })
-    .await
-    .with_context(|| proxy.log())?;
+    wait::until("the proxy", SOON, || async { curl.put("long", [b'x'; 5000]) })
+        .await
+        .with_context(|| proxy.log())?;
     curl.get(200, "/long")?.header("content-encoding")?;
     play(&cluster, &curl).await
 }
@@ -82,9 +80,7 @@ fn list(curl: &Curl, first: &str, field: &str) -> Result<Value> {
         let page = curl.get(200, &rest)?.json()?;
         let items = page["kvs"].as_array().context("items")?;
         values.extend(items.iter().map(|item| item[field].clone()));
-        next = page["next"]
-            .as_str()
-            .map(|link| link.replacen("/v1/kv", "", 1));
+        next = page["next"].as_str().map(|link| link.replacen("/v1/kv", "", 1));
     }
     Ok(values.into())
 }
@@ -92,27 +88,15 @@ fn list(curl: &Curl, first: &str, field: &str) -> Result<Value> {
 fn keys_arrive_unchanged(cluster: &Cluster, curl: &Curl) -> Result<()> {
     for key in AWKWARD_KEYS {
         curl.put(key, key)?;
-        assert_eq!(
-            curl.get(200, &format!("?key={}", escape(key)))?.body,
-            key.as_bytes()
-        );
+        assert_eq!(curl.get(200, &format!("?key={}", escape(key)))?.body, key.as_bytes());
     }
     let stored = printed::at(&cluster.members[0], "kvctl get /k --prefix --keys-only")?;
     assert_eq!(stored, AWKWARD_KEYS.join("\n\n") + "\n\n");
     assert_eq!(curl.get(200, "/?key=/k/a+b")?.body, b"/k/a b");
-    assert_eq!(
-        list(curl, "?key=/k/&prefix&limit=1", "value")?,
-        json!(AWKWARD_KEYS)
-    );
+    assert_eq!(list(curl, "?key=/k/&prefix&limit=1", "value")?, json!(AWKWARD_KEYS));
     curl.send(200, "PUT /k/a+b%20%C3%BC.c/?ttl=1h", b"1")?;
-    assert_eq!(
-        curl.send(200, "DELETE ?key=/k//&prefix", b"")?.json()?["deleted"],
-        1
-    );
-    assert_eq!(
-        curl.send(200, "DELETE ?key=/k/&prefix", b"")?.json()?["deleted"],
-        11
-    );
+    assert_eq!(curl.send(200, "DELETE ?key=/k//&prefix", b"")?.json()?["deleted"], 1);
+    assert_eq!(curl.send(200, "DELETE ?key=/k/&prefix", b"")?.json()?["deleted"], 11);
     assert_eq!(list(curl, "/k/?prefix", "key")?, json!(["k/a+b ü.c/"]));
     curl.send(415, "PUT /zipped|Content-Encoding: gzip", b"1")?;
     curl.get(404, "/zipped")?;
@@ -142,9 +126,8 @@ fn conditions_accept_weak_tags_and_lists(curl: &Curl) -> Result<()> {
     ] {
         let revision = curl.put("/tagged", [b'x'; 5000])?;
         let before = curl.get(200, "?key=/tagged")?;
-        let condition = condition
-            .replace("TAG", before.header("etag")?)
-            .replace("REV", &revision.to_string());
+        let condition =
+            condition.replace("TAG", before.header("etag")?).replace("REV", &revision.to_string());
         curl.send(status, &format!("{method} ?key=/tagged|{condition}"), b"")?;
         let is_changed = list(curl, "?key=/tagged&prefix", "mod_revision")? != json!([revision]);
         assert_eq!(is_changed, status == 200, "{method} {condition}");
@@ -154,31 +137,16 @@ fn conditions_accept_weak_tags_and_lists(curl: &Curl) -> Result<()> {
 
 fn a_separator_lists_one_level(curl: &Curl) -> Result<()> {
     let mut revision = 0;
-    for key in [
-        "t/", "t//x", "t/a", "t/a/", "t/a/b/c", "t/a0", "t/b::c", "t/gone/x",
-    ] {
+    for key in ["t/", "t//x", "t/a", "t/a/", "t/a/b/c", "t/a0", "t/b::c", "t/gone/x"] {
         revision = curl.put(key, "1")?;
     }
     curl.send(200, "DELETE /t/gone/x", b"")?;
     let level = json!(["t/", "t//", "t/a", "t/a/", "t/a0", "t/b::c"]);
     for limit in [0, 1, 4] {
-        assert_eq!(
-            list(
-                curl,
-                &format!("/t/?prefix&separator=/&limit={limit}"),
-                "key"
-            )?,
-            level
-        );
+        assert_eq!(list(curl, &format!("/t/?prefix&separator=/&limit={limit}"), "key")?, level);
     }
-    assert_eq!(
-        list(curl, "?key=t/a&prefix&separator=/", "folder")?,
-        json!([null, true, null])
-    );
-    assert_eq!(
-        list(curl, "/t/b?prefix&separator=::", "key")?,
-        json!(["t/b::"])
-    );
+    assert_eq!(list(curl, "?key=t/a&prefix&separator=/", "folder")?, json!([null, true, null]));
+    assert_eq!(list(curl, "/t/b?prefix&separator=::", "key")?, json!(["t/b::"]));
     let refusal = curl.get(400, "/t/?separator=/")?.json()?;
     assert_eq!(refusal["error"], "separator requires a prefix: add &prefix");
     let past = format!("/t/g?prefix&separator=/&revision={revision}");
@@ -195,11 +163,7 @@ fn a_wait_ends_at_a_change_or_its_timeout(cluster: &Cluster, curl: &Curl) -> Res
     assert_eq!(quiet.header("kvd-revision")?, other.to_string());
     curl.get(304, "?key=/w/b&wait=0")?;
     let created = curl.put("/w/b", "2")?;
-    assert_eq!(
-        curl.get(200, &format!("?key=/w/b&wait=1h&after={other}"))?
-            .body,
-        b"2"
-    );
+    assert_eq!(curl.get(200, &format!("?key=/w/b&wait=1h&after={other}"))?.body, b"2");
     curl.send(200, "DELETE ?key=/w/b", b"")?;
     let deleted = curl.get(404, &format!("?key=/w/b&wait=0&after={created}"))?;
     assert_eq!(deleted.header("kvd-revision")?, (created + 1).to_string());
@@ -257,10 +221,7 @@ async fn a_watch_begins_with_the_current_keys(cluster: &Cluster, curl: &Curl) ->
     stream.wait_log(&format!("id: {changed}\n"), SOON).await?;
     let text = stream.log();
     assert_eq!(fields(&text, "event: "), ["reset", "put", "synced", "put"]);
-    assert_eq!(
-        fields(&text, "id: ").join(" "),
-        format!("reset {listed} {changed}")
-    );
+    assert_eq!(fields(&text, "id: ").join(" "), format!("reset {listed} {changed}"));
     ensure!(text.contains(r#""value":"Zürich\u2028""#), "{text}");
 
     let last = curl.put("/s//c", "3")?;

@@ -20,10 +20,7 @@ async fn an_event_source_gets_an_outage_as_an_event() -> Result<()> {
     stream.wait_exit(SOON).await?;
     assert_eq!(event_names(&stream.log()), "error");
     let answer = curl.get(200, "/a?watch|Accept: text/event-stream|Last-Event-ID: 1")?;
-    assert_eq!(
-        answer.header("content-type")?,
-        "text/event-stream; charset=utf-8"
-    );
+    assert_eq!(answer.header("content-type")?, "text/event-stream; charset=utf-8");
     let text = String::from_utf8(answer.body)?;
     ensure!(
         text.starts_with("event: error\n") && text.ends_with("\"status\":503}\nid: 1\n\n"),
@@ -41,24 +38,16 @@ async fn a_quiet_watch_resumes_after_a_compaction() -> Result<()> {
     let curl = Curl::new(&cluster);
     let mut stream = curl.open("/quiet?watch")?;
     stream.wait_log("id: 1\n", SOON).await?;
-    printed::at(
-        &cluster.members[0],
-        "kvctl put a 1; kvctl put a 2; kvctl compaction now",
-    )?;
+    printed::at(&cluster.members[0], "kvctl put a 1; kvctl put a 2; kvctl compaction now")?;
     stream.wait_log("id: 3\n", SOON).await?;
     // Node's eventsource ignores an ID without data.
     for revision in [1, 3] {
         let event = format!("event: progress\ndata: {{\"revision\":{revision}}}\nid: {revision}\n");
         ensure!(stream.log().contains(&event), "{}", stream.log());
     }
-    curl.get(
-        410,
-        "/quiet?watch|Accept: text/event-stream|Last-Event-ID: 1",
-    )?;
+    curl.get(410, "/quiet?watch|Accept: text/event-stream|Last-Event-ID: 1")?;
     curl.put("quiet", "1")?;
-    curl.open("/quiet?watch|Last-Event-ID: 3")?
-        .wait_log("event: put", SOON)
-        .await
+    curl.open("/quiet?watch|Last-Event-ID: 3")?.wait_log("event: put", SOON).await
 }
 
 #[tokio::test]

@@ -69,11 +69,7 @@ impl Authority {
         if path(dir, CA, "crt").exists() {
             return Ok(false);
         }
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(dir)
-            .map_err(failed(dir))?;
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed(dir))?;
         let key = read_or_make_key(&path(dir, CA, "key"))?;
         let certificate = own_parameters().self_signed(&key).map_err(failed(dir))?;
         write(&path(dir, CA, "crt"), &certificate.pem(), 0o644)?;
@@ -91,13 +87,7 @@ impl Authority {
             .position(|der| der.is_ok_and(|der| has_key(&der, &key)))
             .unwrap_or(0);
         let (der, certificate) = read_certificate(&file, position)?;
-        Ok(Authority {
-            dir,
-            position,
-            der,
-            certificate,
-            key,
-        })
+        Ok(Authority { dir, position, der, certificate, key })
     }
 
     /// Returns the absolute path of a `crt` or `key`.
@@ -113,20 +103,14 @@ impl Authority {
     /// Returns false if the name constraints of this CA, or of its issuers in `ca.crt`, forbid a host.
     pub(super) fn may_sign(&self, host: &str) -> Result<bool, Failure> {
         let file = path(&self.dir, CA, "crt");
-        let mut others = Vec::from_iter(
-            CertificateDer::pem_file_iter(&file)
-                .map_err(failed(&file))?
-                .flatten(),
-        );
+        let mut others =
+            Vec::from_iter(CertificateDer::pem_file_iter(&file).map_err(failed(&file))?.flatten());
         let mut der = self.der.clone();
         while kvd_tls::may_sign(&der, host)
             .map_err(|error| kvd_tls::explain(&error))
             .map_err(failed(&file))?
         {
-            match others
-                .iter()
-                .position(|issuer| kvd_tls::has_issued(issuer, &der))
-            {
+            match others.iter().position(|issuer| kvd_tls::has_issued(issuer, &der)) {
                 Some(at) => der = others.remove(at),
                 None => return Ok(true),
             }
@@ -154,9 +138,7 @@ impl Authority {
         }
         let (der, certificate) = read_certificate(&file, 0)?;
         if !kvd_tls::has_issued(&self.der, &der) {
-            return Err(failed(&file)(
-                "another CA has signed it: move it out of this directory",
-            ));
+            return Err(failed(&file)("another CA has signed it: move it out of this directory"));
         }
         let addresses = certificate.addresses.iter().map(ToString::to_string);
         Ok(Some(Subject {
@@ -170,30 +152,19 @@ impl Authority {
         let file = path(&self.dir, name, "crt");
         let hosts = Vec::from_iter(subject.hosts.iter().cloned());
         let mut parameters = parameters(&subject.common_name, validity);
-        parameters.subject_alt_names = CertificateParams::new(hosts)
-            .map_err(failed(&file))?
-            .subject_alt_names;
+        parameters.subject_alt_names =
+            CertificateParams::new(hosts).map_err(failed(&file))?.subject_alt_names;
         parameters.is_ca = IsCa::ExplicitNoCa;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if subject.is_member() {
-            parameters
-                .extended_key_usages
-                .push(ExtendedKeyUsagePurpose::ServerAuth);
+            parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let key_file = path(&self.dir, name, "key");
         // With a new key, the copies of the old one would not fit.
-        let key = if file.exists() {
-            read_key(&key_file)?
-        } else {
-            read_or_make_key(&key_file)?
-        };
+        let key = if file.exists() { read_key(&key_file)? } else { read_or_make_key(&key_file)? };
         let content = self.content(parameters, &key)?;
-        write(
-            &file,
-            &format!("{PEM_BEGIN}{}{PEM_END}\n", self.sign(content)?),
-            0o644,
-        )
+        write(&file, &format!("{PEM_BEGIN}{}{PEM_END}\n", self.sign(content)?), 0o644)
     }
 
     /// Gives a certificate a new validity, and keeps its key, names and extensions.
@@ -222,21 +193,11 @@ impl Authority {
         }
         // The file may go on with a chain, or with other CAs.
         let text = fs::read_to_string(&file).map_err(failed(&file))?;
-        let (start, _) = text
-            .match_indices(PEM_BEGIN)
-            .nth(position)
-            .unwrap_or_default();
+        let (start, _) = text.match_indices(PEM_BEGIN).nth(position).unwrap_or_default();
         let (before, rest) = text.split_at(start);
         let (_, after) = rest.split_once(PEM_END).unwrap_or_default();
-        let mode = fs::metadata(&file)
-            .map_err(failed(&file))?
-            .permissions()
-            .mode();
-        write(
-            &file,
-            &format!("{before}{PEM_BEGIN}{}{PEM_END}{after}", self.sign(content)?),
-            mode,
-        )
+        let mode = fs::metadata(&file).map_err(failed(&file))?.permissions().mode();
+        write(&file, &format!("{before}{PEM_BEGIN}{}{PEM_END}{after}", self.sign(content)?), mode)
     }
 
     /// Renews the CA's certificate. What it has signed stays valid.
@@ -267,9 +228,8 @@ impl Authority {
                 parameters.use_authority_key_identifier_extension = true;
             }
         }
-        let draft = parameters
-            .signed_by(key, &Issuer::new(issuer, &self.key))
-            .map_err(failed(&file))?;
+        let draft =
+            parameters.signed_by(key, &Issuer::new(issuer, &self.key)).map_err(failed(&file))?;
         let mut content = Content::of(draft.der()).map_err(failed(&file))?;
         content.issuer = own.subject().as_raw().to_vec();
         Ok(content)
@@ -279,14 +239,10 @@ impl Authority {
     fn sign(&self, content: Content) -> Result<String, Failure> {
         let der = CertificateDer::from(content.sign(&self.key).map_err(failed(&self.dir))?);
         if !kvd_tls::has_issued(&self.der, &der) {
-            return Err(failed(&self.dir)(
-                "ca.key does not belong to ca.crt: use another --dir",
-            ));
+            return Err(failed(&self.dir)("ca.key does not belong to ca.crt: use another --dir"));
         }
-        let lines: String = der
-            .chunks(PEM_LINE_BYTES)
-            .map(|line| STANDARD.encode(line) + "\n")
-            .collect();
+        let lines: String =
+            der.chunks(PEM_LINE_BYTES).map(|line| STANDARD.encode(line) + "\n").collect();
         Ok(format!("\n{lines}"))
     }
 }
@@ -295,9 +251,7 @@ fn parameters(common_name: &str, validity: Duration) -> CertificateParams {
     let now = SystemTime::now();
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = DistinguishedName::new();
-    parameters
-        .distinguished_name
-        .push(DnType::CommonName, common_name);
+    parameters.distinguished_name.push(DnType::CommonName, common_name);
     (parameters.not_before, parameters.not_after) =
         ((now - BACKDATED).into(), (now + validity).into());
     // By default it would follow from the key, and a revocation would also hit the renewed certificate.
@@ -370,8 +324,7 @@ fn replace_file(file: &Path, text: &str, mode: u32) -> io::Result<()> {
             kept?;
         }
     }
-    new.as_file()
-        .set_permissions(Permissions::from_mode(mode))?;
+    new.as_file().set_permissions(Permissions::from_mode(mode))?;
     new.as_file().sync_all()?;
     new.persist(file)?;
     kvd_base::directory::sync(dir)

@@ -35,9 +35,7 @@ impl Content {
         };
         let mut fields = fields.into_iter().peekable();
         Ok(Content {
-            version: fields
-                .next_if(|first| first.starts_with(&[VERSION]))
-                .unwrap_or_default(),
+            version: fields.next_if(|first| first.starts_with(&[VERSION])).unwrap_or_default(),
             serial: fields.next().ok_or(short)?,
             algorithm: fields.next().ok_or(short)?,
             issuer: fields.next().ok_or(short)?,
@@ -88,9 +86,7 @@ impl Content {
 }
 
 fn elements(sequence: &[u8]) -> ASN1Result<Vec<Vec<u8>>> {
-    yasna::parse_der(sequence, |reader| {
-        reader.collect_sequence_of(|element| element.read_der())
-    })
+    yasna::parse_der(sequence, |reader| reader.collect_sequence_of(|element| element.read_der()))
 }
 
 fn sequence(elements: &[Vec<u8>]) -> Vec<u8> {

@@ -3,14 +3,7 @@ use super::*;
 fn judge(figures: &Figures, load: Load) -> (Outcome, String) {
     let mut out = Vec::new();
     let mut err = Vec::new();
-    let outcome = verdict(
-        figures,
-        load,
-        &mut Streams {
-            out: &mut out,
-            err: &mut err,
-        },
-    );
+    let outcome = verdict(figures, load, &mut Streams { out: &mut out, err: &mut err });
     (outcome, String::from_utf8(out).expect("text"))
 }
 
@@ -26,24 +19,13 @@ fn loads_go_by_short_and_long_names() {
         assert_eq!((load.rate, load.clients), (rate, clients));
         assert_eq!(Load::named(long), Ok(load));
     }
-    assert_eq!(
-        Load::named("bogus"),
-        Err(Failure::bad_feature("unknown load option bogus"))
-    );
+    assert_eq!(Load::named("bogus"), Err(Failure::bad_feature("unknown load option bogus")));
 }
 
 #[test]
 fn a_cluster_that_keeps_up_passes() {
-    let load = Load {
-        rate: 100,
-        clients: 1,
-        duration: Duration::from_secs(1),
-    };
-    let figures = Figures {
-        seconds: vec![0.01; 100],
-        total: 1.0,
-        ..Default::default()
-    };
+    let load = Load { rate: 100, clients: 1, duration: Duration::from_secs(1) };
+    let figures = Figures { seconds: vec![0.01; 100], total: 1.0, ..Default::default() };
     let (outcome, text) = judge(&figures, load);
     assert_eq!(outcome, Ok(()));
     assert_eq!(
@@ -55,17 +37,9 @@ fn a_cluster_that_keeps_up_passes() {
 
 #[test]
 fn a_cluster_that_does_not_keep_up_fails() {
-    let load = Load {
-        rate: 100,
-        clients: 1,
-        duration: Duration::from_secs(1),
-    };
+    let load = Load { rate: 100, clients: 1, duration: Duration::from_secs(1) };
     let errors = BTreeMap::from([("etcdserver: no leader".to_owned(), 3)]);
-    let figures = Figures {
-        seconds: vec![0.0, 0.6],
-        errors,
-        total: 1.0,
-    };
+    let figures = Figures { seconds: vec![0.0, 0.6], errors, total: 1.0 };
     let (outcome, text) = judge(&figures, load);
     assert_eq!(outcome, Err(Failure::silent(1)));
     assert_eq!(

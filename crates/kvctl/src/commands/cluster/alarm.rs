@@ -18,9 +18,7 @@ pub(crate) async fn list(globals: &Globals, words: &[OsString], to: &mut Streams
 
 pub(crate) async fn disarm(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
     if !words.is_empty() {
-        return Err(Failure::bad_args(
-            "alarm disarm command accepts no arguments",
-        ));
+        return Err(Failure::bad_args("alarm disarm command accepts no arguments"));
     }
     let session = Session::open(globals, to).await?;
     let answer = session.client.alarm_disarm_all().await?;

@@ -53,7 +53,5 @@ async fn fetch(client: &Client, endpoint: &str) -> kvd_client::Result<(u16, Vec<
 /// Returns the health if the answer has nothing else, as for a caller without a login.
 fn health_alone(body: &[u8]) -> Option<bool> {
     let answer: Value = serde_json::from_slice(body).ok()?;
-    answer["healthy"]
-        .as_bool()
-        .filter(|_| answer["phase"].is_null())
+    answer["healthy"].as_bool().filter(|_| answer["phase"].is_null())
 }

@@ -122,15 +122,7 @@ async fn probe(client: Client, endpoint: String) -> (EndpointHealth, Option<Erro
         }
         _ => (alarms(&client).await, None),
     };
-    (
-        EndpointHealth {
-            endpoint,
-            is_healthy: error.is_empty(),
-            took,
-            error,
-        },
-        cause,
-    )
+    (EndpointHealth { endpoint, is_healthy: error.is_empty(), took, error }, cause)
 }
 
 async fn alarms(client: &Client) -> String {
@@ -219,10 +211,7 @@ fn missed(
         return Err(err.into());
     }
     let why = failure::text(&err);
-    writeln!(
-        to.err,
-        "Failed to get the {what} of endpoint {endpoint} ({why})"
-    )?;
+    writeln!(to.err, "Failed to get the {what} of endpoint {endpoint} ({why})")?;
     let advice = absence.unwrap_or_else(|| failure::advice(&err));
     to.err.write_all(advice.as_bytes())?;
     Ok(err)

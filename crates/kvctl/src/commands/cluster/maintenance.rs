@@ -28,10 +28,7 @@ pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
         let bar = progress::busy(format!("defragmenting {endpoint}"));
         let answer = match contact.as_ref().filter(|it| it.status().is_some()) {
             Some(contact) => contact.defragment(&without_default_timeout).await,
-            None => without_default_timeout
-                .defragment(&endpoint)
-                .await
-                .map(drop),
+            None => without_default_timeout.defragment(&endpoint).await.map(drop),
         };
         drop(bar);
         let took = format_duration(started.elapsed());
@@ -75,9 +72,7 @@ pub(crate) async fn move_leader(
         let contacts = roster::contacts(&session.client).await?;
         if let Some(leader) = contacts.iter().find(|contact| contact.is_leader()) {
             leader.move_leader(&session.client, target).await?;
-            return session
-                .printer
-                .done(to, &report_move(leader.member.id, target, None));
+            return session.printer.done(to, &report_move(leader.member.id, target, None));
         }
     }
     let endpoints: Vec<String> = session.client.endpoints().map(str::to_owned).collect();
@@ -89,14 +84,10 @@ pub(crate) async fn move_leader(
         }
         let leader = session.client.only(endpoint)?;
         let answer = leader.move_leader(target).await?;
-        return session
-            .printer
-            .done(to, &report_move(member, target, answer.header));
+        return session.printer.done(to, &report_move(member, target, answer.header));
     }
     let endpoints = endpoints.join(" ");
-    Err(Failure::bad_args(format!(
-        "no leader endpoint given at [{endpoints}]"
-    )))
+    Err(Failure::bad_args(format!("no leader endpoint given at [{endpoints}]")))
 }
 
 fn report_move(from: u64, target: u64, header: Option<ResponseHeader>) -> Done {

@@ -37,11 +37,7 @@ async fn list(globals: &Globals, args: &MemberListArgs, to: &mut Streams<'_>) ->
     let session = Session::open(globals, to).await?;
     let answer = session.client.member_list(linearizable).await?;
     session.printer.member_list(to, &answer)?;
-    if answer
-        .members
-        .iter()
-        .any(|member| member.name.is_empty() || member.is_learner)
-    {
+    if answer.members.iter().any(|member| member.name.is_empty() || member.is_learner) {
         to.out.flush()?;
         for one in receiving::receiving(&session.client).await {
             writeln!(to.err, "{one}")?;
@@ -51,21 +47,14 @@ async fn list(globals: &Globals, args: &MemberListArgs, to: &mut Streams<'_>) ->
 }
 
 async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> Outcome {
-    let words: Vec<_> = args
-        .words
-        .iter()
-        .map(|word| word.to_string_lossy())
-        .collect();
+    let words: Vec<_> = args.words.iter().map(|word| word.to_string_lossy()).collect();
     let name = match &words[..] {
         [] => return Err(Failure::bad_args("member name not provided")),
         [name] => name,
         _ => {
-            let meant = words
-                .iter()
-                .filter(|word| word.to_lowercase().starts_with("http"));
-            let hints: String = meant
-                .map(|word| format!(", did you mean --peer-urls={word}"))
-                .collect();
+            let meant = words.iter().filter(|word| word.to_lowercase().starts_with("http"));
+            let hints: String =
+                meant.map(|word| format!(", did you mean --peer-urls={word}")).collect();
             return Err(Failure::bad_args(format!("too many arguments{hints}")));
         }
     };
@@ -101,14 +90,7 @@ async fn remove(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> 
     let session = Session::open(globals, to).await?;
     let id = member_id(&session.client, &word).await?;
     let answer = session.client.member_remove(id).await?;
-    changed(
-        &session,
-        to,
-        id,
-        "removed from",
-        answer.header,
-        answer.members,
-    )
+    changed(&session, to, id, "removed from", answer.header, answer.members)
 }
 
 async fn update(globals: &Globals, args: &MemberUpdateArgs, to: &mut Streams<'_>) -> Outcome {
@@ -117,14 +99,7 @@ async fn update(globals: &Globals, args: &MemberUpdateArgs, to: &mut Streams<'_>
     let session = Session::open(globals, to).await?;
     let id = member_id(&session.client, &word).await?;
     let answer = session.client.member_update(id, urls).await?;
-    changed(
-        &session,
-        to,
-        id,
-        "updated in",
-        answer.header,
-        answer.members,
-    )
+    changed(&session, to, id, "updated in", answer.header, answer.members)
 }
 
 async fn promote(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
@@ -132,14 +107,7 @@ async fn promote(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) ->
     let session = Session::open(globals, to).await?;
     let id = member_id(&session.client, &word).await?;
     let answer = session.client.member_promote(id).await?;
-    changed(
-        &session,
-        to,
-        id,
-        "promoted in",
-        answer.header,
-        answer.members,
-    )
+    changed(&session, to, id, "promoted in", answer.header, answer.members)
 }
 
 fn changed(
@@ -162,11 +130,7 @@ pub(crate) fn urls(flag: &str) -> Result<Vec<String>, Failure> {
         return Err(Failure::bad_args("member peer urls not provided"));
     }
     flag.split(',')
-        .map(|url| {
-            check_url(url)
-                .map(|()| url.to_owned())
-                .map_err(Failure::error)
-        })
+        .map(|url| check_url(url).map(|()| url.to_owned()).map_err(Failure::error))
         .collect()
 }
 
@@ -190,9 +154,7 @@ fn check_url(text: &str) -> Result<(), String> {
             return Err(unknown_scheme());
         }
         _ => {
-            return Err(cannot_be_read(
-                "first path segment in URL cannot contain colon",
-            ));
+            return Err(cannot_be_read("first path segment in URL cannot contain colon"));
         }
     }
     let authority = rest.strip_prefix("//").unwrap_or_default();
@@ -206,9 +168,7 @@ fn check_url(text: &str) -> Result<(), String> {
     }
     let name_ends = host.find(']').unwrap_or(0);
     let Some(colon) = host[name_ends..].find(':') else {
-        return Err(format!(
-            "URL address does not have the form \"host:port\": {text}"
-        ));
+        return Err(format!("URL address does not have the form \"host:port\": {text}"));
     };
     let port = &host[name_ends + colon..];
     if !port[1..].bytes().all(|byte| byte.is_ascii_digit()) {
@@ -265,18 +225,11 @@ mod tests {
 
     #[test]
     fn members_are_found_by_name_or_id() {
-        let members =
-            [(1, "db"), (2, "1"), (3, "twin"), (4, "twin"), (5, "")].map(|(id, name)| Member {
-                id,
-                name: name.to_owned(),
-                ..Member::default()
-            });
+        let members = [(1, "db"), (2, "1"), (3, "twin"), (4, "twin"), (5, "")]
+            .map(|(id, name)| Member { id, name: name.to_owned(), ..Member::default() });
         let ids =
             ["db", "1", "5", "ff", "twin", "other", ""].map(|word| id_among(&members, word).ok());
-        assert_eq!(
-            ids,
-            [Some(1), Some(1), Some(5), Some(0xff), None, None, None]
-        );
+        assert_eq!(ids, [Some(1), Some(1), Some(5), Some(0xff), None, None, None]);
     }
 
     #[test]
@@ -294,35 +247,17 @@ mod tests {
         for (url, why) in [
             ("foo", "URL scheme must be http, https, unix, or unixs: foo"),
             ("", "URL scheme must be http, https, unix, or unixs: "),
-            (
-                "localhost:2380",
-                "URL scheme must be http, https, unix, or unixs: localhost:2380",
-            ),
+            ("localhost:2380", "URL scheme must be http, https, unix, or unixs: localhost:2380"),
             (
                 "127.0.0.1:2380",
                 "parse \"127.0.0.1:2380\": first path segment in URL cannot contain colon",
             ),
             (":foo", "parse \":foo\": missing protocol scheme"),
-            (
-                "http://a",
-                "URL address does not have the form \"host:port\": http://a",
-            ),
-            (
-                "http://[::1]",
-                "URL address does not have the form \"host:port\": http://[::1]",
-            ),
-            (
-                "http:a:1",
-                "URL address does not have the form \"host:port\": http:a:1",
-            ),
-            (
-                "http://a:b",
-                "parse \"http://a:b\": invalid port \":b\" after host",
-            ),
-            (
-                "http://a b:1",
-                "parse \"http://a b:1\": invalid character \" \" in host name",
-            ),
+            ("http://a", "URL address does not have the form \"host:port\": http://a"),
+            ("http://[::1]", "URL address does not have the form \"host:port\": http://[::1]"),
+            ("http:a:1", "URL address does not have the form \"host:port\": http:a:1"),
+            ("http://a:b", "parse \"http://a:b\": invalid port \":b\" after host"),
+            ("http://a b:1", "parse \"http://a b:1\": invalid character \" \" in host name"),
             ("http://a:1/", "URL must not contain a path: http://a:1/"),
         ] {
             assert_eq!(check_url(url), Err(why.to_owned()), "{url}");

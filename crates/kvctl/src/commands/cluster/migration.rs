@@ -45,10 +45,7 @@ pub(crate) async fn run(
         }
         FollowCommand::GiveBack(_) => {
             client.give_back().await.map_err(refusal)?;
-            writeln!(
-                to.out,
-                "The source cluster continues, and this one follows it."
-            )?;
+            writeln!(to.out, "The source cluster continues, and this one follows it.")?;
         }
     }
     Ok(())
@@ -90,12 +87,7 @@ async fn check(
 }
 
 fn check_line(condition: &Condition) -> String {
-    let Condition {
-        name,
-        cause,
-        remedy,
-        ..
-    } = condition;
+    let Condition { name, cause, remedy, .. } = condition;
     match condition.state() {
         State::Good => format!("ok      {name}"),
         State::Bad => format!("FAILED  {name}: {cause}: {remedy}"),
@@ -148,26 +140,16 @@ fn wait_notice(status: &Status, quiet_for: Duration) -> Option<String> {
 }
 
 async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -> Outcome {
-    let TakeOverArgs {
-        force,
-        old_cluster_lost,
-        quiet,
-    } = args;
+    let TakeOverArgs { force, old_cluster_lost, quiet } = args;
     let what = "checking both clusters, then taking over";
     let revision = if *force || *old_cluster_lost {
         let _sign = progress::busy(what.to_owned());
-        client
-            .take_over(*force, *old_cluster_lost)
-            .await
-            .map_err(refusal)?
+        client.take_over(*force, *old_cluster_lost).await.map_err(refusal)?
     } else {
         let taking = client.take_over_after(quiet.quiet_for);
         show_wait(client, quiet.quiet_for, what, taking, to).await?
     };
-    writeln!(
-        to.out,
-        "This cluster has taken over at revision {revision}."
-    )?;
+    writeln!(to.out, "This cluster has taken over at revision {revision}.")?;
     if !old_cluster_lost {
         writeln!(to.out, "Stop the old members now.")?;
     }
@@ -177,10 +159,7 @@ async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -
 /// Returns the reason alone if the cluster has refused.
 fn refusal(error: Error) -> Failure {
     match error {
-        Error::Etcd {
-            code: Code::FailedPrecondition,
-            message,
-        } => Failure::error(message),
+        Error::Etcd { code: Code::FailedPrecondition, message } => Failure::error(message),
         other => other.into(),
     }
 }
@@ -192,11 +171,7 @@ impl fmt::Display for Described {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Described(status) = self;
         let revision = status.revision;
-        match (
-            status.phase.as_str(),
-            status.taken_over_at,
-            status.old_revision,
-        ) {
+        match (status.phase.as_str(), status.taken_over_at, status.old_revision) {
             ("none", ..) if status.trouble.is_empty() => {
                 write!(f, "This cluster follows no other one.")?;
             }
@@ -244,19 +219,12 @@ impl Described {
             }
         }
         for skipped in &status.skipped_endpoints {
-            write!(
-                f,
-                "\nAn endpoint of --follow is skipped: {}",
-                escape::line(skipped)
-            )?;
+            write!(f, "\nAn endpoint of --follow is skipped: {}", escape::line(skipped))?;
         }
         if status.direct_writes > 0 {
             let direct = status.direct_writes;
             let writes = status.writes;
-            write!(
-                f,
-                "\n{direct} of {writes} changes in 2 s did not come through this cluster."
-            )?;
+            write!(f, "\n{direct} of {writes} changes in 2 s did not come through this cluster.")?;
         }
         if let Some(last) = &status.last_direct_write {
             let ago = last.ago_ms / 1000;
@@ -309,9 +277,6 @@ mod tests {
             code: Code::FailedPrecondition,
             message: "the copy is 4 revisions behind".to_owned(),
         };
-        assert_eq!(
-            refusal(error).report(),
-            "Error: the copy is 4 revisions behind\n"
-        );
+        assert_eq!(refusal(error).report(), "Error: the copy is 4 revisions behind\n");
     }
 }

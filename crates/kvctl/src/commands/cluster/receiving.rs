@@ -55,10 +55,7 @@ mod tests {
     #[test]
     fn members_that_receive_the_store_are_named_with_their_part() {
         let body = r#"{"members":[{"id":"a1","name":"m0"},{"id":"b2","received_percent":43}]}"#;
-        let lines: Vec<String> = read(body.as_bytes())
-            .iter()
-            .map(Receiving::to_string)
-            .collect();
+        let lines: Vec<String> = read(body.as_bytes()).iter().map(Receiving::to_string).collect();
         assert_eq!(lines, ["member b2 receives the store: 43 %"]);
         assert!(read(b"404 page not found").is_empty());
     }

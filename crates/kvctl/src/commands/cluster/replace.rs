@@ -35,13 +35,8 @@ pub(crate) async fn replace(
     let contacts = roster::contacts(&session.client).await?;
     let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
     let has_unstarted = members.iter().any(|member| member.name.is_empty());
-    let id = id_among(&members, &word).map_err(|failure| {
-        if has_unstarted {
-            failure.with_more(UNSTARTED)
-        } else {
-            failure
-        }
-    })?;
+    let id = id_among(&members, &word)
+        .map_err(|failure| if has_unstarted { failure.with_more(UNSTARTED) } else { failure })?;
     let old = members.iter().find(|member| member.id == id);
     let old = old.ok_or_else(|| Failure::error(WireError::MemberNotFound.message()))?;
     let peer_urls = new_urls.unwrap_or_else(|| old.peer_ur_ls.clone());
@@ -91,18 +86,11 @@ fn other_endpoints(
     peer_urls: &[String],
 ) -> Result<Vec<String>, Failure> {
     if old.name.is_empty() {
-        return refuse(format!(
-            "member {:x} was never started: start it, or remove it",
-            old.id
-        ));
+        return refuse(format!("member {:x} was never started: start it, or remove it", old.id));
     }
     let others = || contacts.iter().filter(|it| it.member.id != old.id);
-    let url_holder = others().find(|it| {
-        it.member
-            .peer_ur_ls
-            .iter()
-            .any(|url| peer_urls.contains(url))
-    });
+    let url_holder =
+        others().find(|it| it.member.peer_ur_ls.iter().any(|url| peer_urls.contains(url)));
     if let Some(other) = url_holder {
         return refuse(format!("{} has that peer URL", other.name()));
     }
@@ -153,10 +141,7 @@ async fn repeat<T, F: Future<Output = Result<T, Error>>>(
 }
 
 fn is_too_early(error: &Error) -> bool {
-    matches!(
-        error.wire(),
-        Some(WireError::UnhealthyCluster | WireError::NoLeader)
-    )
+    matches!(error.wire(), Some(WireError::UnhealthyCluster | WireError::NoLeader))
 }
 
 /// Disarms the alarm about the data of a member that was removed, because it stops all writes.

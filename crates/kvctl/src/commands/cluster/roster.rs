@@ -61,10 +61,8 @@ pub(crate) async fn contacts(client: &Client) -> Result<Vec<Contact>, Failure> {
 pub(crate) async fn contacts_of(client: &Client, listed: MemberListResponse) -> Vec<Contact> {
     let cluster_id = listed.header.map_or(0, |header| header.cluster_id);
     let endpoints = tasks::join_all(client.endpoints().map(|url| probe(client, url))).await;
-    let locating = listed
-        .members
-        .into_iter()
-        .map(|member| locate(client, member, cluster_id, &endpoints));
+    let locating =
+        listed.members.into_iter().map(|member| locate(client, member, cluster_id, &endpoints));
     let mut contacts = tasks::join_all(locating).await;
     if (contacts.iter()).any(|it| matches!(it.presence, Presence::Unknown(_))) {
         add_connections(client, &mut contacts).await;
@@ -129,9 +127,8 @@ async fn find_url(
     cluster_id: u64,
     endpoints: &[Probe],
 ) -> Result<(String, StatusResponse), String> {
-    if let Some(answer) = endpoints
-        .iter()
-        .find_map(|it| check_identity(cluster_id, member, it).ok())
+    if let Some(answer) =
+        endpoints.iter().find_map(|it| check_identity(cluster_id, member, it).ok())
     {
         return Ok(answer);
     }

@@ -32,14 +32,12 @@ pub(crate) async fn backup(
         }
     };
     let report = report.map_err(|error| match error {
-        Error::Etcd {
-            code: Code::Unimplemented,
-            ..
-        } => Failure::error("this member does not know the command: it needs a newer kvd"),
-        Error::Etcd {
-            code: Code::Internal,
-            message,
-        } => Failure::error(message).with_details(format!("{CHECK_DESTINATION}\n")),
+        Error::Etcd { code: Code::Unimplemented, .. } => {
+            Failure::error("this member does not know the command: it needs a newer kvd")
+        }
+        Error::Etcd { code: Code::Internal, message } => {
+            Failure::error(message).with_details(format!("{CHECK_DESTINATION}\n"))
+        }
         _ => error.into(),
     })?;
     let status: Value = read_report(&report)?;
@@ -72,10 +70,7 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
             (true, _) => format!("nothing so far, {age} s after the start"),
             (_, true) => format!("revision {revision}, complete"),
             _ if status["problem"].is_string() => {
-                format!(
-                    "revision {revision}, NOT RESTORABLE: {}",
-                    text_of(&status["problem"])
-                )
+                format!("revision {revision}, NOT RESTORABLE: {}", text_of(&status["problem"]))
             }
             _ if age == 0 && status["is_checked"] == false => {
                 format!("revision {revision}, being checked")
@@ -145,10 +140,7 @@ fn ranges(status: &Value) -> Vec<(&'static str, String)> {
             let [from, until] = ["from", "until"].map(|end| time(span[end].as_i64().unwrap_or(0)));
             let first = &span["first_revision"];
             let last = &span["last_revision"];
-            (
-                name,
-                format!("revisions {first} to {last}, {from} to {until}"),
-            )
+            (name, format!("revisions {first} to {last}, {from} to {until}"))
         })
         .collect()
 }
@@ -161,9 +153,7 @@ mod tests {
 
     fn lines(status: &Value) -> String {
         let rows = rows(status, 1_000_010);
-        let lines = rows
-            .iter()
-            .map(|(name, value)| format!("{name}: {value}\n"));
+        let lines = rows.iter().map(|(name, value)| format!("{name}: {value}\n"));
         lines.collect()
     }
 

@@ -32,9 +32,7 @@ struct Reported {
 
 impl From<Reported> for Condition {
     fn from(reported: Reported) -> Condition {
-        let state = State::ALL
-            .into_iter()
-            .find(|it| it.name() == reported.state);
+        let state = State::ALL.into_iter().find(|it| it.name() == reported.state);
         Condition {
             name: reported.name,
             state: state.unwrap_or(State::Unknown).into(),
@@ -54,9 +52,7 @@ pub(crate) async fn of(
 ) -> Vec<Condition> {
     if let Some(mut conditions) = reported(client, contact).await {
         // An older member advises lifting a fence.
-        if conditions
-            .iter()
-            .any(|it| it.name == "alarms" && it.state() == State::Bad)
+        if conditions.iter().any(|it| it.name == "alarms" && it.state() == State::Bad)
             && let Ok(listed) = client.alarm_list().await
             && let Some(fence) = fence(&listed.alarms, members)
         {
@@ -66,9 +62,7 @@ pub(crate) async fn of(
         return conditions;
     }
     let alarms = client.alarm_list().await.ok();
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let expiries = metrics.each("kvd_tls_certificate_not_after_seconds", "port");
     let lagging = metrics.by("kvd_watch_lagging_watchers", "revisions");
     let mut status = status.clone();
@@ -80,9 +74,7 @@ pub(crate) async fn of(
         status: &status,
         members,
         alarms: alarms.as_ref().map(|listed| &listed.alarms[..]),
-        lagging_watchers: lagging
-            .get(&WATCH_LAG.to_string())
-            .map(|count| *count as u64),
+        lagging_watchers: lagging.get(&WATCH_LAG.to_string()).map(|count| *count as u64),
         slow_reader: None,
         syncs: metrics.buckets("etcd_disk_wal_fsync_duration_seconds"),
         round_trips: metrics.buckets("etcd_network_peer_round_trip_time_seconds"),
@@ -121,11 +113,7 @@ fn of_features(name: &str, metrics: &Metrics) -> impl Iterator<Item = Condition>
     });
     let migration = (metrics.sum("kvd_follow_trouble") > 0.0).then(|| {
         let cause = format!("{name} cannot copy the cluster in --follow, or the two differ");
-        Condition::bad(
-            "migration",
-            cause,
-            "`kvctl follow status` shows the reason.",
-        )
+        Condition::bad("migration", cause, "`kvctl follow status` shows the reason.")
     });
     backup.into_iter().chain(migration)
 }

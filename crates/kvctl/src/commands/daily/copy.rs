@@ -42,13 +42,7 @@ pub(crate) async fn copy(
         let missing = Failure::error(format!("{} is not there", excerpt(&from)));
         return Err(missing.with_details(folder_hint(client, &from).await));
     }
-    let job = Job {
-        from: &from,
-        into: &into,
-        revision,
-        is_move,
-        overwrite: args.overwrite,
-    };
+    let job = Job { from: &from, into: &into, revision, is_move, overwrite: args.overwrite };
     let parts = parts(&pairs);
     let mut unleased = Vec::new();
     let outcome =
@@ -179,11 +173,7 @@ impl Job<'_> {
         }
         let puts = part.iter().map(|pair| {
             let key = [self.into, &pair.key[self.from.len()..]].concat();
-            Op::put(
-                key,
-                &pair.value,
-                PutOptions::new().lease(pair.lease).prev_kv(),
-            )
+            Op::put(key, &pair.value, PutOptions::new().lease(pair.lease).prev_kv())
         });
         let mut operations: Vec<Op> = puts.collect();
         if self.is_move && is_whole {
@@ -201,17 +191,13 @@ impl Job<'_> {
 
     /// Returns the transaction that deletes the old keys of a part.
     fn delete(part: &[KeyValue]) -> Txn {
-        let deletions = part
-            .iter()
-            .map(|pair| Op::delete(&pair.key, DeleteOptions::new()));
+        let deletions = part.iter().map(|pair| Op::delete(&pair.key, DeleteOptions::new()));
         Txn::new().when(unchanged(part)).and_then(deletions)
     }
 }
 
 fn unchanged(part: &[KeyValue]) -> Vec<Compare> {
-    part.iter()
-        .map(|pair| Compare::mod_revision(&pair.key).equal(pair.mod_revision))
-        .collect()
+    part.iter().map(|pair| Compare::mod_revision(&pair.key).equal(pair.mod_revision)).collect()
 }
 
 #[cfg(test)]
@@ -227,12 +213,7 @@ mod tests {
         assert_eq!(named("app/a", "app/b").as_deref(), Ok("app/b"));
         assert_eq!(named("app/a", "old/").as_deref(), Ok("old/a"));
         assert_eq!(named("app/", "old/").as_deref(), Ok("old/"));
-        for (from, into) in [
-            ("app/", "old"),
-            ("app/", "app/old/"),
-            ("a", "a"),
-            ("a/b/", "a/"),
-        ] {
+        for (from, into) in [("app/", "old"), ("app/", "app/old/"), ("a", "a"), ("a/b/", "a/")] {
             assert!(named(from, into).is_err(), "{from} {into}");
         }
     }

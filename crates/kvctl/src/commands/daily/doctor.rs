@@ -108,22 +108,13 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
 }
 
 fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Outcome {
-    for Finding {
-        problem,
-        remedy,
-        runbook,
-    } in findings
-    {
+    for Finding { problem, remedy, runbook } in findings {
         let remedy = match runbook {
             Some(runbook) => format!("{remedy} Runbook: {runbook}"),
             None => remedy.clone(),
         };
         if json {
-            writeln!(
-                to.out,
-                "{}",
-                json!({ "problem": problem, "remedy": remedy })
-            )?
+            writeln!(to.out, "{}", json!({ "problem": problem, "remedy": remedy }))?
         } else {
             writeln!(to.out, "{problem}\n  {remedy}")?
         }
@@ -138,11 +129,8 @@ async fn examine_patiently(client: &Client) -> Result<Examination, Failure> {
     loop {
         let examination = examine(client).await?;
         let is_listing = (examination.reports.iter()).any(|it| copies::is_listing(&it.metrics));
-        let patience = if !examination.has_quorum && is_listing {
-            BACKUP_WAIT
-        } else {
-            examination.patience
-        };
+        let patience =
+            if !examination.has_quorum && is_listing { BACKUP_WAIT } else { examination.patience };
         if began.elapsed() >= patience {
             return Ok(examination);
         }
@@ -154,10 +142,7 @@ async fn examine_patiently(client: &Client) -> Result<Examination, Failure> {
 fn unknown(reports: &[MemberReport]) -> impl Iterator<Item = &Condition> {
     reports.iter().flat_map(|MemberReport { view, .. }| {
         // Only the leader copies a source cluster.
-        let leads = view
-            .presence
-            .status()
-            .is_some_and(|it| it.leader == view.member.id);
+        let leads = view.presence.status().is_some_and(|it| it.leader == view.member.id);
         view.conditions()
             .iter()
             .filter(move |it| it.state() == State::Unknown && (leads || it.name != "migration"))
@@ -178,56 +163,25 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
     let members = reports.iter().map(|it| it.view.clone()).collect();
     reports.retain(|it| it.view.serving_status().is_some());
     // etcd 3.4 lists the members without asking a majority.
-    let has_quorum = is_read_confirmed
-        && contacts
-            .iter()
-            .filter_map(Contact::status)
-            .any(|it| it.leader != 0);
-    let mut view = ClusterView {
-        members,
-        has_quorum,
-        recovery: None,
-        quotas,
-        rate_limits,
-        load,
-    };
+    let has_quorum =
+        is_read_confirmed && contacts.iter().filter_map(Contact::status).any(|it| it.leader != 0);
+    let mut view = ClusterView { members, has_quorum, recovery: None, quotas, rate_limits, load };
     if !has_quorum {
         let url = copies::backup_url(client).await;
-        view.recovery = Some(copies::remedy(
-            &survivors(&contacts, &reports),
-            url.as_deref(),
-        ));
+        view.recovery = Some(copies::remedy(&survivors(&contacts, &reports), url.as_deref()));
     }
-    let Judgement {
-        findings,
-        notes: load_notes,
-        patience,
-    } = judge(&view);
+    let Judgement { findings, notes: load_notes, patience } = judge(&view);
     let name_notes = names::find_unresolved(&contacts).await;
-    let notes = [
-        notes(&contacts, &reports, &findings),
-        name_notes,
-        load_notes,
-        limit_notes,
-    ]
-    .concat();
-    Ok(Examination {
-        contacts,
-        reports,
-        has_quorum,
-        findings,
-        notes,
-        patience,
-    })
+    let notes =
+        [notes(&contacts, &reports, &findings), name_notes, load_notes, limit_notes].concat();
+    Ok(Examination { contacts, reports, has_quorum, findings, notes, patience })
 }
 
 fn survivors(contacts: &[Contact], reports: &[MemberReport]) -> Vec<Survivor> {
     let running = contacts.iter().filter(|it| it.is_running());
     running
         .map(|contact| {
-            let report = reports
-                .iter()
-                .find(|it| it.view.member.id == contact.member.id);
+            let report = reports.iter().find(|it| it.view.member.id == contact.member.id);
             Survivor {
                 name: contact.name(),
                 metrics: report.map(|it| it.metrics.clone()).unwrap_or_default(),
@@ -286,12 +240,7 @@ async fn ask(
         Some(refusal) if contact.is_running() => Presence::Rejects(refusal),
         _ => contact.presence.clone(),
     };
-    let view = MemberView {
-        member: contact.member.clone(),
-        presence,
-        inspection,
-        asked,
-    };
+    let view = MemberView { member: contact.member.clone(), presence, inspection, asked };
     MemberReport { view, metrics }
 }
 
@@ -305,9 +254,9 @@ fn notes(contacts: &[Contact], reports: &[MemberReport], findings: &[Finding]) -
         notes.extend(match (&contact.presence, receiving(contact)) {
             (_, Some(receiving)) => Some(receiving.to_string()),
             (Presence::Connected, _) => Some(format!("{unreachable}: it is not checked")),
-            (Presence::Answers(_), _) if contact.url.is_none() && !urls.is_empty() => Some(
-                format!("{unreachable}: it was checked through another member"),
-            ),
+            (Presence::Answers(_), _) if contact.url.is_none() && !urls.is_empty() => {
+                Some(format!("{unreachable}: it was checked through another member"))
+            }
             _ => None,
         });
     }
@@ -317,11 +266,7 @@ fn notes(contacts: &[Contact], reports: &[MemberReport], findings: &[Finding]) -
         format!("{name} exposes no metrics: its disks, network and certificates are not checked")
     }));
     let unchecked: BTreeSet<&str> = unknown(reports)
-        .filter(|condition| {
-            !findings
-                .iter()
-                .any(|it| it.runbook == Some(condition.runbook()))
-        })
+        .filter(|condition| !findings.iter().any(|it| it.runbook == Some(condition.runbook())))
         .map(|it| &it.name[..])
         .collect();
     if !unchecked.is_empty() {
@@ -340,11 +285,7 @@ fn list_conditions(members: &[MemberReport], json: bool, to: &mut Streams<'_>) -
             let cause = &condition.cause;
             if json {
                 let condition = Value::from_iter(condition.fields_with_runbook());
-                writeln!(
-                    to.out,
-                    "{}",
-                    json!({ "member": name, "condition": condition })
-                )?;
+                writeln!(to.out, "{}", json!({ "member": name, "condition": condition }))?;
             } else {
                 let line = format!("{name}  {state:7}  {:20}  {cause}", condition.name);
                 writeln!(to.out, "{}", line.trim_end())?;

@@ -69,15 +69,9 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
     let session = Session::open(globals, to).await?;
     let response = session.client.get(&key, GetOptions::new()).await?;
     let before = response.kvs.into_iter().next();
-    let old = before
-        .as_ref()
-        .map(|kv| kv.value.clone())
-        .unwrap_or_default();
+    let old = before.as_ref().map(|kv| kv.value.clone()).unwrap_or_default();
     let format = Format::of(&old);
-    let mut file = tempfile::Builder::new()
-        .prefix("kvctl-")
-        .suffix(format.suffix())
-        .tempfile()?;
+    let mut file = tempfile::Builder::new().prefix("kvctl-").suffix(format.suffix()).tempfile()?;
     file.write_all(&old)?;
     file.flush()?;
     run_editor(&file)?;
@@ -90,11 +84,11 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
     if new.is_empty() && !old.is_empty() {
         let end_of_flags = if key.starts_with(b"-") { "-- " } else { "" };
         let key = format!("{end_of_flags}{}", shell_word(&key));
-        return Err(
-            Failure::error("the file is empty: nothing was written").with_details(format!(
+        return Err(Failure::error("the file is empty: nothing was written").with_details(
+            format!(
                 "`kvctl put {key} ''` stores an empty value, `kvctl del {key}` removes the key.\n"
-            )),
-        );
+            ),
+        ));
     }
     if new == old[..] {
         writeln!(to.err, "{} was not changed.", excerpt(&key))?;
@@ -129,9 +123,7 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
 
 /// Starts `$VISUAL`, `$EDITOR` or vi, which may have arguments, and waits until it ends.
 fn run_editor(file: &NamedTempFile) -> Outcome {
-    let named = ["VISUAL", "EDITOR"]
-        .iter()
-        .filter_map(|name| std::env::var(name).ok());
+    let named = ["VISUAL", "EDITOR"].iter().filter_map(|name| std::env::var(name).ok());
     let editor = named
         .into_iter()
         .find(|editor| !editor.trim().is_empty())
@@ -143,9 +135,7 @@ fn run_editor(file: &NamedTempFile) -> Outcome {
     if status.success() {
         Ok(())
     } else {
-        Err(Failure::error(format!(
-            "{editor} ended with {status}: nothing was written"
-        )))
+        Err(Failure::error(format!("{editor} ended with {status}: nothing was written")))
     }
 }
 

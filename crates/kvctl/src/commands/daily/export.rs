@@ -24,11 +24,8 @@ pub(crate) async fn export(globals: &Globals, args: &ExportArgs, to: &mut Stream
     let mut leases: HashMap<i64, i64> = HashMap::new();
     let mut keys = 0;
     // On a terminal the lines themselves are the sign of life.
-    let bar = if std::io::stdout().is_terminal() {
-        ProgressBar::hidden()
-    } else {
-        progress::of_keys()
-    };
+    let bar =
+        if std::io::stdout().is_terminal() { ProgressBar::hidden() } else { progress::of_keys() };
     loop {
         let page = pages.next().await?;
         if page.is_empty() {

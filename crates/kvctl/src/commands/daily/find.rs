@@ -13,9 +13,7 @@ use crate::print::Streams;
 
 pub(crate) async fn find(globals: &Globals, args: &FindArgs, to: &mut Streams<'_>) -> Outcome {
     let [text, below @ ..] = &args.words[..] else {
-        return Err(Failure::bad_args(
-            "find takes a search string and an optional prefix",
-        ));
+        return Err(Failure::bad_args("find takes a search string and an optional prefix"));
     };
     let json = wants_json(globals)?;
     let text = bytes(text).to_ascii_lowercase();
@@ -76,10 +74,7 @@ fn line_with<'v>(value: &'v [u8], text: &[u8]) -> Option<&'v [u8]> {
     let mut lines = value.split(|byte| *byte == b'\n');
     lines
         .find(|line| {
-            text.is_empty()
-                || line
-                    .windows(text.len())
-                    .any(|part| part.eq_ignore_ascii_case(text))
+            text.is_empty() || line.windows(text.len()).any(|part| part.eq_ignore_ascii_case(text))
         })
         .map(<[u8]>::trim_ascii)
 }

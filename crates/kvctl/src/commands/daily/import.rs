@@ -66,19 +66,9 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     let input = Records::new(input(&args.words)?, args.encoding)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
-    let Tally {
-        new,
-        same,
-        others,
-        expired,
-        mut unleased,
-        flagged,
-    } = write_new(client, input).await?;
-    notify_of_keys(
-        to,
-        &expired,
-        "left out, because the lease had ended at the export",
-    )?;
+    let Tally { new, same, others, expired, mut unleased, flagged } =
+        write_new(client, input).await?;
+    notify_of_keys(to, &expired, "left out, because the lease had ended at the export")?;
     notify_of_keys(
         to,
         &std::mem::take(&mut unleased),
@@ -88,12 +78,8 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     let replaced = others.len();
     if !others.is_empty() {
         let keys = counted(others.len() as u64, "key");
-        let examples = others
-            .iter()
-            .take(3)
-            .map(|pair| excerpt(&pair.key))
-            .collect::<Vec<_>>()
-            .join(", ");
+        let examples =
+            others.iter().take(3).map(|pair| excerpt(&pair.key)).collect::<Vec<_>>().join(", ");
         let question = format!("{keys} with another value, such as {examples}. Replace?");
         if !args.overwrite && !confirm(&globals.with_profile(&question), to)? {
             writeln!(to.err, "{new} written, {same} already there")?;
@@ -104,19 +90,13 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     }
     for pair in others {
         let options = PutOptions::new().lease(pair.lease);
-        let before = client
-            .put(&pair.key, &pair.value, options.prev_kv())
-            .await?
-            .prev_kv;
+        let before = client.put(&pair.key, &pair.value, options.prev_kv()).await?.prev_kv;
         if pair.has_dropped_lease || pair.lease == 0 && before.is_some_and(|kv| kv.lease != 0) {
             unleased.push(pair.key);
         }
     }
     notify_of_keys(to, &unleased, "had a lease, and will no longer expire")?;
-    writeln!(
-        to.err,
-        "{new} written, {replaced} replaced, {same} already there"
-    )?;
+    writeln!(to.err, "{new} written, {replaced} replaced, {same} already there")?;
     Ok(())
 }
 
@@ -127,14 +107,9 @@ fn input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
         [file] if file == "-" => Ok(Box::new(std::io::stdin().lock())),
         [file] => match File::open(file) {
             Ok(file) => Ok(Box::new(BufReader::new(file))),
-            Err(error) => Err(Failure::error(format!(
-                "{}: {error}",
-                file.to_string_lossy()
-            ))),
+            Err(error) => Err(Failure::error(format!("{}: {error}", file.to_string_lossy()))),
         },
-        _ => Err(Failure::bad_args(
-            "import needs one file, or standard input",
-        )),
+        _ => Err(Failure::bad_args("import needs one file, or standard input")),
     }
 }
 
@@ -150,12 +125,9 @@ async fn write_new(client: &Client, mut input: Records) -> Result<Tally, Failure
         if batch.is_empty() {
             return Ok(tally);
         }
-        let (expired, batch): (Vec<_>, Vec<_>) = batch
-            .into_iter()
-            .partition(|pair| pair.lease != 0 && pair.ttl == Some(0));
-        tally
-            .expired
-            .extend(expired.into_iter().map(|pair| pair.key));
+        let (expired, batch): (Vec<_>, Vec<_>) =
+            batch.into_iter().partition(|pair| pair.lease != 0 && pair.ttl == Some(0));
+        tally.expired.extend(expired.into_iter().map(|pair| pair.key));
         for pair in &batch {
             if pair.has_dropped_flags {
                 tally.flagged.push(pair.key.clone());
@@ -166,11 +138,7 @@ async fn write_new(client: &Client, mut input: Records) -> Result<Tally, Failure
         }
         for pair in batch {
             // Two writes of a key must not overtake each other.
-            let most = if seen.insert(pair.key.clone()) {
-                AT_ONCE - 1
-            } else {
-                0
-            };
+            let most = if seen.insert(pair.key.clone()) { AT_ONCE - 1 } else { 0 };
             join_until(&mut running, most, &mut tally).await?;
             running.spawn(write(client.clone(), pair));
             bar.inc(1);
@@ -226,12 +194,7 @@ async fn write(client: Client, pair: Record) -> kvd_client::Result<Written> {
     if answer.succeeded {
         return Ok(Written::New(pair.has_dropped_lease.then_some(pair.key)));
     }
-    let there = match answer
-        .responses
-        .into_iter()
-        .next()
-        .and_then(|answer| answer.response)
-    {
+    let there = match answer.responses.into_iter().next().and_then(|answer| answer.response) {
         Some(Response::ResponseRange(range)) => GetResponse::try_from(range)?.kvs.pop(),
         _ => None,
     };

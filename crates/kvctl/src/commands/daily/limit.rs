@@ -22,11 +22,7 @@ pub(crate) async fn limit(
         LimitCommand::Set(args) => {
             let requests = args.requests;
             let bytes = args.bytes;
-            let limit = RateLimit {
-                requests,
-                bytes,
-                ..named(&args.limited)?
-            };
+            let limit = RateLimit { requests, bytes, ..named(&args.limited)? };
             if requests.or(bytes).is_none() {
                 return Err(Failure::bad_args("give a rate with --requests or --bytes"));
             }
@@ -48,20 +44,13 @@ pub(crate) async fn limit(
             return if client.rate_limit_delete(limit).await.map_err(needs_newer)? {
                 notify(to, &format!("deleted the rate limit of {name}"))
             } else {
-                Err(Failure::error(format!(
-                    "{name} has no rate limit: see `kvctl limit list`"
-                )))
+                Err(Failure::error(format!("{name} has no rate limit: see `kvctl limit list`")))
             };
         }
     };
     for limit in &limits {
         if json {
-            let RateLimit {
-                user,
-                address,
-                requests,
-                bytes,
-            } = limit;
+            let RateLimit { user, address, requests, bytes } = limit;
             let mut line = json!({ "requests": requests, "bytes": bytes });
             if user.is_empty() {
                 line["address"] = json!(address);
@@ -73,11 +62,7 @@ pub(crate) async fn limit(
             writeln!(to.out, "{}", describe(limit))?
         }
     }
-    if limits.is_empty() {
-        notify(to, "no rate limits")
-    } else {
-        Ok(())
-    }
+    if limits.is_empty() { notify(to, "no rate limits") } else { Ok(()) }
 }
 
 /// Returns a warning if the operator may fall under a limit that was just set.
@@ -100,9 +85,7 @@ async fn warning(globals: &Globals, client: &Client, limit: &RateLimit) -> Optio
     } else {
         format!("--user={}", shell_word(&limit.user))
     };
-    Some(format!(
-        "Warning: {effect} `kvctl limit delete {flag}` always works, and undoes it."
-    ))
+    Some(format!("Warning: {effect} `kvctl limit delete {flag}` always works, and undoes it."))
 }
 
 fn is_shut_out(limit: &RateLimit) -> bool {
@@ -134,14 +117,7 @@ fn name(limit: &RateLimit) -> String {
 /// Returns `user batch: 100 requests and 5.0 MB a second`.
 pub(crate) fn describe(limit: &RateLimit) -> String {
     let requests = limit.requests.map(|rate| counted(rate, "request"));
-    let rates: Vec<String> = requests
-        .into_iter()
-        .chain(limit.bytes.map(go::size))
-        .collect();
-    let note = if is_shut_out(limit) {
-        " (shut out)"
-    } else {
-        ""
-    };
+    let rates: Vec<String> = requests.into_iter().chain(limit.bytes.map(go::size)).collect();
+    let note = if is_shut_out(limit) { " (shut out)" } else { "" };
     format!("{}: {} a second{note}", name(limit), rates.join(" and "))
 }

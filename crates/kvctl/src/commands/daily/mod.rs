@@ -68,9 +68,9 @@ pub(crate) fn wants_json(globals: &Globals) -> Result<bool, Failure> {
     match &globals.write_out[..] {
         "simple" => Ok(false),
         "json" => Ok(true),
-        other => Err(Failure::bad_feature(format!(
-            "this command writes simple and json, not {other}"
-        ))),
+        other => {
+            Err(Failure::bad_feature(format!("this command writes simple and json, not {other}")))
+        }
     }
 }
 
@@ -89,10 +89,7 @@ async fn folder_hint(client: &Client, key: &[u8]) -> String {
     let options = GetOptions::new().prefix().count_only();
     match client.get(&folder, options).await {
         Ok(response) if response.count > 0 => {
-            format!(
-                "The name of the folder ends with a slash: {}\n",
-                excerpt(&folder)
-            )
+            format!("The name of the folder ends with a slash: {}\n", excerpt(&folder))
         }
         // The caller has an error to report already.
         _ => String::new(),
@@ -155,11 +152,7 @@ fn notify_of_keys(to: &mut Streams<'_>, keys: &[impl AsRef<[u8]>], what: &str) -
 /// Returns `5 keys WHAT: a, b, c, …`.
 fn name_keys(keys: &[impl AsRef<[u8]>], what: &str) -> String {
     const NAMED: usize = 3;
-    let names: Vec<String> = keys
-        .iter()
-        .take(NAMED)
-        .map(|key| key_text(key.as_ref()))
-        .collect();
+    let names: Vec<String> = keys.iter().take(NAMED).map(|key| key_text(key.as_ref())).collect();
     let more = if keys.len() > NAMED { ", …" } else { "" };
     let count = counted(keys.len() as u64, "key");
     format!("{count} {what}: {}{more}", names.join(", "))
@@ -194,10 +187,7 @@ mod tests {
         assert_eq!(excerpt(b"\x1b[31mred"), "\"\\x1b[31mred\"");
         let long = excerpt(&[b'a'; 3000]);
         assert_eq!(long, format!("{}… (2.9 KiB)", "a".repeat(SHOWN)));
-        assert_eq!(
-            (size(1023), size(1 << 20)),
-            ("1023 B".into(), "1.0 MiB".into())
-        );
+        assert_eq!((size(1023), size(1 << 20)), ("1023 B".into(), "1.0 MiB".into()));
         assert_eq!(as_json(&[0xff]), json!({ "base64": "/w==" }));
     }
 }

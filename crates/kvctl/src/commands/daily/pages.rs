@@ -21,13 +21,7 @@ impl Pages {
     /// Reads at `revision`, or if that is 0 at the current one.
     pub(crate) fn new(client: &Client, prefix: &[u8], revision: i64) -> Self {
         let (first, end) = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
-        Pages {
-            client: client.clone(),
-            next: Some(first),
-            end,
-            keys_only: false,
-            revision,
-        }
+        Pages { client: client.clone(), next: Some(first), end, keys_only: false, revision }
     }
 
     /// Leaves out the values.
@@ -41,10 +35,7 @@ impl Pages {
         let Some(first) = self.next.take() else {
             return Ok(Vec::new());
         };
-        let mut options = GetOptions::new()
-            .range(&self.end)
-            .limit(PAGE)
-            .revision(self.revision);
+        let mut options = GetOptions::new().range(&self.end).limit(PAGE).revision(self.revision);
         if self.keys_only {
             options = options.keys_only();
         }

@@ -29,10 +29,7 @@ struct Members(Vec<(String, Child)>);
 impl Members {
     /// Names the process of each member, so that the user can stop or pause it.
     fn processes(&self) -> String {
-        let names = self
-            .0
-            .iter()
-            .map(|(name, child)| format!("{name} is process {}", child.id()));
+        let names = self.0.iter().map(|(name, child)| format!("{name} is process {}", child.id()));
         Vec::from_iter(names).join(", ")
     }
 
@@ -91,38 +88,20 @@ impl Drop for Members {
 
 pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> Outcome {
     if !(1..=MEMBERS_MAX).contains(&args.members) {
-        return Err(Failure::bad_args(format!(
-            "--members must be from 1 to {MEMBERS_MAX}"
-        )));
+        return Err(Failure::bad_args(format!("--members must be from 1 to {MEMBERS_MAX}")));
     }
-    let folder = tempfile::Builder::new()
-        .prefix("kvd-playground-")
-        .tempdir()?;
+    let folder = tempfile::Builder::new().prefix("kvd-playground-").tempdir()?;
     let mut signals = Signals::new()?;
     let ports = ports(2 * args.members.unsigned_abs() as usize)?;
     let scheme = if args.tls { "https" } else { "http" };
-    let urls = Vec::from_iter(
-        ports
-            .iter()
-            .map(|port| format!("{scheme}://127.0.0.1:{port}")),
-    );
+    let urls = Vec::from_iter(ports.iter().map(|port| format!("{scheme}://127.0.0.1:{port}")));
     let (clients, peers) = urls.split_at(urls.len() / 2);
-    let cluster: Vec<String> = peers
-        .iter()
-        .enumerate()
-        .map(|(n, url)| format!("m{n}={url}"))
-        .collect();
+    let cluster: Vec<String> =
+        peers.iter().enumerate().map(|(n, url)| format!("m{n}={url}")).collect();
     let mut members = Members(Vec::new());
     for (number, (client, peer)) in clients.iter().zip(peers).enumerate() {
         let name = format!("m{number}");
-        let child = start(
-            folder.path(),
-            &name,
-            client,
-            peer,
-            &cluster.join(","),
-            args.tls,
-        )?;
+        let child = start(folder.path(), &name, client, peer, &cluster.join(","), args.tls)?;
         members.0.push((name, child));
     }
     let authorities = args.tls.then(|| folder.path().join("ca.crt"));
@@ -141,11 +120,7 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
         _ = signals.next() => return Ok(()),
     }
     let count = counted(clients.len() as u64, "member");
-    writeln!(
-        to.err,
-        "{count} of kvd, with logs and data in {}:\n",
-        folder.path().display()
-    )?;
+    writeln!(to.err, "{count} of kvd, with logs and data in {}:\n", folder.path().display())?;
     writeln!(to.out, "export KVCTL_ENDPOINTS={}", clients.join(","))?;
     if let Some(authorities) = authorities {
         let file = kvd_base::escape::shell_word(authorities.as_os_str().as_encoded_bytes());
@@ -184,16 +159,12 @@ async fn trust(folder: &Path, members: usize, authorities: &Path) -> Result<(), 
 
 /// Returns free ports, the default one first if it is free. They are free until another program takes them.
 fn ports(count: usize) -> Result<Vec<u16>, Failure> {
-    let default = TcpListener::bind(("127.0.0.1", DEFAULT_PORT))
-        .into_iter()
-        .map(Ok);
+    let default = TcpListener::bind(("127.0.0.1", DEFAULT_PORT)).into_iter().map(Ok);
     let others = std::iter::repeat_with(|| TcpListener::bind("127.0.0.1:0"));
     let listeners = default.chain(others).take(count);
     // All are held until the last one is known, so that none comes twice.
     let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
-    let ports = listeners
-        .iter()
-        .map(|listener| Ok(listener.local_addr()?.port()));
+    let ports = listeners.iter().map(|listener| Ok(listener.local_addr()?.port()));
     ports.collect()
 }
 
@@ -209,23 +180,9 @@ fn start(
     let program = program();
     Command::new(&program)
         .args(["--name", name, "--initial-cluster", cluster])
-        .args([
-            "--listen-client-urls",
-            client,
-            "--advertise-client-urls",
-            client,
-        ])
-        .args([
-            "--listen-peer-urls",
-            peer,
-            "--initial-advertise-peer-urls",
-            peer,
-        ])
-        .args(
-            tls.then_some(["--auto-tls", "--peer-auto-tls"])
-                .iter()
-                .flatten(),
-        )
+        .args(["--listen-client-urls", client, "--advertise-client-urls", client])
+        .args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer])
+        .args(tls.then_some(["--auto-tls", "--peer-auto-tls"]).iter().flatten())
         .args(["--initial-cluster-token", "playground", "--data-dir"])
         .arg(folder.join(name))
         .stdin(Stdio::null())
@@ -240,10 +197,6 @@ fn start(
 
 /// Returns the kvd beside this program, or that of the search path.
 fn program() -> PathBuf {
-    let beside = std::env::current_exe()
-        .ok()
-        .and_then(|kvctl| Some(kvctl.parent()?.join("kvd")));
-    beside
-        .filter(|path| path.exists())
-        .unwrap_or_else(|| PathBuf::from("kvd"))
+    let beside = std::env::current_exe().ok().and_then(|kvctl| Some(kvctl.parent()?.join("kvd")));
+    beside.filter(|path| path.exists()).unwrap_or_else(|| PathBuf::from("kvd"))
 }

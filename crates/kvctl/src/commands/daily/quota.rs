@@ -49,18 +49,12 @@ pub(crate) async fn quota(
             return if client.quota_delete(&prefix).await.map_err(needs_newer)? {
                 notify(to, &format!("deleted the quota of {name}"))
             } else {
-                Err(Failure::error(format!(
-                    "{name} has no quota: see `kvctl quota list`"
-                )))
+                Err(Failure::error(format!("{name} has no quota: see `kvctl quota list`")))
             };
         }
     };
     let names: Vec<String> = quotas.iter().map(|it| key_text(it.prefix())).collect();
-    let width = names
-        .iter()
-        .map(|name| name.chars().count())
-        .max()
-        .unwrap_or(0);
+    let width = names.iter().map(|name| name.chars().count()).max().unwrap_or(0);
     for (quota, name) in quotas.iter().zip(names) {
         if json {
             writeln!(to.out, "{}", quota_json(quota))?
@@ -68,11 +62,7 @@ pub(crate) async fn quota(
             writeln!(to.out, "{name:width$}  {}", describe(quota))?
         }
     }
-    if quotas.is_empty() {
-        notify(to, "no quotas")
-    } else {
-        Ok(())
-    }
+    if quotas.is_empty() { notify(to, "no quotas") } else { Ok(()) }
 }
 
 /// Time limit of `quota set` unless one is given. The members count the keys in steps.
@@ -106,11 +96,7 @@ pub(crate) fn needs_newer(error: Error) -> Failure {
 /// Returns `12 MB of 200 MB, 7 of 10 keys`.
 pub(crate) fn describe(quota: &QuotaUsage) -> String {
     let levels: Vec<String> = quota.levels().iter().map(ToString::to_string).collect();
-    let note = if quota.is_warn_only() {
-        " (warn only)"
-    } else {
-        ""
-    };
+    let note = if quota.is_warn_only() { " (warn only)" } else { "" };
     format!("{}{note}", levels.join(", "))
 }
 

@@ -95,11 +95,7 @@ impl Records {
             input = Box::new(Cursor::new(kvd_base::text_file::decode(bytes)?));
         }
         Ok(Records {
-            input: Lines {
-                input,
-                line: Cursor::default(),
-                number: 0,
-            },
+            input: Lines { input, line: Cursor::default(), number: 0 },
             encoding,
             is_first_batch: true,
         })
@@ -132,9 +128,8 @@ impl Records {
             }
             // A single key may have an empty value, but a whole document of them points to --keys-only.
             let added = &batch[start..];
-            let lacks_values = added
-                .iter()
-                .all(|record| record.ambiguity == Some(Ambiguity::KeysOnly));
+            let lacks_values =
+                added.iter().all(|record| record.ambiguity == Some(Ambiguity::KeysOnly));
             if is_document && added.len() > 1 && lacks_values && self.encoding.is_none() {
                 refuse_ambiguous(added)?;
             }
@@ -274,11 +269,7 @@ impl Lines {
             let line = self.line.get_mut();
             line.clear();
             self.input.read_until(b'\n', line)?;
-            let start = if line.starts_with(b"\xef\xbb\xbf") {
-                3
-            } else {
-                0
-            };
+            let start = if line.starts_with(b"\xef\xbb\xbf") { 3 } else { 0 };
             self.line.set_position(start);
         }
         self.line.fill_buf()

@@ -57,11 +57,7 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
             None => read(&client, &scope).await,
         }
     };
-    let Folders {
-        mut folders,
-        revision,
-        ..
-    } = progress::during("counting", counting).await?;
+    let Folders { mut folders, revision, .. } = progress::during("counting", counting).await?;
     match &args.by[..] {
         "keys" => folders.sort_by_key(|folder| Reverse(folder.keys)),
         "size" => folders.sort_by_key(|folder| Reverse(folder.history_bytes)),
@@ -99,10 +95,7 @@ fn notify_of_other_quotas(
         let name = quota.prefix();
         let overlaps = name.starts_with(prefix) || prefix.starts_with(name);
         if overlaps && folders.iter().all(|folder| folder.name != name) {
-            notify(
-                to,
-                &format!("quota of {}: {}", key_text(name), quota::describe(quota)),
-            )?;
+            notify(to, &format!("quota of {}: {}", key_text(name), quota::describe(quota)))?;
         }
     }
     Ok(())
@@ -166,9 +159,7 @@ async fn counted_by_server(client: &Client, scope: &Scope<'_>) -> Result<Option<
 }
 
 fn unreadable(error: impl std::fmt::Display) -> Failure {
-    Failure::error(format!(
-        "the answer of /v1/folders is not readable: {error}"
-    ))
+    Failure::error(format!("the answer of /v1/folders is not readable: {error}"))
 }
 
 /// Writes bytes for a query.
@@ -192,10 +183,7 @@ async fn read(client: &Client, scope: &Scope<'_>) -> Result<Folders, Failure> {
             let name = folder(&kv.key, scope.prefix.len(), scope.depth);
             // Keys come in order, so those of a folder follow each other.
             if folders.last().is_none_or(|last| last.name != name) {
-                folders.push(Folder {
-                    name: name.to_vec().into(),
-                    ..Folder::default()
-                });
+                folders.push(Folder { name: name.to_vec().into(), ..Folder::default() });
             }
             if let Some(last) = folders.last_mut() {
                 last.keys += 1;
@@ -204,11 +192,7 @@ async fn read(client: &Client, scope: &Scope<'_>) -> Result<Folders, Failure> {
             }
         }
     }
-    Ok(Folders {
-        folders,
-        revision: pages.revision,
-        next: None,
-    })
+    Ok(Folders { folders, revision: pages.revision, next: None })
 }
 
 fn write_json(
@@ -238,18 +222,10 @@ fn write_text(
     to: &mut Streams<'_>,
 ) -> Outcome {
     let names: Vec<String> = folders.iter().map(|folder| excerpt(&folder.name)).collect();
-    let width = names
-        .iter()
-        .map(|name| name.chars().count())
-        .max()
-        .unwrap_or(0);
+    let width = names.iter().map(|name| name.chars().count()).max().unwrap_or(0);
     for (folder, name) in folders.iter().zip(names) {
         let is_key = folder.keys == 1 && !folder.name.ends_with(b"/");
-        let count = if is_key {
-            String::new()
-        } else {
-            counted(folder.keys, "key")
-        };
+        let count = if is_key { String::new() } else { counted(folder.keys, "key") };
         let mut line = format!("{name:width$}  {count:>12}");
         if with_sizes {
             let history = if folder.history_bytes > folder.bytes {

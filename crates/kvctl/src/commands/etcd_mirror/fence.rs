@@ -52,13 +52,8 @@ pub(super) async fn guard(kvd: &Side, etcd: &Side, cluster_id: u64, alarm: Alarm
         "etcd has taken over. Leave the mirror running until you have stopped kvd: it keeps kvd fenced, and \
          protects the leases of clients that have not moved.",
     );
-    let guard = Guard {
-        kvd,
-        cluster_id,
-        alarm,
-        since: Instant::now(),
-        held_until: RefCell::new(None),
-    };
+    let guard =
+        Guard { kvd, cluster_id, alarm, since: Instant::now(), held_until: RefCell::new(None) };
     let is_held = |id| match &*guard.held_until.borrow() {
         Some(deadlines) => deadlines.get(&id).is_some_and(|end| *end > Instant::now()),
         None => true,

@@ -112,11 +112,7 @@ impl Handover<'_> {
         }
         self.check_alarms().await?;
         let auth_revision = self.auth_revision().await?;
-        let passwords = if args.ignore_passwords {
-            Passwords::Ignore
-        } else {
-            Passwords::Compare
-        };
+        let passwords = if args.ignore_passwords { Passwords::Ignore } else { Passwords::Compare };
         users::compare(kvd, etcd, passwords).await?;
         notify("Comparing the histories.");
         let mut tail = patiently(async || self.compare(auth_revision).await).await?;
@@ -224,13 +220,9 @@ impl Handover<'_> {
         let fenced = self.raise(&self.pausing).await;
         let finishing = async {
             fenced?;
-            timeout(FENCED_MAX, self.finish_copy(&mut tail))
-                .await
-                .unwrap_or_else(|_| {
-                    Err(Stop::Retry(format!(
-                        "etcd did not catch up within {FENCED_MAX:?}"
-                    )))
-                })
+            timeout(FENCED_MAX, self.finish_copy(&mut tail)).await.unwrap_or_else(|_| {
+                Err(Stop::Retry(format!("etcd did not catch up within {FENCED_MAX:?}")))
+            })
         };
         let copied = tokio::select! {
             copied = finishing => copied,
@@ -255,10 +247,7 @@ impl Handover<'_> {
         let revision = patiently(async || self.kvd.revision().await).await;
         match revision.map_err(|stop| Failure::from(stop).with_more(STILL_FENCED))? {
             revision if revision == tail.equal_through => {
-                notify(&format!(
-                    "kvd has been fenced for {} ms.",
-                    started.elapsed().as_millis()
-                ));
+                notify(&format!("kvd has been fenced for {} ms.", started.elapsed().as_millis()));
                 Ok(revision)
             }
             revision => Err(slipped(revision, tail.equal_through).into()),
@@ -296,11 +285,8 @@ impl Handover<'_> {
             )));
         }
         let compared = timeout(FENCED_MAX, tail.reach(revision)).await;
-        compared.unwrap_or_else(|_| {
-            Err(Stop::Retry(
-                "etcd's last revisions cannot be read".to_owned(),
-            ))
-        })
+        compared
+            .unwrap_or_else(|_| Err(Stop::Retry("etcd's last revisions cannot be read".to_owned())))
     }
 
     /// Lifts the fence, unless a client may have used etcd.

@@ -100,10 +100,7 @@ impl Feed {
                 match self.queue.back_mut() {
                     Some(last) if last.number == number => last.changes.push((kind, pair)),
                     _ if number != self.last + 1 => return Err(self.skipped()),
-                    _ => self.queue.push_back(Revision {
-                        number,
-                        changes: vec![(kind, pair)],
-                    }),
+                    _ => self.queue.push_back(Revision { number, changes: vec![(kind, pair)] }),
                 }
                 self.last = number;
             }
@@ -145,13 +142,11 @@ pub(super) async fn oldest_revision(side: &Side, known: i64) -> Step<i64> {
     let options = WatchOptions::new().revision(known);
     let watching = async { side.client.watch(b"\0", options).await?.next().await };
     match timeout(side.client.request_timeout(), watching).await {
-        Ok(Err(Error::WatchCanceled {
-            compact_revision, ..
-        })) if compact_revision > 0 => Ok(compact_revision),
+        Ok(Err(Error::WatchCanceled { compact_revision, .. })) if compact_revision > 0 => {
+            Ok(compact_revision)
+        }
         Ok(Err(error)) => Err(error).at(side),
-        _ => Err(Stop::Retry(format!(
-            "{side}: no answer about its compacted revision"
-        ))),
+        _ => Err(Stop::Retry(format!("{side}: no answer about its compacted revision"))),
     }
 }
 
@@ -177,9 +172,7 @@ pub(super) enum Comparison {
 pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comparison> {
     let current = kvd.revision().await?;
     if current < revision {
-        return Err(diverged(format!(
-            "etcd is at revision {revision}, but kvd only at {current}"
-        )));
+        return Err(diverged(format!("etcd is at revision {revision}, but kvd only at {current}")));
     }
     let oldest = oldest_revision(kvd, 1).await?;
     if oldest > revision {
@@ -221,9 +214,7 @@ pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comp
     } else if kvd_hash.hash == etcd_hash.hash {
         Ok(Comparison::Equal)
     } else {
-        Err(diverged(format!(
-            "the hashes differ at revision {revision}"
-        )))
+        Err(diverged(format!("the hashes differ at revision {revision}")))
     }
 }
 
@@ -231,10 +222,7 @@ pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comp
 async fn sample(side: &Side, revision: i64) -> Step<(i64, Vec<KeyValue>)> {
     let options = GetOptions::new().range(V3_END).revision(revision);
     let client = side.client.with_timeout(SCAN_WAIT);
-    let page = client
-        .get(b"\0", options.limit(SAMPLE_KEYS))
-        .await
-        .at(side)?;
+    let page = client.get(b"\0", options.limit(SAMPLE_KEYS)).await.at(side)?;
     Ok((page.count, page.kvs))
 }
 

@@ -49,9 +49,7 @@ pub(super) async fn replay(kvd: &Side, etcd: &Side, revision: &Revision) -> Step
     };
     match header.unwrap_or_default().revision {
         stored if stored == number => Ok(Replayed::Applied),
-        stored => Err(diverged(format!(
-            "etcd stored revision {number} as revision {stored}"
-        ))),
+        stored => Err(diverged(format!("etcd stored revision {number} as revision {stored}"))),
     }
 }
 
@@ -159,10 +157,7 @@ async fn next_deletion(
     let mut too_long = if merges { keys.len() + 1 } else { 2 };
     let mut length = keys.len();
     while too_long - fits > 1 {
-        let has_put = puts
-            .range::<&Bytes, _>(first..=&keys[length - 1].key)
-            .next()
-            .is_some();
+        let has_put = puts.range::<&Bytes, _>(first..=&keys[length - 1].key).next().is_some();
         if !has_put && count(etcd, first, through(length)).await? == length {
             fits = length;
         } else {

@@ -230,9 +230,8 @@ impl Mirror<'_> {
             None => "hashes not compared yet".to_owned(),
         };
         let lag = current - revision;
-        self.log.print(format!(
-            "mirroring: revision {revision} of {current}, {lag} behind, {hashes}"
-        ));
+        self.log
+            .print(format!("mirroring: revision {revision} of {current}, {lag} behind, {hashes}"));
     }
 
     /// Copies leases and compactions. Returns kvd's revision, or `None` if the state of the clusters must be

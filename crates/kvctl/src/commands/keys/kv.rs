@@ -26,9 +26,7 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
     let mut request = options.into_request(key);
     let mut session = Session::open(globals, to).await?;
     if !args.at.is_empty() && args.rev != 0 {
-        return Err(Failure::bad_args(
-            "`--at` and `--rev` cannot be set at the same time",
-        ));
+        return Err(Failure::bad_args("`--at` and `--rev` cannot be set at the same time"));
     }
     let mut answer = match daily::range_in_backup(
         &session.client,
@@ -52,14 +50,10 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
         }
     };
     if args.count_only && session.printer.name() != "fields" {
-        return Err(Failure::bad_args(
-            "--count-only is only for `--write-out=fields`",
-        ));
+        return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));
     }
     if args.print_value_only && !session.printer.print_values_only() {
-        return Err(Failure::bad_args(
-            "print-value-only is only for `--write-out=simple`",
-        ));
+        return Err(Failure::bad_args("print-value-only is only for `--write-out=simple`"));
     }
     if args.pretty {
         prettify(&mut answer, &args.view.viewer()?)?;
@@ -69,9 +63,7 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
 
 /// Replaces the values that are objects of Kubernetes by YAML.
 fn prettify(answer: &mut RangeResponse, viewer: &Viewer) -> Outcome {
-    let pairs = answer
-        .decode_kvs()
-        .map_err(|error| Failure::error(error.to_string()))?;
+    let pairs = answer.decode_kvs().map_err(|error| Failure::error(error.to_string()))?;
     for (encoded, mut kv) in answer.kvs.iter_mut().zip(pairs) {
         if let Some(yaml) = viewer.yaml(&kv.value) {
             kv.value = kvd_base::escape::json(yaml.trim_end()).into_owned().into();
@@ -175,9 +167,7 @@ pub(crate) async fn put(globals: &Globals, args: &PutArgs, to: &mut Streams<'_>)
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let Some(ttl) = args.ttl else {
-        return session
-            .printer
-            .put(to, &client.put(key, value, options).await?);
+        return session.printer.put(to, &client.put(key, value, options).await?);
     };
     // If the put fails, the lease expires without a key.
     let lease = client.lease_grant(ttl, 0).await?;
@@ -204,10 +194,7 @@ pub(crate) fn put_request(
         None if args.ignore_value => Vec::new(),
         None if may_read => {
             let mut value = Vec::new();
-            std::io::stdin()
-                .lock()
-                .read_to_end(&mut value)
-                .map_err(|_| refuse_missing_value())?;
+            std::io::stdin().lock().read_to_end(&mut value).map_err(|_| refuse_missing_value())?;
             if value.is_empty() {
                 return Err(refuse_missing_value());
             }
@@ -309,10 +296,7 @@ pub(crate) async fn compaction(
 async fn compact_until(globals: &Globals, time: &str, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
     let Some(revision) = daily::revision_to_compact(&session.client, time).await? else {
-        return Ok(writeln!(
-            to.out,
-            "the history begins later: nothing to compact"
-        )?);
+        return Ok(writeln!(to.out, "the history begins later: nothing to compact")?);
     };
     let client = session.without_default_timeout(globals);
     let what = format!("compacting up to revision {revision}");

@@ -88,10 +88,7 @@ impl Follow {
     async fn connect(&mut self) -> Result<i64, Error> {
         loop {
             let options = self.options.clone().revision(self.next);
-            let begun = self
-                .silence
-                .during(self.stream.watch(&self.key, options))
-                .await;
+            let begun = self.silence.during(self.stream.watch(&self.key, options)).await;
             match begun {
                 Ok(watch) => {
                     let revision = watch.created().revision;

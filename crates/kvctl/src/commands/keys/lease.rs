@@ -58,9 +58,7 @@ async fn time_to_live(
     let id = lease_id(&word)?;
     let session = Session::open(globals, to).await?;
     let answer = session.client.lease_time_to_live(id, keys).await;
-    session
-        .printer
-        .lease_time_to_live(to, &answer.map_err(bad_connection)?, keys)
+    session.printer.lease_time_to_live(to, &answer.map_err(bad_connection)?, keys)
 }
 
 async fn list(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
@@ -80,9 +78,7 @@ async fn keep_alive(
     let session = Session::open(globals, to).await?;
     if once {
         let answer = session.client.lease_keep_alive_once(id).await;
-        return session
-            .printer
-            .lease_keep_alive(to, &answer.map_err(bad_connection)?);
+        return session.printer.lease_keep_alive(to, &answer.map_err(bad_connection)?);
     }
     let mut renewals = session.client.lease_keep_alive(id);
     while let Some(answer) = renewals.next().await {
@@ -118,8 +114,5 @@ fn failed(what: &str, error: kvd_client::Error) -> Failure {
 
 /// etcdctl reports every error of these commands as one of the connection.
 fn bad_connection(error: kvd_client::Error) -> Failure {
-    Failure {
-        code: failure::BAD_CONNECTION,
-        ..Failure::from(error)
-    }
+    Failure { code: failure::BAD_CONNECTION, ..Failure::from(error) }
 }

@@ -37,11 +37,7 @@ pub(crate) async fn run(globals: &Globals, args: &LockArgs, to: &mut Streams<'_>
     };
     let session = Session::open(globals, to).await?;
     // As in etcdctl, a TTL of 0 or less means the default.
-    let ttl = if args.ttl > 0 {
-        args.ttl
-    } else {
-        Lease::TTL_DEFAULT
-    };
+    let ttl = if args.ttl > 0 { args.ttl } else { Lease::TTL_DEFAULT };
     let lease = Lease::new(&session.client, ttl).await?;
     let mut mutex = Mutex::new(&lease, bytes(name));
     let mut signals = Signals::new()?;
@@ -80,10 +76,7 @@ async fn report_holder(client: &Client, name: &[u8]) {
     }
     sleep(PATIENCE).await;
     let queue = [name, b"/"].concat();
-    let oldest = GetOptions::new()
-        .prefix()
-        .limit(1)
-        .sort(SortTarget::Create, SortOrder::Ascend);
+    let oldest = GetOptions::new().prefix().limit(1).sort(SortTarget::Create, SortOrder::Ascend);
     let holder = client.get(queue, oldest).await.map(|response| response.kvs);
     if let Ok([holder, ..]) = holder.as_deref() {
         let key = crate::commands::daily::excerpt(&holder.key);

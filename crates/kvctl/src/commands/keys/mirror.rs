@@ -36,9 +36,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(globals: &Globals, args: &MirrorArgs, to: &mut Streams<'_>) -> Outcome {
     let [destination] = &args.words[..] else {
-        return Err(Failure::bad_args(
-            "make-mirror takes one destination argument",
-        ));
+        return Err(Failure::bad_args("make-mirror takes one destination argument"));
     };
     let destination = destination.to_string_lossy().into_owned();
     let session = Session::open(globals, to).await?;
@@ -90,9 +88,7 @@ impl Mirror {
             target,
             prefix,
             target_prefix,
-            ops_max: usize::try_from(args.max_txn_ops)
-                .unwrap_or(usize::MAX)
-                .max(1),
+            ops_max: usize::try_from(args.max_txn_ops).unwrap_or(usize::MAX).max(1),
             next_revision: (args.rev > 1).then_some(args.rev),
             copied: 0,
         }
@@ -137,10 +133,7 @@ impl Mirror {
         };
         let mut revision = 0;
         loop {
-            let options = GetOptions::new()
-                .range(end.clone())
-                .limit(PAGE_PAIRS)
-                .revision(revision);
+            let options = GetOptions::new().range(end.clone()).limit(PAGE_PAIRS).revision(revision);
             let page = self.source.get(from, options).await?;
             if revision == 0 {
                 revision = page.header.map_or(0, |header| header.revision);

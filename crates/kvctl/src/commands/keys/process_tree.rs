@@ -62,9 +62,8 @@ impl ProcessTree {
     /// this order does not continue with its next line.
     pub(super) fn running(&self) -> Vec<Pid> {
         let descendants = find_descendants(&self.inherited).into_iter();
-        let others = descendants
-            .map(|it| it.id)
-            .filter(|id| self.status.is_some() || *id != self.command);
+        let others =
+            descendants.map(|it| it.id).filter(|id| self.status.is_some() || *id != self.command);
         let command = self.status.is_none().then_some(self.command);
         command.into_iter().chain(others).collect()
     }
@@ -161,9 +160,7 @@ fn running_processes() -> Vec<(Process, Pid)> {
         return Vec::new();
     }
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| read_process(entry.file_name().to_str()?.parse().ok()?))
-        .collect()
+    entries.filter_map(|entry| read_process(entry.file_name().to_str()?.parse().ok()?)).collect()
 }
 
 /// Reads a process and its parent from the file that `proc_pid_stat(5)` describes. Returns `None` if the
@@ -177,9 +174,6 @@ fn read_process(id: i32) -> Option<(Process, Pid)> {
         return None;
     }
     let parent = Pid::from_raw(fields.next()?.parse().ok()?)?;
-    let process = Process {
-        id: Pid::from_raw(id)?,
-        start_time: fields.nth(17)?.parse().ok()?,
-    };
+    let process = Process { id: Pid::from_raw(id)?, start_time: fields.nth(17)?.parse().ok()? };
     Some((process, parent))
 }

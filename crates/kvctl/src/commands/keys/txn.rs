@@ -44,10 +44,7 @@ pub(crate) async fn txn(globals: &Globals, args: &TxnArgs, to: &mut Streams<'_>)
     prompt(args, to, "failure requests (get, put, del):")?;
     let failure = ops(&mut input, to).await?;
 
-    let txn = Txn::new()
-        .when(conditions)
-        .and_then(success)
-        .or_else(failure);
+    let txn = Txn::new().when(conditions).and_then(success).or_else(failure);
     let answer = session.client.txn(txn).await?;
     session.printer.txn(to, &answer)
 }
@@ -63,9 +60,7 @@ fn prompt(args: &TxnArgs, to: &mut Streams<'_>, text: &str) -> Outcome {
 /// Returns the next line of a block, or `None` at the empty line that ends it.
 fn next_line(input: &mut impl BufRead) -> Result<Option<Vec<u8>>, Failure> {
     let mut line = Vec::new();
-    input
-        .read_until(b'\n', &mut line)
-        .map_err(|err| Failure::invalid_input(err.to_string()))?;
+    input.read_until(b'\n', &mut line).map_err(|err| Failure::invalid_input(err.to_string()))?;
     if line.last() != Some(&b'\n') {
         return Err(Failure::invalid_input("EOF"));
     }
@@ -85,9 +80,7 @@ async fn parse_op(line: &[u8], to: &mut Streams<'_>) -> Result<Op, Failure> {
     let text = String::from_utf8_lossy(line);
     let words = argify(line).map_err(|_| Failure::invalid_input("invalid syntax"))?;
     if words.len() < 2 {
-        return Err(Failure::invalid_input(format!(
-            "invalid txn compare request: {text}"
-        )));
+        return Err(Failure::invalid_input(format!("invalid txn compare request: {text}")));
     }
     let op = line_op(words).map_err(|why| {
         Failure::invalid_input(format!("invalid txn request: {text}"))
@@ -141,9 +134,7 @@ fn parse_compare(line: &[u8]) -> Result<Compare, String> {
         b"<" => CompareResult::Less,
         _ => {
             let operator = String::from_utf8_lossy(&operator);
-            return Err(format!(
-                "malformed comparison: {text} (unknown operator {operator})"
-            ));
+            return Err(format!("malformed comparison: {text} (unknown operator {operator})"));
         }
     };
     let integer = |builder: CompareBuilder<i64>| {
@@ -161,9 +152,7 @@ fn parse_compare(line: &[u8]) -> Result<Compare, String> {
         "m" | "mod" => integer(Compare::mod_revision(key)),
         "lease" => integer(Compare::lease(key)),
         "val" | "value" => Ok(Compare::value(key).with(result, Bytes::from(value.clone()))),
-        _ => Err(format!(
-            "malformed comparison: {text} (unknown target {target})"
-        )),
+        _ => Err(format!("malformed comparison: {text} (unknown target {target})")),
     }
 }
 
@@ -186,10 +175,7 @@ fn scan(text: &[u8]) -> Result<Scanned, (Vec<u8>, Vec<u8>)> {
     let only_key = || (key.clone(), Vec::new());
     let after_key = rest.strip_prefix(b")").ok_or_else(only_key)?;
     let rest = some_space(after_key).ok_or_else(only_key)?;
-    let end = rest
-        .iter()
-        .position(u8::is_ascii_whitespace)
-        .unwrap_or(rest.len());
+    let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
     if end == 0 {
         return Err(only_key());
     }
@@ -213,23 +199,11 @@ mod tests {
     #[test]
     fn comparisons_are_read_as_in_etcdctl() {
         for (line, compare) in [
-            (
-                r#"mod("key1") > "0""#,
-                Compare::mod_revision("key1").greater(0),
-            ),
-            (
-                r#"m("key1")  <   "7" trailing"#,
-                Compare::mod_revision("key1").less(7),
-            ),
+            (r#"mod("key1") > "0""#, Compare::mod_revision("key1").greater(0)),
+            (r#"m("key1")  <   "7" trailing"#, Compare::mod_revision("key1").less(7)),
             (r#"ver( "k") = "1""#, Compare::version("k").equal(1)),
-            (
-                r#"create("k") != "1""#,
-                Compare::create_revision("k").not_equal(1),
-            ),
-            (
-                r#"val("k\x00") = "a\nb""#,
-                Compare::value("k\0").equal("a\nb"),
-            ),
+            (r#"create("k") != "1""#, Compare::create_revision("k").not_equal(1)),
+            (r#"val("k\x00") = "a\nb""#, Compare::value("k\0").equal("a\nb")),
             (r#"value(`k`) = `v`"#, Compare::value("k").equal("v")),
             (r#"lease("k") = "12""#, Compare::lease("k").equal(0x12)),
             (
@@ -240,10 +214,7 @@ mod tests {
                 r#"lease("k") = "3632563850270275594""#,
                 Compare::lease("k").equal(3_632_563_850_270_275_594_i64),
             ),
-            (
-                r#"lease("k") = "0x12ff""#,
-                Compare::lease("k").equal(0x12ff),
-            ),
+            (r#"lease("k") = "0x12ff""#, Compare::lease("k").equal(0x12ff)),
         ] {
             assert_eq!(parse_compare(line.as_bytes()), Ok(compare), "{line}");
         }
@@ -253,10 +224,7 @@ mod tests {
     fn malformed_comparisons_are_refused_in_etcdctls_words() {
         for (line, why) in [
             ("bogus", "malformed comparison: bogus"),
-            (
-                r#"mod(key1) > "0""#,
-                r#"malformed comparison: mod(key1) > "0"; got mod("")  """#,
-            ),
+            (r#"mod(key1) > "0""#, r#"malformed comparison: mod(key1) > "0"; got mod("")  """#),
             (
                 r#"mod("key1") > 0"#,
                 r#"malformed comparison: mod("key1") > 0; got mod("key1") > """#,
@@ -277,16 +245,9 @@ mod tests {
                 r#"mod("key1") ~ "0""#,
                 r#"malformed comparison: mod("key1") ~ "0" (unknown operator ~)"#,
             ),
-            (
-                r#"mod("key1") > "x""#,
-                r#"invalid txn compare request: mod("key1") > "x""#,
-            ),
+            (r#"mod("key1") > "x""#, r#"invalid txn compare request: mod("key1") > "x""#),
         ] {
-            assert_eq!(
-                parse_compare(line.as_bytes()),
-                Err(why.to_owned()),
-                "{line}"
-            );
+            assert_eq!(parse_compare(line.as_bytes()), Err(why.to_owned()), "{line}");
         }
     }
 }

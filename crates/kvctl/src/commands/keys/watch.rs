@@ -89,9 +89,7 @@ fn watched(args: &WatchArgs) -> Result<(Vec<u8>, WatchOptions), Failure> {
     let key = match keys[..] {
         [] => return Err(Failure::bad_args("bad number of arguments")),
         [_, _] if args.prefix => {
-            return Err(Failure::bad_args(
-                "`range_end` and `--prefix` are mutually exclusive",
-            ));
+            return Err(Failure::bad_args("`range_end` and `--prefix` are mutually exclusive"));
         }
         [key, end] => {
             options = options.range(bytes(end));
@@ -144,11 +142,9 @@ impl Display<'_> {
     ) -> Result<bool, Failure> {
         let printer = &self.session.printer;
         let watched = match next {
-            Ok(response) => Watched {
-                header: response.header,
-                events: response.events,
-                ..Watched::default()
-            },
+            Ok(response) => {
+                Watched { header: response.header, events: response.events, ..Watched::default() }
+            }
             Err(error) => {
                 writeln!(to.err, "watch was canceled ({})", failure::text(&error))?;
                 printer.watch(to, &canceled(error))?;
@@ -161,11 +157,7 @@ impl Display<'_> {
         }
         if self.by_line {
             // The first response has the revision up to which events are old.
-            let until = if self.replays {
-                watched.header.revision
-            } else {
-                0
-            };
+            let until = if self.replays { watched.header.revision } else { 0 };
             let reading = EventTimes::until(until, &self.session.client);
             let times = self.times.get_or_init(|| reading).await;
             daily::write_events(&watched.events, times, &self.viewer, to)?;
@@ -182,20 +174,12 @@ impl Display<'_> {
 
 fn canceled(error: Error) -> Watched {
     let (header, compact_revision, cancel_reason) = match error {
-        Error::WatchCanceled {
-            header,
-            compact_revision,
-            reason,
-        } => (header, compact_revision, reason),
+        Error::WatchCanceled { header, compact_revision, reason } => {
+            (header, compact_revision, reason)
+        }
         _ => (ResponseHeader::default(), 0, String::new()),
     };
-    Watched {
-        header,
-        events: Vec::new(),
-        compact_revision,
-        is_canceled: true,
-        cancel_reason,
-    }
+    Watched { header, events: Vec::new(), compact_revision, is_canceled: true, cancel_reason }
 }
 
 async fn execute(command: &[OsString], response: &Watched) -> Outcome {
@@ -330,12 +314,7 @@ fn interpret(line: &[u8], args: &WatchArgs) -> Result<Instruction, Failure> {
         return Ok(Instruction::Nothing(refusal));
     }
     let (key, options) = watched(&watch_args)?;
-    Ok(Instruction::Watch(
-        key,
-        options,
-        watch_args.rev,
-        watch_args.command,
-    ))
+    Ok(Instruction::Watch(key, options, watch_args.rev, watch_args.command))
 }
 
 /// Returns the lines of standard input. Reading cannot be interrupted, so it has a thread of its

@@ -64,10 +64,7 @@ impl Destination {
     fn for_file(path: &Path) -> Destination {
         let mut part = path.as_os_str().to_owned();
         part.push(directory::PART);
-        Destination::File {
-            path: path.to_owned(),
-            part: part.into(),
-        }
+        Destination::File { path: path.to_owned(), part: part.into() }
     }
 
     /// Reports whether the snapshot is not written to a file of its own. Messages then go to standard

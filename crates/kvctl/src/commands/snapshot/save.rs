@@ -28,9 +28,7 @@ const OFFLINE_HINT: &str =
 
 pub(super) async fn save(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
     let [path] = words else {
-        return Err(Failure::bad_args(
-            "snapshot save expects one argument <filename>",
-        ));
+        return Err(Failure::bad_args("snapshot save expects one argument <filename>"));
     };
     let session = Session::open(globals, to).await?;
     let endpoints: Vec<&str> = session.client.endpoints().collect();
@@ -56,11 +54,7 @@ pub(super) async fn save(globals: &Globals, words: &[OsString], to: &mut Streams
             return Err(failure.with_more(&left.unwrap_or_default()));
         }
     };
-    let messages: &mut dyn Write = if destination.is_stream() {
-        to.err
-    } else {
-        to.out
-    };
+    let messages: &mut dyn Write = if destination.is_stream() { to.err } else { to.out };
     writeln!(messages, "Snapshot saved at {}", path.to_string_lossy())?;
     if !version.is_empty() {
         writeln!(messages, "Server version {version}")?;
@@ -121,10 +115,7 @@ async fn write(mut snapshot: Snapshot, mut opened: Opened) -> Outcome {
 }
 
 fn lost(error: kvd_client::Error) -> Failure {
-    Failure {
-        code: failure::INTERRUPTED,
-        ..Failure::from(error)
-    }
+    Failure { code: failure::INTERRUPTED, ..Failure::from(error) }
 }
 
 fn interrupted(message: String) -> Failure {

@@ -84,9 +84,7 @@ impl Overview {
         let mut calls: BTreeMap<String, f64> = BTreeMap::new();
         let statuses = || now.members.iter().filter_map(|(it, _)| it.status());
         let committed = statuses().map(|status| status.raft_index).max();
-        let newest = statuses()
-            .filter(|it| it.leader != 0)
-            .max_by_key(|it| it.raft_term);
+        let newest = statuses().filter(|it| it.leader != 0).max_by_key(|it| it.raft_term);
         for (contact, answer) in &now.members {
             let member = &contact.member;
             let name = contact.name();
@@ -165,9 +163,7 @@ impl Figures {
         let earlier = rates.earlier.map(|earlier| &earlier.metrics);
         let counts = earlier.map(|metrics| metrics.by(STARTED, METHOD));
         for (method, count) in self.metrics.by(STARTED, METHOD) {
-            let before = counts
-                .as_ref()
-                .map(|counts| counts.get(&method).copied().unwrap_or(0.0));
+            let before = counts.as_ref().map(|counts| counts.get(&method).copied().unwrap_or(0.0));
             let rate = rates.of(count, before);
             all += rate;
             *calls.entry(method).or_default() += rate;
@@ -184,10 +180,7 @@ impl Figures {
             store_bytes: status.db_size,
             quota_bytes: status.db_size_quota,
             calls: all,
-            events: rates.of(
-                self.metrics.sum(EVENTS),
-                earlier.map(|metrics| metrics.sum(EVENTS)),
-            ),
+            events: rates.of(self.metrics.sum(EVENTS), earlier.map(|metrics| metrics.sum(EVENTS))),
         }
     }
 }

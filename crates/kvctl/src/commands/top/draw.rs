@@ -23,14 +23,8 @@ const TABLE_MARGIN: usize = 2;
 /// Width up to which a name displaces figures. An IPv6 address fits.
 const NAME_WIDTH_MAX: usize = 40;
 /// The columns of figures in a load table, with their widths.
-const FIGURES: [(&str, u16); 6] = [
-    ("READS/S", 8),
-    ("WRITES/S", 9),
-    ("EVENTS/S", 9),
-    ("BYTES/S", 10),
-    ("MS", 6),
-    ("ERRORS/S", 8),
-];
+const FIGURES: [(&str, u16); 6] =
+    [("READS/S", 8), ("WRITES/S", 9), ("EVENTS/S", 9), ("BYTES/S", 10), ("MS", 6), ("ERRORS/S", 8)];
 /// The columns that a narrow terminal may hide, the least important first.
 const OPTIONAL_FIGURES: [&str; 4] = ["BYTES/S", "EVENTS/S", "MS", "ERRORS/S"];
 
@@ -57,9 +51,7 @@ pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
     } else {
         let [load_areas @ .., calls] =
             stack([prefixes, addresses, users, overview.calls.len()], rest);
-        let rows = loads
-            .iter()
-            .flat_map(|(_, rows)| rows.iter().take(ROWS_MAX));
+        let rows = loads.iter().flat_map(|(_, rows)| rows.iter().take(ROWS_MAX));
         (calls, load_areas, hidden_figures(rows, area.width))
     };
     of_calls(&overview.calls).render(calls, buffer);
@@ -113,12 +105,8 @@ fn hidden_figures<'r>(
 
 /// Returns the overview as lines of text.
 pub(super) fn text(overview: &Overview) -> String {
-    let loads = [
-        &overview.load.prefixes,
-        &overview.load.addresses,
-        &overview.load.users,
-    ]
-    .map(|rows| rows.len().clamp(1, ROWS_MAX) + TABLE_MARGIN);
+    let loads = [&overview.load.prefixes, &overview.load.addresses, &overview.load.users]
+        .map(|rows| rows.len().clamp(1, ROWS_MAX) + TABLE_MARGIN);
     let right: usize = loads.iter().sum();
     let height = 2 + overview.members.len() + 2 + right.max(overview.calls.len() + 2);
     render(overview, WIDTH, u16::try_from(height).unwrap_or(u16::MAX))
@@ -171,11 +159,7 @@ fn of_members(members: &[MemberRow], width: u16) -> Table<'_> {
             quota => format!("{store} of {}", size(quota.unsigned_abs())),
         };
         let problem = member.problem.clone().unwrap_or_default();
-        let style = if problem.is_empty() {
-            Style::new()
-        } else {
-            bad
-        };
+        let style = if problem.is_empty() { Style::new() } else { bad };
         Row::new([
             member.name.clone(),
             member.role.to_owned(),
@@ -195,15 +179,12 @@ fn of_members(members: &[MemberRow], width: u16) -> Table<'_> {
         [name_width.unwrap_or(0).clamp(6, 16), 9, 22, 7, 7, 8]
     };
     let widths = widths.map(length).into_iter().chain([Constraint::Fill(1)]);
-    Table::new(rows, widths).header(head([
-        "MEMBER", "ROLE", "STORE", "LAG", "CALLS/S", "EVENTS/S", "",
-    ]))
+    Table::new(rows, widths)
+        .header(head(["MEMBER", "ROLE", "STORE", "LAG", "CALLS/S", "EVENTS/S", ""]))
 }
 
 fn of_calls(calls: &[(String, f64)]) -> Table<'_> {
-    let rows = calls
-        .iter()
-        .map(|(name, calls)| Row::new([name.clone(), rate(*calls)]));
+    let rows = calls.iter().map(|(name, calls)| Row::new([name.clone(), rate(*calls)]));
     let widths = [Constraint::Length(18), Constraint::Length(8)];
     Table::new(rows, widths).header(head(["CALL", "/S"]))
 }
@@ -223,15 +204,11 @@ fn of_loads<'r>(kind: &'static str, loads: &'r [LoadRow], hidden: &[&str]) -> Ta
             load.latency_ms.map_or_else(|| "-".to_owned(), rate),
             rate(load.errors),
         ];
-        let shown = figures
-            .into_iter()
-            .zip(FIGURES)
-            .filter(|(_, (title, _))| !hidden.contains(title));
+        let shown =
+            figures.into_iter().zip(FIGURES).filter(|(_, (title, _))| !hidden.contains(title));
         Row::new(once(name).chain(shown.map(|(figure, _)| figure)))
     });
-    let shown = FIGURES
-        .into_iter()
-        .filter(|(title, _)| !hidden.contains(title));
+    let shown = FIGURES.into_iter().filter(|(title, _)| !hidden.contains(title));
     let widths = shown.clone().map(|(_, width)| Constraint::Length(width));
     Table::new(rows, once(Constraint::Fill(1)).chain(widths))
         .header(head(once(kind).chain(shown.map(|(title, _)| title))))

@@ -22,10 +22,7 @@ use crate::replica::off_thread::off_thread;
 /// Errors: [`StartError::Inconsistent`] if the data of a peer differs.
 pub async fn initial(member: &MemberContext) -> Result<()> {
     let own_id = format!("{:x}", member.member_id);
-    tracing::info!(
-        local_member_id = own_id,
-        "starting initial corruption check"
-    );
+    tracing::info!(local_member_id = own_id, "starting initial corruption check");
     let hash_here = hash(&member.store, 0).await?;
     let peers = peers::hashes(member, &hash_here).await?;
     let differing = differing(&hash_here, &peers);
@@ -47,10 +44,7 @@ pub async fn initial(member: &MemberContext) -> Result<()> {
         peers = ids.join(","),
         "found different hash values from remote peers"
     );
-    Err(StartError::Inconsistent {
-        member: member.member_id,
-    }
-    .into())
+    Err(StartError::Inconsistent { member: member.member_id }.into())
 }
 
 /// Runs the periodic check until the task is aborted.
@@ -182,8 +176,5 @@ pub(crate) async fn alarm(member: &MemberContext, id: MemberId, what: &str) -> R
         member_id: id.0,
         alarm: AlarmType::Corrupt as i32,
     };
-    member
-        .propose(Request::Alarm(request.into()))
-        .await
-        .map(drop)
+    member.propose(Request::Alarm(request.into())).await.map(drop)
 }

@@ -19,16 +19,13 @@ use crate::replica::context::MemberContext;
 pub(super) async fn hashes(member: &MemberContext, own_hash: &HashKv) -> Result<Vec<PeerHash>> {
     let revision = own_hash.revision;
     let members = apply::members(&member.store)?;
-    let others = members
-        .into_iter()
-        .map(|member| MemberId(member.id))
-        .filter(|id| *id != member.member_id);
+    let others =
+        members.into_iter().map(|member| MemberId(member.id)).filter(|id| *id != member.member_id);
     let hashing = Duration::from_secs(member.store.size() / limits::HASHED_BYTES_PER_SECOND);
     let limit = member.config.request_timeout() + hashing;
     let asking = others.map(|id| async move {
-        let answer = tokio::time::timeout(limit, ask(member, id, own_hash))
-            .await
-            .unwrap_or_else(|_| {
+        let answer =
+            tokio::time::timeout(limit, ask(member, id, own_hash)).await.unwrap_or_else(|_| {
                 let why = "no answer in time".to_owned();
                 Err(Refusal::Silent(why))
             });
@@ -46,23 +43,17 @@ pub(super) async fn hashes(member: &MemberContext, own_hash: &HashKv) -> Result<
 }
 
 async fn ask(member: &MemberContext, to: MemberId, own_hash: &HashKv) -> Result<HashKv, Refusal> {
-    let peer = member
-        .node
-        .peer(to)
-        .ok_or_else(|| Refusal::Silent("not known as a peer".to_owned()))?;
+    let peer =
+        member.node.peer(to).ok_or_else(|| Refusal::Silent("not known as a peer".to_owned()))?;
     let request = HashKvPeerRequest {
         address: Some(member.address(to)),
         revision: own_hash.revision,
         reads_has_keys: true,
     };
-    let reply = async {
-        IntegrityClient::new(peer.accepted().await?)
-            .hash_kv(request)
-            .await
-    }
-    .await
-    .map_err(|status| Refusal::Silent(status.message().to_owned()))?
-    .into_inner();
+    let reply = async { IntegrityClient::new(peer.accepted().await?).hash_kv(request).await }
+        .await
+        .map_err(|status| Refusal::Silent(status.message().to_owned()))?
+        .into_inner();
     match reply.outcome() {
         HashOutcome::HashMade
             if reply.hash != own_hash.hash && may_differ(&member.store, own_hash, &reply) =>

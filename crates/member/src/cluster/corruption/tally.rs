@@ -94,17 +94,10 @@ pub(super) fn verdict(leader: MemberId, own_hash: &HashKv, peers: &[PeerHash]) -
         }
     }
     if members.len() == 1 {
-        return if checked == peers.len() {
-            HashVerdict::Same
-        } else {
-            HashVerdict::Unknown
-        };
+        return if checked == peers.len() { HashVerdict::Same } else { HashVerdict::Unknown };
     }
     let quorum = peers.len().div_ceil(2) + 1;
-    let majority = members
-        .iter()
-        .find(|(_, ids)| ids.len() >= quorum)
-        .map(|(hash, _)| *hash);
+    let majority = members.iter().find(|(_, ids)| ids.len() >= quorum).map(|(hash, _)| *hash);
     let Some(majority) = majority else {
         return HashVerdict::Undecided;
     };

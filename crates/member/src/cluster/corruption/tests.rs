@@ -4,38 +4,22 @@ use kvd_mvcc::HashKv;
 use super::tally::{HashVerdict, PeerHash, Refusal, differing, suspect, verdict};
 
 fn hash(hash: u32, compact_revision: i64, current_revision: i64) -> HashKv {
-    HashKv {
-        hash,
-        compact_revision,
-        revision: 10,
-        current_revision,
-        has_keys: true,
-    }
+    HashKv { hash, compact_revision, revision: 10, current_revision, has_keys: true }
 }
 
 fn peer(id: u64, answer: HashKv) -> PeerHash {
-    PeerHash {
-        id: MemberId(id),
-        answer: Ok(answer),
-    }
+    PeerHash { id: MemberId(id), answer: Ok(answer) }
 }
 
 fn silent(id: u64) -> PeerHash {
-    PeerHash {
-        id: MemberId(id),
-        answer: Err(Refusal::Silent("gone".into())),
-    }
+    PeerHash { id: MemberId(id), answer: Err(Refusal::Silent("gone".into())) }
 }
 
 #[test]
 fn only_hashes_from_the_same_compacted_revision_are_compared() {
     let hash_here = hash(1, 5, 10);
-    let peers = [
-        peer(2, hash(1, 5, 10)),
-        peer(3, hash(9, 6, 10)),
-        peer(4, hash(9, 5, 12)),
-        silent(5),
-    ];
+    let peers =
+        [peer(2, hash(1, 5, 10)), peer(3, hash(9, 6, 10)), peer(4, hash(9, 5, 12)), silent(5)];
     assert_eq!(differing(&hash_here, &peers), [MemberId(4)]);
 }
 
@@ -57,32 +41,14 @@ fn a_minority_is_corrupt_if_there_is_a_majority() {
     let hash_here = hash(1, 5, 10);
     let same = |id| peer(id, hash(1, 5, 10));
     let other = |id, number| peer(id, hash(number, 5, 10));
-    assert_eq!(
-        verdict(MemberId(1), &hash_here, &[same(2), same(3)]),
-        HashVerdict::Same
-    );
-    assert_eq!(
-        verdict(MemberId(1), &hash_here, &[same(2), silent(3)]),
-        HashVerdict::Unknown
-    );
+    assert_eq!(verdict(MemberId(1), &hash_here, &[same(2), same(3)]), HashVerdict::Same);
+    assert_eq!(verdict(MemberId(1), &hash_here, &[same(2), silent(3)]), HashVerdict::Unknown);
     let one = HashVerdict::Corrupt(vec![MemberId(3)]);
-    assert_eq!(
-        verdict(MemberId(1), &hash_here, &[same(2), other(3, 9)]),
-        one
-    );
+    assert_eq!(verdict(MemberId(1), &hash_here, &[same(2), other(3, 9)]), one);
     let leader = HashVerdict::Corrupt(vec![MemberId(1)]);
-    assert_eq!(
-        verdict(MemberId(1), &hash_here, &[other(2, 9), other(3, 9)]),
-        leader
-    );
+    assert_eq!(verdict(MemberId(1), &hash_here, &[other(2, 9), other(3, 9)]), leader);
     let peers = [other(2, 8), other(3, 9)];
-    assert_eq!(
-        verdict(MemberId(1), &hash_here, &peers),
-        HashVerdict::Undecided
-    );
+    assert_eq!(verdict(MemberId(1), &hash_here, &peers), HashVerdict::Undecided);
     // Two members have no majority.
-    assert_eq!(
-        verdict(MemberId(1), &hash_here, &[other(2, 9)]),
-        HashVerdict::Undecided
-    );
+    assert_eq!(verdict(MemberId(1), &hash_here, &[other(2, 9)]), HashVerdict::Undecided);
 }

@@ -129,10 +129,7 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
                     }
                 }
             }
-            if matches!(
-                verdict,
-                DigestVerdict::Same { .. } | DigestVerdict::Majority
-            ) {
+            if matches!(verdict, DigestVerdict::Same { .. } | DigestVerdict::Majority) {
                 member.tie.is_checked.store(false, Ordering::Relaxed);
                 monitor.confirm_repairs().await;
             }
@@ -158,9 +155,8 @@ async fn handle_tie(monitor: &Arc<Monitor>, ties: u32) -> Result<()> {
 
 async fn compare(member: &MemberContext, index: LogIndex) -> Result<DigestVerdict> {
     let members = apply::members(&member.store)?;
-    let (own, others): (Vec<Member>, Vec<Member>) = members
-        .into_iter()
-        .partition(|it| MemberId(it.id) == member.member_id);
+    let (own, others): (Vec<Member>, Vec<Member>) =
+        members.into_iter().partition(|it| MemberId(it.id) == member.member_id);
     let Some(own) = own.first().filter(|_| !others.is_empty()) else {
         return Ok(DigestVerdict::Unknown);
     };
@@ -187,12 +183,7 @@ async fn ask(member: &MemberContext, other: &Member, index: LogIndex) -> Option<
     let address = Some(member.address(MemberId(other.id)));
     let asking = async {
         let mut client = IntegrityClient::new(peer.accepted().await?);
-        client
-            .digest(DigestRequest {
-                address,
-                index: index.0,
-            })
-            .await
+        client.digest(DigestRequest { address, index: index.0 }).await
     };
     let reply = timeout(APPLY_WAIT + member.config.election_timeout, asking).await;
     vote(other, reply.ok()?.ok()?.into_inner())
@@ -213,31 +204,14 @@ fn vote(member: &Member, reply: DigestReply) -> Option<Vote> {
 pub async fn answer(member: &MemberContext, index: LogIndex) -> Result<DigestReply> {
     let digest = match timeout(APPLY_WAIT, member.raft.wait_applied(index)).await {
         Ok(Ok(())) => {
-            off_thread(&member.store, move |store| {
-                Ok(store.logical_digest(index.0)?)
-            })
-            .await?
+            off_thread(&member.store, move |store| Ok(store.logical_digest(index.0)?)).await?
         }
         _ => None,
     };
     Ok(DigestReply {
-        digest: digest.map(
-            |LogicalDigest {
-                 revision,
-                 compacted,
-                 keys,
-                 tables,
-                 history,
-             }| {
-                StoreDigest {
-                    revision,
-                    compacted,
-                    keys,
-                    tables,
-                    history,
-                }
-            },
-        ),
+        digest: digest.map(|LogicalDigest { revision, compacted, keys, tables, history }| {
+            StoreDigest { revision, compacted, keys, tables, history }
+        }),
         is_checked: member.tie.is_checked.load(Ordering::Relaxed),
         has_kept_replaced_key: Some(member.store.has_kept_replaced_key()),
     })
@@ -257,14 +231,10 @@ fn verdict(own: Vote, others: &[Option<Vote>]) -> DigestVerdict {
     let rivals = votes().filter(|vote| vote.digest != own.digest);
     match rivals.map(|vote| weight(vote.digest)).max() {
         None if votes().next().is_none() => DigestVerdict::Unknown,
-        None => DigestVerdict::Same {
-            is_complete: others.iter().all(Option::is_some),
-        },
+        None => DigestVerdict::Same { is_complete: others.iter().all(Option::is_some) },
         Some(rival) if rival > weight(own.digest) => DigestVerdict::Minority,
         Some(rival) if rival < weight(own.digest) => DigestVerdict::Majority,
-        Some(_) => DigestVerdict::Tie {
-            is_checked: votes().all(|vote| vote.is_checked),
-        },
+        Some(_) => DigestVerdict::Tie { is_checked: votes().all(|vote| vote.is_checked) },
     }
 }
 

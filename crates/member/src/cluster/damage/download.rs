@@ -63,12 +63,7 @@ impl Download<'_> {
         }
         if let Some((needed, free)) = first.wanted_bytes.zip(self.request.free_bytes) {
             let action = "fetch the store";
-            return Err(kvd_mvcc::Error::NoRoom {
-                action,
-                needed,
-                free,
-            }
-            .into());
+            return Err(kvd_mvcc::Error::NoRoom { action, needed, free }.into());
         }
         let intake = Intake::start(move |chunks| {
             let position = replacement.load(chunks)?;
@@ -90,10 +85,7 @@ impl Download<'_> {
     ) -> Result<()> {
         let started = Instant::now();
         let mut offset = 0;
-        while let Some(FetchStoreReply {
-            chunk, size_hint, ..
-        }) = next
-        {
+        while let Some(FetchStoreReply { chunk, size_hint, .. }) = next {
             offset += chunk.len() as u64;
             (self.on_progress)(offset, size_hint);
             if !intake.push(chunk).await {
@@ -114,10 +106,7 @@ impl Download<'_> {
 
     async fn resume(&self, spent: Duration) -> Result<Replies> {
         let deadline = Instant::now() + spent.clamp(RESUME_WAIT_MIN, repair::RESUME_WAIT);
-        tracing::info!(
-            offset = self.request.resumes_at,
-            "resuming the transfer of the store"
-        );
+        tracing::info!(offset = self.request.resumes_at, "resuming the transfer of the store");
         loop {
             sleep(RESUME_PAUSE).await;
             match self.open().await {
@@ -134,10 +123,7 @@ impl Download<'_> {
             Ok((stream.message().await?, stream))
         };
         let limit = ANSWER_LIMIT + self.config.election_timeout;
-        timeout(limit, asking)
-            .await
-            .map_err(|_| silent())?
-            .map_err(refused)
+        timeout(limit, asking).await.map_err(|_| silent())?.map_err(refused)
     }
 }
 

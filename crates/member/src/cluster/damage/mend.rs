@@ -99,10 +99,7 @@ fn record(monitor: &Monitor, store: &Store) {
             checks.last_finding = Some((now, DamageKind::Store));
         }
         if findings.repairs > 0 {
-            tracing::warn!(
-                segments = findings.repairs,
-                "this member has repaired itself"
-            );
+            tracing::warn!(segments = findings.repairs, "this member has repaired itself");
             checks.repairs += findings.repairs;
             checks.last_repair = Some(now);
         }
@@ -205,10 +202,7 @@ impl Fetcher {
             .max_decoding_message_size(2 * SEGMENT_BYTES_MAX as usize);
         let reply = timeout(PATIENCE, client.fetch(request)).await;
         let reply = reply.map_err(|_| Error::Unavailable("no answer in time"))?;
-        let pairs = reply
-            .map_err(|status| Error::Peer(Box::new(status)))?
-            .into_inner()
-            .pairs;
+        let pairs = reply.map_err(|status| Error::Peer(Box::new(status)))?.into_inner().pairs;
         let verified = pairs.into_iter().filter_map(|(position, pair)| {
             let record = wanted.get(position as usize)?;
             (Summary::of(record.key, &pair) == *record).then_some((record.key, pair))

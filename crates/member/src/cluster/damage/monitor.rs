@@ -137,10 +137,7 @@ impl Monitor {
         let text = format!(
             "{name} found at {} that {kind}{}; it has had {} and {}",
             date(found),
-            repair.map_or_else(String::new, |time| format!(
-                ", and repaired it at {}",
-                date(time)
-            )),
+            repair.map_or_else(String::new, |time| format!(", and repaired it at {}", date(time))),
             counted(checks.findings, "finding"),
             counted(checks.repairs, "repair"),
         );
@@ -177,16 +174,13 @@ impl Reporter for Monitor {
 }
 
 pub(super) fn set_metrics(metrics: &Metrics, checks: &Checks) {
-    for (counter, count) in [
-        (&metrics.damage_findings, checks.findings),
-        (&metrics.repairs, checks.repairs),
-    ] {
+    for (counter, count) in
+        [(&metrics.damage_findings, checks.findings), (&metrics.repairs, checks.repairs)]
+    {
         counter.inc_by(count.saturating_sub(counter.get()));
     }
     metrics.last_scrub.set(checks.last_scrub.unwrap_or(0));
-    metrics
-        .last_finding
-        .set(checks.last_finding.map_or(0, |(time, _)| time));
+    metrics.last_finding.set(checks.last_finding.map_or(0, |(time, _)| time));
 }
 
 /// Keeps the URLs of the other members on the disk, for a repair, until the task is aborted.
@@ -220,10 +214,7 @@ pub fn keep_spare(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
 /// Errors: [`Error::Io`](kvd_state::error::Error::Io).
 pub(super) fn save_spare(member: &MemberContext) -> Result<()> {
     if has_joined(member) {
-        spare::update(
-            &member.config.member_dir(),
-            peers(&member.store, member.member_id),
-        )
+        spare::update(&member.config.member_dir(), peers(&member.store, member.member_id))
     } else {
         Ok(())
     }
@@ -237,12 +228,7 @@ fn has_joined(member: &MemberContext) -> bool {
 fn peers(store: &Store, own_id: MemberId) -> Vec<Peer> {
     let members = apply::members(store).unwrap_or_default();
     let others = members.into_iter().filter(|it| MemberId(it.id) != own_id);
-    others
-        .map(|it| Peer {
-            id: it.id,
-            urls: it.peer_ur_ls,
-        })
-        .collect()
+    others.map(|it| Peer { id: it.id, urls: it.peer_ur_ls }).collect()
 }
 
 fn date(seconds: i64) -> String {

@@ -87,11 +87,9 @@ pub fn is_needed(config: &Config) -> bool {
 /// Errors: the identity cannot be read.
 pub fn peer_routes(config: &Config) -> Result<Routes> {
     let source = RecordSource::Files(config.member_dir().join("store"));
-    Ok(
-        identity::load(&config.data_dir)?.map_or_else(Routes::default, |identity| {
-            Routes::new(RecordsService::server(identity.cluster_id, source))
-        }),
-    )
+    Ok(identity::load(&config.data_dir)?.map_or_else(Routes::default, |identity| {
+        Routes::new(RecordsService::server(identity.cluster_id, source))
+    }))
 }
 
 /// Repairs the store if that [is needed](is_needed), however long it takes. Adds fetched records to `config`.
@@ -143,11 +141,7 @@ impl<'a> Repair<'a> {
         identity: &identity::Identity,
         progress: &'a Progress,
     ) -> Result<Self> {
-        let &identity::Identity {
-            cluster_id,
-            member_id,
-            ..
-        } = identity;
+        let &identity::Identity { cluster_id, member_id, .. } = identity;
         let dir = config.wal_path();
         // A log that cannot be read is repaired or refused by the start.
         let log = blocking(move || {
@@ -164,11 +158,7 @@ impl<'a> Repair<'a> {
             ..FetchStoreRequest::default()
         };
         Ok(Repair {
-            fetcher: Fetcher {
-                config: config.clone(),
-                cluster_id,
-                member_id,
-            },
+            fetcher: Fetcher { config: config.clone(), cluster_id, member_id },
             progress,
             marker,
             request,
@@ -370,9 +360,7 @@ impl<'a> Repair<'a> {
         })
         .await?;
         if !self.marker.is_replaced {
-            return Err(Error::Unavailable(
-                "the copy failed its check on the disk of this member",
-            ));
+            return Err(Error::Unavailable("the copy failed its check on the disk of this member"));
         }
         Ok(())
     }
@@ -381,10 +369,9 @@ impl<'a> Repair<'a> {
 fn is_lack_of_room(error: &Error) -> bool {
     match error {
         Error::Store(kvd_mvcc::Error::NoRoom { .. }) => true,
-        Error::Store(kvd_mvcc::Error::Io { source, .. }) => matches!(
-            source.kind(),
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-        ),
+        Error::Store(kvd_mvcc::Error::Io { source, .. }) => {
+            matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+        }
         _ => false,
     }
 }

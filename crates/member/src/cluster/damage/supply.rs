@@ -35,10 +35,7 @@ pub async fn send(member: &Arc<MemberContext>, request: FetchStoreRequest) -> Re
     if request.cluster_id == member.cluster_id
         && apply::is_removed(&member.store, MemberId(request.from))
     {
-        let reply = FetchStoreReply {
-            is_removed: true,
-            ..FetchStoreReply::default()
-        };
+        let reply = FetchStoreReply { is_removed: true, ..FetchStoreReply::default() };
         return Ok(stream::iter([Ok(reply)]).boxed());
     }
     if let Some(reason) = refusal(member, &request)? {
@@ -50,10 +47,8 @@ pub async fn send(member: &Arc<MemberContext>, request: FetchStoreRequest) -> Re
     if request.resumes_at.is_none() {
         let wanted = kvd_raft::repair::room_for(size_hint);
         if request.free_bytes.is_some_and(|free| free < wanted) {
-            let reply = FetchStoreReply {
-                wanted_bytes: Some(wanted),
-                ..FetchStoreReply::default()
-            };
+            let reply =
+                FetchStoreReply { wanted_bytes: Some(wanted), ..FetchStoreReply::default() };
             return Ok(stream::iter([Ok(reply)]).boxed());
         }
         let reader = off_thread(&member.store, |store| Ok(store.snapshot()?)).await?;
@@ -61,22 +56,15 @@ pub async fn send(member: &Arc<MemberContext>, request: FetchStoreRequest) -> Re
             to = format!("{to:x}"),
             "sending the store to a member that is being repaired"
         );
-        member
-            .node
-            .offer_snapshot(to, id, Box::new(apply::Snapshot(reader)));
+        member.node.offer_snapshot(to, id, Box::new(apply::Snapshot(reader)));
     }
-    let parts = member
-        .node
-        .offered_parts(to, id, request.resumes_at.unwrap_or(0));
+    let parts = member.node.offered_parts(to, id, request.resumes_at.unwrap_or(0));
     let chunks = stream::try_unfold(parts.ok_or_else(ended)?, move |mut parts| async move {
         let Part::Chunk(chunk) = parts.recv().await.ok_or_else(ended)? else {
             return Ok(None);
         };
-        let reply = FetchStoreReply {
-            chunk,
-            size_hint: Some(size_hint),
-            ..FetchStoreReply::default()
-        };
+        let reply =
+            FetchStoreReply { chunk, size_hint: Some(size_hint), ..FetchStoreReply::default() };
         Ok(Some((reply, parts)))
     });
     Ok(chunks.boxed())
@@ -91,19 +79,17 @@ fn refusal(member: &MemberContext, request: &FetchStoreRequest) -> Result<Option
     let is_member = request.cluster_id == member.cluster_id
         && MemberId(request.from) != member.member_id
         && apply::member(&member.store, MemberId(request.from))?.is_some();
-    Ok(
-        if !is_member || origins.is_some_and(|(own, other)| own != other) {
-            Some(STRANGER)
-        } else if member.store.failure().is_some() {
-            Some("its own store has failed")
-        } else if *member.tie.is_on.borrow() {
-            Some("its data differs from that of other members")
-        } else if member.raft.applied_index() < LogIndex(request.purged_index) {
-            Some("it is too far behind")
-        } else {
-            None
-        },
-    )
+    Ok(if !is_member || origins.is_some_and(|(own, other)| own != other) {
+        Some(STRANGER)
+    } else if member.store.failure().is_some() {
+        Some("its own store has failed")
+    } else if *member.tie.is_on.borrow() {
+        Some("its data differs from that of other members")
+    } else if member.raft.applied_index() < LogIndex(request.purged_index) {
+        Some("it is too far behind")
+    } else {
+        None
+    })
 }
 
 /// The place of a member's records.
@@ -122,10 +108,9 @@ impl RecordSource {
             RecordSource::Store(store) if apply::is_removed(store, from) => {
                 Err(Error::Refused(STRANGER.to_owned()))
             }
-            RecordSource::Store(store) => Ok(wanted
-                .iter()
-                .filter_map(|it| Some((*it, store.supply_record(*it)?)))
-                .collect()),
+            RecordSource::Store(store) => {
+                Ok(wanted.iter().filter_map(|it| Some((*it, store.supply_record(*it)?))).collect())
+            }
         }
     }
 }
@@ -141,11 +126,7 @@ pub struct RecordsService {
 impl RecordsService {
     /// Creates the gRPC service, which reads records from `source`.
     pub fn server(cluster_id: u64, source: RecordSource) -> RecordsServer<RecordsService> {
-        RecordsServer::new(RecordsService {
-            cluster_id,
-            source,
-            turn: Arc::default(),
-        })
+        RecordsServer::new(RecordsService { cluster_id, source, turn: Arc::default() })
     }
 }
 
@@ -155,28 +136,20 @@ impl Records for RecordsService {
         &self,
         request: Request<FetchRecordsRequest>,
     ) -> Result<Response<FetchRecordsReply>, Status> {
-        let FetchRecordsRequest {
-            cluster_id,
-            from,
-            records,
-        } = request.into_inner();
+        let FetchRecordsRequest { cluster_id, from, records } = request.into_inner();
         if cluster_id != self.cluster_id {
             return Err(Error::Refused(STRANGER.to_owned()).into());
         }
         if records.iter().map(|it| u64::from(it.length)).sum::<u64>() > SEGMENT_BYTES_MAX {
             return Err(
-                Error::Invalid("the records are too long: fetch the store".to_owned()).into(),
+                Error::Invalid("the records are too long: fetch the store".to_owned()).into()
             );
         }
         let mut wanted = Vec::new();
         for record in records {
             let key = RevKey::decode(&record.revision_key)
                 .map_err(|error| Error::Invalid(error.to_string()))?;
-            wanted.push(Summary {
-                key,
-                crc: record.crc,
-                length: record.length,
-            });
+            wanted.push(Summary { key, crc: record.crc, length: record.length });
         }
         let source = self.source.clone();
         let turn = Arc::clone(&self.turn).lock_owned().await;

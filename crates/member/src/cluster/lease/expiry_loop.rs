@@ -53,9 +53,7 @@ async fn lead(member: &Arc<MemberContext>, term: Term) {
     }
     let extend = member.config.election_timeout;
     let recalled = renewals::recall(member, term).await;
-    member
-        .leases
-        .promote(term, Instant::now(), extend, recalled.as_ref());
+    member.leases.promote(term, Instant::now(), extend, recalled.as_ref());
     // A stall may begin before the next tick.
     member.leases.wind_clock(Instant::now());
     let mut notes = Notes::of(recalled.as_ref());
@@ -128,9 +126,7 @@ impl Notes {
 }
 
 async fn revoke_expired(member: &MemberContext, term: Term) {
-    let expired = member
-        .leases
-        .take_expired(Instant::now(), limits::LEASE_EXPIRIES_PER_TICK);
+    let expired = member.leases.take_expired(Instant::now(), limits::LEASE_EXPIRIES_PER_TICK);
     if expired.is_empty() {
         return;
     }
@@ -175,9 +171,8 @@ async fn checkpoint(member: &MemberContext, term: Term) {
         if due.is_empty() {
             return;
         }
-        let leases = due
-            .into_iter()
-            .map(|(id, remaining_ttl)| LeaseRemaining { id, remaining_ttl });
+        let leases =
+            due.into_iter().map(|(id, remaining_ttl)| LeaseRemaining { id, remaining_ttl });
         let checkpoint = LeaseCheckpoint {
             term: term.0,
             leases: leases.collect(),

@@ -22,10 +22,7 @@ pub enum Here<T> {
 /// Has the leader renew a lease. Returns `None` if the leader cannot be reached.
 pub(super) async fn renew(member: &MemberContext, id: i64) -> Option<Here<i64>> {
     let (mut client, to) = leader(member)?;
-    let request = LeaseRenewRequest {
-        address: Some(member.address(to)),
-        id,
-    };
+    let request = LeaseRenewRequest { address: Some(member.address(to)), id };
     let reply = answer(&member.raft, to, client.renew(request)).await?;
     Some(match reply.outcome() {
         LeaseOutcome::LeaseNotLeader => Here::NotLeader,
@@ -40,22 +37,16 @@ pub(super) async fn time_to_live(member: &MemberContext, id: i64, keys: bool) ->
     let Some((mut client, to)) = leader(member) else {
         return TimeToLive::NotPrimary;
     };
-    let request = LeaseTtlRequest {
-        address: Some(member.address(to)),
-        id,
-        keys,
-    };
+    let request = LeaseTtlRequest { address: Some(member.address(to)), id, keys };
     let Some(reply) = answer(&member.raft, to, client.time_to_live(request)).await else {
         return TimeToLive::NotPrimary;
     };
     match reply.outcome() {
         LeaseOutcome::LeaseNotLeader => TimeToLive::NotPrimary,
         LeaseOutcome::LeaseUnknown => TimeToLive::Unknown,
-        LeaseOutcome::LeaseFound => TimeToLive::Known {
-            ttl: reply.ttl,
-            granted_ttl: reply.granted_ttl,
-            keys: reply.keys,
-        },
+        LeaseOutcome::LeaseFound => {
+            TimeToLive::Known { ttl: reply.ttl, granted_ttl: reply.granted_ttl, keys: reply.keys }
+        }
     }
 }
 

@@ -110,10 +110,7 @@ async fn upstream_after_barrier(member: &MemberContext) -> Result<Option<Arc<dyn
     if member.upstream.get().is_some() {
         member.read_barrier().await?;
     }
-    Ok(member
-        .upstream
-        .get()
-        .filter(|upstream| upstream.owns_data()))
+    Ok(member.upstream.get().filter(|upstream| upstream.owns_data()))
 }
 
 /// Returns the error of a request that the leader did not answer in time. As in etcd, a missing
@@ -132,10 +129,7 @@ pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<Here<i64
     let is_known = member.leases.contains(id);
     let has_others = member.raft.subscribe().borrow().voters.len() > 1;
     // A quorum that notes the renewal also confirms the leadership.
-    let noting = member
-        .leases
-        .noting_term()
-        .filter(|_| is_known && has_others);
+    let noting = member.leases.noting_term().filter(|_| is_known && has_others);
     let term = match noting {
         Some(term) => Some(term),
         None if is_known => verify_leadership(member, Wait::ForQuorum).await?,
@@ -199,18 +193,9 @@ async fn clear_checkpoint(member: &Arc<MemberContext>, id: i64, term: Term) -> R
 
 async fn clear_behind_gate(member: Arc<MemberContext>, id: i64, term: Term) -> Result<()> {
     let _gate = member.leases.checkpoints.lock().await;
-    let leases = vec![LeaseRemaining {
-        id,
-        remaining_ttl: 0,
-    }];
-    let clear = LeaseCheckpoint {
-        term: term.0,
-        leases,
-        ..LeaseCheckpoint::default()
-    };
-    member
-        .propose(command::Request::LeaseCheckpoint(clear))
-        .await?;
+    let leases = vec![LeaseRemaining { id, remaining_ttl: 0 }];
+    let clear = LeaseCheckpoint { term: term.0, leases, ..LeaseCheckpoint::default() };
+    member.propose(command::Request::LeaseCheckpoint(clear)).await?;
     member.leases.cleared(id);
     Ok(())
 }

@@ -86,11 +86,8 @@ async fn ask_to_note(member: &Arc<MemberContext>, term: Term, ids: Vec<i64>) -> 
         return Noted::No;
     }
     let question = ask_others(member, |mut client, to| {
-        let request = LeaseNoteRequest {
-            address: Some(member.address(to)),
-            term: term.0,
-            ids: ids.clone(),
-        };
+        let request =
+            LeaseNoteRequest { address: Some(member.address(to)), term: term.0, ids: ids.clone() };
         async move { client.note(request).await }
     });
     question.quorum(|reply| reply.noted).await.0
@@ -103,11 +100,8 @@ pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Re
     let (memory_here, reigns) = member.leases.recall(term, Instant::now())?;
     let index = member.raft.applied_index();
     let question = ask_others(member, |mut client, to| {
-        let request = LeaseRecallRequest {
-            address: Some(member.address(to)),
-            term: term.0,
-            index: index.0,
-        };
+        let request =
+            LeaseRecallRequest { address: Some(member.address(to)), term: term.0, index: index.0 };
         async move { client.recall(request).await }
     });
     let (outcome, replies) = question.quorum(|reply| reply.known).await;
@@ -128,14 +122,9 @@ pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Re
 
 /// Declares in the log if a quorum notes the renewals of the leader of `term`.
 pub(super) async fn declare(member: &MemberContext, term: Term, renewals: Renewals) -> Result<()> {
-    let checkpoint = LeaseCheckpoint {
-        term: term.0,
-        renewals: renewals.into(),
-        ..LeaseCheckpoint::default()
-    };
-    member
-        .propose(command::Request::LeaseCheckpoint(checkpoint))
-        .await?;
+    let checkpoint =
+        LeaseCheckpoint { term: term.0, renewals: renewals.into(), ..LeaseCheckpoint::default() };
+    member.propose(command::Request::LeaseCheckpoint(checkpoint)).await?;
     Ok(())
 }
 

@@ -175,10 +175,7 @@ async fn leave(node: &Node) -> Result<Done> {
     match node.transfer_leadership(None).await {
         Ok(leader) => {
             let new_leader = format!("{leader:x}");
-            tracing::info!(
-                new_leader,
-                "leadership handed over: this member is being removed"
-            );
+            tracing::info!(new_leader, "leadership handed over: this member is being removed");
             Err(WireError::NotLeader.into())
         }
         // Nothing was changed, so the caller tries again.
@@ -217,11 +214,9 @@ fn log(member: &MemberContext, change: &Change) {
         Change::Promote(id) => {
             tracing::info!(cluster_id, member = format!("{id:x}"), "promote member");
         }
-        Change::Remove(id) => tracing::info!(
-            cluster_id,
-            removed_remote_peer_id = format!("{id:x}"),
-            "removed member"
-        ),
+        Change::Remove(id) => {
+            tracing::info!(cluster_id, removed_remote_peer_id = format!("{id:x}"), "removed member")
+        }
         Change::Update { id, peer_urls } => tracing::info!(
             cluster_id,
             updated_remote_peer_id = format!("{id:x}"),

@@ -68,11 +68,7 @@ impl View<'_> {
     }
 
     fn check_removal(&self, id: MemberId, now: Instant) -> Result<(), WireError> {
-        if self
-            .members
-            .iter()
-            .any(|member| MemberId(member.id) == id && member.is_learner)
-        {
+        if self.members.iter().any(|member| MemberId(member.id) == id && member.is_learner) {
             return Ok(());
         }
         if !self.enough_started(Some(id), 0, 0) {
@@ -93,10 +89,7 @@ impl View<'_> {
     /// Returns true if the voters that have started are a quorum of all voters. Leaves out `gone`,
     /// and adds `more` voters, of which `more_started` have started.
     fn enough_started(&self, gone: Option<MemberId>, more: usize, more_started: usize) -> bool {
-        let stay = || {
-            self.voters()
-                .filter(|voter| Some(MemberId(voter.id)) != gone)
-        };
+        let stay = || self.voters().filter(|voter| Some(MemberId(voter.id)) != gone);
         let all = stay().count() + more;
         let started = stay().filter(|voter| !voter.name.is_empty()).count() + more_started;
         // Without this exception a cluster of one could not get a second member.
@@ -147,10 +140,7 @@ impl View<'_> {
     }
 
     fn is_any_url_used(&self, urls: &[String], but: MemberId) -> bool {
-        let others = self
-            .members
-            .iter()
-            .filter(|member| MemberId(member.id) != but);
+        let others = self.members.iter().filter(|member| MemberId(member.id) != but);
         let mut used = others.flat_map(|member| &member.peer_ur_ls);
         used.any(|url| urls.contains(url))
     }
@@ -201,11 +191,7 @@ mod tests {
     fn member(id: u64, started: bool, is_learner: bool) -> Member {
         Member {
             id,
-            name: if started {
-                format!("m{id}")
-            } else {
-                String::new()
-            },
+            name: if started { format!("m{id}") } else { String::new() },
             peer_ur_ls: vec![format!("http://m{id}:2380")],
             is_learner,
             ..Member::default()
@@ -225,11 +211,7 @@ mod tests {
     fn judge(members: &[Member], connected: &[u64], change: &Change) -> Result<(), WireError> {
         let long = Instant::now().checked_sub(2 * limits::HEALTH_INTERVAL);
         let since = |id: MemberId| long.filter(|_| connected.contains(&id.0));
-        let view = View {
-            members,
-            local_id: MemberId(1),
-            connected_since: &since,
-        };
+        let view = View { members, local_id: MemberId(1), connected_since: &since };
         view.check_quorum(change)
     }
 
@@ -273,10 +255,7 @@ mod tests {
     fn a_member_that_waits_for_its_vote_does_not_allow_a_removal() {
         let four = [1, 2, 3, 4].map(|id| member(id, true, false));
         let removal = Change::Remove(MemberId(2));
-        assert_eq!(
-            judge(&counted(&four, &[], &removal), &[2, 4], &removal),
-            Ok(())
-        );
+        assert_eq!(judge(&counted(&four, &[], &removal), &[2, 4], &removal), Ok(()));
         let refused = judge(&counted(&four, &[MemberId(4)], &removal), &[2, 4], &removal);
         assert_eq!(refused, Err(WireError::UnhealthyCluster));
     }
@@ -284,32 +263,19 @@ mod tests {
     #[test]
     fn contradictions_are_refused_with_etcds_errors() {
         let members = [member(1, true, false), member(2, true, true)];
-        let view = View {
-            members: &members,
-            local_id: MemberId(1),
-            connected_since: &|_| None,
-        };
+        let view = View { members: &members, local_id: MemberId(1), connected_since: &|_| None };
         let validate = |change| view.validate(&change, |id| id == MemberId(9), 1);
         let url = |id: u64| vec![format!("http://m{id}:2380")];
-        let update = |id, peer_urls| Change::Update {
-            id: MemberId(id),
-            peer_urls,
-        };
+        let update = |id, peer_urls| Change::Update { id: MemberId(id), peer_urls };
         for (change, expected) in [
             (add(3, true), Ok(())),
             (add(2, true), Err(WireError::MemberIdAlreadyExist)),
             (add(9, true), Err(WireError::MemberNotFound)),
-            (
-                add(3, false),
-                Err(WireError::TooManyLearnerMembersInCluster),
-            ),
+            (add(3, false), Err(WireError::TooManyLearnerMembersInCluster)),
             (Change::Remove(MemberId(7)), Err(WireError::MemberNotFound)),
             (Change::Remove(MemberId(9)), Err(WireError::MemberNotFound)),
             (Change::Promote(MemberId(7)), Err(WireError::MemberNotFound)),
-            (
-                Change::Promote(MemberId(1)),
-                Err(WireError::MemberNotLearner),
-            ),
+            (Change::Promote(MemberId(1)), Err(WireError::MemberNotLearner)),
             (Change::Promote(MemberId(2)), Ok(())),
             (update(7, url(7)), Err(WireError::MemberNotFound)),
             (update(1, url(2)), Err(WireError::PeerUrlsAlreadyExists)),
@@ -317,9 +283,7 @@ mod tests {
         ] {
             assert_eq!(validate(change.clone()), expected, "{change:?}");
         }
-        let Change::Add(mut twin) = add(3, true) else {
-            unreachable!("it adds")
-        };
+        let Change::Add(mut twin) = add(3, true) else { unreachable!("it adds") };
         twin.peer_urls = url(1);
         let refused = validate(Change::Add(twin));
         assert_eq!(refused, Err(WireError::PeerUrlsAlreadyExists));

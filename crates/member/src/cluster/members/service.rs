@@ -21,16 +21,11 @@ pub(super) async fn ask(node: &Node, leader: MemberId, change: &Change) -> Resul
         return Err(WireError::NotLeader.into());
     };
     let mut client = MembersClient::new(peer);
-    let request = pb::MemberChangeRequest {
-        change: Some(to_message(change)),
-    };
+    let request = pb::MemberChangeRequest { change: Some(to_message(change)) };
     match client.change(request).await {
         Ok(reply) => {
             let reply = reply.into_inner();
-            Ok(Done {
-                index: LogIndex(reply.index),
-                members: reply.members,
-            })
+            Ok(Done { index: LogIndex(reply.index), members: reply.members })
         }
         Err(status) if kvd_raft::was_not_sent(&status) => Err(WireError::NotLeader.into()),
         Err(status) => Err(match WireError::of(&status) {
@@ -53,10 +48,9 @@ fn to_message(change: &Change) -> Message {
         }),
         Change::Promote(id) => Message::Promote(id.0),
         Change::Remove(id) => Message::Remove(id.0),
-        Change::Update { id, peer_urls } => Message::Update(pb::MemberUpdate {
-            id: id.0,
-            peer_urls,
-        }),
+        Change::Update { id, peer_urls } => {
+            Message::Update(pb::MemberUpdate { id: id.0, peer_urls })
+        }
     }
 }
 
@@ -71,9 +65,8 @@ pub fn from_message(message: Message) -> Change {
         }),
         Message::Promote(id) => Change::Promote(MemberId(id)),
         Message::Remove(id) => Change::Remove(MemberId(id)),
-        Message::Update(pb::MemberUpdate { id, peer_urls }) => Change::Update {
-            id: MemberId(id),
-            peer_urls,
-        },
+        Message::Update(pb::MemberUpdate { id, peer_urls }) => {
+            Change::Update { id: MemberId(id), peer_urls }
+        }
     }
 }

@@ -41,9 +41,7 @@ pub fn ask_all(
 ) -> BoxFuture<'_, Result<Arc<[Standing]>>> {
     Box::pin(async move {
         let members = apply::members(&member.store)?;
-        let standings = members
-            .into_iter()
-            .map(|record| ask(member, record, request));
+        let standings = members.into_iter().map(|record| ask(member, record, request));
         Ok(tasks::join_all(standings).await.into())
     })
 }
@@ -73,14 +71,8 @@ async fn ask(member: &MemberContext, record: Member, request: StandingRequest) -
 
 /// Asks one member for its status, conditions and metrics.
 pub async fn inspect(member: &MemberContext, id: MemberId) -> Inspection {
-    let request = StandingRequest {
-        with_metrics: true,
-        ..StandingRequest::default()
-    };
-    let record = Member {
-        id: id.0,
-        ..Member::default()
-    };
+    let request = StandingRequest { with_metrics: true, ..StandingRequest::default() };
+    let record = Member { id: id.0, ..Member::default() };
     ask(member, record, request).await.into_inspection()
 }
 
@@ -88,10 +80,7 @@ pub async fn inspect(member: &MemberContext, id: MemberId) -> Inspection {
 ///
 /// Errors: those of reading this member's own records.
 pub async fn histories(member: &MemberContext) -> Result<Vec<Value>> {
-    let request = StandingRequest {
-        with_history: true,
-        ..StandingRequest::default()
-    };
+    let request = StandingRequest { with_history: true, ..StandingRequest::default() };
     let members = apply::members(&member.store)?;
     let histories = members.into_iter().map(|record| async move {
         let mut entry = json!({ "id": format!("{:x}", record.id), "name": record.name });

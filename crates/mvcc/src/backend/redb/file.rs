@@ -11,18 +11,12 @@ use kvd_base::disk_calls::timed;
 
 /// Opens the database at `path`.
 pub(super) fn open(path: &Path, may_create: bool, cache_bytes: usize) -> Result<Database, Error> {
-    let file = File::options()
-        .read(true)
-        .write(true)
-        .create(may_create)
-        .truncate(false)
-        .open(path)?;
-    Ok(Database::builder()
-        .set_cache_size(cache_bytes)
-        .create_with_backend(RereadingFile {
-            file: FileBackend::new(file),
-            path: path.to_owned(),
-        })?)
+    let file =
+        File::options().read(true).write(true).create(may_create).truncate(false).open(path)?;
+    Ok(Database::builder().set_cache_size(cache_bytes).create_with_backend(RereadingFile {
+        file: FileBackend::new(file),
+        path: path.to_owned(),
+    })?)
 }
 
 #[derive(Debug)]
@@ -33,9 +27,7 @@ struct RereadingFile {
 
 impl StorageBackend for RereadingFile {
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        self.file
-            .read(offset, out)
-            .or_else(|_| self.file.read(offset, out))
+        self.file.read(offset, out).or_else(|_| self.file.read(offset, out))
     }
 
     fn len(&self) -> Result<u64, BackendError> {

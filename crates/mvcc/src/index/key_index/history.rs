@@ -32,11 +32,7 @@ impl Change {
     }
 
     pub(super) fn record(&self, is_tombstone: bool) -> RecordId {
-        RecordId {
-            main: self.main,
-            sub: self.sub,
-            is_tombstone,
-        }
+        RecordId { main: self.main, sub: self.sub, is_tombstone }
     }
 }
 
@@ -240,10 +236,7 @@ impl History {
 
     fn check_is_newest(&self, change: Change) {
         let mut newest = self.puts.last().into_iter().chain(self.tombstones.last());
-        debug_assert!(
-            newest.all(|it| it.revision() < change.revision()),
-            "revisions ascend"
-        );
+        debug_assert!(newest.all(|it| it.revision() < change.revision()), "revisions ascend");
     }
 
     /// Estimates the memory on the heap.

@@ -33,9 +33,7 @@ impl Runner {
                 open.push(record.revision().to_string());
             }
         }
-        let generations = generations
-            .iter()
-            .map(|it| format!("{{{}}}", it.join(", ")));
+        let generations = generations.iter().map(|it| format!("{{{}}}", it.join(", ")));
         generations.collect::<Vec<_>>().join(" ")
     }
 }
@@ -49,12 +47,7 @@ fn records(key: &KeyIndex, bound: Revision) -> Vec<RecordId> {
 }
 
 fn show(state: KeyState) -> String {
-    let KeyState {
-        modified,
-        created,
-        version,
-        length,
-    } = state;
+    let KeyState { modified, created, version, length } = state;
     // The scripts give each pair the length of its main revision.
     let main = u32::try_from(modified.main).expect("small");
     assert!(length == main, "{modified} has the length {length}");
@@ -74,11 +67,8 @@ impl goldenscript::Runner for Runner {
     fn run(&mut self, command: &goldenscript::Command) -> Result<String, Box<dyn Error>> {
         let mut args = command.consume_args();
         let lease = args.lookup_parse("lease")?.unwrap_or(0);
-        let revision = args
-            .next_pos()
-            .map(|arg| parse(&arg.value))
-            .transpose()?
-            .unwrap_or_default();
+        let revision =
+            args.next_pos().map(|arg| parse(&arg.value)).transpose()?.unwrap_or_default();
         args.reject_rest()?;
         let mut output = String::new();
         let previous = |(key_state, lease)| format!("{} lease={lease}", show(key_state));
@@ -93,12 +83,8 @@ impl goldenscript::Runner for Runner {
                     }
                     None => {
                         let created = revision.main;
-                        let key_state = KeyState {
-                            modified: revision,
-                            created,
-                            version: 1,
-                            length,
-                        };
+                        let key_state =
+                            KeyState { modified: revision, created, version: 1, length };
                         self.key = Some(KeyIndex::new(key_state, lease));
                         None
                     }
@@ -155,21 +141,12 @@ fn two_puts_and_a_tombstone_take_32_bytes_in_the_tree_and_32_on_the_heap() {
 }
 
 fn first_put(modified: Revision, length: u32) -> KeyState {
-    KeyState {
-        modified,
-        created: modified.main,
-        version: 1,
-        length,
-    }
+    KeyState { modified, created: modified.main, version: 1, length }
 }
 
 /// Returns numbers around the limits of the packed forms.
 fn number(bits_max: u32) -> impl Strategy<Value = i64> {
-    let bits = Vec::from_iter(
-        [24, 32, 40, 48]
-            .into_iter()
-            .filter(|bits| *bits <= bits_max),
-    );
+    let bits = Vec::from_iter([24, 32, 40, 48].into_iter().filter(|bits| *bits <= bits_max));
     let large = (prop::sample::select(bits), -1..=0_i64).prop_map(|(bits, it)| (1 << bits) + it);
     prop_oneof![12 => 0..3_i64, 1 => large]
 }

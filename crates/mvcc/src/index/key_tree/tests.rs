@@ -75,12 +75,8 @@ impl Node {
 }
 
 fn put(tree: &mut KeyTree, key: u32, revision: i64) {
-    let key_state = KeyState {
-        modified: Revision::new(revision, 0),
-        created: revision,
-        version: 1,
-        length: 1,
-    };
+    let key_state =
+        KeyState { modified: Revision::new(revision, 0), created: revision, version: 1, length: 1 };
     tree.change(&key.to_be_bytes(), revision, |place| match place {
         KeySlot::Free(vacancy) => vacancy.insert(KeyIndex::new(key_state, 0)),
         KeySlot::Taken(entry) => entry.put(key_state.modified, 0, 1),
@@ -92,9 +88,7 @@ fn nodes_are_well_filled_in_any_order_of_keys() {
     let mut keys: Vec<u32> = (0..5000).collect();
     let fill = |keys: &[u32], least: usize| {
         let mut tree = KeyTree::default();
-        (2..)
-            .zip(keys)
-            .for_each(|(revision, key)| put(&mut tree, *key, revision));
+        (2..).zip(keys).for_each(|(revision, key)| put(&mut tree, *key, revision));
         let shape = tree.shape();
         assert_eq!(shape.entries, 5000);
         assert!(shape.entries * 100 >= shape.room * least, "{shape:?}");

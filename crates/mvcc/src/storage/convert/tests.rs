@@ -45,11 +45,7 @@ fn write_format_1(dir: &Path, engine: EngineKind, change: impl FnOnce(&mut Batch
 }
 
 fn assert_whole(dir: &Path, engine: EngineKind) {
-    let options = Options {
-        engine,
-        segment_bytes_min: 1000,
-        ..Options::default()
-    };
+    let options = Options { engine, segment_bytes_min: 1000, ..Options::default() };
     // The second open finds what the first has written.
     for _ in 0..2 {
         let (store, _writer) = crate::open(dir, options.clone()).unwrap();
@@ -95,10 +91,7 @@ fn a_damaged_older_store_stays_as_it_is() {
     let lost = [b"k", record(77).0.as_bytes()].concat();
     write_format_1(dir.path(), EngineKind::Redb, |batch| batch.delete(lost));
     let refusal = crate::open(dir.path(), Options::default()).err();
-    assert!(
-        matches!(refusal, Some(Error::Corrupt { .. })),
-        "{refusal:?}"
-    );
+    assert!(matches!(refusal, Some(Error::Corrupt { .. })), "{refusal:?}");
     assert!(format_of(dir.path()).starts_with("kvd-mvcc 1"));
     assert_eq!(fs::read_dir(dir.path().join("db")).unwrap().count(), 1);
 }

@@ -49,10 +49,7 @@ struct Disk {
 
 impl Disk {
     fn new() -> Arc<Self> {
-        Arc::new(Disk {
-            writes_left: AtomicI64::new(-1),
-            ..Disk::default()
-        })
+        Arc::new(Disk { writes_left: AtomicI64::new(-1), ..Disk::default() })
     }
 }
 
@@ -61,10 +58,7 @@ impl Backend for Disk {
         self.writes.fetch_add(1, Ordering::SeqCst);
         if self.writes_left.load(Ordering::SeqCst) == 0 {
             let message = "no space left on device".to_owned();
-            return Err(Error::Engine {
-                action: "write a batch",
-                message,
-            });
+            return Err(Error::Engine { action: "write a batch", message });
         }
         self.writes_left.fetch_sub(1, Ordering::SeqCst);
         self.memory.write(batch)
@@ -74,10 +68,7 @@ impl Backend for Disk {
         self.flushes.fetch_add(1, Ordering::SeqCst);
         if self.fail_flush.load(Ordering::SeqCst) {
             let message = "input/output error".to_owned();
-            return Err(Error::Engine {
-                action: "flush",
-                message,
-            });
+            return Err(Error::Engine { action: "flush", message });
         }
         Ok(())
     }
@@ -117,10 +108,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        Fixture {
-            root: tempfile::tempdir().expect("tempdir"),
-            disk: Disk::new(),
-        }
+        Fixture { root: tempfile::tempdir().expect("tempdir"), disk: Disk::new() }
     }
 
     fn open(&self, options: &Options) -> (Records, Recovered) {
@@ -144,52 +132,33 @@ impl Fixture {
 
 /// Returns an encoded pair with this value.
 pub(crate) fn pair(value: impl Into<Bytes>) -> Bytes {
-    let pair = KeyValue {
-        key: "key".into(),
-        value: value.into(),
-        ..KeyValue::default()
-    };
+    let pair = KeyValue { key: "key".into(), value: value.into(), ..KeyValue::default() };
     pair.encode_to_vec().into()
 }
 
 fn position(index: u64) -> Position {
-    Position {
-        index,
-        bytes: format!("p{index}").into(),
-    }
+    Position { index, bytes: format!("p{index}").into() }
 }
 
 fn record(main: i64, sub: i64) -> (RevKey, Bytes) {
-    (
-        Revision::new(main, sub).key(),
-        pair(format!("value {main}.{sub}.")),
-    )
+    (Revision::new(main, sub).key(), pair(format!("value {main}.{sub}.")))
 }
 
 fn all(records: &Records) -> Vec<String> {
-    let records = records
-        .scan(Revision::default(), LAST, usize::MAX)
-        .expect("scan");
+    let records = records.scan(Revision::default(), LAST, usize::MAX).expect("scan");
     records.iter().map(|(key, _)| format!("{key:?}")).collect()
 }
 
 fn table(value: &'static str) -> Vec<TableChange> {
     let key = Bytes::from_static(b"key");
-    vec![TableChange {
-        table: Table::Meta,
-        key,
-        value: Some(Bytes::from_static(value.as_bytes())),
-    }]
+    vec![TableChange { table: Table::Meta, key, value: Some(Bytes::from_static(value.as_bytes())) }]
 }
 
 #[test]
 fn reads_agree_with_a_plain_map() {
     let mut rng = StdRng::seed_from_u64(seed());
     let fixture = Fixture::new();
-    let (records, _) = fixture.open(&Options {
-        cache_bytes: 4 << 10,
-        ..options()
-    });
+    let (records, _) = fixture.open(&Options { cache_bytes: 4 << 10, ..options() });
     let mut model = BTreeMap::new();
     let mut main = 1;
     let mut index = 0;
@@ -221,10 +190,7 @@ fn reads_agree_with_a_plain_map() {
                     .map(|(key, _)| key)
                     .collect();
                 deletes.iter().for_each(|key| drop(model.remove(key)));
-                records.append(CompactionChanges {
-                    deletes,
-                    tables: Vec::new(),
-                });
+                records.append(CompactionChanges { deletes, tables: Vec::new() });
                 index += 1;
                 records.commit(position(index));
                 records.write_back.write_out().expect("write");
@@ -239,14 +205,8 @@ fn reads_agree_with_a_plain_map() {
             .take(limit)
             .map(|(key, value)| (*key, value.clone()))
             .collect();
-        assert_eq!(
-            records.scan(from, to, limit).expect("scan"),
-            expected,
-            "{from} ..= {to}"
-        );
-        let within = model
-            .iter()
-            .filter(|(key, _)| (from..=to).contains(&key.revision()));
+        assert_eq!(records.scan(from, to, limit).expect("scan"), expected, "{from} ..= {to}");
+        let within = model.iter().filter(|(key, _)| (from..=to).contains(&key.revision()));
         let crcs = within.map(|(key, pair)| u64::from(Summary::of(*key, pair).crc));
         assert_eq!(records.sum(from, to), crcs.sum::<u64>());
         let stored = records.get(from).expect("get");
@@ -256,10 +216,7 @@ fn reads_agree_with_a_plain_map() {
     }
     records.commit(position(index + 1));
     records.flush().expect("flush");
-    let live: usize = model
-        .iter()
-        .map(|(key, value)| key.as_bytes().len() + value.len())
-        .sum();
+    let live: usize = model.iter().map(|(key, value)| key.as_bytes().len() + value.len()).sum();
     assert_eq!(records.write_back.segments().digest().bytes, live as u64);
     drop(records);
     // This fails if the number of records in the durable position is wrong.
@@ -279,10 +236,7 @@ fn a_unit_that_was_not_finished_is_removed_at_open() {
     records.flush().expect("flush");
     // The records fill several segments. The batch with the tables and the position fails.
     fixture.disk.writes_left.store(0, Ordering::SeqCst);
-    records.stage(
-        (0..12_500).map(|sub| record(3, sub)).collect(),
-        table("new"),
-    );
+    records.stage((0..12_500).map(|sub| record(3, sub)).collect(), table("new"));
     records.commit(position(2));
     assert!(matches!(records.flush(), Err(Error::Failed { .. })));
     drop(records);
@@ -297,10 +251,7 @@ fn a_unit_that_was_not_finished_is_removed_at_open() {
     records.write_back.commit_now().expect("a commit");
     assert_eq!(fixture.segment_files().len(), 1);
     // The log replays the same revisions.
-    records.stage(
-        (0..12_500).map(|sub| record(3, sub)).collect(),
-        table("new"),
-    );
+    records.stage((0..12_500).map(|sub| record(3, sub)).collect(), table("new"));
     records.commit(position(2));
     drop(records);
     let (records, recovered) = fixture.open(&options());
@@ -315,14 +266,8 @@ fn uncommitted_changes_are_not_written() {
     let (records, recovered) = fixture.open(&options());
     assert_eq!(recovered.position, None);
     records.stage(vec![record(2, 0)], table("open"));
-    records.append(CompactionChanges {
-        deletes: vec![record(2, 0).0],
-        tables: Vec::new(),
-    });
-    assert!(
-        records.get(Revision::new(2, 0)).expect("get").is_some(),
-        "readable at once"
-    );
+    records.append(CompactionChanges { deletes: vec![record(2, 0).0], tables: Vec::new() });
+    assert!(records.get(Revision::new(2, 0)).expect("get").is_some(), "readable at once");
     drop(records);
     let (records, recovered) = fixture.open(&options());
     assert!(recovered.position.is_none() && recovered.tables.is_empty());
@@ -336,14 +281,8 @@ fn deletions_without_an_open_unit_do_not_wait_for_one() {
     records.stage(vec![record(2, 0), record(2, 1)], Vec::new());
     records.commit(position(1));
     let twice = vec![record(2, 0).0, record(2, 0).0];
-    records.append(CompactionChanges {
-        deletes: twice.clone(),
-        tables: Vec::new(),
-    });
-    records.append(CompactionChanges {
-        deletes: twice,
-        tables: table("done"),
-    });
+    records.append(CompactionChanges { deletes: twice.clone(), tables: Vec::new() });
+    records.append(CompactionChanges { deletes: twice, tables: table("done") });
     drop(records);
     std::fs::remove_file(fixture.root.path().join("db/1.clean")).expect("an orderly close");
     let (records, recovered) = fixture.open(&options());
@@ -357,10 +296,7 @@ fn the_log_may_be_purged_up_to_the_flush_before_the_last() {
     let flushed = Arc::new(Mutex::new(Vec::new()));
     let indexes = flushed.clone();
     let on_flush = Arc::new(move |index, _| indexes.lock().push(index));
-    let (records, _) = fixture.open(&Options {
-        on_flush: Some(on_flush),
-        ..options()
-    });
+    let (records, _) = fixture.open(&Options { on_flush: Some(on_flush), ..options() });
     let purgeable = records.purgeable_index();
     for index in 1..=3_u64 {
         records.commit(position(index * 10));
@@ -371,11 +307,7 @@ fn the_log_may_be_purged_up_to_the_flush_before_the_last() {
     assert_eq!(purgeable.load(Ordering::SeqCst), 20);
     drop(records);
     let (records, _) = fixture.open(&options());
-    assert_eq!(
-        records.purgeable_index().load(Ordering::SeqCst),
-        0,
-        "not known any more"
-    );
+    assert_eq!(records.purgeable_index().load(Ordering::SeqCst), 0, "not known any more");
     records.commit(position(40));
     records.flush().expect("flush");
     assert_eq!(records.purgeable_index().load(Ordering::SeqCst), 30);
@@ -389,11 +321,7 @@ fn a_fault_is_reported_once_and_nothing_is_retried() {
         let faults = Arc::new(Mutex::new(Vec::new()));
         let messages = faults.clone();
         let on_fault = Arc::new(move |error: &Error| messages.lock().push(error.to_string()));
-        let max = Options {
-            on_fault: Some(on_fault),
-            unflushed_bytes_max: 1,
-            ..options()
-        };
+        let max = Options { on_fault: Some(on_fault), unflushed_bytes_max: 1, ..options() };
         let (records, _) = fixture.open(&max);
         if fail_flush {
             fixture.disk.fail_flush.store(true, Ordering::SeqCst);
@@ -404,29 +332,16 @@ fn a_fault_is_reported_once_and_nothing_is_retried() {
         records.commit(position(1));
         assert!(matches!(records.flush(), Err(Error::Failed { .. })));
         let calls = (&fixture.disk.writes, &fixture.disk.flushes);
-        let before = (
-            calls.0.load(Ordering::SeqCst),
-            calls.1.load(Ordering::SeqCst),
-        );
+        let before = (calls.0.load(Ordering::SeqCst), calls.1.load(Ordering::SeqCst));
         // The writer no longer waits for the failed engine, and the records can be read.
         records.stage(vec![record(3, 0)], Vec::new());
         records.commit(position(2));
         assert!(records.get(Revision::new(3, 0)).expect("get").is_some());
         assert!(matches!(records.flush(), Err(Error::Failed { .. })));
-        let text = if fail_flush {
-            "input/output error"
-        } else {
-            "no space left on device"
-        };
+        let text = if fail_flush { "input/output error" } else { "no space left on device" };
         assert!(records.failure().expect("a fault").contains(text));
         records.close();
-        assert_eq!(
-            before,
-            (
-                calls.0.load(Ordering::SeqCst),
-                calls.1.load(Ordering::SeqCst)
-            )
-        );
+        assert_eq!(before, (calls.0.load(Ordering::SeqCst), calls.1.load(Ordering::SeqCst)));
         assert_eq!(faults.lock().len(), 1);
         assert!(!fixture.root.path().join("db/1.clean").exists());
     }
@@ -435,10 +350,7 @@ fn a_fault_is_reported_once_and_nothing_is_retried() {
 #[test]
 fn the_writer_waits_when_too_much_is_unwritten() {
     let fixture = Fixture::new();
-    let (records, _) = fixture.open(&Options {
-        unflushed_bytes_max: 1000,
-        ..options()
-    });
+    let (records, _) = fixture.open(&Options { unflushed_bytes_max: 1000, ..options() });
     let gate = records.write_back.generation.lock();
     let value = pair(vec![7; 2 << 20]); // enough for the thread to start writing
     records.stage(vec![(record(2, 0).0, value)], Vec::new());
@@ -449,24 +361,16 @@ fn the_writer_waits_when_too_much_is_unwritten() {
         writer.stage(vec![record(3, 0)], Vec::new());
         done.send(()).expect("the test waits");
     });
-    assert!(
-        waiting.recv_timeout(Duration::from_millis(100)).is_err(),
-        "it waits"
-    );
+    assert!(waiting.recv_timeout(Duration::from_millis(100)).is_err(), "it waits");
     drop(gate);
-    waiting
-        .recv_timeout(Duration::from_secs(20))
-        .expect("it continues");
+    waiting.recv_timeout(Duration::from_secs(20)).expect("it continues");
     thread.join().expect("no panic");
 }
 
 #[test]
 fn damage_is_found_and_named_and_nothing_is_changed() {
     let fixture = Fixture::new();
-    let (records, _) = fixture.open(&Options {
-        cache_bytes: 0,
-        ..options()
-    });
+    let (records, _) = fixture.open(&Options { cache_bytes: 0, ..options() });
     records.stage((0..50).map(|sub| record(2, sub)).collect(), table("fine"));
     records.commit(position(1));
     records.flush().expect("flush");
@@ -476,24 +380,15 @@ fn damage_is_found_and_named_and_nothing_is_changed() {
     bad[good.windows(4).position(|it| it == b"2.7.").expect("there")] ^= 1;
     std::fs::write(path, bad).expect("write");
     let error = records.get(Revision::new(2, 7)).expect_err("damaged");
-    assert!(
-        error.to_string().contains("the record of revision 2.7"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("the record of revision 2.7"), "{error}");
     assert!(records.scan(Revision::default(), LAST, usize::MAX).is_err());
     assert!(records.failure().expect("it has failed").contains("2.7"));
     drop(records);
     let writes = fixture.disk.writes.load(Ordering::SeqCst);
-    let error = fixture
-        .try_open(&options())
-        .map(|_| ())
-        .expect_err("damaged");
+    let error = fixture.try_open(&options()).map(|_| ()).expect_err("damaged");
     assert!(error.to_string().contains("2.7"), "{error}");
     std::fs::write(path, &good[..good.len() - 1]).expect("write");
-    let error = fixture
-        .try_open(&options())
-        .map(|_| ())
-        .expect_err("the end is missing");
+    let error = fixture.try_open(&options()).map(|_| ()).expect_err("the end is missing");
     assert!(error.to_string().contains("cut short"), "{error}");
     assert_eq!(fixture.disk.writes.load(Ordering::SeqCst), writes);
     std::fs::write(path, good).expect("write");
@@ -506,16 +401,11 @@ fn a_flush_happens_by_itself_when_the_interval_is_over() {
     let (done, flushed) = std::sync::mpsc::channel();
     let on_flush = Arc::new(move |index, _| done.send(index).expect("the test waits"));
     let flush_interval = Duration::from_millis(5);
-    let (records, _) = fixture.open(&Options {
-        on_flush: Some(on_flush),
-        flush_interval,
-        ..options()
-    });
+    let (records, _) =
+        fixture.open(&Options { on_flush: Some(on_flush), flush_interval, ..options() });
     for index in 1..=3 {
         records.commit(position(index));
-        let flushed_index = flushed
-            .recv_timeout(Duration::from_secs(20))
-            .expect("a flush");
+        let flushed_index = flushed.recv_timeout(Duration::from_secs(20)).expect("a flush");
         assert_eq!(flushed_index, index - 1);
     }
 }

@@ -25,11 +25,7 @@ pub(super) fn emptiest(sizes: &[SegmentSize], allowed: u64) -> Option<usize> {
 }
 
 fn is_due(size: &SegmentSize, is_over: bool) -> bool {
-    if is_over {
-        size.dead_bytes > 0
-    } else {
-        size.dead_bytes >= size.live_bytes.max(FEW_BYTES)
-    }
+    if is_over { size.dead_bytes > 0 } else { size.dead_bytes >= size.live_bytes.max(FEW_BYTES) }
 }
 
 /// Returns the segment `number` with its neighbours that are small or half dead, as far as their live records

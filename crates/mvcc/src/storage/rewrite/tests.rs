@@ -16,24 +16,16 @@ use crate::write::Writer;
 const ENGINES: [EngineKind; 2] = [EngineKind::Redb, EngineKind::Sled];
 
 fn options(engine: EngineKind) -> Options {
-    Options {
-        engine,
-        segment_bytes_min: 64 << 10,
-        ..Options::default()
-    }
+    Options { engine, segment_bytes_min: 64 << 10, ..Options::default() }
 }
 
 fn position(index: u64) -> Position {
-    Position {
-        index,
-        bytes: Bytes::from_static(b"position"),
-    }
+    Position { index, bytes: Bytes::from_static(b"position") }
 }
 
 fn put(writer: &mut Writer, index: u64, key: &str, bytes: usize) {
     let mut txn = writer.txn();
-    txn.put(key.to_owned().into(), vec![index as u8; bytes].into(), 0)
-        .unwrap();
+    txn.put(key.to_owned().into(), vec![index as u8; bytes].into(), 0).unwrap();
     txn.end();
     writer.commit(position(index));
 }
@@ -42,12 +34,7 @@ fn put(writer: &mut Writer, index: u64, key: &str, bytes: usize) {
 fn full_of_holes(dir: &Path, engine: EngineKind) -> (Store, Writer) {
     let (store, mut writer) = open(dir, options(engine)).unwrap();
     for index in 1..=1_000 {
-        put(
-            &mut writer,
-            index,
-            &format!("key {}", if index % 10 == 1 { 0 } else { index }),
-            4_000,
-        );
+        put(&mut writer, index, &format!("key {}", if index % 10 == 1 { 0 } else { index }), 4_000);
     }
     writer.table_put(Table::Lease, "lease".into(), "record".into());
     writer.commit(position(1_001));
@@ -77,19 +64,14 @@ fn until_files_fit(dir: &Path, bytes: u64) {
 }
 
 fn value_of(store: &Store, key: &str) -> Bytes {
-    let response = store
-        .range(key.as_bytes(), b"", &RangeOptions::default())
-        .unwrap();
+    let response = store.range(key.as_bytes(), b"", &RangeOptions::default()).unwrap();
     response.kvs[0].clone()
 }
 
 #[test]
 fn a_compaction_that_was_asked_for_is_finished_first() {
     let dir = tempfile::tempdir().unwrap();
-    let slow = Options {
-        compaction_batch_limit: 100,
-        ..Options::default()
-    };
+    let slow = Options { compaction_batch_limit: 100, ..Options::default() };
     let (store, mut writer) = open(dir.path(), slow).unwrap();
     for index in 1..=1_000 {
         put(&mut writer, index, "key", 4_000);
@@ -110,10 +92,7 @@ fn space_is_given_back_and_nothing_is_lost() {
         let all = store.hash().unwrap();
         let done = store.defragment().unwrap();
         assert!(done.after < done.before, "{engine}: {done:?}");
-        assert!(
-            done.after < store.size_in_use() + 200_000,
-            "{engine}: {done:?}"
-        );
+        assert!(done.after < store.size_in_use() + 200_000, "{engine}: {done:?}");
         assert_eq!(store.hash_kv(0).unwrap(), hash);
         assert_eq!(store.hash().unwrap(), all);
         put(&mut writer, 1_003, "after", 10);
@@ -169,9 +148,7 @@ fn a_copy_that_fails_leaves_the_store_as_it_was() {
     let (store, mut writer) = full_of_holes(dir.path(), EngineKind::Redb);
     // A folder where the next segment should be.
     let count = segment_files(dir.path()).len();
-    let next = dir
-        .path()
-        .join(format!("db/1/segments/{:08}.seg", count + 1));
+    let next = dir.path().join(format!("db/1/segments/{:08}.seg", count + 1));
     fs::create_dir(&next).unwrap();
     assert!(store.defragment().is_err());
     put(&mut writer, 1_003, "after", 10);
@@ -191,12 +168,7 @@ fn space_returns_by_itself_and_deleted_keys_stay_deleted() {
     };
     let (store, mut writer) = open(dir.path(), options.clone()).unwrap();
     for index in 1..=1_000 {
-        put(
-            &mut writer,
-            index,
-            &format!("{} {index}", index % 2),
-            12_000,
-        );
+        put(&mut writer, index, &format!("{} {index}", index % 2), 12_000);
     }
     let mut txn = writer.txn();
     txn.delete_range(b"0", b"1", false).unwrap();
@@ -236,11 +208,7 @@ fn a_copy_that_lacks_records_is_abandoned_and_the_store_continues() {
     let write_back = &store.parts().records.write_back;
     let segments = write_back.segments();
     let ids = [segments.sizes()[0].id];
-    assert!(
-        write_back
-            .replace_segments(&segments, &ids, segments.begin_copy())
-            .is_err()
-    );
+    assert!(write_back.replace_segments(&segments, &ids, segments.begin_copy()).is_err());
     assert!(store.abandoned_work().is_some());
     put(&mut writer, 2, "later", 10);
     store.flush().unwrap();

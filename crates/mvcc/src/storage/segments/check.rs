@@ -45,9 +45,7 @@ impl Segments {
     pub(crate) fn check_strictly(&self) -> Result<()> {
         self.check(&mut || true)?;
         let finding = self.damage.lock().findings.pop();
-        finding.map_or(Ok(()), |finding| {
-            Err(Error::corrupt("the new segments", finding))
-        })
+        finding.map_or(Ok(()), |finding| Err(Error::corrupt("the new segments", finding)))
     }
 
     fn check_segment(&self, segment: &Segment, pause: Pause<'_>) -> Result<()> {
@@ -71,9 +69,7 @@ impl Segments {
         if let Some(error) = damage
             && list.segments.iter().any(|it| it.file.id == segment.file.id)
         {
-            self.damage
-                .lock()
-                .note_file(segment.file.id, error.to_string());
+            self.damage.lock().note_file(segment.file.id, error.to_string());
         }
         Ok(())
     }

@@ -43,10 +43,7 @@ impl Damage {
 
     /// Notes damage to a dead record.
     pub(super) fn note_garbage(&mut self, id: u64, error: &Error) {
-        self.note_file(
-            id,
-            format!("{error}; it is compacted, so no key depends on it"),
-        );
+        self.note_file(id, format!("{error}; it is compacted, so no key depends on it"));
     }
 
     /// Notes damage to a live record of the segment `id`. Returns its patch, or else makes it wanted.
@@ -80,8 +77,7 @@ impl Damage {
     /// Forgets the damage of the segments that have been rewritten.
     pub(super) fn retain(&mut self, segments: &[super::Segment]) {
         let before = self.segments.len();
-        self.segments
-            .retain(|id| segments.iter().any(|it| it.file.id == *id));
+        self.segments.retain(|id| segments.iter().any(|it| it.file.id == *id));
         self.repairs += (before - self.segments.len()) as u64;
         self.patches.retain(|summary, _| {
             find(segments, &summary.key)
@@ -199,8 +195,5 @@ pub(super) fn name(key: &[u8], summary: Summary) -> String {
     if key.is_empty() {
         return format!("the record of revision {revision} or later, whose key is unreadable");
     }
-    format!(
-        "the record of revision {revision} of key \"{}\"",
-        key.escape_ascii()
-    )
+    format!("the record of revision {revision} of key \"{}\"", key.escape_ascii())
 }

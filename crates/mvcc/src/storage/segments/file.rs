@@ -55,10 +55,7 @@ impl FileSystem {
                 false
             }
         };
-        Arc::new(FileSystem {
-            is_in_memory,
-            lacks_nowait: AtomicBool::new(false),
-        })
+        Arc::new(FileSystem { is_in_memory, lacks_nowait: AtomicBool::new(false) })
     }
 }
 
@@ -124,9 +121,9 @@ impl Folder {
         options.read(true).write(true).create_new(true).mode(0o600);
         let created = match self.path {
             Some(_) => timed(&path, || options.open(&path)),
-            None => memfd_create(SEGMENTS, MemfdFlags::CLOEXEC)
-                .map(File::from)
-                .map_err(io::Error::from),
+            None => {
+                memfd_create(SEGMENTS, MemfdFlags::CLOEXEC).map(File::from).map_err(io::Error::from)
+            }
         };
         let file = created.map_err(io_at(&path))?;
         // At once, so that an interrupted `sudo kvutl defrag` does not lock the service out.
@@ -145,10 +142,7 @@ impl Folder {
     /// Errors: [`Error::Corrupt`] if it is missing.
     pub(super) fn open_file(&self, id: u64) -> Result<Arc<SegmentFile>> {
         let path = self.path_of(id);
-        let opened = File::options()
-            .read(true)
-            .write(self.access == Access::Write)
-            .open(&path);
+        let opened = File::options().read(true).write(self.access == Access::Write).open(&path);
         let file = opened.map_err(|error| read_error(&path, error))?;
         Ok(self.segment_file(id, path, file))
     }
@@ -176,12 +170,7 @@ impl Folder {
     }
 
     fn segment_file(&self, id: u64, path: PathBuf, file: File) -> Arc<SegmentFile> {
-        Arc::new(SegmentFile {
-            id,
-            path,
-            file,
-            file_system: Arc::clone(&self.file_system),
-        })
+        Arc::new(SegmentFile { id, path, file, file_system: Arc::clone(&self.file_system) })
     }
 
     fn path_of(&self, id: u64) -> PathBuf {
@@ -194,10 +183,7 @@ impl SegmentFile {
     /// Fills `buffer` from the page cache. Returns false if some bytes are not cached, if the file system
     /// cannot tell, or if the read fails.
     pub(super) fn read_cached(&self, offset: u64, buffer: &mut [u8]) -> bool {
-        let FileSystem {
-            is_in_memory,
-            lacks_nowait,
-        } = &*self.file_system;
+        let FileSystem { is_in_memory, lacks_nowait } = &*self.file_system;
         if !lacks_nowait.load(Ordering::Relaxed) {
             let buffers = &mut [IoSliceMut::new(buffer)];
             match preadv2(&self.file, buffers, offset, ReadWriteFlags::NOWAIT) {
@@ -210,12 +196,7 @@ impl SegmentFile {
 
     /// Asks the kernel to load these bytes into the page cache, without waiting for them.
     pub(super) fn prefetch(&self, offset: u64, length: u64) {
-        if let Err(error) = fadvise(
-            &self.file,
-            offset,
-            NonZeroU64::new(length),
-            Advice::WillNeed,
-        ) {
+        if let Err(error) = fadvise(&self.file, offset, NonZeroU64::new(length), Advice::WillNeed) {
             tracing::trace!(%error, "cannot prefetch from a segment");
         }
     }

@@ -162,10 +162,7 @@ fn decode_size(rest: &mut &[u8]) -> Option<usize> {
 /// The greatest cursor has the smallest key, and of those the oldest segment.
 impl Ord for Cursor<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        other
-            .key
-            .cmp(&self.key)
-            .then_with(|| other.segment.first.cmp(&self.segment.first))
+        other.key.cmp(&self.key).then_with(|| other.segment.first.cmp(&self.segment.first))
     }
 }
 

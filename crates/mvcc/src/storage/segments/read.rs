@@ -287,9 +287,7 @@ impl Segments {
     pub(crate) fn sum(&self, from: Revision, to: Revision) -> u64 {
         let list = self.list.read();
         let segments = list.segments.iter().skip(seek(&list.segments, from).0);
-        segments
-            .map(|segment| sum_checksums(segment, from, to))
-            .fold(0, u64::wrapping_add)
+        segments.map(|segment| sum_checksums(segment, from, to)).fold(0, u64::wrapping_add)
     }
 }
 
@@ -312,11 +310,7 @@ fn live(
     let (first, mut start) = seek(segments, from);
     let segments = segments.iter().skip(first);
     let slots = segments.flat_map(move |segment| {
-        let end = if segment.live.count > 0 {
-            segment.slots.len()
-        } else {
-            0
-        };
+        let end = if segment.live.count > 0 { segment.slots.len() } else { 0 };
         (std::mem::take(&mut start)..end).map(move |place| (segment, place))
     });
     slots

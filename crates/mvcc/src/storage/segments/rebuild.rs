@@ -32,11 +32,7 @@ pub fn rebuild(dir: &Path, target: &Path) -> Result<Vec<String>> {
     let files = directory.generation_dir();
     let folder = Folder::open(&files, Access::Read)?;
     let mut left_out = Vec::new();
-    let Stored {
-        durable,
-        mut tables,
-        manifest,
-    } = read_engine(&files)?;
+    let Stored { durable, mut tables, manifest } = read_engine(&files)?;
     let manifest = BTreeMap::from_iter(manifest);
     let mut ids = folder.ids()?;
     for id in manifest.keys().filter(|id| !ids.contains(id)) {
@@ -53,11 +49,7 @@ pub fn rebuild(dir: &Path, target: &Path) -> Result<Vec<String>> {
         }
     }
     let mut copier = Copier {
-        builder: Builder::new(
-            target,
-            EngineKind::Redb,
-            Options::default().engine_cache_bytes,
-        )?,
+        builder: Builder::new(target, EngineKind::Redb, Options::default().engine_cache_bytes)?,
         newest: None,
         left_out,
     };
@@ -65,35 +57,25 @@ pub fn rebuild(dir: &Path, target: &Path) -> Result<Vec<String>> {
         copier.copy(&*folder.open_file(id)?, first, manifest.get(&id))?;
     }
     let newest = copier.newest.ok_or_else(|| {
-        Error::corrupt(
-            files.display().to_string(),
-            "no record is intact: restore a backup",
-        )
+        Error::corrupt(files.display().to_string(), "no record is intact: restore a backup")
     })?;
     if durable.is_none() {
         copier.left_out.push("the damaged part of the engine's files, and the history: leases, users, roles and quotas may be \
              missing, authentication may be off, deleted keys may be back, and the last transaction may be \
              incomplete".to_owned());
-        let compacted = newest
-            .main
-            .max(jobs::stored_revision(&tables, SCHEDULED)?.unwrap_or(0));
+        let compacted = newest.main.max(jobs::stored_revision(&tables, SCHEDULED)?.unwrap_or(0));
         for name in [SCHEDULED, FINISHED] {
             tables.push((Table::Meta, name.into(), jobs::encode_revision(compacted)));
         }
     }
-    copier
-        .builder
-        .finish(&tables, durable.unwrap_or_default().position)?;
+    copier.builder.finish(&tables, durable.unwrap_or_default().position)?;
     Ok(copier.left_out)
 }
 
 /// Returns the intact content of the engine. It has a position only if it is whole.
 fn read_engine(files: &Path) -> Result<Stored> {
     let read = Image::read(files).and_then(|image| {
-        let options = Options {
-            engine: image.engine(),
-            ..Options::default()
-        };
+        let options = Options { engine: image.engine(), ..Options::default() };
         match engine_check::read_engine(&*image.open(&options)?) {
             // An engine refuses all calls after it has met damage.
             Err(Error::Corrupt { .. }) => Ok(engine_check::read_remains(&*image.open(&options)?)),
@@ -117,9 +99,7 @@ struct Copier {
 impl Copier {
     /// Copies the intact records of a file. `entry` is that of the manifest.
     fn copy(&mut self, file: &SegmentFile, first: Revision, entry: Option<&Bytes>) -> Result<()> {
-        let (end, mut dead) = entry
-            .and_then(|it| extent_of(it))
-            .unwrap_or((file.length()?, &[]));
+        let (end, mut dead) = entry.and_then(|it| extent_of(it)).unwrap_or((file.length()?, &[]));
         let bytes = Bytes::from(file.read_remains(end)?);
         for (place, piece) in split(&bytes, first).into_iter().enumerate() {
             let (summary, pair) = match piece {
@@ -133,10 +113,8 @@ impl Copier {
                     return Ok(());
                 }
                 Piece::Gap(gap) => {
-                    self.left_out.push(format!(
-                        "the bytes {gap:?} of {}: {OUTDATED}",
-                        file.path.display()
-                    ));
+                    self.left_out
+                        .push(format!("the bytes {gap:?} of {}: {OUTDATED}", file.path.display()));
                     // The places of the later records are unknown.
                     dead = &[];
                     continue;
@@ -146,8 +124,7 @@ impl Copier {
             let is_garbage = has_bit(dead, place) && !summary.key.is_tombstone();
             if !is_intact(&(summary, pair.clone())) {
                 let key = summary.key.decode_pair(pair).unwrap_or_default().key;
-                self.left_out
-                    .push(format!("{}: {OUTDATED}", name(&key, summary)));
+                self.left_out.push(format!("{}: {OUTDATED}", name(&key, summary)));
             } else if !is_garbage && Some(revision) > self.newest {
                 self.builder.record(summary.key, &pair)?;
                 self.newest = Some(revision);

@@ -123,10 +123,7 @@ impl Segment {
     ) -> Result<KeyList> {
         let file = Bytes::from(self.file.read_remains(end)?);
         let pieces = split(&file, self.first);
-        let mut gaps = pieces
-            .iter()
-            .filter(|it| matches!(it, Piece::Gap(_)))
-            .count();
+        let mut gaps = pieces.iter().filter(|it| matches!(it, Piece::Gap(_))).count();
         let mut surplus = count.saturating_sub(pieces.len());
         // The bits may hit other records, and no digest confirms a salvage.
         let is_ambiguous = access == Access::Salvage && gaps > 1 && surplus > 0 && !dead.is_empty();
@@ -162,13 +159,10 @@ impl Segment {
                 Piece::Gap(_) => {}
             }
         }
-        let is_sorted = self
-            .slots
-            .is_sorted_by(|left, right| self.revision(left) < self.revision(right));
+        let is_sorted =
+            self.slots.is_sorted_by(|left, right| self.revision(left) < self.revision(right));
         if is_ambiguous || !is_sorted || self.slots.len() != count || self.end != end {
-            return Err(self
-                .file
-                .damaged("the headers of several records are damaged"));
+            return Err(self.file.damaged("the headers of several records are damaged"));
         }
         Ok(keys)
     }
@@ -187,8 +181,7 @@ impl Segment {
     /// Returns the lowest revision that the next record can have.
     fn unknown_key(&self) -> RevKey {
         let last = self.slots.len().checked_sub(1);
-        last.map_or(self.first, |place| after(self.summary(place)))
-            .key()
+        last.map_or(self.first, |place| after(self.summary(place))).key()
     }
 
     fn push_remains(
@@ -202,21 +195,11 @@ impl Segment {
         let mut record = (summary, pair);
         if !is_intact(&record) {
             let end = self.end + HEADER as u64 + u64::from(summary.length);
-            let state = if self.file.length()? < end {
-                "cut short"
-            } else {
-                "damaged"
-            };
+            let state = if self.file.length()? < end { "cut short" } else { "damaged" };
             let problem = format!("record {:?} at offset {} is {state}", summary.key, self.end);
             if has_bit(dead, self.slots.len()) {
                 damage.note_garbage(self.file.id, &self.file.damaged(problem));
-                record = (
-                    Summary {
-                        key: self.unknown_key(),
-                        ..summary
-                    },
-                    Bytes::new(),
-                );
+                record = (Summary { key: self.unknown_key(), ..summary }, Bytes::new());
             } else if let Some(patch) =
                 damage.note(self.file.id, summary, &self.file.damaged(problem))
             {
@@ -239,16 +222,13 @@ pub(super) fn first_revision(file: &SegmentFile) -> Result<Option<Revision>> {
     }
     let bytes = Bytes::from(file.read_remains(length)?);
     let record = corrected_at(&bytes, 0, Revision::default()).or_else(|| {
-        bytes
-            .windows(HEADER)
-            .enumerate()
-            .find_map(|(offset, head)| {
-                let revision = decode_header(head).key.revision();
-                (1..REVISION_MAX)
-                    .contains(&revision.main)
-                    .then(|| record_at(&bytes, offset, revision))?
-                    .filter(is_intact)
-            })
+        bytes.windows(HEADER).enumerate().find_map(|(offset, head)| {
+            let revision = decode_header(head).key.revision();
+            (1..REVISION_MAX)
+                .contains(&revision.main)
+                .then(|| record_at(&bytes, offset, revision))?
+                .filter(is_intact)
+        })
     });
     Ok(record.map(|(summary, _)| summary.key.revision()))
 }
@@ -261,10 +241,7 @@ pub fn search_records(dir: &Path, wanted: &[Summary]) -> Result<BTreeMap<Summary
     let wanted = BTreeSet::from_iter(wanted);
     let mut records = BTreeMap::new();
     let generations = fs::read_dir(dir.join("db")).map_err(io_at(dir))?;
-    for generation in generations
-        .flatten()
-        .filter(|it| it.path().join(SEGMENTS).is_dir())
-    {
+    for generation in generations.flatten().filter(|it| it.path().join(SEGMENTS).is_dir()) {
         let folder = Folder::open(&generation.path(), Access::Read)?;
         let mut firsts = BTreeMap::new();
         // Of two files with one beginning, the later one may be an unfinished copy.
@@ -273,9 +250,7 @@ pub fn search_records(dir: &Path, wanted: &[Summary]) -> Result<BTreeMap<Summary
                 firsts.insert(first, id);
             }
         }
-        let holders = wanted
-            .iter()
-            .filter_map(|it| firsts.range(..=it.key.revision()).next_back());
+        let holders = wanted.iter().filter_map(|it| firsts.range(..=it.key.revision()).next_back());
         for (first, id) in BTreeMap::from_iter(holders) {
             let file = folder.open_file(*id)?;
             for piece in split(&file.read_remains(file.length()?)?.into(), *first) {

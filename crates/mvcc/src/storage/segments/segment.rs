@@ -129,8 +129,7 @@ pub(super) fn extent_of(entry: &[u8]) -> Option<(u64, &[u8])> {
 
 /// Returns true if the bits of an entry mark the record `place` as dead.
 pub(super) fn has_bit(dead: &[u8], place: usize) -> bool {
-    dead.get(place / 8)
-        .is_some_and(|bits| bits >> (place % 8) & 1 == 1)
+    dead.get(place / 8).is_some_and(|bits| bits >> (place % 8) & 1 == 1)
 }
 
 /// Returns the length of a record if it is a tombstone, or else 0.
@@ -187,10 +186,7 @@ impl Segment {
 
     /// Returns a segment without slots that collects the next records of this one.
     pub(super) fn continuation(&self) -> Segment {
-        Segment {
-            end: self.end,
-            ..Segment::new(self.file.clone(), self.first)
-        }
+        Segment { end: self.end, ..Segment::new(self.file.clone(), self.first) }
     }
 
     /// Adds the records of a [`continuation`](Segment::continuation).
@@ -288,8 +284,7 @@ impl Segment {
 
     /// Returns the number of the first slot at or after `revision`.
     pub(super) fn seek(&self, revision: Revision) -> usize {
-        self.slots
-            .partition_point(|it| self.revision(it) < revision)
+        self.slots.partition_point(|it| self.revision(it) < revision)
     }
 
     pub(super) fn summary(&self, place: usize) -> Summary {
@@ -412,10 +407,7 @@ impl Segment {
         entry.put_u32(self.footer.slots_crc);
         debug_assert_eq!(entry.len(), ENTRY);
         if self.dead_bytes > 0 {
-            let bytes = self
-                .slots
-                .chunks(8)
-                .map(|it| it.iter().rfold(0, push_dead_bit));
+            let bytes = self.slots.chunks(8).map(|it| it.iter().rfold(0, push_dead_bit));
             entry.extend(bytes);
         }
         Some((self.file.id, entry.into()))
@@ -438,10 +430,7 @@ impl Segment {
         let mut segment = Segment::new(file, Revision::new(fields.get_i64(), fields.get_i64()));
         let count = fields.get_u32() as usize;
         let end = fields.get_u64();
-        segment.footer = Footer {
-            bytes: fields.get_u64(),
-            slots_crc: fields.get_u32(),
-        };
+        segment.footer = Footer { bytes: fields.get_u64(), slots_crc: fields.get_u32() };
         let empty = segment.clone();
         let read = if segment.is_open() {
             segment.scan_records(end, keys)
@@ -456,11 +445,8 @@ impl Segment {
             Err(error @ Error::Corrupt { .. }) => {
                 damage.note_file(segment.file.id, error.to_string());
                 segment = empty;
-                segment.salvaged_keys = Some(
-                    segment
-                        .scan_remains(count, end, dead, damage, access)?
-                        .frames(),
-                );
+                segment.salvaged_keys =
+                    Some(segment.scan_remains(count, end, dead, damage, access)?.frames());
             }
             read => read?,
         }

@@ -18,23 +18,11 @@ use crate::storage::records::tests::pair;
 use crate::storage::records::{CompactionChanges, Records, TableChange};
 
 fn open(dir: &Path, engine: EngineKind) -> Records {
-    Records::open(
-        dir,
-        &Options {
-            engine,
-            ..Options::default()
-        },
-        |_| Ok(()),
-    )
-    .expect("open")
-    .0
+    Records::open(dir, &Options { engine, ..Options::default() }, |_| Ok(())).expect("open").0
 }
 
 fn position(index: u64) -> Position {
-    Position {
-        index,
-        bytes: Bytes::from_static(b"term 3"),
-    }
+    Position { index, bytes: Bytes::from_static(b"term 3") }
 }
 
 fn put(records: &Records, main: i64, value: Bytes) {
@@ -45,11 +33,7 @@ fn put(records: &Records, main: i64, value: Bytes) {
 
 fn fill(records: &Records, revisions: i64) {
     for main in 2..=revisions {
-        put(
-            records,
-            main,
-            Bytes::from(vec![main as u8; 100 + main as usize % 300]),
-        );
+        put(records, main, Bytes::from(vec![main as u8; 100 + main as usize % 300]));
     }
     // Longer than a chunk.
     put(records, revisions + 1, Bytes::from(vec![9; 3 << 20]));
@@ -63,13 +47,7 @@ fn fill(records: &Records, revisions: i64) {
 }
 
 fn tables() -> Entries {
-    let entry = |name| {
-        (
-            Table::Lease,
-            Bytes::from(format!("lease {name:05}")),
-            vec![1; 100].into(),
-        )
-    };
+    let entry = |name| (Table::Lease, Bytes::from(format!("lease {name:05}")), vec![1; 100].into());
     (0..10_000).map(entry).collect()
 }
 
@@ -92,9 +70,7 @@ fn save(reader: &mut SnapshotReader, dir: &Path) -> PathBuf {
 }
 
 fn content(records: &Records, to: Revision) -> Vec<(RevKey, Bytes)> {
-    records
-        .scan(Revision::default(), to, usize::MAX)
-        .expect("scan")
+    records.scan(Revision::default(), to, usize::MAX).expect("scan")
 }
 
 fn install(
@@ -117,31 +93,21 @@ fn a_defragmentation_gives_way_to_a_snapshot() {
     fill(&to, 2000);
     let remove = |main| {
         let deletes = vec![Revision::new(main, 0).key()];
-        to.append(CompactionChanges {
-            deletes,
-            tables: Vec::new(),
-        });
+        to.append(CompactionChanges { deletes, tables: Vec::new() });
     };
     remove(2);
     // Simulates an installation that waits for the defragmentation to end.
-    to.write_back
-        .installs_waiting
-        .fetch_add(1, Ordering::AcqRel);
+    to.write_back.installs_waiting.fetch_add(1, Ordering::AcqRel);
     let given_up = to.defragment().expect_err("cancelled");
     assert!(matches!(given_up, Error::Superseded), "{given_up}");
-    to.write_back
-        .installs_waiting
-        .fetch_sub(1, Ordering::AcqRel);
+    to.write_back.installs_waiting.fetch_sub(1, Ordering::AcqRel);
     to.defragment().expect("no installation waits");
     remove(3);
     std::thread::scope(|scope| {
         let defragmenting = scope.spawn(|| to.defragment());
         install(&to, &file, position(90)).expect("installed");
         let outcome = defragmenting.join().expect("no panic");
-        assert!(
-            matches!(outcome, Ok(_) | Err(Error::Superseded)),
-            "{outcome:?}"
-        );
+        assert!(matches!(outcome, Ok(_) | Err(Error::Superseded)), "{outcome:?}");
     });
     let last = Revision::new(3001, 0);
     assert_eq!(content(&to, last), content(&from, last));
@@ -170,10 +136,7 @@ fn a_snapshot_replaces_the_content_of_another_store() {
         assert_eq!(recovered.tables, tables());
         let expected = content(&from, Revision::LAST);
         assert_eq!(content(&to, Revision::LAST), expected, "{engine}");
-        assert_eq!(
-            to.get(Revision::new(2, 0)).expect("get").as_ref(),
-            Some(&expected[0].1)
-        );
+        assert_eq!(to.get(Revision::new(2, 0)).expect("get").as_ref(), Some(&expected[0].1));
         assert_eq!(to.purgeable_index().load(Ordering::SeqCst), 78);
         // The store continues from there, and the content survives a restart.
         put(&to, 3002, Bytes::from_static(b"new"));
@@ -238,9 +201,7 @@ fn a_damaged_snapshot_is_refused_and_the_content_stays() {
             _ => bad.push(0),
         }
         std::fs::write(&file, &bad).expect("write");
-        let error = install(&to, &file, position(5))
-            .map(|_| ())
-            .expect_err("damaged");
+        let error = install(&to, &file, position(5)).map(|_| ()).expect_err("damaged");
         let refused = matches!(error, Error::Corrupt { .. } | Error::NewerFormat { .. });
         assert!(refused, "{error} after damage at {at}");
         assert_eq!(content(&to, Revision::LAST).len(), 1);
@@ -253,10 +214,7 @@ fn a_damaged_snapshot_is_refused_and_the_content_stays() {
     let twice = [&good[..third], &good[second..]].concat();
     for bad in [missing, twice] {
         std::fs::write(&file, bad).expect("write");
-        assert!(matches!(
-            install(&to, &file, position(5)),
-            Err(Error::Corrupt { .. })
-        ));
+        assert!(matches!(install(&to, &file, position(5)), Err(Error::Corrupt { .. })));
     }
     std::fs::write(&file, &good).expect("write");
     install(&to, &file, position(5)).expect("the good one");

@@ -59,23 +59,13 @@ fn random_txn(rng: &mut StdRng, writer: &mut Writer, model: &mut Model) {
             txn.put(key.clone(), value.clone(), 0).expect("a put");
             model.live.insert(key.clone(), value.clone());
             let prev = before.get(&key).cloned();
-            model.history.push(Change {
-                revision,
-                key,
-                value: Some(value),
-                prev,
-            });
+            model.history.push(Change { revision, key, value: Some(value), prev });
         } else {
             let (deleted, _) = txn.delete_range(&key, b"", false).expect("a deletion");
             assert_eq!(deleted > 0, model.live.remove(&key).is_some());
             if deleted > 0 {
                 let prev = before.get(&key).cloned();
-                model.history.push(Change {
-                    revision,
-                    key,
-                    value: None,
-                    prev,
-                });
+                model.history.push(Change { revision, key, value: None, prev });
             }
         }
     }
@@ -131,10 +121,7 @@ fn take(
             }
         }
         Delivery::Stored { .. } => unreachable!("the revisions are small"),
-        Delivery::Compacted {
-            id,
-            compact_revision,
-        } => {
+        Delivery::Compacted { id, compact_revision } => {
             let follower = followers.get_mut(&id).expect("a known watcher");
             assert!(compact_revision <= compacted && follower.first < compact_revision);
             follower.over = true;
@@ -144,10 +131,7 @@ fn take(
                 assert!(follower.options.start_revision <= revision);
                 let is_due =
                     |change: &&Change| follower.wants(change) && change.revision <= revision;
-                assert_eq!(
-                    follower.changes.len(),
-                    model.history.iter().filter(is_due).count()
-                );
+                assert_eq!(follower.changes.len(), model.history.iter().filter(is_due).count());
             }
         }
     }
@@ -164,12 +148,7 @@ fn begin(rng: &mut StdRng, store: &Store, (stream, followers): &mut Client) {
         0 => made.revision + 1,
         start => start,
     };
-    let follower = Follower {
-        options,
-        first,
-        changes: Vec::new(),
-        over: false,
-    };
+    let follower = Follower { options, first, changes: Vec::new(), over: false };
     followers.insert(made.id, follower);
 }
 
@@ -189,10 +168,7 @@ fn cancel(rng: &mut StdRng, (stream, followers): &mut Client) {
 fn reconnect(store: &Store, (stream, followers): &mut Client) {
     *stream = store.watch_stream();
     for (_, mut follower) in std::mem::take(followers) {
-        let next = follower
-            .changes
-            .last()
-            .map_or(0, |change| change.revision + 1);
+        let next = follower.changes.last().map_or(0, |change| change.revision + 1);
         let options = WatchOptions {
             start_revision: next.max(follower.first),
             id: 0,
@@ -234,13 +210,9 @@ fn one_history(seed: u64, engine: EngineKind) {
     let rng = &mut StdRng::seed_from_u64(seed);
     let dir = tempfile::tempdir().expect("a directory");
     let (mut store, mut writer) = open(&dir, engine);
-    let mut model = Model {
-        live: BTreeMap::new(),
-        history: Vec::new(),
-    };
-    let mut streams: Vec<Client> = (0..3)
-        .map(|_| (store.watch_stream(), BTreeMap::new()))
-        .collect();
+    let mut model = Model { live: BTreeMap::new(), history: Vec::new() };
+    let mut streams: Vec<Client> =
+        (0..3).map(|_| (store.watch_stream(), BTreeMap::new())).collect();
     let mut compacted = 0;
     for step in 1..1500 {
         match rng.random_range(0..100) {
@@ -256,10 +228,7 @@ fn one_history(seed: u64, engine: EngineKind) {
                 }
             }
             74..78 => streams[rng.random_range(0..3)].0.request_progress_all(),
-            78..80 => writer.commit(Position {
-                index: step,
-                bytes: Bytes::new(),
-            }),
+            78..80 => writer.commit(Position { index: step, bytes: Bytes::new() }),
             80 => {
                 let client = rng.random_range(0..3);
                 cancel(rng, &mut streams[client]);
@@ -279,10 +248,7 @@ fn one_history(seed: u64, engine: EngineKind) {
             // The streams are dropped first, because the store's files are closed with its last
             // handle.
             let clients = std::mem::take(&mut streams);
-            let followers: Vec<_> = clients
-                .into_iter()
-                .map(|(_, followers)| followers)
-                .collect();
+            let followers: Vec<_> = clients.into_iter().map(|(_, followers)| followers).collect();
             drop((store, writer));
             (store, writer) = open(&dir, engine);
             streams.extend(followers.into_iter().map(|followers| {
@@ -292,10 +258,7 @@ fn one_history(seed: u64, engine: EngineKind) {
             }));
         }
     }
-    writer.commit(Position {
-        index: 1500,
-        bytes: Bytes::new(),
-    });
+    writer.commit(Position { index: 1500, bytes: Bytes::new() });
     for (stream, followers) in &mut streams {
         drain(&store, stream, followers, &model, compacted);
     }
@@ -311,18 +274,11 @@ fn drain(
 ) {
     let deadline = std::time::Instant::now() + DEADLINE;
     let expected = |follower: &Follower| -> Vec<Change> {
-        model
-            .history
-            .iter()
-            .filter(|change| follower.wants(change))
-            .cloned()
-            .collect()
+        model.history.iter().filter(|change| follower.wants(change)).cloned().collect()
     };
     loop {
         while take(store, stream, followers, model, compacted) {}
-        let done = followers
-            .values()
-            .all(|f| f.over || f.changes.len() >= expected(f).len());
+        let done = followers.values().all(|f| f.over || f.changes.len() >= expected(f).len());
         if done || std::time::Instant::now() > deadline {
             break;
         }
@@ -342,10 +298,7 @@ fn drain(
         for (change, expected) in follower.changes.iter().zip(&expected) {
             let mut expected = expected.clone();
             if expected.prev.is_some() && change.prev.is_none() {
-                assert!(
-                    expected.revision - 1 < compacted,
-                    "{change:?} lost the pair before"
-                );
+                assert!(expected.revision - 1 < compacted, "{change:?} lost the pair before");
                 expected.prev = None;
             }
             assert_eq!(*change, expected);

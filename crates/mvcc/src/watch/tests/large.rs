@@ -11,11 +11,8 @@ fn key(number: usize) -> String {
 /// Returns a store with memory for a few events, and all keys at revision 2.
 fn filled() -> (tempfile::TempDir, Store, Writer) {
     let dir = tempfile::tempdir().expect("a directory");
-    let options = Options {
-        engine: EngineKind::Memory,
-        watch_bytes: 32 << 10,
-        ..Options::default()
-    };
+    let options =
+        Options { engine: EngineKind::Memory, watch_bytes: 32 << 10, ..Options::default() };
     let (store, mut writer) = crate::open(dir.path(), options).expect("opens");
     let mut txn = writer.txn();
     for number in 0..KEYS {
@@ -41,13 +38,7 @@ fn next_stored(stream: &WatchStream) -> StoredEvents {
 fn read_all(store: &Store, mut events: StoredEvents) -> Vec<(i64, String, bool)> {
     let mut all = Vec::new();
     while events.remaining() > 0 {
-        all.extend(
-            events
-                .read(store)
-                .expect("reads")
-                .iter()
-                .map(|it| short(it)),
-        );
+        all.extend(events.read(store).expect("reads").iter().map(|it| short(it)));
     }
     all
 }
@@ -62,10 +53,7 @@ fn each_watcher_gets_exactly_its_part_of_a_large_deletion() {
     let all = watching(&store, range("k", "l", 0));
     let part = watching(&store, range(&key(300), &key(400), 0));
     let single = watching(&store, one(&key(499), 0));
-    let puts_only = WatchOptions {
-        no_delete: true,
-        ..range("k", "l", 0)
-    };
+    let puts_only = WatchOptions { no_delete: true, ..range("k", "l", 0) };
     let puts_only = watching(&store, puts_only);
     let mut txn = writer.txn();
     txn.delete_range(b"k", b"l", false).expect("a deletion");

@@ -8,26 +8,19 @@ use crate::{Options, Position, RangeOptions, Store, Table, Writer};
 const KEYS: u64 = 2000;
 
 fn open(dir: &Path) -> (Store, Writer) {
-    let options = Options {
-        segment_bytes_min: 8 << 10,
-        ..Options::default()
-    };
+    let options = Options { segment_bytes_min: 8 << 10, ..Options::default() };
     crate::open(dir, options).expect("opens")
 }
 
 fn commit(writer: &mut Writer, index: u64) {
-    writer.commit(Position {
-        index,
-        ..Position::default()
-    });
+    writer.commit(Position { index, ..Position::default() });
 }
 
 fn filled(dir: &Path) -> (Store, Writer) {
     let (store, mut writer) = open(dir);
     let mut txn = writer.txn();
     for number in 0..KEYS {
-        txn.put(format!("k{number:04}").into(), "v".into(), 0)
-            .expect("puts");
+        txn.put(format!("k{number:04}").into(), "v".into(), 0).expect("puts");
     }
     txn.end();
     commit(&mut writer, 1);
@@ -54,11 +47,7 @@ fn after_a_crash(dir: &Path) -> (u64, u64, usize) {
     copy_dir(dir, copy.path());
     let (store, _writer) = open(copy.path());
     let index = store.applied().expect("a position").index;
-    (
-        index,
-        store.keys_count(),
-        store.table_scan(Table::Alarm).len(),
-    )
+    (index, store.keys_count(), store.table_scan(Table::Alarm).len())
 }
 
 #[test]
@@ -68,10 +57,7 @@ fn tombstones_leave_memory_before_the_commit_and_become_durable_only_with_it() {
     let write_back = &store.parts().records.write_back;
     writer.table_put(Table::Alarm, "k".into(), "v".into());
     let mut txn = writer.txn();
-    assert_eq!(
-        txn.delete_range(b"k", b"l", false).expect("deletes").0,
-        KEYS
-    );
+    assert_eq!(txn.delete_range(b"k", b"l", false).expect("deletes").0, KEYS);
     write_back.write_out().expect("writes");
     assert!(write_back.segments().digest().count > 2 * KEYS - 100);
     let visible = store.range(b"k", b"l", &RangeOptions::default());

@@ -33,10 +33,7 @@ fn members(set: Set) -> impl Iterator<Item = usize> {
 }
 
 fn entry(index: usize) -> LogId {
-    LogId {
-        term: 1,
-        index: index as u64,
-    }
+    LogId { term: 1, index: index as u64 }
 }
 
 impl History {
@@ -69,19 +66,13 @@ impl History {
     fn memberships(&self, last: usize) -> Memberships {
         let mut memberships = Memberships::default();
         let committed = last.saturating_sub(1);
-        memberships.commit(
-            Some(log_id(1, committed as u64)),
-            &self.membership(committed),
-        );
+        memberships.commit(Some(log_id(1, committed as u64)), &self.membership(committed));
         memberships.append(&self.membership(last));
         memberships
     }
 
     fn decide(&self, kept: usize, has_copy: bool, running: Set) -> Step {
-        let doubt = Doubt {
-            bound: Doubt::any_entry_of(1),
-            synced: Some(entry(self.last[0])),
-        };
+        let doubt = Doubt { bound: Doubt::any_entry_of(1), synced: Some(entry(self.last[0])) };
         let mut round = Round::default();
         let mut newest = if has_copy { self.last[0] } else { kept };
         for member in members(running) {
@@ -132,10 +123,7 @@ impl History {
 #[test]
 fn the_bound_covers_every_acknowledged_entry_and_is_found_if_all_answer() {
     let founders = [0b1, 0b11, 0b111, 0b1111, 0b10, 0b110, 0b1110];
-    let histories = founders.map(|voters| History {
-        voters: vec![voters],
-        last: [0; MEMBERS],
-    });
+    let histories = founders.map(|voters| History { voters: vec![voters], last: [0; MEMBERS] });
     let cases: usize = histories.iter().map(History::check).sum();
     assert!(cases > 100_000, "{cases}");
 }

@@ -92,11 +92,7 @@ impl Round {
         if self.memberships.voter_sets().next().is_none() {
             return false;
         }
-        if self
-            .answers
-            .get(&self.asker)
-            .is_some_and(|own| !own.has_lost_memberships)
-        {
+        if self.answers.get(&self.asker).is_some_and(|own| !own.has_lost_memberships) {
             return true;
         }
         let mut answers = self.answers.values();

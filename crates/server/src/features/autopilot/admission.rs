@@ -79,9 +79,7 @@ pub async fn join(autopilot: &Autopilot, request: &JoinRequest) -> JoinReply {
             }
         }
     }
-    JoinReply::Wait {
-        reason: "the members of the cluster have just changed".to_owned(),
-    }
+    JoinReply::Wait { reason: "the members of the cluster have just changed".to_owned() }
 }
 
 fn refused(autopilot: &Autopilot, request: &JoinRequest) -> Option<JoinReply> {
@@ -112,9 +110,7 @@ fn refused(autopilot: &Autopilot, request: &JoinRequest) -> Option<JoinReply> {
         ));
     }
     if !member.raft.is_leader() {
-        return Some(JoinReply::Wait {
-            reason: "this member is no longer the leader".to_owned(),
-        });
+        return Some(JoinReply::Wait { reason: "this member is no longer the leader".to_owned() });
     }
     None
 }
@@ -143,10 +139,7 @@ async fn step(autopilot: &Autopilot, who: &Applicant) -> Result<Option<JoinReply
             Admission::Known | Admission::Wait(_) | Admission::Refuse(_) => None,
         };
         let named = view.members.into_iter().find(|member| member.id == who.id);
-        *decided.lock() = Some((
-            admission,
-            named.is_some_and(|member| !member.name.is_empty()),
-        ));
+        *decided.lock() = Some((admission, named.is_some_and(|member| !member.name.is_empty())));
         change
     };
     let done = members::as_leader_if(member, &pick).await;
@@ -155,15 +148,10 @@ async fn step(autopilot: &Autopilot, who: &Applicant) -> Result<Option<JoinReply
         cluster_id: format!("{:x}", member.cluster_id),
         member_id: format!("{:x}", who.id),
     };
-    let error = done
-        .as_ref()
-        .err()
-        .map_or_else(String::new, ToString::to_string);
+    let error = done.as_ref().err().map_or_else(String::new, ToString::to_string);
     match decided {
         None => done.map(|_| {
-            Some(JoinReply::Wait {
-                reason: "the member records cannot be read".to_owned(),
-            })
+            Some(JoinReply::Wait { reason: "the member records cannot be read".to_owned() })
         }),
         // A member with this disk has started before, so its data was deleted since.
         Some((Admission::Known, true)) => Ok(Some(JoinReply::Renew)),
@@ -176,13 +164,7 @@ async fn step(autopilot: &Autopilot, who: &Applicant) -> Result<Option<JoinReply
             done.map(|_| Some(admitted()))
         }
         Some((Admission::Replace(action), _)) => {
-            autopilot.did(
-                &member.metrics,
-                Kind::Replace,
-                &who.name,
-                &action.why,
-                &error,
-            );
+            autopilot.did(&member.metrics, Kind::Replace, &who.name, &action.why, &error);
             done.map(|_| None)
         }
     }

@@ -55,17 +55,12 @@ pub struct Desired {
 impl Desired {
     /// Makes a value without a reading.
     pub fn new(source: Option<Arc<dyn DesiredSource>>) -> Desired {
-        Desired {
-            source,
-            last: Mutex::default(),
-        }
+        Desired { source, last: Mutex::default() }
     }
 
     /// Returns the name of the source, or an empty text without a source.
     pub fn source(&self) -> String {
-        self.source
-            .as_ref()
-            .map_or_else(String::new, |source| source.name())
+        self.source.as_ref().map_or_else(String::new, |source| source.name())
     }
 
     /// Returns the last reading.
@@ -85,13 +80,9 @@ impl Desired {
         let Some(source) = &self.source else {
             return Ok(None);
         };
-        let result = tokio::time::timeout(limit, source.read())
-            .await
-            .unwrap_or_else(|_| {
-                Err(DesiredError::Unavailable(format!(
-                    "no answer within {limit:?}"
-                )))
-            });
+        let result = tokio::time::timeout(limit, source.read()).await.unwrap_or_else(|_| {
+            Err(DesiredError::Unavailable(format!("no answer within {limit:?}")))
+        });
         self.record(&result);
         result.map(Some)
     }
@@ -107,10 +98,7 @@ impl Desired {
                         "the desired number of members has changed"
                     );
                 }
-                *last = DesiredReading {
-                    count: Some(*count),
-                    error: None,
-                };
+                *last = DesiredReading { count: Some(*count), error: None };
             }
             Err(error) => {
                 let error = error.to_string();

@@ -40,11 +40,7 @@ async fn read_desired(autopilot: &Autopilot) {
     let mut ticks = kvd_raft::ticks::ticks(TICK);
     loop {
         ticks.tick().await;
-        let pause = if member.raft.is_leader() {
-            DESIRED_LEADER
-        } else {
-            DESIRED_OTHERS
-        };
+        let pause = if member.raft.is_leader() { DESIRED_LEADER } else { DESIRED_OTHERS };
         if read.is_none_or(|at| at.elapsed() >= pause) {
             autopilot.desired().refresh().await;
             read = Some(Instant::now());
@@ -62,17 +58,9 @@ async fn plan_and_act(autopilot: &Autopilot) {
     };
     let leads = status.role == Role::Leader && autopilot.has_looked();
     let metrics = &member.metrics;
-    let tolerance = if leads {
-        plan::failure_tolerance(&view)
-    } else {
-        0
-    };
-    metrics
-        .autopilot_healthy
-        .set(i64::from(leads && plan::is_healthy(&view)));
-    metrics
-        .autopilot_failure_tolerance
-        .set(i64::try_from(tolerance).unwrap_or(i64::MAX));
+    let tolerance = if leads { plan::failure_tolerance(&view) } else { 0 };
+    metrics.autopilot_healthy.set(i64::from(leads && plan::is_healthy(&view)));
+    metrics.autopilot_failure_tolerance.set(i64::try_from(tolerance).unwrap_or(i64::MAX));
     if !leads || !autopilot.settings().enabled {
         return autopilot.set_plan(Plan::default());
     }
@@ -85,10 +73,8 @@ async fn plan_and_act(autopilot: &Autopilot) {
 
 /// Plans without the wanted number of members while its source does not confirm it.
 fn plan_for(autopilot: &Autopilot, view: &View) -> Plan {
-    let view = View {
-        members: view.members.clone(),
-        desired: autopilot.desired().last().confirmed(),
-    };
+    let view =
+        View { members: view.members.clone(), desired: autopilot.desired().last().confirmed() };
     plan::plan(&view, &autopilot.settings().policy)
 }
 
@@ -108,13 +94,9 @@ async fn act(autopilot: &Autopilot, action: &Action, who: &str) {
     match members::as_leader_if(member, &pick).await {
         Ok(Some(_)) => autopilot.did(&member.metrics, action.kind, who, &action.why, ""),
         Ok(None) => {}
-        Err(error) => autopilot.did(
-            &member.metrics,
-            action.kind,
-            who,
-            &action.why,
-            &error.to_string(),
-        ),
+        Err(error) => {
+            autopilot.did(&member.metrics, action.kind, who, &action.why, &error.to_string())
+        }
     }
 }
 

@@ -64,11 +64,7 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
         return false;
     }
     let why = format!("{desired} members are wanted, and its process was told to stop");
-    tracing::info!(
-        reason = why,
-        name,
-        "this member is leaving the cluster permanently"
-    );
+    tracing::info!(reason = why, name, "this member is leaving the cluster permanently");
     loop {
         match members::change(member, Change::Remove(member.member_id)).await {
             Ok(_) => {

@@ -56,10 +56,7 @@ pub fn report(autopilot: &Autopilot) -> Status {
     report.held = plan
         .held
         .into_iter()
-        .map(|(id, reason)| Held {
-            member: name(&view, id),
-            reason,
-        })
+        .map(|(id, reason)| Held { member: name(&view, id), reason })
         .collect();
     report.members = members(autopilot, &view, raft.leader);
     report
@@ -110,9 +107,7 @@ fn members(autopilot: &Autopilot, view: &View, leader: Option<MemberId>) -> Vec<
             } else {
                 millis(member.stable_for())
             },
-            desired: member
-                .is_surplus(view.desired, first)
-                .map(|surplus| !surplus),
+            desired: member.is_surplus(view.desired, first).map(|surplus| !surplus),
         })
         .collect()
 }

@@ -148,18 +148,9 @@ impl Autopilot {
         let mut watched = self.watched.lock();
         let before = std::mem::replace(
             &mut watched.last_index,
-            if leads {
-                status.last_index
-            } else {
-                LogIndex(0)
-            },
+            if leads { status.last_index } else { LogIndex(0) },
         );
-        let ids: Vec<MemberId> = status
-            .voters
-            .iter()
-            .chain(&status.learners)
-            .copied()
-            .collect();
+        let ids: Vec<MemberId> = status.voters.iter().chain(&status.learners).copied().collect();
         watched.members.retain(|id, _| ids.contains(id));
         let looked = watched.looked.replace(now);
         for id in ids {
@@ -167,17 +158,10 @@ impl Autopilot {
             let track = watched.members.entry(id).or_default();
             let is_open = id == own_id || node.connected_since(id).is_some();
             track.observe(now, is_open, looked.filter(|_| !is_new));
-            let has = if id == own_id {
-                Some(status.last_index)
-            } else {
-                node.matched_index(id)
-            };
+            let has = if id == own_id { Some(status.last_index) } else { node.matched_index(id) };
             let caught_up = before > LogIndex(0) && has.is_some_and(|has| has >= before);
-            track.caught_up_since = if caught_up {
-                track.caught_up_since.or(Some(now))
-            } else {
-                None
-            };
+            track.caught_up_since =
+                if caught_up { track.caught_up_since.or(Some(now)) } else { None };
         }
     }
 
@@ -250,16 +234,8 @@ impl Autopilot {
     /// Records and logs an action. An empty `error` means success.
     pub(super) fn did(&self, metrics: &Metrics, kind: Kind, member: &str, why: &str, error: &str) {
         if error.is_empty() {
-            tracing::info!(
-                action = kind.name(),
-                member,
-                reason = why,
-                "autopilot acted"
-            );
-            metrics
-                .autopilot_actions
-                .with_label_values(&[kind.name()])
-                .inc();
+            tracing::info!(action = kind.name(), member, reason = why, "autopilot acted");
+            metrics.autopilot_actions.with_label_values(&[kind.name()]).inc();
         } else {
             tracing::warn!(
                 action = kind.name(),
@@ -292,10 +268,7 @@ impl Autopilot {
         let actions = self.actions.lock();
         actions
             .iter()
-            .map(|(at, done)| status::Done {
-                age_ms: millis(at.elapsed()),
-                ..done.clone()
-            })
+            .map(|(at, done)| status::Done { age_ms: millis(at.elapsed()), ..done.clone() })
             .collect()
     }
 }
@@ -303,10 +276,7 @@ impl Autopilot {
 /// Returns the name of the member that `action` concerns, for people.
 pub(super) fn called(view: &View, action: &Action) -> String {
     let member = view.members.iter().find(|member| member.id == action.id);
-    member.map_or_else(
-        || format!("{:x}", action.id),
-        |member| member.called().to_owned(),
-    )
+    member.map_or_else(|| format!("{:x}", action.id), |member| member.called().to_owned())
 }
 
 pub(super) fn millis(time: Duration) -> u64 {

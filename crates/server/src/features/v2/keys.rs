@@ -76,18 +76,10 @@ impl V2Keys {
             }
             match self
                 .member
-                .submit(
-                    client,
-                    caller.clone(),
-                    command::Request::V2(request.clone()),
-                    Ok(()),
-                )
+                .submit(client, caller.clone(), command::Request::V2(request.clone()), Ok(()))
                 .await
             {
-                Ok(Reply {
-                    applied: Applied::V2(reply),
-                    ..
-                }) => return Ok(reply),
+                Ok(Reply { applied: Applied::V2(reply), .. }) => return Ok(reply),
                 Ok(other) => {
                     return Err(Error::Internal(format!(
                         "a v2 request was answered with {other:?}"
@@ -128,10 +120,9 @@ impl V2Keys {
             self.member.read_barrier().await?;
         }
         // A directory may have very many nodes.
-        let reply = read_off_thread(&self.member.store, client, move |store| {
-            read(store, &path, recursive)
-        })
-        .await?;
+        let reply =
+            read_off_thread(&self.member.store, client, move |store| read(store, &path, recursive))
+                .await?;
         let is_found = matches!(reply.outcome, Some(Outcome::Event(_)));
         self.member.metrics.v2.count(Kind::Get, is_found);
         Ok(reply)
@@ -158,20 +149,14 @@ impl V2Keys {
     /// Returns the answer of `/v2/stats/self`.
     pub fn self_stats(&self) -> String {
         let member = &self.member;
-        member
-            .metrics
-            .v2
-            .self_json(member.member_id, &member.config.name, &member.status())
+        member.metrics.v2.self_json(member.member_id, &member.config.name, &member.status())
     }
 
     /// Returns the answer of `/v2/stats/leader`, or `None` if this member does not lead.
     pub fn leader_stats(&self) -> Option<String> {
         let counters = &self.member.metrics.v2;
         let id = self.member.member_id;
-        self.member
-            .raft
-            .is_leader()
-            .then(|| counters.leader_json(id))
+        self.member.raft.is_leader().then(|| counters.leader_json(id))
     }
 }
 

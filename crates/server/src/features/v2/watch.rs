@@ -84,15 +84,7 @@ pub(super) async fn start(
         },
     };
     member.metrics.v2.watcher(1);
-    let watch = Watch {
-        member,
-        held,
-        wish,
-        kept,
-        at: current,
-        live,
-        arrived: VecDeque::new(),
-    };
+    let watch = Watch { member, held, wish, kept, at: current, live, arrived: VecDeque::new() };
     Ok((Ok(watch), index))
 }
 
@@ -122,9 +114,8 @@ impl Watch {
             let keys = std::mem::take(&mut self.kept);
             let wish = self.wish.clone();
             let at = self.at;
-            let reading = off_thread(&self.member.store, move |store| {
-                next_kept(store, &wish, at, keys)
-            });
+            let reading =
+                off_thread(&self.member.store, move |store| next_kept(store, &wish, at, keys));
             let (event, rest) = match reading.await {
                 // The client was so slow that its next events are gone.
                 Err(Error::Store(kvd_mvcc::Error::Compacted { .. })) => return Ok(None),
@@ -176,10 +167,7 @@ fn next_kept(
     mut kept: VecDeque<Bytes>,
 ) -> Result<(Option<V2Event>, VecDeque<Bytes>)> {
     while let Some(key) = kept.pop_front() {
-        let options = RangeOptions {
-            revision: at,
-            ..RangeOptions::default()
-        };
+        let options = RangeOptions { revision: at, ..RangeOptions::default() };
         let result = store.range(&key, &[], &options)?;
         let Some(pair) = result.kvs.first() else {
             continue;
@@ -219,6 +207,5 @@ fn concerns(store: &Store, event: &V2Event, wish: &Wish) -> bool {
 
 /// Returns the rest of `path` after `directory`, with the slash, or `None` if it is not below it.
 fn below<'a>(path: &'a [u8], directory: &[u8]) -> Option<&'a [u8]> {
-    path.strip_prefix(directory)
-        .filter(|below| below.first() == Some(&b'/'))
+    path.strip_prefix(directory).filter(|below| below.first() == Some(&b'/'))
 }

@@ -69,21 +69,12 @@ impl LongEvents {
         if count <= limits::INLINE_RANGE_KEYS {
             measure()
         } else {
-            in_turn(
-                client,
-                count as u64 * limits::LONG_ANSWER_KEY_BYTES,
-                measure,
-            )
-            .await
+            in_turn(client, count as u64 * limits::LONG_ANSWER_KEY_BYTES, measure).await
         }
     }
 
     fn measure(events: Arc<[Arc<Event>]>, previous: Option<PreviousPairs>) -> LongEvents {
-        let mut long = LongEvents {
-            events,
-            previous,
-            lengths: Vec::new(),
-        };
+        let mut long = LongEvents { events, previous, lengths: Vec::new() };
         let places = 0..long.events.len();
         long.lengths = places.map(|at| field_length(long.content(at))).collect();
         long
@@ -150,11 +141,7 @@ impl LongEvents {
         client: ClientId,
         places: Range<usize>,
     ) -> BoxStream<'static, Result<Bytes>> {
-        let copies = if call.peer.gateway {
-            limits::JSON_ANSWER_FACTOR
-        } else {
-            1
-        };
+        let copies = if call.peer.gateway { limits::JSON_ANSWER_FACTOR } else { 1 };
         let lengths = self.lengths[places.clone()].iter().copied();
         let cuts = cuts(lengths, limits::EVENTS_PIECE_BYTES);
         let budget = Arc::clone(&call.member.budget);
@@ -164,9 +151,7 @@ impl LongEvents {
             let budget = Arc::clone(&budget);
             async move {
                 let bytes = long.lengths[cut.clone()].iter().sum::<usize>();
-                let share = budget
-                    .wait(client, Use::Events, bytes as u64 * copies)
-                    .await;
+                let share = budget.wait(client, Use::Events, bytes as u64 * copies).await;
                 Ok(share.attach(long.piece(client, cut, bytes).await?))
             }
         });

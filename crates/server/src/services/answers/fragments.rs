@@ -15,10 +15,7 @@ pub(crate) fn fragments(
     lengths: impl Iterator<Item = usize>,
     limit: usize,
 ) -> Vec<(WatchResponse, Range<usize>)> {
-    let part = WatchResponse {
-        fragment: true,
-        ..empty.clone()
-    };
+    let part = WatchResponse { fragment: true, ..empty.clone() };
     let places = cuts(lengths, limit.saturating_sub(part.encoded_len() + 1));
     let mut parts: Vec<_> = places.into_iter().map(|at| (part.clone(), at)).collect();
     if let Some((last, _)) = parts.last_mut() {
@@ -33,10 +30,7 @@ mod tests {
 
     #[test]
     fn fragments_stay_below_the_limit() {
-        let empty = WatchResponse {
-            watch_id: 7,
-            ..WatchResponse::default()
-        };
+        let empty = WatchResponse { watch_id: 7, ..WatchResponse::default() };
         let cut = |limit| -> Vec<_> {
             let parts = fragments(&empty, [12, 12, 12, 102, 12].into_iter(), limit).into_iter();
             parts.map(|(part, at)| (part.fragment, at.len())).collect()

@@ -73,12 +73,8 @@ impl Listed {
             Listing::Whole(whole) => (whole.kvs, whole.count, None),
             Listing::Long(long) => (Vec::new(), long.count, Some(long)),
         };
-        let response = RangeResponse {
-            header: None,
-            kvs,
-            more: limit > 0 && count > limit as i64,
-            count,
-        };
+        let response =
+            RangeResponse { header: None, kvs, more: limit > 0 && count > limit as i64, count };
         Listed { response, unread }
     }
 
@@ -157,11 +153,7 @@ impl Layout {
         response: &DeleteRangeResponse,
         reads: Vec<Deferred>,
     ) -> Result<Layout> {
-        Ok(Layout::write(
-            response,
-            field::PREV_KVS,
-            Gaps::new(reads).next()?,
-        ))
+        Ok(Layout::write(response, field::PREV_KVS, Gaps::new(reads).next()?))
     }
 
     /// Lays out the response to a transaction.
@@ -204,10 +196,8 @@ impl Layout {
     }
 
     fn range(mut listed: Listed) -> Layout {
-        let first = RangeResponse {
-            header: listed.response.header.take(),
-            ..RangeResponse::default()
-        };
+        let first =
+            RangeResponse { header: listed.response.header.take(), ..RangeResponse::default() };
         let mut layout = Layout::default();
         layout.push_encoded(first.encode_to_vec());
         layout.push_pairs(field::KVS, &mut listed);

@@ -70,11 +70,7 @@ impl Pieces {
         share: Option<Share>,
     ) -> Result<Pieces> {
         prefix(length).ok_or(WireError::AnswerTooLong)?;
-        Ok(Pieces {
-            length,
-            pieces: pieces.boxed(),
-            share,
-        })
+        Ok(Pieces { length, pieces: pieces.boxed(), share })
     }
 
     /// Returns the gRPC prefix and the pieces. The stream holds the memory for them.

@@ -84,11 +84,7 @@ fn as_json(call: &Call, bytes: u64) -> u64 {
 /// Errors: [`WireError::NoMemory`].
 pub(crate) async fn reserve(call: &Call, is_one_key: bool, bytes: u64) -> Result<Share> {
     let bytes = bytes + as_json(call, bytes);
-    let kind = if is_one_key {
-        Use::Key
-    } else {
-        Use::of_answer(bytes)
-    };
+    let kind = if is_one_key { Use::Key } else { Use::of_answer(bytes) };
     Box::pin(call.member.budget.share(call.client(), kind, bytes)).await
 }
 
@@ -225,9 +221,7 @@ pub(crate) async fn complete<M>(
     let (needs, reads) = read_off_thread(store, client, move |_| {
         let mut needs = Needs::default();
         for Deferred { request, pin, .. } in &reads {
-            needs.add(request, |options| {
-                pin.measure(&request.key, &request.range_end, options)
-            });
+            needs.add(request, |options| pin.measure(&request.key, &request.range_end, options));
         }
         Ok((needs, reads))
     })

@@ -37,10 +37,8 @@ pub(crate) async fn campaign(
     let (mut waiting, entered) = queue::enter(caller, &name, lease, value.clone(), None).await?;
     waiting.begin();
     let place = waiting.place().clone();
-    let has_value = entered.succeeded
-        || pairs_of(&entered, 0)?
-            .pop()
-            .is_some_and(|kv| kv.value == value);
+    let has_value =
+        entered.succeeded || pairs_of(&entered, 0)?.pop().is_some_and(|kv| kv.value == value);
     if !has_value && let Err(error) = proclaim_in(caller, &place, value).await {
         waiting.leave().await;
         return Err(error);
@@ -65,12 +63,7 @@ pub(crate) async fn campaign(
     }
     Ok(CampaignResponse {
         header: entered.header,
-        leader: Some(LeaderKey {
-            name,
-            key: place.key,
-            rev: place.revision,
-            lease,
-        }),
+        leader: Some(LeaderKey { name, key: place.key, rev: place.revision, lease }),
     })
 }
 
@@ -110,11 +103,7 @@ pub(crate) async fn resign(call: Call, request: ResignRequest) -> Result<ResignR
     let Some(leader) = request.leader else {
         return Err(WireError::ElectionLeaderMissing.into());
     };
-    let place = QueuedKey {
-        key: leader.key,
-        revision: leader.rev,
-        lease: leader.lease,
-    };
+    let place = QueuedKey { key: leader.key, revision: leader.rev, lease: leader.lease };
     let header = queue::leave(caller, &place).await?.header;
     Ok(ResignResponse { header })
 }
@@ -126,10 +115,7 @@ pub(crate) async fn leader(call: Call, request: LeaderRequest) -> Result<LeaderR
     let Some(kv) = pairs.pop() else {
         return Err(WireError::ElectionNoLeader.into());
     };
-    Ok(LeaderResponse {
-        header: Some(header),
-        kv: Some(kv),
-    })
+    Ok(LeaderResponse { header: Some(header), kv: Some(kv) })
 }
 
 /// Returns every leader of an election and all of its proclamations.
@@ -174,12 +160,7 @@ impl Observation {
                 None => return Ok(()),
             },
         };
-        self.following = Some(watch(
-            &self.caller,
-            kv.key.clone(),
-            Bytes::new(),
-            revision + 1,
-        )?);
+        self.following = Some(watch(&self.caller, kv.key.clone(), Bytes::new(), revision + 1)?);
         self.tell(revision, kv);
         Ok(())
     }
@@ -224,12 +205,7 @@ fn watch(
     start_revision: i64,
 ) -> Result<WatchStream, Status> {
     let mut watches = caller.member().store.watch_stream();
-    let options = WatchOptions {
-        key,
-        range_end,
-        start_revision,
-        ..WatchOptions::default()
-    };
+    let options = WatchOptions { key, range_end, start_revision, ..WatchOptions::default() };
     let made = watches.watch(options);
     made.map_err(|error| internal(error.to_string()))?;
     Ok(watches)
@@ -246,9 +222,7 @@ async fn next_events(
             () = caller.member().stopped() => None,
         };
         match delivery {
-            Some(Delivery::Events {
-                revision, events, ..
-            }) => return Ok(Some((revision, events))),
+            Some(Delivery::Events { revision, events, .. }) => return Ok(Some((revision, events))),
             Some(Delivery::Compacted { .. } | Delivery::Stored { .. }) => return Ok(None),
             Some(Delivery::Progress { .. }) => {}
             None => return Err(WireError::ServerStopped.into()),
@@ -269,9 +243,7 @@ pub(crate) async fn observe(
 ) -> Result<Replies<LeaderResponse>, Status> {
     let leader = LeaderCheck::wanted(&call);
     let (prefix, end) = queue::bounds(&request.name);
-    call.member
-        .authorize(|view| view.read(call.caller.as_ref(), &prefix, &end))
-        .await?;
+    call.member.authorize(|view| view.read(call.caller.as_ref(), &prefix, &end)).await?;
     let observation = Observation {
         held: Held::new(&call.member.auth, call.caller.clone())?,
         caller: OnBehalf::new(call),

@@ -43,21 +43,12 @@ pub(crate) async fn lock(call: Call, request: LockRequest) -> Result<LockRespons
 }
 
 fn locked(place: QueuedKey, header: Option<ResponseHeader>) -> LockResponse {
-    LockResponse {
-        header,
-        key: place.key,
-        fencing_token: place.revision,
-    }
+    LockResponse { header, key: place.key, fencing_token: place.revision }
 }
 
 /// Answers Unlock.
 pub(crate) async fn unlock(call: Call, request: UnlockRequest) -> Result<UnlockResponse, Status> {
-    let delete = DeleteRangeRequest {
-        key: request.key,
-        ..DeleteRangeRequest::default()
-    };
+    let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
     let answer = OnBehalf::new(call).delete(delete).await?;
-    Ok(UnlockResponse {
-        header: answer.header,
-    })
+    Ok(UnlockResponse { header: answer.header })
 }

@@ -69,10 +69,7 @@ impl OnBehalf {
         if lease != 0 {
             return Ok(lease);
         }
-        let grant = LeaseGrantRequest {
-            ttl: SESSION_TTL_SECONDS,
-            id: 0,
-        };
+        let grant = LeaseGrantRequest { ttl: SESSION_TTL_SECONDS, id: 0 };
         Ok(self.call(lease::grant, grant).await?.id)
     }
 
@@ -131,7 +128,5 @@ pub(crate) fn pairs_of(txn: &TxnResponse, index: usize) -> Result<Vec<KeyValue>,
 
 /// Makes an operation of a transaction.
 pub(crate) fn op(request: Op) -> RequestOp {
-    RequestOp {
-        request: Some(request),
-    }
+    RequestOp { request: Some(request) }
 }

@@ -30,10 +30,7 @@ use super::on_behalf::{OnBehalf, op, pairs_of};
 /// Returns the range of all keys in the queue `name`.
 pub(crate) fn bounds(name: &[u8]) -> (Bytes, Bytes) {
     // `0` comes after `/`.
-    (
-        Bytes::from([name, b"/"].concat()),
-        Bytes::from([name, b"0"].concat()),
-    )
+    (Bytes::from([name, b"/"].concat()), Bytes::from([name, b"0"].concat()))
 }
 
 /// A key in a queue.
@@ -50,13 +47,7 @@ pub(crate) struct QueuedKey {
 /// Returns the key of a lease in the queue `name`. The number has Go's format.
 pub(crate) fn key(name: &[u8], lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
-    Bytes::from(
-        [
-            name,
-            format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes(),
-        ]
-        .concat(),
-    )
+    Bytes::from([name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat())
 }
 
 /// Makes a request for the oldest key of a queue.
@@ -74,10 +65,7 @@ pub(crate) fn oldest(name: &[u8]) -> RangeRequest {
 
 /// Makes a request for one key.
 pub(crate) fn get(key: &Bytes) -> RangeRequest {
-    RangeRequest {
-        key: key.clone(),
-        ..RangeRequest::default()
-    }
+    RangeRequest { key: key.clone(), ..RangeRequest::default() }
 }
 
 /// Makes a compare that holds if `key` was created at `revision`. 0 means that the key does not
@@ -110,17 +98,11 @@ pub(crate) async fn enter(
     let key = key(name, lease);
     let entering = tasks::spawn(async move {
         let (place, answer) = ask(&caller, key, lease, value, also).await?;
-        let waiting = PlaceGuard {
-            caller,
-            place,
-            gives_up: answer.succeeded,
-            runtime: Handle::current(),
-        };
+        let waiting =
+            PlaceGuard { caller, place, gives_up: answer.succeeded, runtime: Handle::current() };
         Ok::<_, Status>((waiting, answer))
     });
-    entering
-        .await
-        .map_err(|error| kvd_api::error::internal(error.to_string()))?
+    entering.await.map_err(|error| kvd_api::error::internal(error.to_string()))?
 }
 
 async fn ask(
@@ -130,37 +112,20 @@ async fn ask(
     value: Bytes,
     also: Option<RangeRequest>,
 ) -> Result<(QueuedKey, TxnResponse), Status> {
-    let put = PutRequest {
-        key: key.clone(),
-        value,
-        lease,
-        ..PutRequest::default()
-    };
+    let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
     let also = || also.clone().map(|range| op(Op::RequestRange(range)));
     let txn = TxnRequest {
         compare: vec![created_at(&key, 0)],
-        success: [op(Op::RequestPut(put))]
-            .into_iter()
-            .chain(also())
-            .collect(),
-        failure: [op(Op::RequestRange(get(&key)))]
-            .into_iter()
-            .chain(also())
-            .collect(),
+        success: [op(Op::RequestPut(put))].into_iter().chain(also()).collect(),
+        failure: [op(Op::RequestRange(get(&key)))].into_iter().chain(also()).collect(),
     };
     let answer = caller.txn(txn).await?;
     let revision = if answer.succeeded {
         answer.header.map_or(0, |header| header.revision)
     } else {
-        pairs_of(&answer, 0)?
-            .first()
-            .map_or(0, |kv| kv.create_revision)
+        pairs_of(&answer, 0)?.first().map_or(0, |kv| kv.create_revision)
     };
-    let place = QueuedKey {
-        key,
-        revision,
-        lease,
-    };
+    let place = QueuedKey { key, revision, lease };
     Ok((place, answer))
 }
 
@@ -172,12 +137,8 @@ pub(crate) async fn write(
     place: &QueuedKey,
     value: Bytes,
 ) -> Result<TxnResponse, Status> {
-    let put = PutRequest {
-        key: place.key.clone(),
-        value,
-        lease: place.lease,
-        ..PutRequest::default()
-    };
+    let put =
+        PutRequest { key: place.key.clone(), value, lease: place.lease, ..PutRequest::default() };
     if_there(caller, place, Op::RequestPut(put)).await
 }
 
@@ -185,10 +146,7 @@ pub(crate) async fn write(
 ///
 /// Errors: those of Txn.
 pub(crate) async fn leave(caller: &OnBehalf, place: &QueuedKey) -> Result<TxnResponse, Status> {
-    let delete = DeleteRangeRequest {
-        key: place.key.clone(),
-        ..DeleteRangeRequest::default()
-    };
+    let delete = DeleteRangeRequest { key: place.key.clone(), ..DeleteRangeRequest::default() };
     if_there(caller, place, Op::RequestDeleteRange(delete)).await
 }
 
@@ -224,10 +182,7 @@ pub(crate) async fn wait_for_turn(
         ..RangeRequest::default()
     };
     let look = TxnRequest {
-        success: vec![
-            op(Op::RequestRange(get(&place.key))),
-            op(Op::RequestRange(before)),
-        ],
+        success: vec![op(Op::RequestRange(get(&place.key))), op(Op::RequestRange(before))],
         ..TxnRequest::default()
     };
     loop {
@@ -314,8 +269,7 @@ impl Drop for PlaceGuard {
         if self.gives_up {
             let caller = self.caller.clone();
             let place = self.place.clone();
-            self.runtime
-                .spawn(async move { give_up(&caller, &place).await });
+            self.runtime.spawn(async move { give_up(&caller, &place).await });
         }
     }
 }

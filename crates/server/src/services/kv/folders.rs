@@ -38,10 +38,9 @@ pub(crate) async fn count(call: Call, request: CountFoldersRequest) -> Result<An
         containing: request.containing,
         most: request.limit.unwrap_or(FOLDERS_MAX).clamp(1, FOLDERS_MAX) as usize,
     };
-    let folders = read_off_thread(&call.member.store, call.client(), move |store| {
-        Ok(store.folders(&query)?)
-    })
-    .await?;
+    let folders =
+        read_off_thread(&call.member.store, call.client(), move |store| Ok(store.folders(&query)?))
+            .await?;
     reading.finish(&call.member.auth)?;
     let length = folders.encoded_len() as u64;
     let answer = reads::keep(&call, folders)?;
@@ -63,11 +62,7 @@ pub(crate) async fn list_level(
     let member = &call.member;
     let client = call.client();
     let (range, reading) = begin_read(&call, &request.prefix, &request.from).await?;
-    let level = Level {
-        pin: member.store.pin(request.revision)?,
-        range,
-        request,
-    };
+    let level = Level { pin: member.store.pin(request.revision)?, range, request };
     reading.finish(&member.auth)?;
     let mut response = RangeResponse {
         header: Some(member.header(level.pin.revision())),
@@ -107,17 +102,11 @@ async fn begin_read(
 ) -> Result<(RangeRequest, PermittedRead)> {
     let member = &call.member;
     let (key, range_end) = prefix_range(prefix, from);
-    let mut range = RangeRequest {
-        key,
-        range_end,
-        ..RangeRequest::default()
-    };
+    let mut range = RangeRequest { key, range_end, ..RangeRequest::default() };
     prepare_read(call, false, || as_txn(&range)).await?;
-    let reading = member
-        .auth
-        .reading(call.current_caller()?, |view, caller| {
-            view.read(caller, &range.key, &range.range_end)
-        })?;
+    let reading = member.auth.reading(call.current_caller()?, |view, caller| {
+        view.read(caller, &range.key, &range.range_end)
+    })?;
     hide_v2(&member.config, &mut range);
     Ok((range, reading))
 }
@@ -132,11 +121,7 @@ struct Level {
 impl Level {
     /// Passes the keys and folders to `visit` in order. Returns true if the limit has cut some off.
     fn walk(&self, mut visit: impl FnMut(&KeyValue)) -> Result<bool> {
-        let Level {
-            pin,
-            range,
-            request,
-        } = self;
+        let Level { pin, range, request } = self;
         let separator = &request.separator;
         let skip = request.prefix.len();
         let mut from = range.key.clone();
@@ -168,17 +153,8 @@ impl Level {
 }
 
 fn first_pair(pin: &Pin, from: &[u8], end: &[u8]) -> Result<Option<KeyValue>> {
-    let options = RangeOptions {
-        limit: 1,
-        count_max: 1,
-        keys_only: true,
-        ..RangeOptions::default()
-    };
-    let pair = pin
-        .range(from, end, &options)?
-        .kvs
-        .pop()
-        .map(KeyValue::decode);
-    pair.transpose()
-        .map_err(|error| Error::Internal(format!("a stored pair: {error}")))
+    let options =
+        RangeOptions { limit: 1, count_max: 1, keys_only: true, ..RangeOptions::default() };
+    let pair = pin.range(from, end, &options)?.kvs.pop().map(KeyValue::decode);
+    pair.transpose().map_err(|error| Error::Internal(format!("a stored pair: {error}")))
 }

@@ -9,10 +9,7 @@ const CHUNK_BYTES: usize = 1000;
 
 fn store_of(pairs: impl IntoIterator<Item = (String, usize)>) -> (Store, Writer, TempDir) {
     let dir = tempfile::tempdir().expect("a directory");
-    let options = Options {
-        engine: EngineKind::Memory,
-        ..Options::default()
-    };
+    let options = Options { engine: EngineKind::Memory, ..Options::default() };
     let (store, mut writer) = kvd_mvcc::open(dir.path(), options).expect("opens");
     for (key, value_bytes) in pairs {
         put(&mut writer, key, value_bytes);
@@ -22,8 +19,7 @@ fn store_of(pairs: impl IntoIterator<Item = (String, usize)>) -> (Store, Writer,
 
 fn put(writer: &mut Writer, key: String, value_bytes: usize) {
     let mut txn = writer.txn();
-    txn.put(key.into(), vec![b'v'; value_bytes].into(), 0)
-        .expect("written");
+    txn.put(key.into(), vec![b'v'; value_bytes].into(), 0).expect("written");
     txn.end();
 }
 
@@ -32,11 +28,7 @@ fn key(number: usize) -> String {
 }
 
 fn all() -> RangeRequest {
-    RangeRequest {
-        key: "k".into(),
-        range_end: "\0".into(),
-        ..Default::default()
-    }
+    RangeRequest { key: "k".into(), range_end: "\0".into(), ..Default::default() }
 }
 
 fn begin(store: &Store, request: RangeRequest) -> Cursor {
@@ -132,28 +124,16 @@ fn a_stream_shows_the_revision_it_began_at() {
 #[test]
 fn an_old_revision_keeps_the_current_one_in_the_header() {
     let (store, ..) = store_of((0..30).map(|n| (key(n), 1)));
-    let chunks = chunks(
-        &store,
-        RangeRequest {
-            revision: 13,
-            ..all()
-        },
-    );
+    let chunks = chunks(&store, RangeRequest { revision: 13, ..all() });
     assert_eq!(sizes(&chunks), [10, 2]);
     let last = chunks.last().expect("a chunk");
-    assert_eq!(
-        (last.header.as_ref().expect("a header").revision, last.count),
-        (31, 12)
-    );
+    assert_eq!((last.header.as_ref().expect("a header").revision, last.count), (31, 12));
 }
 
 #[test]
 fn a_stream_that_compaction_overtakes_goes_on() {
     let (store, mut writer, _dir) = store_of((0..30).map(|n| (key(n), 1)));
-    let request = RangeRequest {
-        revision: 20,
-        ..all()
-    };
+    let request = RangeRequest { revision: 20, ..all() };
     let (_, cursor) = begin(&store, request).chunk().expect("reads");
     writer.compact(25).expect("compacts");
     let (last, _) = cursor.expect("more").chunk().expect("reads");
@@ -163,17 +143,8 @@ fn a_stream_that_compaction_overtakes_goes_on() {
 #[test]
 fn count_only_is_one_message() {
     let (store, ..) = store_of((0..30).map(|n| (key(n), 1)));
-    let chunks = chunks(
-        &store,
-        RangeRequest {
-            count_only: true,
-            limit: 5,
-            ..all()
-        },
-    );
-    let [only] = chunks.as_slice() else {
-        panic!("{chunks:?}")
-    };
+    let chunks = chunks(&store, RangeRequest { count_only: true, limit: 5, ..all() });
+    let [only] = chunks.as_slice() else { panic!("{chunks:?}") };
     assert_eq!((only.kvs.len(), only.count, only.more), (0, 30, false));
     assert_eq!(only.header.as_ref().expect("a header").revision, 31);
 }
@@ -182,9 +153,7 @@ fn count_only_is_one_message() {
 fn nothing_is_one_empty_message() {
     let (store, ..) = store_of([]);
     let chunks = chunks(&store, all());
-    let [only] = chunks.as_slice() else {
-        panic!("{chunks:?}")
-    };
+    let [only] = chunks.as_slice() else { panic!("{chunks:?}") };
     assert_eq!((only.kvs.len(), only.count, only.more), (0, 0, false));
     assert_eq!(only.header.as_ref().expect("a header").revision, 1);
 }
@@ -192,18 +161,9 @@ fn nothing_is_one_empty_message() {
 #[test]
 fn keys_only_streams_without_values() {
     let (store, ..) = store_of((0..15).map(|n| (key(n), 50)));
-    let chunks = chunks(
-        &store,
-        RangeRequest {
-            keys_only: true,
-            ..all()
-        },
-    );
+    let chunks = chunks(&store, RangeRequest { keys_only: true, ..all() });
     assert_eq!(sizes(&chunks), [10, 5]);
-    for kv in chunks
-        .iter()
-        .flat_map(|chunk| chunk.decode_kvs().expect("valid"))
-    {
+    for kv in chunks.iter().flat_map(|chunk| chunk.decode_kvs().expect("valid")) {
         assert!(kv.value.is_empty() && kv.version == 1);
     }
 }

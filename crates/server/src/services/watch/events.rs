@@ -44,9 +44,7 @@ impl Session {
     /// Queues the response for `batch`, or returns the work that is needed for it.
     pub(super) fn send_events(&mut self, batch: EventBatch) -> Option<Work> {
         let metrics = &self.call.member.metrics;
-        metrics
-            .debugging_mvcc_events
-            .inc_by(batch.events.len() as u64);
+        metrics.debugging_mvcc_events.inc_by(batch.events.len() as u64);
         let obstacle = self.send_short(&batch).err()?;
         Some(Work::Events(batch, obstacle))
     }
@@ -68,9 +66,7 @@ impl Session {
         } else {
             self.release_unneeded_history();
         }
-        self.count(batch.id, events.len(), || {
-            events.iter().map(|event| event.len() as u64).sum()
-        });
+        self.count(batch.id, events.len(), || events.iter().map(|event| event.len() as u64).sum());
         self.ready.push_back(WatchResponse {
             watch_id: batch.id,
             events,
@@ -87,11 +83,7 @@ impl Session {
         mut room: usize,
     ) -> Result<Vec<Bytes>, Obstacle> {
         let store = &self.call.member.store;
-        let events_max = if prev_kv {
-            INLINE_LOOK_UPS
-        } else {
-            limits::INLINE_RANGE_KEYS
-        };
+        let events_max = if prev_kv { INLINE_LOOK_UPS } else { limits::INLINE_RANGE_KEYS };
         // Only a long delivery reads the pairs that a compaction waits to remove.
         let needs_history = prev_kv
             && self.history.is_some()
@@ -103,9 +95,7 @@ impl Session {
         }
         let mut encoded = Vec::with_capacity(events.len());
         for event in events {
-            let pair_room = room
-                .checked_sub(event.as_bytes().len())
-                .ok_or(Obstacle::Size)?;
+            let pair_room = room.checked_sub(event.as_bytes().len()).ok_or(Obstacle::Size)?;
             let whole = if prev_kv {
                 match cached_only(|| store.event_with_short_prev(event, pair_room)) {
                     Ok(whole) => whole,
@@ -124,11 +114,8 @@ impl Session {
 
     /// Returns up to `limit` queued events whose watchers want the previous pair.
     fn queued_with_previous(&self, limit: usize) -> Vec<Arc<Event>> {
-        self.watches.peek_events(limit, |id| {
-            self.watchers
-                .get(&id)
-                .is_some_and(|watcher| watcher.prev_kv)
-        })
+        self.watches
+            .peek_events(limit, |id| self.watchers.get(&id).is_some_and(|watcher| watcher.prev_kv))
     }
 
     /// Lets compactions continue, unless a queued event needs its previous pair.
@@ -165,11 +152,7 @@ impl Session {
         };
         let count = batch.events.len();
         let client = ClientId::new(watcher.held.user().as_deref(), &self.call.peer);
-        let limit = if watcher.fragment {
-            self.message_max()
-        } else {
-            usize::MAX
-        };
+        let limit = if watcher.fragment { self.message_max() } else { usize::MAX };
         let long = LongEvents::new(&self.call, client, batch.events, watcher.prev_kv).await?;
         match long.history() {
             Some(history) => self.history = Some(history),
@@ -181,8 +164,7 @@ impl Session {
             fragment: batch.is_continued,
             ..self.response(batch.revision)
         };
-        self.long
-            .extend(long.responses(&self.call, client, &empty, limit)?);
+        self.long.extend(long.responses(&self.call, client, &empty, limit)?);
         Ok(())
     }
 
@@ -191,15 +173,8 @@ impl Session {
         let busiest = &self.call.member.busiest;
         if let Some(watcher) = self.watchers.get(&id).filter(|_| busiest.is_on()) {
             let address = self.call.peer.address;
-            let client = Client {
-                user: watcher.held.user(),
-                address: address.map(|it| it.ip()),
-            };
-            let load = Load {
-                events: events as u64,
-                bytes: bytes(),
-                ..Load::default()
-            };
+            let client = Client { user: watcher.held.user(), address: address.map(|it| it.ip()) };
+            let load = Load { events: events as u64, bytes: bytes(), ..Load::default() };
             busiest.add(&client, &watcher.key, load);
         }
     }

@@ -20,9 +20,7 @@ pub(super) async fn permitted(
     let range_end = &request.range_end;
     call?
         .retrying(|Call { member, caller, .. }| async move {
-            member
-                .authorize(|view| view.read(caller.as_ref(), key, range_end))
-                .await?;
+            member.authorize(|view| view.read(caller.as_ref(), key, range_end)).await?;
             Ok::<_, Error>(Held::new(&member.auth, caller)?)
         })
         .await

@@ -145,10 +145,7 @@ impl Session {
         let count = pages.events.remaining();
         let bytes = pages.clone().measure().await?;
         self.count(pages.id, count, || bytes);
-        let empty = WatchResponse {
-            watch_id: pages.id,
-            ..self.response(pages.events.revision())
-        };
+        let empty = WatchResponse { watch_id: pages.id, ..self.response(pages.events.revision()) };
         let head = Bytes::from(empty.encode_to_vec());
         let length = head.len() as u64 + bytes;
         let pieces = stream::iter([Ok(head)]).chain(pages.encode(bytes));

@@ -138,9 +138,7 @@ fn measure<'a>(writer: &Writer, request: &'a PutRequest) -> Put<'a> {
     Put {
         key: &request.key,
         size_before,
-        size: size_before
-            .filter(|_| request.ignore_value)
-            .unwrap_or(given),
+        size: size_before.filter(|_| request.ignore_value).unwrap_or(given),
     }
 }
 

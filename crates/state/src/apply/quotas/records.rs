@@ -19,20 +19,9 @@ pub fn quotas(store: &Store) -> Result<Vec<QuotaUsage>> {
     let mut quotas = Vec::new();
     for (prefix, record) in store.table_scan(Table::Quotas) {
         // A quota without usage was deleted after the scan.
-        if let Some(Usage {
-            keys,
-            bytes,
-            history_bytes,
-        }) = store.usage(&prefix)
-        {
+        if let Some(Usage { keys, bytes, history_bytes }) = store.usage(&prefix) {
             let quota = decode(record)?.quota;
-            quotas.push(QuotaUsage {
-                quota,
-                bytes,
-                keys,
-                history_bytes,
-                warning: String::new(),
-            });
+            quotas.push(QuotaUsage { quota, bytes, keys, history_bytes, warning: String::new() });
         }
     }
     Ok(quotas)
@@ -40,10 +29,7 @@ pub fn quotas(store: &Store) -> Result<Vec<QuotaUsage>> {
 
 /// Returns the record of a prefix, or `None` if it has no quota.
 pub(super) fn read(store: &Store, prefix: &[u8]) -> Result<Option<QuotaRecord>> {
-    store
-        .table_get(Table::Quotas, prefix)
-        .map(decode)
-        .transpose()
+    store.table_get(Table::Quotas, prefix).map(decode).transpose()
 }
 
 pub(super) fn write(writer: &mut Writer, prefix: Bytes, record: &QuotaRecord) {
@@ -67,10 +53,7 @@ pub(in crate::apply) fn set(writer: &mut Writer, store: &Store, quota: Quota) ->
     let prefix = Bytes::copy_from_slice(&quota.prefix);
     let existed = store.table_get(Table::Quotas, &prefix).is_some();
     while !writer.count_prefix(&prefix) {}
-    let record = QuotaRecord {
-        quota: Some(quota),
-        overdraft: None,
-    };
+    let record = QuotaRecord { quota: Some(quota), overdraft: None };
     write(writer, prefix, &record);
     Applied::LimitChanged { existed }
 }

@@ -46,11 +46,7 @@ pub(in crate::apply) fn admit(
     let mut warnings = Vec::new();
     for (prefix, forecast) in forecast(writer, store, writes).into_iter().rev() {
         let record = records::read(store, &prefix).map_err(Failure::fault)?;
-        let Some(QuotaRecord {
-            quota: Some(quota),
-            overdraft,
-        }) = record
-        else {
+        let Some(QuotaRecord { quota: Some(quota), overdraft }) = record else {
             continue;
         };
         let verdict = check_live(&quota, &forecast)
@@ -58,13 +54,9 @@ pub(in crate::apply) fn admit(
         let reason = |level| format!("{} has {level}", quoted(&prefix));
         match verdict {
             Ok(None) => {}
-            Ok(overdraft) => overdrawn.push((
-                prefix,
-                QuotaRecord {
-                    quota: Some(quota),
-                    overdraft,
-                },
-            )),
+            Ok(overdraft) => {
+                overdrawn.push((prefix, QuotaRecord { quota: Some(quota), overdraft }))
+            }
             Err(level) if quota.warn_only => warnings.push((quoted(&prefix), reason(level))),
             Err(level) => {
                 metrics.quota_refusals.inc();
@@ -94,23 +86,13 @@ fn check_live(quota: &Quota, forecast: &Forecast<'_>) -> Result<(), Level> {
     let has_new_key = forecast.puts.iter().any(|put| put.size_before.is_none());
     let headroom = quota.bytes.filter(|_| !has_new_key).unwrap_or(0) / 10;
     for (resource, used, after, limit, headroom) in [
-        (
-            Resource::Bytes,
-            before.bytes,
-            forecast.bytes,
-            quota.bytes,
-            headroom,
-        ),
+        (Resource::Bytes, before.bytes, forecast.bytes, quota.bytes, headroom),
         (Resource::Keys, before.keys, forecast.keys, quota.keys, 0),
     ] {
         if let Some(limit) = limit
             && after > used.max(limit.saturating_add(headroom))
         {
-            return Err(Level {
-                resource,
-                used,
-                limit,
-            });
+            return Err(Level { resource, used, limit });
         }
     }
     Ok(())
@@ -131,15 +113,10 @@ fn check_history(
     };
     let compacted = store.compacted_revision();
     let current = overdraft.filter(|it| it.compacted == compacted);
-    let mut overdraft = current.unwrap_or(Overdraft {
-        compacted,
-        revision: store.current_revision(),
-        bytes: 0,
-    });
+    let mut overdraft =
+        current.unwrap_or(Overdraft { compacted, revision: store.current_revision(), bytes: 0 });
     overdraft.bytes += written;
-    let left = (limit / 10)
-        .max(ALLOWANCE_MIN)
-        .saturating_sub(overdraft.bytes);
+    let left = (limit / 10).max(ALLOWANCE_MIN).saturating_sub(overdraft.bytes);
     let is_covered = |put: &Put<'_>| {
         let puts = writer.puts_after(put.key, overdraft.revision) + 1;
         put.size_before.is_some() && put.size <= SMALL_PUT && puts * estimate_cost(put) <= left
@@ -147,11 +124,7 @@ fn check_history(
     if forecast.puts.iter().all(is_covered) {
         Ok(Some(overdraft))
     } else {
-        Err(Level {
-            resource: Resource::History,
-            used,
-            limit,
-        })
+        Err(Level { resource: Resource::History, used, limit })
     }
 }
 

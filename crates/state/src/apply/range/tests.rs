@@ -8,25 +8,16 @@ use super::*;
 
 fn store() -> (Store, TempDir) {
     let dir = tempfile::tempdir().expect("a directory");
-    let options = Options {
-        engine: EngineKind::Memory,
-        ..Options::default()
-    };
+    let options = Options { engine: EngineKind::Memory, ..Options::default() };
     let (store, mut writer) = kvd_mvcc::open(dir.path(), options).expect("opens");
     let mut txn = writer.txn();
     for key in ["a", "c", "e"] {
         txn.put(key.into(), "4".into(), 0).expect("written");
     }
     txn.end();
-    for (key, value) in [
-        ("d", "1"),
-        ("a", "2"),
-        ("b", "2"),
-        ("c", "9"),
-        ("a", "7"),
-        ("f", ""),
-        ("b", "2"),
-    ] {
+    for (key, value) in
+        [("d", "1"), ("a", "2"), ("b", "2"), ("c", "9"), ("a", "7"), ("f", ""), ("b", "2")]
+    {
         let mut txn = writer.txn();
         txn.put(key.into(), value.into(), 5).expect("written");
         txn.end();
@@ -83,8 +74,8 @@ fn any_request() -> impl Strategy<Value = RangeRequest> {
         (keys, ends, -1..8_i64, 0..3, 0..5, any::<bool>()),
         (bound(), bound(), bound(), bound(), 0..10_i64),
     )
-        .prop_map(
-            |((key, end, limit, sort_order, sort_target, keys_only), bounds)| RangeRequest {
+        .prop_map(|((key, end, limit, sort_order, sort_target, keys_only), bounds)| {
+            RangeRequest {
                 key: key.into(),
                 range_end: end.into(),
                 limit,
@@ -97,8 +88,8 @@ fn any_request() -> impl Strategy<Value = RangeRequest> {
                 max_create_revision: bounds.3,
                 revision: bounds.4,
                 ..RangeRequest::default()
-            },
-        )
+            }
+        })
 }
 
 #[test]
@@ -124,19 +115,11 @@ fn ranges_answer_as_the_twin_does() {
 #[test]
 fn plain_ranges_pass_the_stored_bytes_through() {
     let (store, _dir) = store();
-    let everything = RangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
-        ..Default::default()
-    };
-    let read = store
-        .range(b"\0", b"\0", &RangeOptions::default())
-        .expect("reads");
+    let everything =
+        RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+    let read = store.range(b"\0", b"\0", &RangeOptions::default()).expect("reads");
     assert_eq!(range(&store, &everything).expect("reads").kvs, read.kvs);
-    let sorted = RangeRequest {
-        sort_order: SortOrder::Descend as i32,
-        ..everything
-    };
+    let sorted = RangeRequest { sort_order: SortOrder::Descend as i32, ..everything };
     let mut reversed = range(&store, &sorted).expect("reads").kvs;
     reversed.reverse();
     assert_eq!(reversed, read.kvs);
@@ -145,10 +128,7 @@ fn plain_ranges_pass_the_stored_bytes_through() {
 #[test]
 fn a_pinned_view_does_not_move() {
     let dir = tempfile::tempdir().expect("a directory");
-    let options = Options {
-        engine: EngineKind::Memory,
-        ..Options::default()
-    };
+    let options = Options { engine: EngineKind::Memory, ..Options::default() };
     let (store, mut writer) = kvd_mvcc::open(dir.path(), options).expect("opens");
     let mut put = |value: &'static str| {
         let mut txn = writer.txn();
@@ -158,27 +138,12 @@ fn a_pinned_view_does_not_move() {
     put("1");
     let pinned = Pinned::new(&store);
     put("2");
-    let request = RangeRequest {
-        key: "a".into(),
-        ..Default::default()
-    };
+    let request = RangeRequest { key: "a".into(), ..Default::default() };
     let response = range(&pinned, &request).expect("reads");
     assert_eq!(response.header.as_ref().expect("a header").revision, 2);
     assert_eq!(response.decode_kvs().expect("valid")[0].value, "1");
-    let future = range(
-        &pinned,
-        &RangeRequest {
-            revision: 3,
-            ..request
-        },
-    );
-    assert!(matches!(
-        future,
-        Err(Error::FutureRevision {
-            requested: 3,
-            current: 2
-        })
-    ));
+    let future = range(&pinned, &RangeRequest { revision: 3, ..request });
+    assert!(matches!(future, Err(Error::FutureRevision { requested: 3, current: 2 })));
 }
 
 #[test]

@@ -15,13 +15,8 @@ use super::harness::{Harness, commands};
 use super::requests;
 use crate::apply::range;
 
-const TABLES: [Table; 5] = [
-    Table::Alarm,
-    Table::Members,
-    Table::MembersRemoved,
-    Table::Cluster,
-    Table::Lease,
-];
+const TABLES: [Table; 5] =
+    [Table::Alarm, Table::Members, Table::MembersRemoved, Table::Cluster, Table::Lease];
 const TXNS: [&str; 6] = [
     "a.version > 1 ? put b 1; del c..; get a.. : put a 2 +prev; get a",
     "b.value = 1 ? (c.mod > 5 ? put c 3 : del d +prev); put e +ignore_value : put e 1",
@@ -43,11 +38,7 @@ fn request(random: &mut StdRng) -> Request {
             ..requests::put(&key(random), &random.random_range(0..100).to_string())
         }),
         8..11 => Request::DeleteRange(DeleteRangeRequest {
-            range_end: if random.random() {
-                requests::bytes("e")
-            } else {
-                requests::bytes("")
-            },
+            range_end: if random.random() { requests::bytes("e") } else { requests::bytes("") },
             prev_kv: random.random(),
             ..requests::delete(&key(random))
         }),
@@ -80,10 +71,7 @@ fn request(random: &mut StdRng) -> Request {
                 ..BackupState::default()
             }),
         }),
-        20 => Request::LeaseExpire(LeaseExpire {
-            id: random.random_range(1..20),
-            term: 1,
-        }),
+        20 => Request::LeaseExpire(LeaseExpire { id: random.random_range(1..20), term: 1 }),
         _ => Request::V2(v2_request(random)),
     }
 }
@@ -121,9 +109,8 @@ fn payload(random: &mut StdRng, first_id: u64) -> Payload {
         }
         _ => {
             let count = random.random_range(1..6);
-            let requests: Vec<_> = (first_id..first_id + count)
-                .map(|id| (id, request(random)))
-                .collect();
+            let requests: Vec<_> =
+                (first_id..first_id + count).map(|id| (id, request(random))).collect();
             commands(&requests)
         }
     }
@@ -134,15 +121,9 @@ fn state(harness: &Harness) -> String {
     let store = &harness.store;
     // A compaction removes records in the background, so the hash may include some of them.
     store.wait_compacted(store.compacted_revision());
-    let tables: Vec<_> = TABLES
-        .iter()
-        .map(|table| store.table_scan(*table))
-        .collect();
+    let tables: Vec<_> = TABLES.iter().map(|table| store.table_scan(*table)).collect();
     let hash = store.hash_kv(0).expect("a hash");
-    let kvs = range(store, &requests::get("\0.."))
-        .expect("reads")
-        .decode_kvs()
-        .expect("valid");
+    let kvs = range(store, &requests::get("\0..")).expect("reads").decode_kvs().expect("valid");
     let position = store.applied();
     let results = harness.kept.results.lock().expect("not poisoned");
     format!(

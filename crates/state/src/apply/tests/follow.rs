@@ -28,19 +28,10 @@ fn accepted(harness: &mut Harness, follow: Follow) -> bool {
 }
 
 fn become_next(harness: &mut Harness, number: u64, phase: Phase, revision: i64) -> bool {
-    let state = FollowState {
-        phase: phase.into(),
-        number,
-        revision,
-        ..FollowState::default()
-    };
+    let state = FollowState { phase: phase.into(), number, revision, ..FollowState::default() };
     let follow = Follow {
         step: Some(Step::State(state)),
-        leases: vec![LeaseRecord {
-            id: 5,
-            ttl: 70,
-            remaining_ttl: 0,
-        }],
+        leases: vec![LeaseRecord { id: 5, ttl: 70, remaining_ttl: 0 }],
         unknown_ttl: 60,
     };
     accepted(harness, follow)
@@ -62,15 +53,8 @@ fn copied(after: i64, lease: i64) -> Follow {
         key: Bytes::copy_from_slice(key.as_bytes()),
         pair: pair.encode_to_vec().into(),
     };
-    let copy = FollowCopy {
-        after,
-        records: vec![record],
-        compacted: 0,
-    };
-    Follow {
-        step: Some(Step::Copy(copy)),
-        ..Follow::default()
-    }
+    let copy = FollowCopy { after, records: vec![record], compacted: 0 };
+    Follow { step: Some(Step::Copy(copy)), ..Follow::default() }
 }
 
 fn is_refused(harness: &mut Harness) -> bool {
@@ -91,31 +75,19 @@ fn clients_write_again_when_this_cluster_has_taken_over() {
     assert!(!accepted(&mut harness, copied(1, 5)), "it is there already");
     assert!(become_next(&mut harness, 2, Phase::Following, 0));
     assert!(accepted(&mut harness, copied(2, 6)));
-    assert!(
-        !become_next(&mut harness, 3, Phase::Open, 2),
-        "a revision is missing"
-    );
-    assert!(
-        !become_next(&mut harness, 2, Phase::Fencing, 0),
-        "an old number"
-    );
+    assert!(!become_next(&mut harness, 3, Phase::Open, 2), "a revision is missing");
+    assert!(!become_next(&mut harness, 2, Phase::Fencing, 0), "an old number");
     assert!(become_next(&mut harness, 3, Phase::Fencing, 0));
     assert!(is_refused(&mut harness));
     assert!(become_next(&mut harness, 4, Phase::Open, 3));
-    assert!(
-        !become_next(&mut harness, 4, Phase::Lifting, 0),
-        "the opening came first"
-    );
+    assert!(!become_next(&mut harness, 4, Phase::Lifting, 0), "the opening came first");
 
     // The lease that only a key tells about has the usual TTL.
     assert_eq!(harness.leases.ids(), [5, 6]);
     assert_eq!(harness.leases.keys(5).expect("granted"), ["k2"]);
     assert_eq!(harness.leases.keys(6).expect("granted"), ["k3"]);
     assert!(!is_refused(&mut harness));
-    assert!(
-        !become_next(&mut harness, 5, Phase::Lifting, 0),
-        "it has changed something"
-    );
+    assert!(!become_next(&mut harness, 5, Phase::Lifting, 0), "it has changed something");
     assert_eq!(range(&harness.store, &get("..")).expect("reads").count, 3);
 }
 
@@ -131,10 +103,7 @@ fn an_unchanged_cluster_is_given_back_without_its_leases() {
         (6, Phase::Fencing, 0),
         (7, Phase::Open, 1),
     ] {
-        assert!(
-            become_next(&mut harness, number, phase, revision),
-            "{phase:?}"
-        );
+        assert!(become_next(&mut harness, number, phase, revision), "{phase:?}");
     }
     assert_eq!(harness.leases.ids(), [5]);
     assert!(become_next(&mut harness, 8, Phase::Lifting, 0));
@@ -147,11 +116,7 @@ fn an_unchanged_cluster_is_given_back_without_its_leases() {
 fn copied_leases_do_not_run_before_the_cutover_and_keep_their_ttl_without_a_fence() {
     let mut harness = Harness::new();
     assert!(become_next(&mut harness, 1, Phase::Copying, 0));
-    let record = |id, ttl| LeaseRecord {
-        id,
-        ttl,
-        remaining_ttl: 0,
-    };
+    let record = |id, ttl| LeaseRecord { id, ttl, remaining_ttl: 0 };
     let copy = CopyLeases {
         granted: vec![record(6, 3600), record(7, 10)],
         ended: vec![7],
@@ -160,20 +125,13 @@ fn copied_leases_do_not_run_before_the_cutover_and_keep_their_ttl_without_a_fenc
     harness.request(Request::CopyLeases(copy)).expect("applies");
     assert!(become_next(&mut harness, 2, Phase::Following, 0));
     assert!(accepted(&mut harness, copied(1, 6)));
-    assert!(
-        Leases::restore(&harness.store)
-            .expect("as after a restart")
-            .is_empty()
-    );
+    assert!(Leases::restore(&harness.store).expect("as after a restart").is_empty());
 
     assert!(become_next(&mut harness, 3, Phase::Open, 2));
     assert_eq!(harness.leases.keys(6).expect("granted"), ["k2"]);
     assert!(become_next(&mut harness, 4, Phase::Lifting, 0));
     assert!(harness.leases.is_empty());
-    assert_eq!(
-        stored_leases(&harness.store),
-        [record(5, 70), record(6, 3600)]
-    );
+    assert_eq!(stored_leases(&harness.store), [record(5, 70), record(6, 3600)]);
 }
 
 #[test]
@@ -183,39 +141,22 @@ fn a_cluster_with_data_or_a_new_lease_follows_or_returns_no_more() {
     assert!(!become_next(&mut harness, 1, Phase::Copying, 0));
 
     let mut harness = Harness::new();
-    for (number, phase, revision) in [
-        (1, Phase::Copying, 0),
-        (2, Phase::Following, 0),
-        (3, Phase::Open, 1),
-    ] {
-        assert!(
-            become_next(&mut harness, number, phase, revision),
-            "{phase:?}"
-        );
+    for (number, phase, revision) in
+        [(1, Phase::Copying, 0), (2, Phase::Following, 0), (3, Phase::Open, 1)]
+    {
+        assert!(become_next(&mut harness, number, phase, revision), "{phase:?}");
     }
     let grant = LeaseGrantRequest { ttl: 9, id: 9 };
-    harness
-        .request(Request::LeaseGrant(grant))
-        .expect("granted");
+    harness.request(Request::LeaseGrant(grant)).expect("granted");
     assert!(!become_next(&mut harness, 4, Phase::Lifting, 0));
 }
 
 #[test]
 fn users_of_an_older_snapshot_do_not_replace_newer_ones() {
     let with_role = |revision: u64| {
-        let role = Role {
-            name: format!("r{revision}").into(),
-            ..Role::default()
-        };
-        let users = FollowUsers {
-            revision,
-            roles: vec![role],
-            ..FollowUsers::default()
-        };
-        Follow {
-            step: Some(Step::Users(users)),
-            ..Follow::default()
-        }
+        let role = Role { name: format!("r{revision}").into(), ..Role::default() };
+        let users = FollowUsers { revision, roles: vec![role], ..FollowUsers::default() };
+        Follow { step: Some(Step::Users(users)), ..Follow::default() }
     };
     let mut harness = Harness::new();
     assert!(become_next(&mut harness, 1, Phase::Copying, 0));

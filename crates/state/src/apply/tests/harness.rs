@@ -38,10 +38,7 @@ impl Answers for Kept {
                 revisions.push((id, reply.revision));
             }
             let result = result.map(|reply| reply.applied);
-            self.results
-                .lock()
-                .expect("not poisoned")
-                .push((id, result));
+            self.results.lock().expect("not poisoned").push((id, result));
         }
     }
 
@@ -67,10 +64,7 @@ pub(in crate::apply) struct Harness {
 impl Harness {
     pub(in crate::apply) fn new() -> Harness {
         let dir = tempfile::tempdir().expect("a directory");
-        let options = Options {
-            engine: EngineKind::Memory,
-            ..Options::default()
-        };
+        let options = Options { engine: EngineKind::Memory, ..Options::default() };
         let (store, writer) = kvd_mvcc::open(dir.path(), options).expect("opens");
         let alarms = Arc::new(Alarms::restore(&store).expect("no alarms"));
         let leases = Arc::new(Leases::restore(&store).expect("no leases"));
@@ -91,17 +85,7 @@ impl Harness {
             on_applied: Arc::new(move |index| on_applied.store(index.0, Ordering::Relaxed)),
             metrics: Arc::new(Metrics::new(Level::Basic, "test")),
         });
-        Harness {
-            applier,
-            store,
-            alarms,
-            leases,
-            auth,
-            kept,
-            applied,
-            index: 0,
-            _dir: dir,
-        }
+        Harness { applier, store, alarms, leases, auth, kept, applied, index: 0, _dir: dir }
     }
 
     /// Applies payloads in one call, one entry for each.
@@ -110,34 +94,18 @@ impl Harness {
         self.index += payloads.len() as u64;
         let entries: Vec<Committed> = (first..)
             .zip(payloads)
-            .map(|(index, payload)| Committed {
-                index: LogIndex(index),
-                term: Term(1),
-                payload,
-            })
+            .map(|(index, payload)| Committed { index: LogIndex(index), term: Term(1), payload })
             .collect();
         let bytes = Bytes::from(self.index.to_string());
-        self.applier.apply(
-            &entries,
-            Position {
-                index: LogIndex(self.index),
-                bytes,
-            },
-        )
+        self.applier.apply(&entries, Position { index: LogIndex(self.index), bytes })
     }
 
     /// Applies one request in an entry of its own and returns its result.
     pub(in crate::apply) fn request(&mut self, request: Request) -> Result<Applied, Error> {
         let id = self.index + 1;
-        self.entries(vec![commands(&[(id, request)])])
-            .expect("no fault");
-        let (answered, result) = self
-            .kept
-            .results
-            .lock()
-            .expect("not poisoned")
-            .pop()
-            .expect("a result");
+        self.entries(vec![commands(&[(id, request)])]).expect("no fault");
+        let (answered, result) =
+            self.kept.results.lock().expect("not poisoned").pop().expect("a result");
         assert_eq!(answered, id);
         result
     }
@@ -146,12 +114,8 @@ impl Harness {
 /// Makes the payload of one entry.
 pub(super) fn commands(requests: &[(u64, Request)]) -> Payload {
     let encoded = requests.iter().map(|(id, request)| {
-        let command = Command {
-            time: 0,
-            request_id: *id,
-            caller: None,
-            request: Some(request.clone()),
-        };
+        let command =
+            Command { time: 0, request_id: *id, caller: None, request: Some(request.clone()) };
         (*id, command.encode_to_vec())
     });
     frame(encoded)

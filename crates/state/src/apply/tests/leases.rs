@@ -35,19 +35,12 @@ fn revoke(id: i64) -> Request {
 }
 
 fn put(key: &str, lease: i64) -> Request {
-    Request::Put(PutRequest {
-        lease,
-        ..requests::put(key, "v")
-    })
+    Request::Put(PutRequest { lease, ..requests::put(key, "v") })
 }
 
 fn checkpoint(id: i64, remaining_ttl: i64, term: u64) -> Request {
     let leases = vec![LeaseRemaining { id, remaining_ttl }];
-    Request::LeaseCheckpoint(LeaseCheckpoint {
-        term,
-        leases,
-        ..LeaseCheckpoint::default()
-    })
+    Request::LeaseCheckpoint(LeaseCheckpoint { term, leases, ..LeaseCheckpoint::default() })
 }
 
 fn wire(result: Result<Applied, Error>) -> WireError {
@@ -59,8 +52,7 @@ fn wire(result: Result<Applied, Error>) -> WireError {
 
 fn attached(leases: &Leases, id: i64) -> Vec<String> {
     let keys = leases.keys(id).expect("granted").into_iter();
-    keys.map(|key| String::from_utf8_lossy(&key).into_owned())
-        .collect()
+    keys.map(|key| String::from_utf8_lossy(&key).into_owned()).collect()
 }
 
 fn record(harness: &Harness, id: i64) -> Option<LeaseRecord> {
@@ -95,10 +87,7 @@ fn a_revoke_deletes_its_keys_in_order_at_one_revision() {
     harness.request(put("z", 0)).expect("put");
     assert_eq!(attached(&harness.leases, 7), ["a", "b", "c"]);
     let before = harness.store.current_revision();
-    assert_eq!(
-        harness.request(revoke(7)).expect("revoked"),
-        Applied::LeaseRevoked
-    );
+    assert_eq!(harness.request(revoke(7)).expect("revoked"), Applied::LeaseRevoked);
     assert_eq!(harness.store.current_revision(), before + 1);
     assert_eq!(harness.store.keys_count(), 1);
     assert_eq!(record(&harness, 7), None);
@@ -114,9 +103,7 @@ fn a_lease_without_keys_costs_no_revision() {
     harness.request(grant(7, 60)).expect("granted");
     harness.request(put("a", 7)).expect("put");
     let delete = requests::delete("a");
-    harness
-        .request(Request::DeleteRange(delete))
-        .expect("deleted");
+    harness.request(Request::DeleteRange(delete)).expect("deleted");
     let before = harness.store.current_revision();
     harness.request(revoke(7)).expect("revoked");
     assert_eq!(harness.store.current_revision(), before);
@@ -131,23 +118,12 @@ fn expiries_count_only_in_the_term_of_their_leader() {
     assert_eq!(error, WireError::LeaderChanged);
     let error = wire(harness.request(checkpoint(7, 300, TERM + 1)));
     assert_eq!(error, WireError::LeaderChanged);
-    assert_eq!(
-        record(&harness, 7).map(|lease| lease.remaining_ttl),
-        Some(0)
-    );
+    assert_eq!(record(&harness, 7).map(|lease| lease.remaining_ttl), Some(0));
     harness.request(checkpoint(7, 300, TERM)).expect("noted");
-    assert_eq!(
-        record(&harness, 7).map(|lease| lease.remaining_ttl),
-        Some(300)
-    );
-    harness
-        .request(checkpoint(9, 300, TERM))
-        .expect("passed over");
+    assert_eq!(record(&harness, 7).map(|lease| lease.remaining_ttl), Some(300));
+    harness.request(checkpoint(9, 300, TERM)).expect("passed over");
     assert_eq!(record(&harness, 9), None);
-    assert_eq!(
-        harness.request(expire(TERM)).expect("expired"),
-        Applied::LeaseRevoked
-    );
+    assert_eq!(harness.request(expire(TERM)).expect("expired"), Applied::LeaseRevoked);
 }
 
 #[test]
@@ -156,12 +132,8 @@ fn alarms_refuse_leases_as_in_etcd() {
     harness.request(grant(7, 60)).expect("granted");
     let raise = |kind: AlarmType| {
         Request::Alarm(
-            AlarmRequest {
-                action: AlarmAction::Activate.into(),
-                member_id: 1,
-                alarm: kind.into(),
-            }
-            .into(),
+            AlarmRequest { action: AlarmAction::Activate.into(), member_id: 1, alarm: kind.into() }
+                .into(),
         )
     };
     harness.request(raise(AlarmType::Nospace)).expect("raised");
@@ -170,10 +142,7 @@ fn alarms_refuse_leases_as_in_etcd() {
     harness.request(checkpoint(7, 30, TERM)).expect("noted");
     harness.request(revoke(7)).expect("revoking frees space");
     harness.request(raise(AlarmType::Corrupt)).expect("raised");
-    assert_eq!(
-        wire(harness.request(grant(8, 60))),
-        WireError::CorruptCluster
-    );
+    assert_eq!(wire(harness.request(grant(8, 60))), WireError::CorruptCluster);
     assert_eq!(wire(harness.request(revoke(7))), WireError::CorruptCluster);
 }
 
@@ -193,10 +162,7 @@ fn random_request(random: &mut StdRng) -> Request {
             }],
             ..TxnRequest::default()
         }),
-        4 => Request::Put(PutRequest {
-            ignore_lease: true,
-            ..requests::put(key, "kept")
-        }),
+        4 => Request::Put(PutRequest { ignore_lease: true, ..requests::put(key, "kept") }),
         _ => put(key, lease),
     }
 }

@@ -64,20 +64,14 @@ impl goldenscript::Runner for Runner {
             }
             "compact" => {
                 let revision = first(command)?.parse()?;
-                self.apply(Request::Compaction(CompactionRequest {
-                    revision,
-                    physical: false,
-                }))
+                self.apply(Request::Compaction(CompactionRequest { revision, physical: false }))
             }
             "alarm" => self.alarm(command),
             "members" => self.members(command),
             "publish" => self.publish(command),
             "version" => {
                 let version = first(command)?.to_owned();
-                self.apply(Request::SetClusterVersion(SetClusterVersion {
-                    version,
-                    backup: None,
-                }))
+                self.apply(Request::SetClusterVersion(SetClusterVersion { version, backup: None }))
             }
             "lease" => {
                 let id: i64 = first(command)?.parse()?;
@@ -193,14 +187,7 @@ impl Runner {
             Some(kind) => AlarmType::from_str_name(&kind.value).ok_or("unknown kind")?,
         };
         let alarm = alarm as i32;
-        self.apply(Request::Alarm(
-            AlarmRequest {
-                action,
-                member_id,
-                alarm,
-            }
-            .into(),
-        ))
+        self.apply(Request::Alarm(AlarmRequest { action, member_id, alarm }.into()))
     }
 
     /// `members ID=NAME... learner=ID` sets the members as Raft does.
@@ -230,11 +217,7 @@ impl Runner {
         self.apply(Request::PublishMember(PublishMember {
             member_id: member.key.as_deref().unwrap_or("").parse()?,
             name: member.value.clone(),
-            client_urls: args
-                .rest_pos()
-                .iter()
-                .map(|url| url.value.clone())
-                .collect(),
+            client_urls: args.rest_pos().iter().map(|url| url.value.clone()).collect(),
         }))
     }
 
@@ -242,16 +225,8 @@ impl Runner {
         for member in members(&self.harness.store)? {
             let peers = member.peer_ur_ls.join(",");
             let clients = member.client_ur_ls.join(",");
-            let role = if member.is_learner {
-                "learner"
-            } else {
-                "voter"
-            };
-            writeln!(
-                out,
-                "{} {:?} {role} {peers} {clients}",
-                member.id, member.name
-            )?;
+            let role = if member.is_learner { "learner" } else { "voter" };
+            writeln!(out, "{} {:?} {role} {peers} {clients}", member.id, member.name)?;
         }
         for (key, _) in self.harness.store.table_scan(Table::MembersRemoved) {
             writeln!(out, "{} removed", u64::from_be_bytes(key[..].try_into()?))?;
@@ -264,11 +239,7 @@ impl Runner {
 }
 
 fn first(command: &Command) -> Result<&str, Box<dyn Error>> {
-    Ok(command
-        .args
-        .first()
-        .map(|arg| arg.value.as_str())
-        .ok_or("no argument")?)
+    Ok(command.args.first().map(|arg| arg.value.as_str()).ok_or("no argument")?)
 }
 
 fn print_txn(
@@ -277,11 +248,7 @@ fn print_txn(
     depth: usize,
 ) -> Result<(), std::fmt::Error> {
     let pad = "  ".repeat(depth + 1);
-    let branch = if response.succeeded {
-        "success"
-    } else {
-        "failure"
-    };
+    let branch = if response.succeeded { "success" } else { "failure" };
     writeln!(out, "{} txn {branch}", revision(response.header.as_ref()))?;
     for response in &response.responses {
         out.push_str(&pad);
@@ -314,12 +281,7 @@ fn print_range(
     depth: usize,
 ) -> Result<(), std::fmt::Error> {
     let more = if response.more { " more" } else { "" };
-    writeln!(
-        out,
-        "{} count={}{more}",
-        revision(response.header.as_ref()),
-        response.count
-    )?;
+    writeln!(out, "{} count={}{more}", revision(response.header.as_ref()), response.count)?;
     for kv in response.decode_kvs().expect("valid pairs") {
         writeln!(out, "{}{}", "  ".repeat(depth + 1), show(&kv))?;
     }
@@ -338,20 +300,14 @@ fn print_alarms(out: &mut String, alarms: &[AlarmMember]) -> Result<(), std::fmt
 }
 
 fn revision(header: Option<&ResponseHeader>) -> String {
-    header.map_or("no header".to_owned(), |header| {
-        format!("rev={}", header.revision)
-    })
+    header.map_or("no header".to_owned(), |header| format!("rev={}", header.revision))
 }
 
 /// `key=value create..mod version`
 fn show(kv: &KeyValue) -> String {
     let key = String::from_utf8_lossy(&kv.key);
     let value = String::from_utf8_lossy(&kv.value);
-    let lease = if kv.lease == 0 {
-        String::new()
-    } else {
-        format!(" lease={}", kv.lease)
-    };
+    let lease = if kv.lease == 0 { String::new() } else { format!(" lease={}", kv.lease) };
     let create = kv.create_revision;
     let modified = kv.mod_revision;
     let version = kv.version;

@@ -48,9 +48,7 @@ fn one_call_answers_once_after_the_changes_can_be_read() {
 fn entries_without_results_wake_no_caller() {
     let mut harness = Harness::new();
     harness.entries(vec![Payload::Blank]).expect("no fault");
-    harness
-        .entries(vec![commands(&[(0, put_request("a", "1"))])])
-        .expect("no fault");
+    harness.entries(vec![commands(&[(0, put_request("a", "1"))])]).expect("no fault");
     assert_eq!(harness.kept.calls.load(Ordering::Relaxed), 0);
     assert_eq!(harness.applied.load(Ordering::Relaxed), 2);
     assert_eq!(harness.store.current_revision(), 2);
@@ -68,10 +66,7 @@ fn a_refused_command_does_not_affect_others() {
     ]);
     harness.entries(vec![payload]).expect("no fault");
     let results = std::mem::take(&mut *harness.kept.results.lock().expect("not poisoned"));
-    let outcomes: Vec<_> = results
-        .iter()
-        .map(|(id, result)| (*id, result.is_ok()))
-        .collect();
+    let outcomes: Vec<_> = results.iter().map(|(id, result)| (*id, result.is_ok())).collect();
     assert_eq!(outcomes, [(1, true), (2, false), (3, true)]);
     assert_eq!(range(&harness.store, &get("a..")).expect("reads").count, 2);
 }
@@ -109,9 +104,7 @@ fn a_snapshot_carries_keys_users_leases_alarms_and_position() {
         member_id: 7,
         alarm: AlarmType::Nospace as i32,
     };
-    source
-        .request(Request::Alarm(alarm.into()))
-        .expect("applied");
+    source.request(Request::Alarm(alarm.into())).expect("applied");
     let mut snapshot = source.applier.snapshot().expect("a snapshot");
     let mut content = Vec::new();
     while let Some(chunk) = snapshot.next_chunk().expect("a chunk") {
@@ -122,10 +115,7 @@ fn a_snapshot_carries_keys_users_leases_alarms_and_position() {
     for request in [put_request("gone", "1"), grant(6), add_user("gone")] {
         target.request(request).expect("applied");
     }
-    let position = Position {
-        index: LogIndex(2),
-        bytes: "2".into(),
-    };
+    let position = Position { index: LogIndex(2), bytes: "2".into() };
     let loaded = target.applier.loader()(&mut &content[..], position.clone()).expect("loaded");
     target.applier.install(loaded, position).expect("installed");
     assert_eq!(target.applied.load(Ordering::Relaxed), 2);
@@ -138,10 +128,7 @@ fn a_snapshot_carries_keys_users_leases_alarms_and_position() {
     assert!(target.alarms.is_active(AlarmType::Nospace));
     target.index = 2;
     let refused = target.request(put_request("b", "1")).expect_err("no space");
-    assert!(
-        matches!(refused, Error::Wire(kvd_api::error::WireError::NoSpace)),
-        "{refused}"
-    );
+    assert!(matches!(refused, Error::Wire(kvd_api::error::WireError::NoSpace)), "{refused}");
 }
 
 #[test]
@@ -164,9 +151,7 @@ fn every_reply_has_the_revision_of_its_own_command() {
         (5, user),
         (6, put_request("a", "2")),
     ];
-    harness
-        .entries(vec![commands(&requests)])
-        .expect("no fault");
+    harness.entries(vec![commands(&requests)]).expect("no fault");
     let revisions = harness.kept.revisions.lock().expect("not poisoned").clone();
     assert_eq!(revisions, [(1, 2), (2, 2), (3, 3), (4, 4), (5, 4), (6, 5)]);
 }

@@ -22,10 +22,7 @@ fn add(name: &str) -> Request {
 }
 
 fn grant(user: &str, role: &str) -> Request {
-    Request::AuthUserGrantRole(AuthUserGrantRoleRequest {
-        user: user.into(),
-        role: role.into(),
-    })
+    Request::AuthUserGrantRole(AuthUserGrantRoleRequest { user: user.into(), role: role.into() })
 }
 
 fn role(name: &str) -> Request {
@@ -73,21 +70,9 @@ fn the_rules_are_etcds() {
         (role(""), "etcdserver: role name is empty", 3),
         (role("r"), "", 4),
         (role("r"), "etcdserver: role name already exists", 4),
-        (
-            permit("r", Type::Read, "", ""),
-            "etcdserver: invalid auth management",
-            4,
-        ),
-        (
-            permit("r", Type::Read, "b", "a"),
-            "etcdserver: invalid auth management",
-            4,
-        ),
-        (
-            permit("none", Type::Read, "a", ""),
-            "etcdserver: role name not found",
-            4,
-        ),
+        (permit("r", Type::Read, "", ""), "etcdserver: invalid auth management", 4),
+        (permit("r", Type::Read, "b", "a"), "etcdserver: invalid auth management", 4),
+        (permit("none", Type::Read, "a", ""), "etcdserver: role name not found", 4),
         (permit("r", Type::Read, "b", ""), "", 5),
         (permit("r", Type::Readwrite, "b", ""), "", 6),
         (permit("r", Type::Read, "a", "\0"), "", 7),
@@ -118,20 +103,14 @@ fn the_rules_are_etcds() {
         ),
         (grant("root", "r"), "", 8),
         // Deleting a role revokes it from its users.
-        (
-            Request::AuthRoleDelete(AuthRoleDeleteRequest { role: "r".into() }),
-            "",
-            9,
-        ),
+        (Request::AuthRoleDelete(AuthRoleDeleteRequest { role: "r".into() }), "", 9),
         (
             Request::AuthRoleDelete(AuthRoleDeleteRequest { role: "r".into() }),
             "etcdserver: role name not found",
             9,
         ),
         (
-            Request::AuthUserDelete(AuthUserDeleteRequest {
-                name: "none".into(),
-            }),
+            Request::AuthUserDelete(AuthUserDeleteRequest { name: "none".into() }),
             "etcdserver: user name not found",
             9,
         ),
@@ -145,26 +124,14 @@ fn the_rules_are_etcds() {
     }
     // From here on requests need a caller.
     for request in [add("x"), enable(), Request::Put(PutRequest::default())] {
-        assert_eq!(
-            refused(&mut harness, request),
-            "etcdserver: user name is empty"
-        );
+        assert_eq!(refused(&mut harness, request), "etcdserver: user name is empty");
     }
     let stored = |key: &[u8]| harness.store.table_get(Table::Auth, key);
     assert_eq!(stored(b"authEnabled").as_deref(), Some(&[1][..]));
-    assert_eq!(
-        stored(b"authRevision").as_deref(),
-        Some(&9_u64.to_be_bytes()[..])
-    );
-    let root = harness
-        .store
-        .table_get(Table::AuthUsers, b"root")
-        .expect("stored");
+    assert_eq!(stored(b"authRevision").as_deref(), Some(&9_u64.to_be_bytes()[..]));
+    let root = harness.store.table_get(Table::AuthUsers, b"root").expect("stored");
     let root = authpb::User::decode(root).expect("a user");
-    assert_eq!(
-        (&root.password[..], root.roles),
-        (&b"hash"[..], vec!["root".to_owned()])
-    );
+    assert_eq!((&root.password[..], root.roles), (&b"hash"[..], vec!["root".to_owned()]));
     assert!(root.options.is_some(), "as etcd stores it");
 }
 
@@ -192,10 +159,7 @@ fn a_token_needs_the_current_password() {
         })
     };
     let old = harness.request(authenticate(checked_at));
-    assert!(
-        matches!(old, Err(Error::Wire(WireError::RevisionOfAuthStoreIsOld))),
-        "{old:?}"
-    );
+    assert!(matches!(old, Err(Error::Wire(WireError::RevisionOfAuthStoreIsOld))), "{old:?}");
     let revision = harness.auth.view().revision();
     let new = harness.request(authenticate(revision)).expect("a token");
     assert!(matches!(new, Applied::TokenAssigned { .. }), "{new:?}");

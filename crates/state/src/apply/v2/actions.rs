@@ -26,10 +26,8 @@ pub(in crate::apply) fn apply_counted(
     let kind = Kind::of(&request);
     let applied = apply(writer, leases, request)?;
     if let Applied::V2(reply) = &applied {
-        let went_well = matches!(
-            reply.outcome,
-            Some(kvd_api::pb::kvdcommandpb::v2_reply::Outcome::Event(_))
-        );
+        let went_well =
+            matches!(reply.outcome, Some(kvd_api::pb::kvdcommandpb::v2_reply::Outcome::Event(_)));
         metrics.v2.count(kind, went_well);
     }
     Ok(applied)
@@ -46,10 +44,7 @@ fn apply(writer: &mut Writer, leases: &Leases, request: V2Request) -> Outcome<Ap
     let lease = request.lease;
     let ttl = request.ttl.unwrap_or_default();
     let mut txn = writer.txn();
-    let action = Action {
-        txn: &mut txn,
-        request,
-    };
+    let action = Action { txn: &mut txn, request };
     let outcome = match action.run() {
         Ok(event) => ReplyOutcome::Event(event),
         Err(Refusal::Refused(error)) => ReplyOutcome::Error(error),
@@ -57,11 +52,7 @@ fn apply(writer: &mut Writer, leases: &Leases, request: V2Request) -> Outcome<Ap
     };
     let mut changes = txn.lease_changes().iter();
     let is_granted = changes.any(|change| change.to != 0);
-    let grant = is_granted.then_some(LeaseRecord {
-        id: lease,
-        ttl,
-        remaining_ttl: 0,
-    });
+    let grant = is_granted.then_some(LeaseRecord { id: lease, ttl, remaining_ttl: 0 });
     if let Some(grant) = &grant {
         leases.grant(grant.id, grant.ttl);
     }
@@ -73,10 +64,7 @@ fn apply(writer: &mut Writer, leases: &Leases, request: V2Request) -> Outcome<Ap
     for id in ended {
         lease::forget(writer, leases, id);
     }
-    Ok(Applied::V2(V2Reply {
-        outcome: Some(outcome),
-        index: unsigned(index),
-    }))
+    Ok(Applied::V2(V2Reply { outcome: Some(outcome), index: unsigned(index) }))
 }
 
 /// Deletes the node of an expired lease and all nodes below it.
@@ -209,36 +197,21 @@ impl Action<'_, '_> {
             return Err(refused(code::ROOT_READ_ONLY, "/"));
         }
         let missing = self.missing_directories(&path)?;
-        let existing = if missing.is_empty() {
-            tree::find(self.txn, &path)?
-        } else {
-            None
-        };
+        let existing = if missing.is_empty() { tree::find(self.txn, &path)? } else { None };
         match &existing {
             Some(_) if !replace => return Err(refused(code::NODE_EXIST, path)),
             Some(existing) if existing.dir => return Err(refused(code::NOT_FILE, path)),
             Some(_) | None => {}
         }
         let index = self.index();
-        let node = V2Node {
-            modified_index: index,
-            created_index: index,
-            ..V2Node::default()
-        };
+        let node = V2Node { modified_index: index, created_index: index, ..V2Node::default() };
         for directory in missing {
-            let record = V2Node {
-                dir: true,
-                ..node.clone()
-            };
+            let record = V2Node { dir: true, ..node.clone() };
             let record = record.encode_to_vec().into();
             self.txn.put(keys::node_key(&directory), record, 0)?;
         }
         let dir = self.request.dir;
-        let value = if dir {
-            Bytes::new()
-        } else {
-            self.request.value.clone()
-        };
+        let value = if dir { Bytes::new() } else { self.request.value.clone() };
         let node = self.put(path, V2Node { dir, value, ..node })?;
         Ok(V2Event {
             action: action.to_owned(),
@@ -259,11 +232,7 @@ impl Action<'_, '_> {
         let mut missing = Vec::new();
         for ancestor in tree::ancestors(path) {
             // Nothing exists below a missing directory.
-            let node = if missing.is_empty() {
-                tree::find(self.txn, &ancestor)?
-            } else {
-                None
-            };
+            let node = if missing.is_empty() { tree::find(self.txn, &ancestor)? } else { None };
             match node {
                 Some(node) if node.dir => {}
                 Some(_) => return Err(refused(code::NOT_DIR, ancestor)),
@@ -349,11 +318,7 @@ impl Action<'_, '_> {
         if node.dir {
             return Err(refused(code::NOT_FILE, path.clone()));
         }
-        let V2Request {
-            prev_index: wanted_index,
-            prev_value: wanted,
-            ..
-        } = &self.request;
+        let V2Request { prev_index: wanted_index, prev_value: wanted, .. } = &self.request;
         let is_index = *wanted_index == 0 || *wanted_index == node.modified_index;
         let is_value = wanted.is_empty() || *wanted == node.value;
         let index = format!("[{wanted_index} != {}]", node.modified_index);

@@ -42,20 +42,11 @@ pub enum History {
 /// Errors: [`Error::Compacted`] if `revision` was compacted; a newer one works.
 pub fn history(store: &Store, revision: i64, since: i64) -> Result<History> {
     let (key, range_end) = ring();
-    let options = RangeOptions {
-        revision,
-        keys_only: true,
-        ..RangeOptions::default()
-    };
+    let options = RangeOptions { revision, keys_only: true, ..RangeOptions::default() };
     let encoded_pairs = store.range(&key, &range_end, &options)?.kvs;
-    let pairs = encoded_pairs
-        .iter()
-        .map(decode)
-        .collect::<Result<Vec<KeyValue>>>()?;
-    let mut events: Vec<(i64, Bytes)> = pairs
-        .into_iter()
-        .map(|pair| (pair.mod_revision, pair.key))
-        .collect();
+    let pairs = encoded_pairs.iter().map(decode).collect::<Result<Vec<KeyValue>>>()?;
+    let mut events: Vec<(i64, Bytes)> =
+        pairs.into_iter().map(|pair| (pair.mod_revision, pair.key)).collect();
     events.sort_unstable();
     let is_full = events.len() >= usize::from(EVENTS_MAX);
     if let Some((oldest, _)) = events.first()

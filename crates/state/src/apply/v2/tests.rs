@@ -56,14 +56,12 @@ impl goldenscript::Runner for Runner {
             }
             "expire" => {
                 let id = command.args[0].value.parse()?;
-                self.harness
-                    .request(Request::LeaseExpire(LeaseExpire { id, term: 1 }))?;
+                self.harness.request(Request::LeaseExpire(LeaseExpire { id, term: 1 }))?;
                 return Ok(String::new());
             }
             "revoke" => {
                 let id = command.args[0].value.parse()?;
-                self.harness
-                    .request(Request::LeaseRevoke(LeaseRevokeRequest { id }))?;
+                self.harness.request(Request::LeaseRevoke(LeaseRevokeRequest { id }))?;
                 return Ok(String::new());
             }
             "ring" => return self.ring(),
@@ -133,19 +131,12 @@ impl Runner {
     }
 
     fn leases(&self) -> String {
-        let leases = self
-            .harness
-            .store
-            .table_scan(kvd_mvcc::Table::Lease)
-            .into_iter();
+        let leases = self.harness.store.table_scan(kvd_mvcc::Table::Lease).into_iter();
         let mut out = String::new();
         for (key, _) in leases {
             let id = i64::from_be_bytes(key[..].try_into().expect("eight bytes"));
             let keys = self.harness.leases.keys(id).expect("it is known");
-            let keys: Vec<_> = keys
-                .iter()
-                .map(|key| key.escape_ascii().to_string())
-                .collect();
+            let keys: Vec<_> = keys.iter().map(|key| key.escape_ascii().to_string()).collect();
             writeln!(out, "{id}: {}", keys.join(" ")).expect("a string");
         }
         assert!(self.harness.leases.ids().is_empty(), "v3 sees no leases");
@@ -160,11 +151,7 @@ impl Runner {
                 let key = Bytes::from_static(b"\0");
                 let mut range_end = key.clone();
                 hide(&key, &mut range_end);
-                let request = RangeRequest {
-                    key,
-                    range_end,
-                    ..RangeRequest::default()
-                };
+                let request = RangeRequest { key, range_end, ..RangeRequest::default() };
                 let response = range(&self.harness.store, &request)?;
                 for kv in response.decode_kvs()? {
                     writeln!(out, "{}", kv.key.escape_ascii())?;
@@ -173,10 +160,7 @@ impl Runner {
             }
             "put" => {
                 let key = command.args[1].value.clone().into();
-                self.harness.request(Request::Put(PutRequest {
-                    key,
-                    ..PutRequest::default()
-                }))?;
+                self.harness.request(Request::Put(PutRequest { key, ..PutRequest::default() }))?;
             }
             "delete-all" => {
                 let request = DeleteRangeRequest {
@@ -233,11 +217,7 @@ fn show_node(node: &V2Node, depth: usize, out: &mut String) {
     }
     out.push_str(&format!(" {}/{}", node.modified_index, node.created_index));
     if node.expiration != 0 {
-        out.push_str(&format!(
-            " until {} ({})",
-            node.expiration / SECOND,
-            node.ttl
-        ));
+        out.push_str(&format!(" until {} ({})", node.expiration / SECOND, node.ttl));
     }
     for child in &node.nodes {
         out.push('\n');
@@ -250,10 +230,7 @@ fn show_node(node: &V2Node, depth: usize, out: &mut String) {
 fn the_ring_keeps_the_last_thousand_events() {
     let mut harness = Harness::new();
     let put = |harness: &mut Harness| {
-        let request = V2Request {
-            path: "/a".into(),
-            ..V2Request::default()
-        };
+        let request = V2Request { path: "/a".into(), ..V2Request::default() };
         harness.request(Request::V2(request)).expect("it is set");
     };
     for _ in 0..1_000 {
@@ -281,8 +258,6 @@ fn the_ring_keeps_the_last_thousand_events() {
         physical: false,
     };
     harness.request(Request::Compaction(request)).unwrap();
-    harness
-        .store
-        .wait_compacted(harness.store.compacted_revision());
+    harness.store.wait_compacted(harness.store.compacted_revision());
     assert_eq!(kept(&harness, 3), Ok((Some(3), 1_000)));
 }

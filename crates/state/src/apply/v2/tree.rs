@@ -44,10 +44,7 @@ pub(super) fn refused(code: u32, cause: impl Into<Bytes>) -> Refusal {
 /// Returns the node at a clean path, or `None`. The root always exists.
 pub(super) fn find(view: &(impl View + ?Sized), path: &Bytes) -> Result<Option<V2Node>, Error> {
     if path.is_empty() {
-        let node = V2Node {
-            dir: true,
-            ..V2Node::default()
-        };
+        let node = V2Node { dir: true, ..V2Node::default() };
         return Ok(Some(node));
     }
     let result = view.range(&keys::node_key(path), &[], &RangeOptions::default())?;
@@ -64,10 +61,7 @@ fn stored(encoded: &Bytes) -> Result<V2Node, Error> {
 }
 
 fn damaged(problem: String) -> Error {
-    Error::Corrupt {
-        place: "a stored node of the v2 tree".to_owned(),
-        problem,
-    }
+    Error::Corrupt { place: "a stored node of the v2 tree".to_owned(), problem }
 }
 
 /// Returns the node at a clean path.
@@ -99,11 +93,7 @@ pub(super) fn ancestors(path: &Bytes) -> impl Iterator<Item = Bytes> {
 ///
 /// Errors: [`Error::Compacted`]; faults of the store.
 pub fn existed(store: &Store, path: &Bytes, revision: i64) -> Result<bool, Error> {
-    let options = RangeOptions {
-        revision,
-        count_only: true,
-        ..RangeOptions::default()
-    };
+    let options = RangeOptions { revision, count_only: true, ..RangeOptions::default() };
     let result = store.range(&keys::node_key(path), &[], &options)?;
     Ok(result.count > 0)
 }
@@ -111,12 +101,8 @@ pub fn existed(store: &Store, path: &Bytes, revision: i64) -> Result<bool, Error
 /// Returns true if a directory has no nodes, not even hidden ones.
 pub(super) fn is_empty(view: &(impl View + ?Sized), directory: &[u8]) -> Result<bool, Error> {
     let (key, range_end) = keys::below(directory, 1);
-    let options = RangeOptions {
-        keys_only: true,
-        limit: 1,
-        count_max: 1,
-        ..RangeOptions::default()
-    };
+    let options =
+        RangeOptions { keys_only: true, limit: 1, count_max: 1, ..RangeOptions::default() };
     Ok(view.range(&key, &range_end, &options)?.kvs.is_empty())
 }
 
@@ -135,11 +121,7 @@ pub fn get(
     if node.dir {
         node.nodes = children(view, path, recursive, now)?;
     }
-    Ok(V2Event {
-        action: "get".to_owned(),
-        node: Some(node),
-        ..V2Event::default()
-    })
+    Ok(V2Event { action: "get".to_owned(), node: Some(node), ..V2Event::default() })
 }
 
 fn children(
@@ -182,11 +164,7 @@ fn children(
 
 /// Returns the description of a stored node at the time `now`.
 pub(super) fn told(node: &V2Node, now: i64) -> V2Node {
-    V2Node {
-        ttl: ttl(node.expiration, now),
-        has_value: !node.dir,
-        ..node.clone()
-    }
+    V2Node { ttl: ttl(node.expiration, now), has_value: !node.dir, ..node.clone() }
 }
 
 /// Returns the seconds from `now` to `expiration`, rounded up, or 0 without an expiration.

@@ -49,10 +49,7 @@ fn public_keys_verify_signatures_of_private_keys() {
             }
         }
         let error = verifier.sign("alice", 7).expect_err(&row);
-        assert_eq!(
-            error.to_string(),
-            "auth: token signing attempted with verify-only key"
-        );
+        assert_eq!(error.to_string(), "auth: token signing attempted with verify-only key");
         let (signed, signature) = token.rsplit_once('.').expect("a signature");
         let forged = format!("{}x.{signature}", &signed[..signed.len() - 1]);
         assert!(verifier.caller(&forged).is_none(), "{row}");
@@ -105,12 +102,7 @@ fn keys_that_do_not_fit_are_refused() {
         ("ES256", "rsa-pkcs1.pem", "", "EC key"),
         ("ES384", "p256-sec1.pem", "", "key of this curve"),
         ("EdDSA", "rsa-pkcs1.pem", "", "Ed25519 key"),
-        (
-            "RS256",
-            "rsa-pkcs1.pem",
-            "p256-public.pem",
-            "keys don't match",
-        ),
+        ("RS256", "rsa-pkcs1.pem", "p256-public.pem", "keys don't match"),
     ] {
         let error = match load(method, private, public) {
             Ok(_) => panic!("{method} {private} {public} is taken"),
@@ -118,8 +110,5 @@ fn keys_that_do_not_fit_are_refused() {
         };
         assert!(error.contains(complaint), "{method} {private}: {error}");
     }
-    assert!(matches!(
-        load("RS256", "none.pem", ""),
-        Err(Error::Io { .. })
-    ));
+    assert!(matches!(load("RS256", "none.pem", ""), Err(Error::Io { .. })));
 }

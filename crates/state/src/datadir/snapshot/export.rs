@@ -139,9 +139,7 @@ fn write_buckets(writer: &mut Writer, buckets: &[(&str, Pairs)]) -> Result<()> {
 fn pairs(bucket: &str, content: &Content, tables: &Entries) -> Result<Pairs> {
     let table = |wanted: Table| -> Pairs {
         let wanted = tables.iter().filter(|(table, ..)| *table == wanted);
-        wanted
-            .map(|(_, key, value)| (key.clone(), value.clone()))
-            .collect()
+        wanted.map(|(_, key, value)| (key.clone(), value.clone())).collect()
     };
     let mut pairs = match bucket {
         "alarm" => table(Table::Alarm),
@@ -211,9 +209,7 @@ fn storage_version(content: &Content) -> Bytes {
     let mut version = entries
         .filter(|(table, key, _)| *table == Table::Cluster && key == "clusterVersion")
         .map(|(.., value)| value.clone());
-    version
-        .next()
-        .unwrap_or_else(|| Bytes::from_static(STORAGE_VERSION.as_bytes()))
+    version.next().unwrap_or_else(|| Bytes::from_static(STORAGE_VERSION.as_bytes()))
 }
 
 fn unwritable(error: serde_json::Error) -> Error {

@@ -46,11 +46,7 @@ pub(super) fn value(member: &Member) -> serde_json::Result<Vec<u8>> {
 
 /// Returns the value of `confState`, which lists voters and learners.
 pub(super) fn conf_state(voters: Vec<u64>, learners: Vec<u64>) -> serde_json::Result<Vec<u8>> {
-    serde_json::to_vec(&ConfState {
-        voters,
-        learners,
-        auto_leave: false,
-    })
+    serde_json::to_vec(&ConfState { voters, learners, auto_leave: false })
 }
 
 #[cfg(test)]

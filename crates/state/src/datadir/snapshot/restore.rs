@@ -159,12 +159,8 @@ impl Restore {
     ) -> Result<()> {
         let member_dir = self.data_dir.join("member");
         directories::create_durably(&[&self.data_dir, &member_dir, wal_dir])?;
-        let position = kvd_raft::seed_log(
-            wal_dir,
-            own_identity.cluster_id,
-            own_identity.member_id,
-            members,
-        )?;
+        let position =
+            kvd_raft::seed_log(wal_dir, own_identity.cluster_id, own_identity.member_id, members)?;
         for member in members {
             tracing::info!(
                 cluster_id = format!("{:x}", own_identity.cluster_id),
@@ -173,10 +169,7 @@ impl Restore {
                 "added member"
             );
         }
-        let import = Import {
-            bump_revision: self.bump_revision,
-            engine: self.engine,
-        };
+        let import = Import { bump_revision: self.bump_revision, engine: self.engine };
         let position = store_position(position);
         let entries = members.iter().map(member_entry).collect();
         let store_dir = member_dir.join("store");
@@ -213,11 +206,8 @@ impl Import {
         position: Position,
     ) -> Result<()> {
         let mut builder = Builder::new(dir, self.engine, CACHE_BYTES)?;
-        let Copied {
-            mut newest,
-            mut scheduled,
-            finished,
-        } = source.copy(&mut builder, &mut entries)?;
+        let Copied { mut newest, mut scheduled, finished } =
+            source.copy(&mut builder, &mut entries)?;
         if !unlock_tables(&mut entries) {
             tracing::warn!(
                 "the data comes from a locked standby that had no root user, so authentication is \
@@ -230,10 +220,7 @@ impl Import {
             let bump = i64::try_from(self.bump_revision).ok();
             let bumped = bump.and_then(|bump| newest.max(scheduled.unwrap_or(0)).checked_add(bump));
             newest = bumped.ok_or_else(|| {
-                Error::Backup(format!(
-                    "the revision cannot be raised by {}",
-                    self.bump_revision
-                ))
+                Error::Backup(format!("the revision cannot be raised by {}", self.bump_revision))
             })?;
             // As in etcd, a record without a key takes the new revision.
             builder.record(Revision::new(newest, 0).key(), &[])?;
@@ -258,9 +245,8 @@ impl Import {
 /// Returns the entry that gives a bumped revision the current time, if it would have an earlier one.
 fn time_entry(entries: &Entries, revision: i64) -> Option<(Table, Bytes, Bytes)> {
     let now = unix_seconds().to_be_bytes();
-    let (.., last) = entries
-        .iter()
-        .rfind(|(table, key, _)| *table == Table::Meta && key.starts_with(TIME))?;
+    let (.., last) =
+        entries.iter().rfind(|(table, key, _)| *table == Table::Meta && key.starts_with(TIME))?;
     let key = [TIME, &revision.to_be_bytes()].concat();
     (last[..] < now[..]).then(|| (Table::Meta, key.into(), now.to_vec().into()))
 }
@@ -268,10 +254,7 @@ fn time_entry(entries: &Entries, revision: i64) -> Option<(Table, Bytes, Bytes)>
 /// The database of a snapshot file.
 impl Source for Reader {
     fn copy(&mut self, builder: &mut Builder, entries: &mut Entries) -> Result<Copied> {
-        let mut copied = Copied {
-            newest: records(self, builder)?,
-            ..Copied::default()
-        };
+        let mut copied = Copied { newest: records(self, builder)?, ..Copied::default() };
         for (bucket, table) in TABLES {
             each(self, bucket, |key, value| {
                 check(table, &key, &value)?;

@@ -125,26 +125,16 @@ enum Newest<'a> {
 
 /// Returns the copy that has the acknowledged writes of all others, or `None` if none is known to.
 fn newest(survivors: &[Survivor]) -> Option<Newest<'_>> {
-    if survivors.len() > 1
-        && survivors
-            .iter()
-            .any(|it| it.last_index() == 0 || it.is_older())
-    {
+    if survivors.len() > 1 && survivors.iter().any(|it| it.last_index() == 0 || it.is_older()) {
         return None;
     }
-    let best = survivors
-        .iter()
-        .max_by_key(|it| (it.number("kvd_log_last_term"), it.last_index()))?;
+    let best =
+        survivors.iter().max_by_key(|it| (it.number("kvd_log_last_term"), it.last_index()))?;
     if !survivors.iter().any(|it| has_backup(&it.metrics)) {
         return Some(Newest::Survivor(best));
     }
-    let mut states = survivors
-        .iter()
-        .flat_map(|it| it.metrics.each(END_REVISION, "state"));
-    let end = survivors
-        .iter()
-        .map(|it| it.number("kvd_backup_end_index"))
-        .max()?;
+    let mut states = survivors.iter().flat_map(|it| it.metrics.each(END_REVISION, "state"));
+    let end = survivors.iter().map(|it| it.number("kvd_backup_end_index")).max()?;
     if end == 0 || states.any(|(state, _)| state != "restorable") {
         None
     } else if survivors.iter().any(|it| it.committed() >= end) {
@@ -157,9 +147,7 @@ fn newest(survivors: &[Survivor]) -> Option<Newest<'_>> {
 /// Returns the remedy for a quorum loss. `recover-quorum.sh` looks for its sentence about the newest copy.
 pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
     let mut copies: Vec<String> = survivors.iter().map(Survivor::describe).collect();
-    copies.extend(BTreeSet::from_iter(
-        survivors.iter().flat_map(Survivor::describe_backups),
-    ));
+    copies.extend(BTreeSet::from_iter(survivors.iter().flat_map(Survivor::describe_backups)));
     let has_backup = survivors.iter().any(|it| has_backup(&it.metrics));
     if has_backup && copies.len() == survivors.len() {
         copies.push("the end of the backup is unknown".to_owned());
@@ -201,18 +189,15 @@ mod tests {
 
     /// Returns the remedy for logs with a commit index, a last term and a last index.
     fn advice(logs: &[[u64; 3]], backup_state: &str, backup_index: u64) -> String {
-        let survivors = logs
-            .iter()
-            .enumerate()
-            .map(|(number, [committed, term, last])| Survivor {
-                name: format!("m{number}"),
-                status: None,
-                metrics: Metrics(format!(
-                    "etcd_server_proposals_committed_total {committed}\nkvd_log_last_term {term}\n\
+        let survivors = logs.iter().enumerate().map(|(number, [committed, term, last])| Survivor {
+            name: format!("m{number}"),
+            status: None,
+            metrics: Metrics(format!(
+                "etcd_server_proposals_committed_total {committed}\nkvd_log_last_term {term}\n\
                  {LAST_INDEX} {last}\nkvd_backup_enabled 1\nkvd_backup_end_index {backup_index}\n\
                  {END_REVISION}{{history=\"h\",state=\"{backup_state}\"}} 5\n"
-                )),
-            });
+            )),
+        });
         remedy(&Vec::from_iter(survivors), None)
     }
 
@@ -240,12 +225,7 @@ mod tests {
             (one, "diverged", 5, "No copy"),
             (one, "unreadable", 0, "No copy"),
             (&[[8, 2, 12], [10, 2, 11]], "restorable", 10, "is member m0"),
-            (
-                &[[10, 3, 11], [10, 2, 30]],
-                "restorable",
-                10,
-                "is member m0",
-            ),
+            (&[[10, 3, 11], [10, 2, 30]], "restorable", 10, "is member m0"),
             (&[[10, 2, 10], [0, 0, 0]], "restorable", 10, "No copy"),
         ] {
             let text = advice(logs, state, index);

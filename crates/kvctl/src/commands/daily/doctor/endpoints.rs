@@ -87,20 +87,17 @@ impl Endpoints {
     pub(super) fn serving_subset(&self) -> Option<Vec<String>> {
         let serving = self.0.iter().filter(|it| it.is_serving());
         let serving = Vec::from_iter(serving.map(|it| it.endpoint.clone()));
-        (1..self.0.len())
-            .contains(&serving.len())
-            .then_some(serving)
+        (1..self.0.len()).contains(&serving.len()).then_some(serving)
     }
 
     /// Returns a finding for each endpoint that has not answered, unless its member has a finding of its own.
     pub(super) fn unreachable(&self, contacts: &[Contact]) -> Vec<Finding> {
         let absent = contacts.iter().filter(|it| !it.is_running());
         let reported = Vec::from_iter(absent.flat_map(|it| &it.member.client_ur_ls));
-        let unreported = self.0.iter().filter(|answer| {
-            !reported
-                .iter()
-                .any(|url| address(url) == address(&answer.endpoint))
-        });
+        let unreported = self
+            .0
+            .iter()
+            .filter(|answer| !reported.iter().any(|url| address(url) == address(&answer.endpoint)));
         unreported.filter_map(Answer::failure).collect()
     }
 
@@ -118,14 +115,8 @@ impl Endpoints {
         for failure in self.0.iter().filter_map(Answer::failure) {
             problem = format!("{problem}; {}", failure.problem);
         }
-        let serving = groups
-            .iter()
-            .filter(|group| group.iter().any(|it| it.is_serving()));
-        let remedy = if serving.count() == 1 {
-            REPLACE_STRAY
-        } else {
-            CHOOSE_DATA
-        };
+        let serving = groups.iter().filter(|group| group.iter().any(|it| it.is_serving()));
+        let remedy = if serving.count() == 1 { REPLACE_STRAY } else { CHOOSE_DATA };
         Some(Finding {
             problem,
             remedy: format!("If --endpoints lists the wrong addresses, correct it. {remedy}"),
@@ -136,11 +127,7 @@ impl Endpoints {
     /// Groups the endpoints that have told anything about themselves by cluster.
     fn groups(&self) -> Vec<Vec<&Answer>> {
         let mut groups: Vec<Vec<&Answer>> = Vec::new();
-        for answer in self
-            .0
-            .iter()
-            .filter(|it| it.status.is_ok() || it.is_running)
-        {
+        for answer in self.0.iter().filter(|it| it.status.is_ok() || it.is_running) {
             let mut all = groups.iter_mut();
             match all.find(|group| !group.iter().any(|it| it.is_separate_from(answer))) {
                 Some(group) => group.push(answer),
@@ -232,11 +219,7 @@ fn describe(group: &[&Answer]) -> String {
         "{endpoints}: cluster {:x} at revision {}, {}",
         header.cluster_id,
         header.revision,
-        if has_leader {
-            "serving"
-        } else {
-            "without a leader"
-        }
+        if has_leader { "serving" } else { "without a leader" }
     )
 }
 

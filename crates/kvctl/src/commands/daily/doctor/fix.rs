@@ -28,21 +28,16 @@ pub(super) async fn fix(
     is_agreed: bool,
     to: &mut Streams<'_>,
 ) -> Result<bool, Failure> {
-    let alarms = if examination.has_quorum {
-        session.client.alarm_list().await?.alarms
-    } else {
-        Vec::new()
-    };
+    let alarms =
+        if examination.has_quorum { session.client.alarm_list().await?.alarms } else { Vec::new() };
     let members = Vec::from_iter(examination.contacts.iter().map(|it| it.member.clone()));
     // Some releases of etcd lift a fence when another alarm ends.
     if fence(&alarms, &members).is_some() {
         notify(to, "--fix leaves a fenced cluster alone.")?;
         return Ok(false);
     }
-    let alarms: Vec<AlarmMember> = alarms
-        .into_iter()
-        .filter(|alarm| alarm.alarm() == AlarmType::Nospace)
-        .collect();
+    let alarms: Vec<AlarmMember> =
+        alarms.into_iter().filter(|alarm| alarm.alarm() == AlarmType::Nospace).collect();
     let needs_space = |contact: &&Contact| {
         report_of(examination, contact).is_some_and(|report| {
             !alarms.is_empty() || is_bad(report, "quota") || is_bad(report, "fragmentation")
@@ -61,9 +56,7 @@ pub(super) async fn fix(
     }
     notify(to, &format!("{plan}. Keys and history are preserved."))?;
     if !is_agreed && !confirm(&globals.with_profile("Go on?"), to)? {
-        return Err(Failure::error(
-            "nothing was changed; use --yes to skip the confirmation",
-        ));
+        return Err(Failure::error("nothing was changed; use --yes to skip the confirmation"));
     }
     let patient = session.without_default_timeout(globals);
     for (contact, name) in stores.iter().zip(names) {
@@ -75,10 +68,7 @@ pub(super) async fn fix(
                 notify(to, &format!("{name}: {error}"))?;
             }
             Err(error) => {
-                return Err(Failure::because(
-                    &format!("cannot defragment {name}"),
-                    &error,
-                ));
+                return Err(Failure::because(&format!("cannot defragment {name}"), &error));
             }
         }
     }
@@ -93,11 +83,7 @@ fn report_of<'e>(examination: &'e Examination, contact: &Contact) -> Option<&'e 
 }
 
 fn is_bad(report: &MemberReport, condition: &str) -> bool {
-    report
-        .view
-        .conditions()
-        .iter()
-        .any(|it| it.name == condition && it.state() == State::Bad)
+    report.view.conditions().iter().any(|it| it.name == condition && it.state() == State::Bad)
 }
 
 /// Disarms the alarms, unless a member that runs has no room or cannot be checked.
@@ -107,11 +93,7 @@ async fn disarm(
     alarms: &[AlarmMember],
     to: &mut Streams<'_>,
 ) -> Outcome {
-    for contact in roster::contacts(client)
-        .await?
-        .iter()
-        .filter(|it| it.is_running())
-    {
+    for contact in roster::contacts(client).await?.iter().filter(|it| it.is_running()) {
         let name = contact.name();
         let Some((status, report)) = contact.status().zip(report_of(before, contact)) else {
             return notify(to, &format!("NOSPACE stays: {name} cannot be checked"));

@@ -19,23 +19,12 @@ pub(super) async fn examine(client: &Client) -> (Vec<QuotaUsage>, Vec<String>, V
     }
     match &limits {
         Ok(limits) => {
-            notes.extend(
-                limits
-                    .iter()
-                    .map(|it| format!("rate limit of {}", limit::describe(it))),
-            );
+            notes.extend(limits.iter().map(|it| format!("rate limit of {}", limit::describe(it))));
         }
         // Only root sees rate limits, and only kvd has them.
         Err(error)
-            if matches!(
-                error.code(),
-                Some(Code::PermissionDenied | Code::Unimplemented)
-            ) => {}
+            if matches!(error.code(), Some(Code::PermissionDenied | Code::Unimplemented)) => {}
         Err(error) => notes.push(format!("rate limits were not checked: {error}")),
     }
-    (
-        quotas.unwrap_or_default(),
-        notes,
-        limits.unwrap_or_default(),
-    )
+    (quotas.unwrap_or_default(), notes, limits.unwrap_or_default())
 }

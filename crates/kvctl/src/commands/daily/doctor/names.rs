@@ -45,6 +45,5 @@ async fn unresolved(hosts: BTreeSet<String>) -> Vec<String> {
 fn host(url: &str) -> Option<String> {
     Endpoint::parse(url).ok()?;
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    rest.contains(':')
-        .then(|| rest.trim_end_matches('/').to_owned())
+    rest.contains(':').then(|| rest.trim_end_matches('/').to_owned())
 }

@@ -21,24 +21,19 @@ const KUBERNETES_COMPACTION_KEY: &str = "compact_rev_key";
 
 /// Adds the findings and notes of the checklist to `examination`.
 pub(super) async fn check(client: &Client, examination: &mut Examination) {
-    let members = Vec::from_iter(
-        examination
-            .contacts
-            .iter()
-            .map(|it| MemberSettings::new(it, examination)),
-    );
+    let members =
+        Vec::from_iter(examination.contacts.iter().map(|it| MemberSettings::new(it, examination)));
     let mut findings = Vec::from_iter(check_size(&examination.contacts));
     findings.extend(members.iter().filter_map(check_initial_cluster));
     findings.extend(check_compaction(client, &members, &mut examination.notes).await);
     findings.extend(check_settings(&members));
     findings.extend(check_authentication(client).await);
     findings.extend(members.iter().flat_map(check_spelling));
-    examination
-        .findings
-        .extend(findings.into_iter().map(|finding| Finding {
-            runbook: Some(CHECKLIST.to_owned()),
-            ..finding
-        }));
+    examination.findings.extend(
+        findings
+            .into_iter()
+            .map(|finding| Finding { runbook: Some(CHECKLIST.to_owned()), ..finding }),
+    );
     // Members behind one proxy also share a host, so this is not a finding.
     if let Some(host) = shared_host(&examination.contacts) {
         examination.notes.push(format!(
@@ -60,10 +55,7 @@ struct MemberSettings {
 
 impl MemberSettings {
     fn new(contact: &Contact, examination: &Examination) -> MemberSettings {
-        let report = examination
-            .reports
-            .iter()
-            .find(|it| it.view.member.id == contact.member.id);
+        let report = examination.reports.iter().find(|it| it.view.member.id == contact.member.id);
         let metrics = match report {
             // The client URL serves only gRPC.
             Some(report) if report.metrics.0.is_empty() => {
@@ -72,25 +64,16 @@ impl MemberSettings {
             Some(report) => report.metrics.clone(),
             None => Metrics::default(),
         };
-        MemberSettings {
-            name: contact.name(),
-            metrics,
-        }
+        MemberSettings { name: contact.name(), metrics }
     }
 
     /// Returns false for etcd, kvd up to 0.3.0, and a member that has not answered.
     fn are_known(&self) -> bool {
-        self.metrics
-            .each("kvd_setting_enabled", "setting")
-            .next()
-            .is_some()
+        self.metrics.each("kvd_setting_enabled", "setting").next().is_some()
     }
 
     fn is_off(&self, setting: &str) -> bool {
-        self.metrics
-            .by("kvd_setting_enabled", "setting")
-            .get(setting)
-            == Some(&0.0)
+        self.metrics.by("kvd_setting_enabled", "setting").get(setting) == Some(&0.0)
     }
 }
 
@@ -101,20 +84,12 @@ fn check_each(
     problem: &str,
     remedy: &str,
 ) -> Option<Finding> {
-    let names = Vec::from_iter(
-        members
-            .iter()
-            .filter(|it| is_affected(it))
-            .map(|it| &it.name[..]),
-    );
+    let names = Vec::from_iter(members.iter().filter(|it| is_affected(it)).map(|it| &it.name[..]));
     (!names.is_empty()).then(|| Finding::new(format!("{}: {problem}", names.join(", ")), remedy))
 }
 
 fn check_size(contacts: &[Contact]) -> Option<Finding> {
-    let voters = contacts
-        .iter()
-        .filter(|it| !it.member.is_learner && !it.lacks_vote)
-        .count();
+    let voters = contacts.iter().filter(|it| !it.member.is_learner && !it.lacks_vote).count();
     let consequence = match voters {
         0..3 => "so it cannot survive a member failure".to_owned(),
         _ if voters.is_multiple_of(2) => {
@@ -123,10 +98,7 @@ fn check_size(contacts: &[Contact]) -> Option<Finding> {
         _ => return None,
     };
     Some(Finding::new(
-        format!(
-            "the cluster has {}, {consequence}",
-            counted(voters as u64, "voting member")
-        ),
+        format!("the cluster has {}, {consequence}", counted(voters as u64, "voting member")),
         "Run three or five members on separate machines.",
     ))
 }
@@ -161,21 +133,15 @@ async fn check_compaction(
         "Set --auto-compaction-retention=1h on every member, unless kube-apiserver compacts the store. \
          Without compaction, the history grows until the store is full.",
     )?;
-    match client
-        .get(KUBERNETES_COMPACTION_KEY, GetOptions::new().serializable())
-        .await
-    {
+    match client.get(KUBERNETES_COMPACTION_KEY, GetOptions::new().serializable()).await {
         Ok(response) if response.kvs.is_empty() => {}
         Ok(_) => {
-            notes.push(format!(
-                "{}, but kube-apiserver has compacted this store",
-                finding.problem
-            ));
+            notes.push(format!("{}, but kube-apiserver has compacted this store", finding.problem));
             return None;
         }
-        Err(error) => notes.push(format!(
-            "cannot tell whether kube-apiserver compacts the store: {error}"
-        )),
+        Err(error) => {
+            notes.push(format!("cannot tell whether kube-apiserver compacts the store: {error}"))
+        }
     }
     Some(finding)
 }

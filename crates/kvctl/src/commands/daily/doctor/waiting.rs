@@ -30,21 +30,13 @@ pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Find
     }
     let is_unreached = failure.diagnosis == Some(Diagnosis::Unreached);
     let questions = client.endpoints().map(|endpoint| async move {
-        let member = async {
-            if is_unreached {
-                of_new_member(client, endpoint).await
-            } else {
-                None
-            }
-        };
+        let member =
+            async { if is_unreached { of_new_member(client, endpoint).await } else { None } };
         let (process, member) = tokio::join!(of_process(client, endpoint), member);
         process.or(member)
     });
-    let mut findings: Vec<Finding> = tasks::join_all(questions)
-        .await
-        .into_iter()
-        .flatten()
-        .collect();
+    let mut findings: Vec<Finding> =
+        tasks::join_all(questions).await.into_iter().flatten().collect();
     if findings.is_empty() || !is_unreached {
         findings.extend(of_quorum_loss(client).await);
     }
@@ -60,9 +52,7 @@ async fn of_refused_member(client: &Client, endpoint: &str) -> Option<Finding> {
     let peers = metrics.each(REFUSING_PEERS, "Remote");
     let refusals = peers.zip(metrics.each(REFUSING_PEERS, "reason"));
     let refusals = Vec::from_iter(refusals.filter_map(|((peer, _), (label, _))| {
-        let refusal = PeerRefusal::ALL
-            .into_iter()
-            .find(|it| it.label() == label)?;
+        let refusal = PeerRefusal::ALL.into_iter().find(|it| it.label() == label)?;
         Some((escape::line(&peer).into_owned(), refusal))
     }));
     (metrics.lacks_leader() && !refusals.is_empty()).then(|| {
@@ -76,10 +66,7 @@ async fn of_locked_copy(client: &Client) -> Option<Finding> {
     let report = client.with_token(None).report(Subject::Follow).await.ok()?;
     let status: kvd_api::follow::Status = serde_json::from_str(&report).ok()?;
     (!status.trouble.is_empty()).then(|| Finding {
-        problem: format!(
-            "this copy is not serving clients: {}",
-            escape::line(&status.trouble)
-        ),
+        problem: format!("this copy is not serving clients: {}", escape::line(&status.trouble)),
         remedy: "Keep it, because it may be the last copy. `kvctl follow status` shows its state."
             .into(),
         runbook: Some("docs/migration.md#the-source-is-lost".into()),
@@ -138,13 +125,8 @@ async fn of_quorum_loss(client: &Client) -> Option<Finding> {
 
 /// Returns the member IDs in `label` for which `metric` is 1 at any survivor.
 fn list_ids(survivors: &[Survivor], metric: &str, label: &str) -> BTreeSet<String> {
-    let samples = survivors
-        .iter()
-        .flat_map(|it| it.metrics.each(metric, label));
-    samples
-        .filter(|(_, value)| *value > 0.0)
-        .map(|(id, _)| id)
-        .collect()
+    let samples = survivors.iter().flat_map(|it| it.metrics.each(metric, label));
+    samples.filter(|(_, value)| *value > 0.0).map(|(id, _)| id).collect()
 }
 
 /// Returns the members at the endpoints, each once, or `None` if one has a leader.
@@ -162,14 +144,7 @@ async fn leaderless_members(client: &Client) -> Option<Vec<Survivor>> {
             continue;
         };
         let name = endpoint.to_owned();
-        by_id.insert(
-            id,
-            Survivor {
-                name,
-                metrics,
-                status: None,
-            },
-        );
+        by_id.insert(id, Survivor { name, metrics, status: None });
     }
     Some(by_id.into_values().collect())
 }
@@ -210,10 +185,7 @@ async fn of_new_member(client: &Client, endpoint: &str) -> Option<Finding> {
             "Free some space on the disk, or enlarge it. The member's log shows which disk is affected.",
         )
     } else {
-        (
-            "it is catching up with the leader",
-            "No action is needed. Its log shows the progress.",
-        )
+        ("it is catching up with the leader", "No action is needed. Its log shows the progress.")
     };
     Some(Finding {
         runbook: None,

@@ -74,11 +74,7 @@ pub(crate) async fn compare(
 ) -> Result<Differences, Failure> {
     let comparing = async {
         let differences = between(client, prefix, from, to).await?;
-        if with_values {
-            differences.with_values(client).await
-        } else {
-            Ok(differences)
-        }
+        if with_values { differences.with_values(client).await } else { Ok(differences) }
     };
     progress::during("comparing", comparing).await
 }
@@ -123,13 +119,8 @@ pub(crate) async fn of_revision(
         return compare(client, prefix, revision - 1, revision, true).await;
     };
     let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
-    let older = backup
-        .state(&(revision - 1).to_string(), bounds.clone(), to)
-        .await?;
-    Ok(Differences::of(
-        older,
-        backup.state(&revision.to_string(), bounds, to).await?,
-    ))
+    let older = backup.state(&(revision - 1).to_string(), bounds.clone(), to).await?;
+    Ok(Differences::of(older, backup.state(&revision.to_string(), bounds, to).await?))
 }
 
 /// Reads no values: pairs with the same revision are the same.
@@ -166,11 +157,7 @@ async fn between(
         let (before, after) = pair;
         changes.push(Change { key, before, after });
     }
-    Ok(Differences {
-        changes,
-        from: old.pages.revision,
-        to: new.pages.revision,
-    })
+    Ok(Differences { changes, from: old.pages.revision, to: new.pages.revision })
 }
 
 impl Differences {
@@ -179,10 +166,7 @@ impl Differences {
         let mut changes = Vec::new();
         for (key, before) in older.pairs {
             let after = newer.pairs.remove(&key);
-            if after
-                .as_ref()
-                .is_none_or(|after| after.value != before.value)
-            {
+            if after.as_ref().is_none_or(|after| after.value != before.value) {
                 let before = Some(before);
                 changes.push(Change { key, before, after });
             }
@@ -193,11 +177,7 @@ impl Differences {
             after: Some(after),
         }));
         changes.sort_by(|a, b| a.key.cmp(&b.key));
-        Differences {
-            changes,
-            from: older.revision,
-            to: newer.revision,
-        }
+        Differences { changes, from: older.revision, to: newer.revision }
     }
 
     /// Makes the current pairs the newer ones. Removes and returns the changes whose keys have another value
@@ -250,9 +230,7 @@ async fn value_at(client: &Client, key: &Bytes, at: i64) -> Result<KeyValue, Fai
 
 pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_>) -> Outcome {
     if args.from.is_empty() {
-        return Err(Failure::bad_args(
-            "diff needs --from=REVISION or --from=TIME, such as 10m",
-        ));
+        return Err(Failure::bad_args("diff needs --from=REVISION or --from=TIME, such as 10m"));
     }
     let json = wants_json(globals)?;
     let prefix = prefix(&args.words)?;
@@ -294,13 +272,7 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
         notify(to, &format!("{remark}\n{}", BACKUP_HINT.trim_end()))?;
     }
     let summary = summary(&difference.changes);
-    notify(
-        to,
-        &format!(
-            "{summary} from revision {} to {}",
-            difference.from, difference.to
-        ),
-    )
+    notify(to, &format!("{summary} from revision {} to {}", difference.from, difference.to))
 }
 
 /// Returns what happened to the key: `added`, `removed` or `changed`.
@@ -317,10 +289,7 @@ fn summary(changes: &[Change]) -> String {
     let added = count_kind(changes, "added");
     let removed = count_kind(changes, "removed");
     let changed = count_kind(changes, "changed");
-    format!(
-        "{} added, {removed} removed, {changed} changed",
-        counted(added, "key")
-    )
+    format!("{} added, {removed} removed, {changed} changed", counted(added, "key"))
 }
 
 fn count_kind(changes: &[Change], kind: &str) -> u64 {
@@ -352,11 +321,7 @@ fn write_change(change: &Change, viewer: Option<&Viewer>, to: &mut Streams<'_>) 
         (None, None) => return Ok(()),
     };
     let value = viewer.map(|viewer| format!(" = {}", excerpt(&viewer.title(&kv.value))));
-    writeln!(
-        to.out,
-        "{}",
-        coloured(sign, &format!("{sign} {key}{}", value.unwrap_or_default()))
-    )?;
+    writeln!(to.out, "{}", coloured(sign, &format!("{sign} {key}{}", value.unwrap_or_default())))?;
     // An encrypted value has only its title.
     match viewer.and_then(|viewer| viewer.yaml(&kv.value)) {
         Some(yaml) if yaml.lines().count() > 1 => write_indented(&yaml, to),
@@ -385,10 +350,7 @@ pub(crate) fn write_events(
         let key = key_text(&kv.key);
         let before = event.prev_kv.as_ref().map(|kv| &kv.value[..]);
         let whole = |sign, value| {
-            coloured(
-                sign,
-                &format!("{sign} {key} = {}", excerpt(&viewer.title(value))),
-            )
+            coloured(sign, &format!("{sign} {key} = {}", excerpt(&viewer.title(value))))
         };
         let line = match (event.r#type(), before) {
             (EventType::Put, Some(before)) => {
@@ -421,11 +383,7 @@ pub(crate) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>
     let (old, new) = match (std::str::from_utf8(before), std::str::from_utf8(after)) {
         (Ok(old), Ok(new)) if has_lines(old) || has_lines(new) => (old, new),
         _ => {
-            return Ok(writeln!(
-                to.out,
-                "  {}",
-                arrows(before, after).join("\n  ")
-            )?);
+            return Ok(writeln!(to.out, "  {}", arrows(before, after).join("\n  "))?);
         }
     };
     for hunk in TextDiff::from_lines(old, new).unified_diff().iter_hunks() {
@@ -441,9 +399,5 @@ pub(crate) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>
 
 fn has_lines(text: &str) -> bool {
     // A long line is still one if it ends with a line break.
-    if is_short(text.as_bytes()) {
-        text.contains('\n')
-    } else {
-        text.trim_end().contains('\n')
-    }
+    if is_short(text.as_bytes()) { text.contains('\n') } else { text.trim_end().contains('\n') }
 }

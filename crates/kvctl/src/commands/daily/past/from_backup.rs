@@ -55,11 +55,7 @@ pub(crate) enum Cluster<'a> {
 
 fn failed(error: kvd_backup::Error) -> Failure {
     // That flag is kvutl's. Here each command has another one.
-    Failure::error(
-        error
-            .to_string()
-            .replace(" with --revision", " as the revision"),
-    )
+    Failure::error(error.to_string().replace(" with --revision", " as the revision"))
 }
 
 /// Returns the name of the history that a cluster writes, or the reason why it is not known.
@@ -139,10 +135,7 @@ impl Backup {
 
     /// Returns a line that names the history, and a warning unless the cluster of `client` writes it.
     pub(crate) async fn origin(&self, client: &Client) -> Vec<String> {
-        [self.source()]
-            .into_iter()
-            .chain(self.warning(client).await)
-            .collect()
+        [self.source()].into_iter().chain(self.warning(client).await).collect()
     }
 
     /// Prints the origin of the history, unless the cluster of `client` writes it.
@@ -180,11 +173,7 @@ impl Backup {
         let Some(end) = end.filter(|end| end.until < seconds) else {
             return Ok(());
         };
-        if self
-            .cluster_revision_at(seconds, key)
-            .await
-            .is_some_and(|it| it <= end.last)
-        {
+        if self.cluster_revision_at(seconds, key).await.is_some_and(|it| it <= end.last) {
             return Ok(());
         }
         Err(Failure::error(format!(
@@ -231,16 +220,12 @@ impl Backup {
             history.restore(target, &runtime, |error| Some(error), read)
         });
         let restored = progress::during("reading the backup", reading).await;
-        let restored = restored
-            .map_err(|error| Failure::error(error.to_string()))?
-            .map_err(failed)?;
+        let restored =
+            restored.map_err(|error| Failure::error(error.to_string()))?.map_err(failed)?;
         for warning in &restored.warnings {
             notify(to, &format!("Warning: {warning}"))?;
         }
-        Ok(State {
-            pairs: restored.output,
-            revision: restored.revision,
-        })
+        Ok(State { pairs: restored.output, revision: restored.revision })
     }
 }
 
@@ -314,10 +299,7 @@ pub(crate) async fn range_in_backup(
         _ => count,
     };
     Ok(Some(RangeResponse {
-        header: Some(ResponseHeader {
-            revision,
-            ..ResponseHeader::default()
-        }),
+        header: Some(ResponseHeader { revision, ..ResponseHeader::default() }),
         kvs: pairs
             .into_values()
             .take(limit)
@@ -352,10 +334,7 @@ pub(crate) async fn changes(
     for pair in ranges.windows(2) {
         let from = pair[0].1 + 1;
         let until = pair[1].0 - 1;
-        notify(
-            to,
-            &format!("The backup lacks revisions {from} to {until}."),
-        )?;
+        notify(to, &format!("The backup lacks revisions {from} to {until}."))?;
     }
     let segments = history.planner.all_records();
     let mut pages = Pages::new(&history.repository, &history.name, segments);
@@ -382,10 +361,7 @@ pub(crate) async fn changes(
     }
     Ok(Changes {
         events,
-        compacted: ranges
-            .first()
-            .map(|(first, _)| *first)
-            .filter(|first| *first > 1),
+        compacted: ranges.first().map(|(first, _)| *first).filter(|first| *first > 1),
         times: Times::new(times),
     })
 }
@@ -397,17 +373,11 @@ fn is_deletion(revision: &[u8]) -> bool {
 /// Makes an event from a record. That of a deletion has only its key.
 fn event(revision: &[u8], kv: KeyValue) -> Event {
     if !is_deletion(revision) {
-        return Event {
-            kv: Some(kv),
-            ..Event::default()
-        };
+        return Event { kv: Some(kv), ..Event::default() };
     }
     let main = revision.first_chunk().map(|main| i64::from_be_bytes(*main));
     let mut event = Event {
-        kv: Some(KeyValue {
-            mod_revision: main.unwrap_or_default(),
-            ..kv
-        }),
+        kv: Some(KeyValue { mod_revision: main.unwrap_or_default(), ..kv }),
         ..Event::default()
     };
     event.set_type(EventType::Delete);

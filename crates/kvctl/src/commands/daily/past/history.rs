@@ -38,22 +38,16 @@ pub(crate) async fn history(
     let key = bytes(key);
     let viewer = args.view.viewer()?;
     let is_folder = key.ends_with(b"/");
-    let Changes {
-        events,
-        compacted,
-        times,
-    } = match Backup::open(&args.backup, Cluster::Unopened(globals), to).await? {
-        Some(backup) => {
-            let is_wanted =
-                |candidate: &[u8]| candidate == key || is_folder && candidate.starts_with(&key);
-            from_backup::changes(&backup, is_wanted, to).await?
-        }
-        None => from_server(&Session::open(globals, to).await?.client, &key).await?,
-    };
-    let count = usize::try_from(args.limit)
-        .ok()
-        .filter(|limit| *limit > 0)
-        .unwrap_or(usize::MAX);
+    let Changes { events, compacted, times } =
+        match Backup::open(&args.backup, Cluster::Unopened(globals), to).await? {
+            Some(backup) => {
+                let is_wanted =
+                    |candidate: &[u8]| candidate == key || is_folder && candidate.starts_with(&key);
+                from_backup::changes(&backup, is_wanted, to).await?
+            }
+            None => from_server(&Session::open(globals, to).await?.client, &key).await?,
+        };
+    let count = usize::try_from(args.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     if args.deleted {
         show_deletions(&events, &times, count, json, to)?;
         notify_of_compaction(compacted, to)?;
@@ -72,11 +66,7 @@ pub(crate) async fn history(
             EventType::Put => values.insert(kv.key.clone(), kv),
             EventType::Delete => values.remove(&kv.key),
         };
-        changes.push(PastEvent {
-            time,
-            event,
-            before,
-        });
+        changes.push(PastEvent { time, event, before });
     }
     if changes.is_empty() {
         return Err(no_changes(&key, compacted));
@@ -99,41 +89,24 @@ fn show_deletions(
     json: bool,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    let deletions = events
-        .iter()
-        .filter(|event| event.r#type() == EventType::Delete);
+    let deletions = events.iter().filter(|event| event.r#type() == EventType::Delete);
     let pairs: Vec<&KeyValue> = deletions.filter_map(|event| event.kv.as_ref()).collect();
     if pairs.is_empty() {
         return notify(to, "Nothing was deleted.");
     }
-    for deleted in pairs
-        .chunk_by(|a, b| a.mod_revision == b.mod_revision)
-        .rev()
-        .take(count)
-    {
+    for deleted in pairs.chunk_by(|a, b| a.mod_revision == b.mod_revision).rev().take(count) {
         let revision = deleted[0].mod_revision;
         let time = times.at(revision);
         let keys = Vec::from_iter(deleted.iter().map(|kv| &kv.key));
         if json {
             let keys = Vec::from_iter(keys.iter().map(|key| as_json(key)));
-            writeln!(
-                to.out,
-                "{}",
-                json!({ "revision": revision, "time": time, "keys": keys })
-            )?;
+            writeln!(to.out, "{}", json!({ "revision": revision, "time": time, "keys": keys }))?;
         } else {
             let time = time.map_or_else(String::new, |time| format!(" at {time}"));
-            writeln!(
-                to.out,
-                "revision {revision}{time}: {}",
-                name_keys(&keys, "deleted")
-            )?;
+            writeln!(to.out, "revision {revision}{time}: {}", name_keys(&keys, "deleted"))?;
         }
     }
-    notify(
-        to,
-        "`kvctl revert PREFIX --undo=REVISION` undoes one of them.",
-    )
+    notify(to, "`kvctl revert PREFIX --undo=REVISION` undoes one of them.")
 }
 
 fn notify_of_compaction(compacted: Option<i64>, to: &mut Streams<'_>) -> Outcome {
@@ -154,33 +127,21 @@ async fn from_server(client: &Client, key: &[u8]) -> Result<Changes, Failure> {
         let failure = no_changes(key, compacted).with_details(folder_hint(client, key).await);
         return Err(failure.with_more(compacted.map_or("", |_| from_backup::BACKUP_HINT)));
     }
-    Ok(Changes {
-        events,
-        compacted,
-        times: Times::of(client).await,
-    })
+    Ok(Changes { events, compacted, times: Times::of(client).await })
 }
 
 /// Returns the events of a key or folder in order, and the compacted revision. The first events may be
 /// the state that compaction has left.
 async fn events(client: &Client, key: &[u8]) -> Result<(Vec<Event>, Option<i64>), Failure> {
     let at = match replay(client, key, 1).await {
-        Err(Error::WatchCanceled {
-            compact_revision: at,
-            ..
-        }) if at > 0 => at,
+        Err(Error::WatchCanceled { compact_revision: at, .. }) if at > 0 => at,
         replayed => return Ok((replayed?, None)),
     };
     let all = GetOptions::new().span(span(key)).revision(at);
     let mut left = client.get(key, all).await?.kvs;
     left.sort_by_key(|kv| kv.mod_revision);
-    let mut events: Vec<Event> = left
-        .into_iter()
-        .map(|kv| Event {
-            kv: Some(kv),
-            ..Event::default()
-        })
-        .collect();
+    let mut events: Vec<Event> =
+        left.into_iter().map(|kv| Event { kv: Some(kv), ..Event::default() }).collect();
     // The state has the puts of that revision, but not its deletions.
     let later = replay(client, key, at).await?.into_iter();
     events.extend(later.filter(|event| {
@@ -200,25 +161,14 @@ fn show(
     let Some(kv) = &change.event.kv else {
         return Ok(());
     };
-    let time = change
-        .time
-        .as_ref()
-        .map_or_else(String::new, |time| format!(" at {time}"));
-    let key = if is_folder {
-        format!("{} ", key_text(&kv.key))
-    } else {
-        String::new()
-    };
+    let time = change.time.as_ref().map_or_else(String::new, |time| format!(" at {time}"));
+    let key = if is_folder { format!("{} ", key_text(&kv.key)) } else { String::new() };
     if change.event.r#type() == EventType::Delete {
         writeln!(to.out, "revision {}{time}: {key}deleted", kv.mod_revision)?;
         return Ok(());
     }
     let size = size(kv.value.len() as u64);
-    write!(
-        to.out,
-        "revision {}{time}: {key}version {}, {size}",
-        kv.mod_revision, kv.version
-    )?;
+    write!(to.out, "revision {}{time}: {key}version {}, {size}", kv.mod_revision, kv.version)?;
     if kv.lease != 0 {
         write!(to.out, ", lease {:x}", kv.lease)?;
     }
@@ -226,12 +176,9 @@ fn show(
     let before = change.before.as_ref().filter(|_| diff);
     match before {
         Some(before) => write_difference(&viewer.text(&before.value), &viewer.text(&kv.value), to),
-        None => write_indented(
-            &viewer
-                .yaml(&kv.value)
-                .unwrap_or_else(|| excerpt(&kv.value) + "\n"),
-            to,
-        ),
+        None => {
+            write_indented(&viewer.yaml(&kv.value).unwrap_or_else(|| excerpt(&kv.value) + "\n"), to)
+        }
     }
 }
 

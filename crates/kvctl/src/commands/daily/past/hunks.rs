@@ -85,12 +85,8 @@ fn around(value: &[u8], part: &Range<usize>) -> String {
     let mut start = part.start.saturating_sub(CONTEXT);
     let mut end = (part.end + CONTEXT).min(value.len());
     if let Ok(text) = std::str::from_utf8(value) {
-        start = (0..=start)
-            .rfind(|at| text.is_char_boundary(*at))
-            .unwrap_or(0);
-        end = (end..value.len())
-            .find(|at| text.is_char_boundary(*at))
-            .unwrap_or(value.len());
+        start = (0..=start).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
+        end = (end..value.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(value.len());
     }
     let text = excerpt_of(&value[start..end], HUNK_CHARACTERS);
     let opening = if start > 0 { "…" } else { "" };
@@ -108,14 +104,8 @@ mod tests {
         let value = |first, second| format!("{gap}a={first},{gap}b={second}");
         let hunks = hunks(value("1", "old").as_bytes(), value("2", "new").as_bytes());
         assert_eq!(hunks.len(), 2, "{hunks:?}");
-        assert!(
-            hunks[0].0.contains("ü a=1,ü") && hunks[0].1.contains("ü a=2,ü"),
-            "{hunks:?}"
-        );
-        assert!(
-            hunks[1].0.ends_with("b=old") && hunks[1].1.ends_with("b=new"),
-            "{hunks:?}"
-        );
+        assert!(hunks[0].0.contains("ü a=1,ü") && hunks[0].1.contains("ü a=2,ü"), "{hunks:?}");
+        assert!(hunks[1].0.ends_with("b=old") && hunks[1].1.ends_with("b=new"), "{hunks:?}");
     }
 
     proptest::proptest! {

@@ -17,11 +17,7 @@ const ETCD_PAUSE: Duration = Duration::from_millis(500);
 
 /// Selects a key, or all keys of a folder.
 pub(crate) fn span(key: &[u8]) -> Span {
-    if key.ends_with(b"/") {
-        Span::Prefix
-    } else {
-        Span::Key
-    }
+    if key.ends_with(b"/") { Span::Prefix } else { Span::Key }
 }
 
 /// Returns the events of a key or folder from a revision up to the current one.
@@ -53,13 +49,8 @@ pub(crate) async fn replay(
 
 /// Returns true for the versions of etcd whose progress may come before the events.
 fn tells_progress_early(version: &str) -> bool {
-    let numbers = version
-        .split(['.', '-'])
-        .map_while(|part| part.parse().ok());
-    matches!(
-        numbers.collect::<Vec<u32>>()[..],
-        [3, ..=3, ..] | [3, 4, ..31, ..] | [3, 5, ..13, ..]
-    )
+    let numbers = version.split(['.', '-']).map_while(|part| part.parse().ok());
+    matches!(numbers.collect::<Vec<u32>>()[..], [3, ..=3, ..] | [3, 4, ..31, ..] | [3, 5, ..13, ..])
 }
 
 /// Reads the events of an older etcd, up to a batch that is not full. It sends no empty batch, so only
@@ -82,10 +73,7 @@ async fn until_last_batch(
             return Ok(events);
         };
         let response = response?;
-        let revisions = response
-            .events
-            .chunk_by(|a, b| revision_of(a) == revision_of(b))
-            .count();
+        let revisions = response.events.chunk_by(|a, b| revision_of(a) == revision_of(b)).count();
         let is_last = (1..ETCD_BATCH).contains(&revisions) && response.header.revision >= end;
         events.extend(response.events);
         if is_last || events.last().is_some_and(|last| revision_of(last) >= end) {

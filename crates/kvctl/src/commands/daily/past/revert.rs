@@ -54,16 +54,12 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
     let then = difference.from;
     let mut remarks = Vec::new();
     let (period, action) = match args.undo {
-        Some(revision) => (
-            format!("at revision {revision}"),
-            format!("Undoing revision {revision}"),
-        ),
+        Some(revision) => {
+            (format!("at revision {revision}"), format!("Undoing revision {revision}"))
+        }
         None => {
             remarks.extend(Point::of(&args.to)?.explain(&args.to, then));
-            (
-                format!("since revision {then}"),
-                format!("Going back to revision {then}"),
-            )
+            (format!("since revision {then}"), format!("Going back to revision {then}"))
         }
     };
     if let Some(backup) = &backup {
@@ -74,11 +70,7 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
         difference.changes.retain(|change| change.after.is_none());
     }
     if difference.changes.is_empty() {
-        let what = if args.only_deleted {
-            "was deleted"
-        } else {
-            "has changed"
-        };
+        let what = if args.only_deleted { "was deleted" } else { "has changed" };
         return Ok(writeln!(to.err, "{remarks}Nothing {what} {period}.")?);
     }
     if args.undo.is_some() {
@@ -114,10 +106,8 @@ async fn confirm_and_write(
     is_confirmed: bool,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    let changes: Vec<Change> = [plan.deleted, plan.overwritten, plan.restored]
-        .into_iter()
-        .flatten()
-        .collect();
+    let changes: Vec<Change> =
+        [plan.deleted, plan.overwritten, plan.restored].into_iter().flatten().collect();
     let keys = counted(changes.len() as u64, "key");
     let question = globals.with_profile(&format!("Revert {keys}?"));
     if !changes.is_empty() && !is_confirmed && !confirm(&question, to)? {
@@ -168,27 +158,14 @@ impl Plan {
     /// Lists what will happen. What loses data comes first.
     fn show(&self, action: &str, viewer: &Viewer, to: &mut Streams<'_>) -> Outcome {
         list(to, "delete", &self.deleted, |it| {
-            format!(
-                "{} = {}",
-                key_text(&it.key),
-                excerpt(&viewer.title(value_of(&it.after)))
-            )
+            format!("{} = {}", key_text(&it.key), excerpt(&viewer.title(value_of(&it.after))))
         })?;
         list(to, "overwrite", &self.overwritten, |it| {
-            let hunks = hunks(
-                &viewer.text(value_of(&it.after)),
-                &viewer.text(value_of(&it.before)),
-            );
-            let arrows: Vec<String> = hunks
-                .iter()
-                .map(|(now, then)| format!("{now} -> {then}"))
-                .collect();
-            format!(
-                "{}: {}{}",
-                key_text(&it.key),
-                arrows.join("; "),
-                describe_lease(it)
-            )
+            let hunks =
+                hunks(&viewer.text(value_of(&it.after)), &viewer.text(value_of(&it.before)));
+            let arrows: Vec<String> =
+                hunks.iter().map(|(now, then)| format!("{now} -> {then}")).collect();
+            format!("{}: {}{}", key_text(&it.key), arrows.join("; "), describe_lease(it))
         })?;
         list(to, "restore", &self.restored, |it| {
             format!(
@@ -203,10 +180,7 @@ impl Plan {
         })?;
         let left_out = match self.left_out.len() {
             0 => String::new(),
-            count => format!(
-                " It leaves out {} with a lease.",
-                counted(count as u64, "key")
-            ),
+            count => format!(" It leaves out {} with a lease.", counted(count as u64, "key")),
         };
         Ok(writeln!(
             to.err,
@@ -241,13 +215,10 @@ async fn write(client: &Client, changes: &[Change]) -> Outcome {
     let mut written = 0;
     while written < changes.len() {
         let mut bytes = 0;
-        let fitting = changes[written..]
-            .iter()
-            .take(KEYS_MAX)
-            .take_while(|change| {
-                bytes += 2 * change.key.len() + value_of(&change.before).len();
-                bytes <= BYTES_MAX
-            });
+        let fitting = changes[written..].iter().take(KEYS_MAX).take_while(|change| {
+            bytes += 2 * change.key.len() + value_of(&change.before).len();
+            bytes <= BYTES_MAX
+        });
         let part = &changes[written..written + fitting.count().max(1)];
         let txn = Txn::new().when(part.iter().map(|change| {
             let revision = change.after.as_ref().map_or(0, |kv| kv.mod_revision);
@@ -270,11 +241,7 @@ async fn write(client: &Client, changes: &[Change]) -> Outcome {
 /// Returns the operation that undoes a change.
 fn undo(change: &Change) -> Op {
     match &change.before {
-        Some(before) => Op::put(
-            &change.key,
-            &before.value,
-            PutOptions::new().lease(before.lease),
-        ),
+        Some(before) => Op::put(&change.key, &before.value, PutOptions::new().lease(before.lease)),
         None => Op::delete(&change.key, DeleteOptions::new()),
     }
 }

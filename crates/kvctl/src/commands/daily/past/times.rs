@@ -80,11 +80,8 @@ impl EventTimes {
             return "--:--:--".to_owned();
         };
         let time = time.with_timezone(&Local);
-        let form = if time.date_naive() == now.date_naive() {
-            "%H:%M:%S"
-        } else {
-            "%Y-%m-%d %H:%M:%S"
-        };
+        let form =
+            if time.date_naive() == now.date_naive() { "%H:%M:%S" } else { "%Y-%m-%d %H:%M:%S" };
         time.format(form).to_string()
     }
 }
@@ -176,10 +173,7 @@ async fn find(client: &Client, key: &[u8], text: &str) -> Result<Place, Failure>
     };
     // A restored store lacks the times of its first revisions.
     let since = times.at(oldest).map(|time| format!(" of {time}"));
-    Ok(Place::Before(
-        oldest,
-        format!("revision {oldest}{}", since.unwrap_or_default()),
-    ))
+    Ok(Place::Before(oldest, format!("revision {oldest}{}", since.unwrap_or_default())))
 }
 
 /// Returns the first key for the empty prefix.
@@ -188,9 +182,7 @@ fn non_empty(key: &[u8]) -> &[u8] {
 }
 
 pub(crate) async fn current_revision(client: &Client, key: &[u8]) -> Result<i64, Failure> {
-    let response = client
-        .get(non_empty(key), GetOptions::new().keys_only())
-        .await?;
+    let response = client.get(non_empty(key), GetOptions::new().keys_only()).await?;
     Ok(response.header.map_or(0, |header| header.revision))
 }
 
@@ -200,9 +192,7 @@ pub(crate) async fn revision(client: &Client, key: &[u8], text: &str) -> Result<
         Place::At(revision) => Ok(revision),
         Place::Before(_, oldest) => Err(Failure {
             is_before_history: true,
-            ..Failure::error(format!(
-                "{text}: {BEGINS_LATER}, with {oldest}: give that revision"
-            ))
+            ..Failure::error(format!("{text}: {BEGINS_LATER}, with {oldest}: give that revision"))
         }),
     }
 }
@@ -262,9 +252,9 @@ async fn oldest(client: &Client, key: &[u8]) -> Option<i64> {
     let first = GetOptions::new().keys_only().revision(EMPTY);
     client.get(key, first).await.err()?;
     match replay(client, key, EMPTY).await {
-        Err(Error::WatchCanceled {
-            compact_revision, ..
-        }) if compact_revision > 0 => Some(compact_revision),
+        Err(Error::WatchCanceled { compact_revision, .. }) if compact_revision > 0 => {
+            Some(compact_revision)
+        }
         _ => None,
     }
 }
@@ -288,10 +278,7 @@ mod tests {
 
     #[test]
     fn old_events_have_the_time_of_their_revision() {
-        let times = EventTimes {
-            past: Times(vec![(5, 1000), (9, 1020)]),
-            until: 9,
-        };
+        let times = EventTimes { past: Times(vec![(5, 1000), (9, 1020)]), until: 9 };
         let old = DateTime::from_timestamp(1000, 0)
             .expect("a time")
             .with_timezone(&Local)
