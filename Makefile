@@ -9,7 +9,7 @@ RUN_SEED := $(or $(SEED),$(shell date +%s))
 RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/.ci/test-program"]'
 BUILD_DIR = $(shell realpath -m "$(or $(CARGO_TARGET_DIR),target)")
 
-.PHONY: build programs programs-pgo dist chart package test suite verify fix tidy lint advisories semver manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs parity fuzz nightly soak cluster clean-cluster
+.PHONY: build programs programs-pgo dist chart package test suite verify fix tidy lint advisories semver manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs parity fuzz model nightly soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -203,10 +203,14 @@ fuzz:
 		$(CARGO) +nightly fuzz run --sanitizer leak $$target -- -max_total_time=$(or $(FUZZ_SECONDS),300) || exit 1; \
 	done
 
-# The random tests, with seeds that CI has not tried: make nightly ETCD=….
+# Verifies the model of the rules for a member in doubt, and that it fails without each rule. Requires spin.
+model:
+	crates/raft/model/check
+
+# The model, and the random tests with seeds that CI has not tried: make nightly ETCD=….
 nightly:
 	KVD_SEED=$(RUN_SEED) PROPTEST_RNG_SEED=$(RUN_SEED) $(if $(ETCD),KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))") \
-		$(MAKE) --keep-going test sim parity damage fuzz
+		$(MAKE) --keep-going test sim parity damage model fuzz
 
 # Three members on loopback until Ctrl-C; their data stays in .cluster/.
 cluster: build

@@ -1,5 +1,5 @@
 # Runs the random tests with fresh seeds. A failure prints the seed that replays it.
-# Also checks the advisories of dependencies, and the API of kvd-client against the last release.
+# Also checks the model of doubt, the advisories of dependencies, and the API of kvd-client against the last release.
 name: nightly
 
 on:
@@ -23,7 +23,7 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" nightly --profile minimal && cargo install --locked cargo-fuzz
-      - run: sudo apt-get update && sudo apt-get install -y strace
+      - run: sudo apt-get update && sudo apt-get install -y spin strace
       - run: >-
           curl -fsSL https://github.com/etcd-io/etcd/releases/download/v3.7.1/etcd-v3.7.1-linux-amd64.tar.gz |
           tar -xz --strip-components=1 -C "$RUNNER_TEMP"
