@@ -43,6 +43,9 @@
 //! segments and an engine. This crate does not know about consensus, clients or permissions. It measures the
 //! [`Usage`] of prefixes, but does not limit it.
 
+// Only kvd uses this crate, so an item whose name says everything needs no comment.
+#![allow(missing_docs)]
+
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod backend;

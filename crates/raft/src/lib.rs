@@ -56,6 +56,9 @@
 //! - Lease reads, because they trust clocks.
 //! - Transport security. The server brings a [`Dialer`] that speaks TLS, and mounts
 //!   [`Node::routes`] behind it.
+
+// Only kvd uses this crate, so an item whose name says everything needs no comment.
+#![allow(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![allow(rustdoc::private_intra_doc_links)] // Contributors read this page, too.
 

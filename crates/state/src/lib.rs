@@ -11,6 +11,9 @@
 //! [`datadir`] has the files around the store and the log, and [`backup`] restores them. `kvutl` needs
 //! nothing else of a member.
 
+// Only kvd uses this crate, so an item whose name says everything needs no comment.
+#![allow(missing_docs)]
+
 pub mod apply;
 pub mod auth;
 pub mod backup;
