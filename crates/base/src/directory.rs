@@ -19,9 +19,7 @@ pub enum NameSync {
     IfPossible,
 }
 
-/// Reads a file. After an error it reads once more, because one failed read is no proof of damage.
-///
-/// Errors: that of the second read.
+/// Reads a file, and retries once after an error, because one failed read does not establish damage.
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     fs::read(path).or_else(|_| fs::read(path))
 }
@@ -32,8 +30,6 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 }
 
 /// Durably replaces the file `path` by one with `bytes`. The umask applies to `mode`.
-///
-/// Errors: those of the file system.
 pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
     replace_with(path, PART, mode, NameSync::Required, |file| file.write_all(bytes))
 }
@@ -41,7 +37,7 @@ pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
 /// The same as [`replace`], with the content that `fill` writes. The incomplete file has `suffix`, and a
 /// failure removes it.
 ///
-/// Errors: those of `fill` and of the file system.
+/// Fails if `fill` fails, or on an I/O error.
 pub fn replace_with(
     path: &Path,
     suffix: &str,
@@ -67,8 +63,6 @@ pub fn replace_with(
 }
 
 /// Gives the synced file `part` the durable name `path`.
-///
-/// Errors: those of the file system.
 pub fn rename(part: &Path, path: &Path, name_sync: NameSync) -> io::Result<()> {
     use ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
     fs::rename(part, path)?;
@@ -81,8 +75,8 @@ pub fn rename(part: &Path, path: &Path, name_sync: NameSync) -> io::Result<()> {
 
 /// Makes the names in `dir` durable.
 ///
-/// Errors: that of opening it. That of the sync names the file system, because some network and shared
-/// folders cannot sync a directory.
+/// If the sync fails, the error names the file system, because some network and shared folders cannot
+/// sync a directory.
 pub fn sync(dir: &Path) -> io::Result<()> {
     let file = File::open(dir)?;
     timed(dir, || file.sync_all()).map_err(|error| {

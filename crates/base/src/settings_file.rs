@@ -46,15 +46,11 @@ impl Files {
 }
 
 /// Reads a file for a start. After an [`import`] it returns the content that the old process used.
-///
-/// Errors: those of the file system.
 pub fn load(path: &Path) -> io::Result<Vec<u8>> {
     load_at_most(path, u64::MAX)
 }
 
 /// The same as [`load`], but stops reading after `limit` bytes.
-///
-/// Errors: those of the file system.
 pub fn load_at_most(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     if let Some(entry) = Files::lock().find(path).filter(|it| it.is_imported || it.is_stream) {
         return Ok(entry.content.clone());
@@ -75,8 +71,6 @@ pub fn load_at_most(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Returns the current content of a file that may be rotated. That of a loaded pipe never changes.
-///
-/// Errors: those of the file system.
 pub fn reload(path: &Path) -> io::Result<Vec<u8>> {
     if let Some(entry) = Files::lock().find(path).filter(|it| it.is_stream) {
         return Ok(entry.content.clone());
@@ -98,7 +92,7 @@ pub fn export() -> Vec<u8> {
 
 /// Takes over the result of [`export`].
 ///
-/// Errors: `exported` is malformed.
+/// Fails if `exported` is malformed.
 pub fn import(exported: &[u8]) -> io::Result<()> {
     let mut files = Files::decode(exported)?;
     for entry in &mut files.entries {

@@ -6,22 +6,18 @@ use std::path::Path;
 use crate::settings_file;
 
 /// Reads a text file for a start, as [`settings_file::load`] does.
-///
-/// Errors: those of the file system and of [`decode`].
 pub fn load(path: &Path) -> io::Result<String> {
     decode(settings_file::load(path)?)
 }
 
 /// Reads the current content of a text file.
-///
-/// Errors: those of the file system and of [`decode`].
 pub fn read(path: &Path) -> io::Result<String> {
     decode(settings_file::reload(path)?)
 }
 
 /// Decodes the content of a text file.
 ///
-/// Errors: it is neither UTF-8 nor UTF-16.
+/// Fails if it is neither UTF-8 nor UTF-16.
 pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
     match bytes.as_slice() {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
@@ -34,6 +30,8 @@ pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
 fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
-    let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
-    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-16"))
+    match String::from_utf16(&units) {
+        Ok(text) if rest.is_empty() => Ok(text),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-16")),
+    }
 }

@@ -13,12 +13,12 @@ pub struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Makes a full bucket for `rate` units a second. It saves up those of the time `burst`.
+    /// Makes a full bucket for `rate` tokens per second, with a capacity of `rate * burst`.
     pub fn new(rate: u64, burst: Duration) -> TokenBucket {
         TokenBucket { rate, burst, paid_until: None }
     }
 
-    /// Returns the units a second.
+    /// Returns the rate in tokens per second.
     pub fn rate(&self) -> u64 {
         self.rate
     }
@@ -28,13 +28,12 @@ impl TokenBucket {
         if self.rate == 0 {
             return Duration::MAX;
         }
-        let paid_until = self.paid_until.unwrap_or(now);
-        paid_until.saturating_duration_since(now + self.burst)
+        self.paid_until.unwrap_or(now).saturating_duration_since(now + self.burst)
     }
 
-    /// Takes so many units, even if the bucket lacks them.
-    pub fn charge(&mut self, units: u64, now: Instant) {
-        if let Some(nanos) = units.saturating_mul(1_000_000_000).checked_div(self.rate) {
+    /// Takes `tokens`, even if the bucket lacks them.
+    pub fn charge(&mut self, tokens: u64, now: Instant) {
+        if let Some(nanos) = tokens.saturating_mul(1_000_000_000).checked_div(self.rate) {
             let start = self.paid_until.map_or(now, |it| it.max(now));
             self.paid_until = Some(start + Duration::from_nanos(nanos));
         }

@@ -178,7 +178,7 @@ pub fn parse_list(text: &str) -> Result<Vec<Url>, Error> {
 
 /// Checks the URLs of a member. Returns their texts in etcd's order.
 ///
-/// Errors: there is none, or those of [`Url::parse`].
+/// Fails if the list is empty, or if [`Url::parse`] rejects a URL.
 pub fn canonical(texts: &[String]) -> Result<Vec<String>, Error> {
     if texts.is_empty() {
         return Err(Error("no valid URLs given".to_owned()));
