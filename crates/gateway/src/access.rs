@@ -14,6 +14,7 @@ use http::{HeaderValue, Method, header};
 use kvd_api::call::PeerInfo;
 
 use crate::member::Member;
+use crate::paths::KV_PATH;
 use crate::{error, rest};
 
 /// The headers that can carry a token.
@@ -103,7 +104,7 @@ pub(crate) async fn control(
              as expected: send a token from /v3/auth/authenticate, or use /v1/kv",
         );
     }
-    if request.uri().path().starts_with(rest::PATH) {
+    if request.uri().path().starts_with(KV_PATH) {
         // It has stricter rules for other origins.
         return next.run(request).await;
     }

@@ -15,26 +15,9 @@ use http::{HeaderMap, Method, StatusCode};
 use kvd_api::call::PeerInfo;
 use tonic::Code;
 
-use crate::member::Member;
-use crate::{call, form, rest};
-
-/// An HTTP request that has ended.
-pub struct HttpCall {
-    /// Method and path. The query is left out, because it may hold a value.
-    pub route: String,
-    /// The client's connection.
-    pub peer: PeerInfo,
-    /// The time of arrival.
-    pub began: Instant,
-    /// The metadata with the token, if there is one.
-    pub metadata: HeaderMap,
-    /// True if the client has logged in as root with a password.
-    pub is_root: bool,
-    /// The operation and the key of a request to `/v2/keys`.
-    pub op: Option<(&'static str, Bytes)>,
-    /// The status, and gRPC's code for it. `None` if the client left before the answer.
-    pub answer: Option<(StatusCode, Code)>,
-}
+use crate::member::{HttpCall, Member};
+use crate::paths::KV_PATH;
+use crate::{form, metadata};
 
 tokio::task_local! {
     static REPORT: Report;
@@ -47,7 +30,7 @@ pub(crate) fn note_root() {
 
 /// Notes the headers with the token that has replaced a password.
 pub(crate) fn note_login(headers: &HeaderMap) {
-    let _off = REPORT.try_with(|report| report.metadata.set(call::metadata(headers)));
+    let _off = REPORT.try_with(|report| report.metadata.set(metadata::from_headers(headers)));
 }
 
 /// Notes that the request has reached an RPC.
@@ -103,12 +86,12 @@ pub(crate) async fn record(
 ) -> Response {
     let method = request.method();
     let path = request.uri().path();
-    let is_gateway = path.starts_with("/v3") || path.starts_with(rest::PATH);
+    let is_gateway = path.starts_with("/v3") || path.starts_with(KV_PATH);
     let report = Report {
         member,
         route: format!("{method} {path}"),
         began: Instant::now(),
-        metadata: Cell::new(call::metadata(request.headers())),
+        metadata: Cell::new(metadata::from_headers(request.headers())),
         op: v2_op(method, path),
         is_gateway,
         answer: Cell::new(None),

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use base64::Engine;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, header};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use kvd_api::call::{PeerInfo, before};
 use kvd_api::error::{WireError, internal};
 use kvd_base::tasks;
@@ -15,8 +14,8 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::audit;
 use crate::error::Result;
+use crate::{audit, metadata};
 
 /// Encoded messages. An error is the last item.
 pub type Messages = BoxStream<'static, Result<Bytes, Status>>;
@@ -96,9 +95,6 @@ pub enum Stage {
     Answering,
 }
 
-/// Prefix of headers that grpc-gateway passes on as metadata.
-const METADATA_PREFIX: &str = "grpc-metadata-";
-
 /// Returns the client of an HTTP request.
 pub(crate) fn peer_of(head: &Parts) -> PeerInfo {
     let peer = head.extensions.get::<PeerInfo>();
@@ -123,7 +119,7 @@ pub(crate) async fn call(
 ) -> Result<Replies> {
     let peer = peer_of(head);
     audit::note_call();
-    let call = rpcs.call(path, metadata(&head.headers), peer, messages);
+    let call = rpcs.call(path, metadata::from_headers(&head.headers), peer, messages);
     Ok(Replies { messages: before(deadline, call).await?, deadline })
 }
 
@@ -158,82 +154,5 @@ impl Replies {
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
         let next = self.messages.next().map(Option::transpose);
         Ok(before(self.deadline, next).await?)
-    }
-}
-
-/// Returns the metadata of a call for an HTTP request with `headers`.
-///
-/// It follows grpc-gateway: `Grpc-Metadata-X: v` becomes `x: v`, and `Authorization` keeps its
-/// name. Names that gRPC reserves are left out.
-pub(crate) fn metadata(headers: &HeaderMap) -> HeaderMap {
-    let mut metadata = HeaderMap::new();
-    for value in headers.get_all(header::AUTHORIZATION) {
-        metadata.append(header::AUTHORIZATION, value.clone());
-    }
-    for (name, value) in headers {
-        let Some(name) = name.as_str().strip_prefix(METADATA_PREFIX) else {
-            continue;
-        };
-        let Ok(name) = HeaderName::from_bytes(name.as_bytes()) else {
-            continue;
-        };
-        if is_reserved(&name) || !is_value(&name, value) {
-            tracing::debug!(%name, "ignored a header that is not valid metadata");
-            continue;
-        }
-        metadata.append(name, value.clone());
-    }
-    metadata
-}
-
-/// Returns true for names that gRPC or HTTP/2 use themselves.
-fn is_reserved(name: &HeaderName) -> bool {
-    let hop_by_hop = [
-        header::CONNECTION,
-        header::CONTENT_LENGTH,
-        header::CONTENT_TYPE,
-        header::HOST,
-        header::TE,
-        header::TRANSFER_ENCODING,
-        header::UPGRADE,
-    ];
-    name.as_str().starts_with("grpc-") || hop_by_hop.contains(name)
-}
-
-/// Returns true if gRPC allows this value for metadata with this name.
-fn is_value(name: &HeaderName, value: &HeaderValue) -> bool {
-    if name.as_str().ends_with("-bin") {
-        let standard = base64::engine::general_purpose::STANDARD;
-        let unpadded = base64::engine::general_purpose::STANDARD_NO_PAD;
-        return standard.decode(value).is_ok() || unpadded.decode(value).is_ok();
-    }
-    value.as_bytes().iter().all(|byte| (0x20..=0x7e).contains(byte))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn headers(rows: &[(&str, &str)]) -> HeaderMap {
-        let mut headers = HeaderMap::new();
-        for (name, value) in rows {
-            let name = HeaderName::from_bytes(name.as_bytes()).expect("a header name");
-            headers.append(name, HeaderValue::from_str(value).expect("a header value"));
-        }
-        headers
-    }
-
-    #[test]
-    fn passes_on_metadata_only() {
-        let passed_on = metadata(&headers(&[
-            ("authorization", "token"),
-            ("grpc-metadata-hasleader", "true"),
-            ("grpc-metadata-grpc-timeout", "1S"),
-            ("grpc-metadata-content-type", "text/plain"),
-            ("grpc-metadata-blob-bin", "not base64!"),
-            ("cookie", "no"),
-        ]));
-        let want = headers(&[("authorization", "token"), ("hasleader", "true")]);
-        assert_eq!(passed_on, want);
     }
 }

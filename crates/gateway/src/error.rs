@@ -148,6 +148,20 @@ pub fn http_status(code: Code) -> StatusCode {
     }
 }
 
+/// A successful response with one line of JSON, which no cache may store.
+pub(crate) fn uncached_json(body: &serde_json::Value) -> Response {
+    uncached(JSON, format!("{body}\n"))
+}
+
+/// A successful response that no cache may store.
+pub(crate) fn uncached(content_type: HeaderValue, body: String) -> Response {
+    let mut response = Response::new(Body::from(body));
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, content_type);
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
 /// An error status with one line of text, in the format of Go's `http.Error`.
 pub(crate) fn page_text(status: StatusCode, line: &str) -> Response {
     let mut response = Response::new(Body::from(format!("{line}\n")));

@@ -8,7 +8,7 @@
 //!   v3       finds the RPC (routes), checks the size of the body
 //!   json     JSON -> protobuf, by the descriptors of the protos
 //!   call     calls the member's own RPC in process, with the encoded message
-//!   json     protobuf -> JSON, one object, or one line per message (v3_stream)
+//!   json     protobuf -> JSON, one object, or one line per message (v3/lines)
 //! {"header":{...},"kvs":[...]}
 //! ```
 //!
@@ -35,6 +35,7 @@ pub mod fuzzing;
 mod json;
 mod login;
 mod member;
+mod metadata;
 mod monitoring;
 mod openapi;
 mod paths;
@@ -46,13 +47,12 @@ mod v1;
 mod v2;
 mod v3;
 
-pub use audit::HttpCall;
 pub use autopilot::{
     AutopilotPeer, Waiting, autopilot_peer_router, waiting_peer_router, waiting_router,
 };
 pub use call::{Messages, Reserved, Rpcs, Stage};
 pub use error::http_status;
-pub use member::{Check, Member, Probe, ProcessStats, Versions};
+pub use member::{Check, HttpCall, Member, Probe, ProcessStats, Versions};
 pub use peer::{FROM_MEMBER, KVD_VERSION};
 pub use router::{Options, client_router, metrics_router, peer_router};
 pub use v2::{V2, V2Watching};

@@ -1,17 +1,16 @@
 //! The interface of the member for the HTTP endpoints, besides its gRPC services.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::HeaderMap;
+use http::{HeaderMap, StatusCode};
 use kvd_api::call::PeerInfo;
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::standing::Standing;
 use kvd_base::ids::MemberId;
-
-use crate::audit::HttpCall;
+use tonic::Code;
 
 /// The versions that `/version` reports, each as `major.minor.patch`.
 #[derive(Clone, Debug, Default)]
@@ -77,6 +76,24 @@ impl Check {
             Check::NonLearner => "non_learner",
         }
     }
+}
+
+/// An HTTP request that has ended.
+pub struct HttpCall {
+    /// Method and path. The query is left out, because it may hold a value.
+    pub route: String,
+    /// The client's connection.
+    pub peer: PeerInfo,
+    /// The time of arrival.
+    pub began: Instant,
+    /// The metadata with the token, if there is one.
+    pub metadata: HeaderMap,
+    /// True if the client has logged in as root with a password.
+    pub is_root: bool,
+    /// The operation and the key of a request to `/v2/keys`.
+    pub op: Option<(&'static str, Bytes)>,
+    /// The status, and gRPC's code for it. `None` if the client left before the answer.
+    pub answer: Option<(StatusCode, Code)>,
 }
 
 /// The member behind the HTTP endpoints.

@@ -1,10 +1,13 @@
-//! Paths that no endpoint has.
+//! Paths that several modules need, and the handling of paths that no endpoint serves.
 
 use axum::Router;
 use axum::extract::Request;
 use http::{HeaderValue, Uri};
 
 use crate::error;
+
+/// The path of the key-value API, without the slash and the key that follow it.
+pub(crate) const KV_PATH: &str = "/v1/kv";
 
 /// Answers all other paths: with a redirect if the path is not clean, otherwise with 404 and a line
 /// of text.

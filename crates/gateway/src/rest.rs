@@ -40,6 +40,7 @@ use tokio::time::timeout;
 use crate::audit;
 use crate::login::basic_credentials;
 use crate::member::Member;
+use crate::paths::KV_PATH;
 use crate::v3::Gateway;
 use crate::v3::stream::Requests;
 use crate::v3::transcoder::Transcoder;
@@ -48,9 +49,6 @@ pub(crate) use query::waits;
 use query::{Operation, Query};
 use session::{Session, TokenCache};
 use wait::Outcome;
-
-/// The path before the key and its slash.
-pub(crate) const PATH: &str = "/v1/kv";
 
 struct Rest {
     gateway: Arc<Gateway>,
@@ -81,7 +79,7 @@ pub(crate) fn add_to(
     let others = others.layer(from_fn_with_state(Arc::clone(&rest), accept_password));
     Router::new()
         .route("/v1/kv", any(serve))
-        .route(&format!("{PATH}/"), any(serve))
+        .route(&format!("{KV_PATH}/"), any(serve))
         .route("/v1/kv/{*key}", any(serve))
         .with_state(rest)
         .merge(others)
@@ -131,7 +129,7 @@ async fn serve(State(rest): State<Arc<Rest>>, request: Request) -> Response {
 /// Returns the answer that keeps an `EventSource` reconnecting while this process joins a cluster or repairs
 /// its store, or `None` for any other request. It reveals nothing, so pages of every origin may read it.
 pub(crate) fn defer_event_source(head: &Parts) -> Option<Response> {
-    if !head.uri.path().starts_with(PATH) || !watch::is_event_source(head) {
+    if !head.uri.path().starts_with(KV_PATH) || !watch::is_event_source(head) {
         return None;
     }
     let response = watch::refuse_event_source(head, Problem::not_ready());

@@ -10,10 +10,10 @@ use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_base::go::{parse_bool, parse_duration};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use super::PATH;
 use super::condition::Condition;
 use super::problem::{METHODS, Problem, Result, bad_value};
 use crate::form::{Form, unescape};
+use crate::paths::KV_PATH;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operation {
@@ -227,7 +227,7 @@ fn check_not_encoded(head: &Parts) -> Result<()> {
 }
 
 fn key(uri: &Uri, form: &Form) -> Result<Bytes> {
-    let in_path = uri.path().get(PATH.len() + 1..).unwrap_or_default();
+    let in_path = uri.path().get(KV_PATH.len() + 1..).unwrap_or_default();
     match form.get("key") {
         None => Ok(unescape(in_path.as_bytes(), false).map_err(badly_escaped)?.into()),
         Some(key) if in_path.is_empty() => Ok(key.clone()),

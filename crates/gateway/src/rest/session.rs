@@ -23,6 +23,7 @@ use crate::call::{self, Messages, Replies};
 use crate::error::Error;
 use crate::login::{AUTHENTICATE, basic_credentials};
 use crate::member::Member;
+use crate::metadata;
 use crate::v3::transcoder::Transcoder;
 
 /// Number of tokens at which the cache is emptied.
@@ -95,7 +96,7 @@ impl Session {
 
     /// Logs in again if the token is outdated, for a route that cannot repeat its call.
     pub(super) async fn renew_token(&mut self) -> Result<()> {
-        let metadata = call::metadata(&self.head.headers);
+        let metadata = metadata::from_headers(&self.head.headers);
         if self.member.accepts_token(&metadata).await {
             return Ok(());
         }

@@ -14,8 +14,7 @@ use super::lease;
 use super::problem::{Problem, Result};
 use super::query::Query;
 use super::session::Session;
-use crate::error::Error;
-use crate::v1::answer;
+use crate::error::{Error, uncached_json};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
@@ -43,7 +42,7 @@ pub(super) async fn put(session: &mut Session, query: &Query, value: &Bytes) -> 
     let revision = outcome?.unwrap_or_default().revision;
     lease::release_replaced(session, &query.key, revision).await;
     body["revision"] = revision.into();
-    Ok(([(header::ETAG, etag(revision))], answer(&body)).into_response())
+    Ok(([(header::ETAG, etag(revision))], uncached_json(&body)).into_response())
 }
 
 pub(super) async fn delete(session: &mut Session, query: &Query) -> Result<Response> {
@@ -69,7 +68,7 @@ pub(super) async fn delete(session: &mut Session, query: &Query) -> Result<Respo
         }
         lease::release_replaced(session, &query.key, revision).await;
     }
-    Ok(answer(&json!({ "revision": revision, "deleted": deleted })))
+    Ok(uncached_json(&json!({ "revision": revision, "deleted": deleted })))
 }
 
 /// Runs `operation` if the conditions hold.

@@ -13,7 +13,7 @@ use prost::Message;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::V1;
+use super::context::V1;
 
 pub(super) async fn list(v1: &V1, head: &Parts, standings: &[Standing]) -> Value {
     let members: Vec<MemberView> = standings.iter().map(MemberView::from).collect();

@@ -27,7 +27,7 @@ use prost::Message;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::V1;
+use super::context::V1;
 use crate::call::peer_of;
 use crate::error::{self, Error, JSON, Result, refuse_argument};
 use crate::form::Form;

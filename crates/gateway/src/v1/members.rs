@@ -31,8 +31,9 @@ use kvd_base::ids::MemberId;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{V1, answer, findings};
-use crate::error::{self, Error, Result};
+use super::context::V1;
+use super::findings;
+use crate::error::{self, Error, Result, uncached_json};
 
 /// The RPC whose permission a caller needs.
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
@@ -42,7 +43,7 @@ pub(super) async fn members(State(v1): State<Arc<V1>>, request: Request) -> Resp
         return error::only_get();
     }
     match standings(&v1, request).await {
-        Ok(body) => answer(&body),
+        Ok(body) => uncached_json(&body),
         Err(error) => error.into_response(),
     }
 }
@@ -58,7 +59,7 @@ pub(super) async fn history(State(v1): State<Arc<V1>>, request: Request) -> Resp
         Err(_) => Ok(vec![json!({ "history": v1.member.history() })]),
     };
     match members {
-        Ok(members) => answer(&json!({ "members": members })),
+        Ok(members) => uncached_json(&json!({ "members": members })),
         Err(message) => unavailable(message).into_response(),
     }
 }

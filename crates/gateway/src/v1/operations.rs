@@ -29,11 +29,9 @@ use prost::Message;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{V1, uncached};
-use crate::error::{self, Error, JSON, Result, refuse_argument};
+use super::context::V1;
+use crate::error::{self, Error, JSON, Result, TEXT, refuse_argument, uncached, uncached_json};
 use crate::form::Form;
-
-const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
 pub(super) async fn times(State(v1): State<Arc<V1>>, request: Request) -> Response {
     get(&v1, request, "Times", TEXT).await
@@ -112,7 +110,7 @@ fn answer_quotas(Quotas { quotas }: Quotas) -> Response {
             "history_bytes": { "used": usage.history_bytes, "limit": quota.history_bytes },
         })
     });
-    super::answer(&json!({ "quotas": Value::from_iter(lines) }))
+    uncached_json(&json!({ "quotas": Value::from_iter(lines) }))
 }
 
 pub(super) async fn check_follow(State(v1): State<Arc<V1>>, request: Request) -> Response {

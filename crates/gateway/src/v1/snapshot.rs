@@ -11,7 +11,7 @@ use http::{HeaderValue, Method, header};
 use kvd_api::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use prost::Message;
 
-use super::V1;
+use super::context::V1;
 use crate::call::Replies;
 use crate::error::{self, Error, Result};
 

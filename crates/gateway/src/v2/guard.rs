@@ -6,7 +6,7 @@
 use http::HeaderMap;
 use kvd_api::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 
-use super::Api;
+use super::context::Api;
 use crate::login::{AUTHENTICATE, basic_credentials};
 use crate::{audit, call};
 

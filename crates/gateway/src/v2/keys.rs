@@ -16,10 +16,11 @@ use kvd_api::unread::keeping;
 use prost::Message;
 use tonic::Status;
 
+use super::context::{Api, V2Watching};
 use super::error::{self, ETCD_INDEX, INVALID_FORM, RAFT_INTERNAL, UNAUTHORIZED};
-use super::guard::Passed;
+use super::guard::{self, Passed};
+use super::json;
 use super::request::{self, KeysRequest};
-use super::{Api, V2Watching, guard, json};
 use crate::call::{Reserved, Rpcs, Stage};
 use crate::error::JSON;
 use crate::form::{self, Form};

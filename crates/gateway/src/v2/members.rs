@@ -18,8 +18,9 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
+use super::context::Api;
+use super::error;
 use super::guard::{self, Passed};
-use super::{Api, error};
 use crate::call;
 use crate::error::JSON;
 

@@ -8,8 +8,9 @@ use axum::response::Response;
 use http::request::Parts;
 use http::{HeaderName, Method, StatusCode, header};
 
+use super::context::Api;
+use super::error;
 use super::guard::{self, Passed};
-use super::{Api, error};
 use crate::error::{JSON, TEXT};
 use crate::login::{Logins, Summary};
 

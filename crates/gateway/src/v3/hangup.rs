@@ -18,6 +18,7 @@ use kvd_api::hangup::HungUp;
 use tonic::Code;
 
 use crate::error::Error;
+use crate::paths::KV_PATH;
 use crate::rest;
 
 /// RPCs that wait for an event or for their turn, below `/v3/` and `/v3beta/`.
@@ -30,7 +31,7 @@ fn waits(uri: &Uri) -> bool {
     if path.starts_with("/v2/keys") {
         return uri.query().is_some_and(|query| query.contains("wait="));
     }
-    if path.starts_with(rest::PATH) {
+    if path.starts_with(KV_PATH) {
         return rest::waits(uri);
     }
     let rpc = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));

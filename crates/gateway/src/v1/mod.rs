@@ -20,6 +20,7 @@
 //! error is the answer. A path that reads keys, or whose cost a client can raise, must do its work in that
 //! RPC, so that the limits and the audit log apply.
 
+mod context;
 mod findings;
 mod keys;
 mod members;
@@ -30,27 +31,11 @@ pub(crate) mod view;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::Body;
-use axum::response::Response;
 use axum::routing::any;
-use http::request::Parts;
-use http::{HeaderValue, header};
-use kvd_api::error::internal;
-use prost::Message;
-use serde_json::Value;
-use tokio::time::Instant;
 
-use crate::call::{self, Replies, Rpcs};
-use crate::error::{JSON, Result};
+use self::context::V1;
+use crate::call::Rpcs;
 use crate::member::Member;
-
-/// The member, and its services for the permissions.
-struct V1 {
-    rpcs: Arc<dyn Rpcs>,
-    member: Arc<dyn Member>,
-    /// False on a port for monitoring, which shows no names of keys or users.
-    with_keys: bool,
-}
 
 /// Creates the routes under `/v1`. Without `with_keys` they tell nothing about keys.
 pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bool) -> Router {
@@ -74,52 +59,4 @@ pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bo
             .route("/v1/snapshot", any(snapshot::snapshot));
     }
     router.with_state(Arc::new(V1 { rpcs, member, with_keys }))
-}
-
-impl V1 {
-    /// Calls an RPC with the credentials of a request.
-    async fn call(
-        &self,
-        head: &Parts,
-        rpc: &str,
-        message: &impl Message,
-        deadline: Option<Instant>,
-    ) -> Result<Replies> {
-        let message = call::one(message.encode_to_vec().into());
-        call::call(&self.rpcs, rpc, head, message, deadline).await
-    }
-
-    /// Calls a method of `kvdpb.Operations` with the credentials of a request.
-    async fn operation<T: Message + Default>(
-        &self,
-        head: &Parts,
-        method: &str,
-        message: &impl Message,
-        deadline: Option<Instant>,
-    ) -> Result<T> {
-        let rpc = format!("/kvdpb.Operations/{method}");
-        let mut replies = self.call(head, &rpc, message, deadline).await?;
-        let reply = replies.next().await?.unwrap_or_default();
-        Ok(T::decode(reply).map_err(|error| internal(error.to_string()))?)
-    }
-
-    /// Succeeds if the caller may make this call, and the call succeeds.
-    async fn authorize(&self, head: &Parts, rpc: &str, message: &impl Message) -> Result<()> {
-        let deadline = Instant::now() + self.member.request_timeout();
-        let mut replies = self.call(head, rpc, message, Some(deadline)).await?;
-        while replies.next().await?.is_some() {}
-        Ok(())
-    }
-}
-
-pub(crate) fn answer(body: &Value) -> Response {
-    uncached(JSON, format!("{body}\n"))
-}
-
-fn uncached(content_type: HeaderValue, body: String) -> Response {
-    let mut response = Response::new(Body::from(body));
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, content_type);
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    response
 }

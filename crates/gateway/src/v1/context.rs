@@ -1,0 +1,61 @@
+//! The state that the `/v1` handlers share, and their calls to the member's RPCs.
+
+use std::sync::Arc;
+
+use http::request::Parts;
+use kvd_api::error::internal;
+use prost::Message;
+use tokio::time::Instant;
+
+use crate::call::{self, Replies, Rpcs};
+use crate::error::Result;
+use crate::member::Member;
+
+/// The member, and the RPCs through which the handlers check permissions and do their work.
+pub(super) struct V1 {
+    pub(super) rpcs: Arc<dyn Rpcs>,
+    pub(super) member: Arc<dyn Member>,
+    /// False on a port for monitoring, which shows no names of keys or users.
+    pub(super) with_keys: bool,
+}
+
+impl V1 {
+    /// Calls an RPC with the credentials of a request.
+    pub(super) async fn call(
+        &self,
+        head: &Parts,
+        rpc: &str,
+        message: &impl Message,
+        deadline: Option<Instant>,
+    ) -> Result<Replies> {
+        let message = call::one(message.encode_to_vec().into());
+        call::call(&self.rpcs, rpc, head, message, deadline).await
+    }
+
+    /// Calls a method of `kvdpb.Operations` with the credentials of a request.
+    pub(super) async fn operation<T: Message + Default>(
+        &self,
+        head: &Parts,
+        method: &str,
+        message: &impl Message,
+        deadline: Option<Instant>,
+    ) -> Result<T> {
+        let rpc = format!("/kvdpb.Operations/{method}");
+        let mut replies = self.call(head, &rpc, message, deadline).await?;
+        let reply = replies.next().await?.unwrap_or_default();
+        Ok(T::decode(reply).map_err(|error| internal(error.to_string()))?)
+    }
+
+    /// Succeeds if the caller may make this call, and the call succeeds.
+    pub(super) async fn authorize(
+        &self,
+        head: &Parts,
+        rpc: &str,
+        message: &impl Message,
+    ) -> Result<()> {
+        let deadline = Instant::now() + self.member.request_timeout();
+        let mut replies = self.call(head, rpc, message, Some(deadline)).await?;
+        while replies.next().await?.is_some() {}
+        Ok(())
+    }
+}

@@ -1,0 +1,104 @@
+//! The member's interface for the v2 API, and the state that the v2 handlers share.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use http::HeaderValue;
+use kvd_api::call::PeerInfo;
+use kvd_api::pb::kvdcommandpb::{V2Error, V2Event, V2Reply, V2Request};
+use kvd_base::ids::{LogIndex, MemberId, Term};
+
+use crate::call::Rpcs;
+use crate::member::Member;
+
+/// The v2 tree behind the endpoints. Errors are texts for the `cause` of the reply.
+pub trait V2: Send + Sync + 'static {
+    /// Changes the tree. The implementation fills in time and lease. `as_root` is true if the
+    /// client is root.
+    fn write(
+        &self,
+        peer: &PeerInfo,
+        request: V2Request,
+        as_root: bool,
+    ) -> BoxFuture<'_, Result<V2Reply, String>>;
+
+    /// Reads a node. With `quorum`, a quorum confirms the read.
+    fn get(
+        &self,
+        peer: &PeerInfo,
+        path: Bytes,
+        recursive: bool,
+        quorum: bool,
+    ) -> BoxFuture<'_, Result<V2Reply, String>>;
+
+    /// Watches a path from the index `since` on, or from the next event if it is 0. `as_root` is
+    /// true if the client is root.
+    fn watch(
+        &self,
+        path: Bytes,
+        recursive: bool,
+        since: u64,
+        as_root: bool,
+    ) -> BoxFuture<'_, Result<V2Watching, String>>;
+
+    /// Waits until a request of `bytes` fits into the rate limits of its client.
+    fn throttle(
+        &self,
+        peer: &PeerInfo,
+        as_root: bool,
+        bytes: u64,
+    ) -> BoxFuture<'_, Result<(), String>>;
+
+    /// Waits until the long answer to a read fits into the rate limits of its client, and charges it.
+    fn throttle_answer(
+        &self,
+        peer: &PeerInfo,
+        as_root: bool,
+        bytes: u64,
+    ) -> BoxFuture<'_, Result<(), String>>;
+
+    /// Charges the bytes of any other answer to the rate limits of its client.
+    fn charge_answer(&self, peer: &PeerInfo, as_root: bool, bytes: u64);
+
+    /// The committed log index and the term.
+    fn raft(&self) -> (LogIndex, Term);
+
+    /// Returns true if a member was removed from the cluster.
+    fn is_removed(&self, member_id: MemberId) -> bool;
+
+    /// `/v2/stats/store`, as JSON.
+    fn store_stats(&self) -> String;
+
+    /// `/v2/stats/self`, as JSON.
+    fn self_stats(&self) -> String;
+
+    /// `/v2/stats/leader`, as JSON. Returns `None` unless this member leads.
+    fn leader_stats(&self) -> Option<String>;
+}
+
+/// The result of a request to watch.
+pub struct V2Watching {
+    /// The store's index when it began.
+    pub index: u64,
+    /// The events, until the member stops or the client is too slow. Or the reason why there is no
+    /// watch.
+    pub events: Result<BoxStream<'static, V2Event>, V2Error>,
+}
+
+/// The context of the v2 handlers.
+pub(super) struct Api {
+    pub(super) tree: Arc<dyn V2>,
+    pub(super) member: Arc<dyn Member>,
+    pub(super) rpcs: Arc<dyn Rpcs>,
+}
+
+impl Api {
+    /// The value of `X-Etcd-Cluster-Id`.
+    pub(super) fn cluster_id(&self) -> HeaderValue {
+        // Hexadecimal digits are always a valid header value.
+        HeaderValue::from_str(&format!("{:x}", self.member.cluster_id()))
+            .unwrap_or(HeaderValue::from_static("0"))
+    }
+}
