@@ -29,51 +29,53 @@ use crate::transport::contact::Contact;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, Applier>;
 
-/// etcd's time limit for a request, to which two election timeouts are added.
+/// etcd's base timeout for a request. As in etcd, two election timeouts are added to it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The reason why a question to the quorum failed. All that ask get a copy, and [`Error`] cannot be
-/// cloned.
+/// Why a read index could not be obtained. Separate from [`Error`], which cannot be cloned, because every
+/// reader that shares the round gets a copy.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Failure {
+pub(crate) enum ReadFailure {
     NoLeader,
     Timeout,
     Stopped,
 }
 
-/// The index up to which all acknowledged writes lie, or `None` if the voters do not confirm that
-/// this member leads.
-pub(crate) type Confirmation = Result<Option<u64>, Failure>;
+/// The result of a leadership check: a log index that covers all acknowledged writes, or `None` if the voters
+/// did not confirm that this member is the leader.
+pub(crate) type Confirmation = Result<Option<u64>, ReadFailure>;
 
-/// A running node. Created at the end of the start, and shared by the node's handles and tasks.
+/// The state that a running node's handles and tasks share. Created at the end of startup.
 pub(crate) struct NodeContext {
     pub(crate) options: Options,
-    /// Time limits for peers' answers.
+    /// Timeouts for requests to peers.
     pub(crate) limits: Limits,
     pub(crate) raft: Raft,
-    /// The apply task writes the applied index and faults, the watcher everything else.
+    /// The apply task updates the applied index and reports faults. The watcher updates most other fields.
     pub(crate) status: Arc<watch::Sender<Status>>,
-    /// The apply task writes it.
+    /// The last applied entry, updated by the apply task.
     pub(crate) progress: Arc<Progress>,
-    /// The batcher asks for verdicts, and the apply task gives them.
+    /// Tracks whether proposed batches were applied or lost. The batcher registers batches, and the apply
+    /// task resolves them.
     pub(crate) verdicts: Arc<Verdicts>,
     pub(crate) peers: Arc<Peers>,
-    /// Time of the leader's last message. The peer service writes it.
+    /// When the leader's last message arrived. Updated by the peer service.
     pub(crate) contact: Arc<Contact>,
-    /// The peer service and the prober wake it.
+    /// Lets the peer service and the prober wake the failover task when the leader may be gone.
     pub(crate) failover: Failover,
-    /// True while the disk under the log stalls. The log's watchdog writes it.
+    /// True while the log's disk is considered stalled. Set by the log's watchdog.
     pub(crate) stalled: watch::Receiver<bool>,
-    /// The part of a snapshot that has arrived, in percent. The peer service writes it.
+    /// Progress of the snapshot that is being received, or `None` if there is no transfer. Updated by the
+    /// peer service.
     pub(crate) received_percent: Mutex<Option<u32>>,
-    /// Limits log lines about refused peers.
+    /// Throttles repeated warnings, such as those about refused peers.
     pub(crate) refusals: LogLimit,
     pub(crate) log: LogStore,
-    /// Rounds that ask a quorum if this member leads.
+    /// Lets concurrent readers share one check with the quorum that this member is still the leader.
     pub(crate) confirmations: Rounds<Confirmation>,
-    /// A random number that distinguishes this start of the member from others.
+    /// A random non-zero number drawn at startup, by which peers notice that this member has restarted.
     pub(crate) process: u64,
-    /// The runtime of the node's tasks. Callers may be on another one.
+    /// The runtime of the node's tasks. Callers may run on a different runtime.
     pub(crate) runtime: Handle,
 }
 
@@ -98,7 +100,7 @@ impl NodeContext {
         self.peer(id)?.election_timeout()
     }
 
-    /// Stops or starts the heartbeats. Returns true if they were stopped before.
+    /// Pauses or resumes heartbeats. Returns true if they were paused before the call.
     pub(crate) fn pause_heartbeats(&self, is_silent: bool) -> bool {
         let config = self.raft().runtime_config();
         let before = !config.is_heartbeat_enabled();
@@ -108,24 +110,25 @@ impl NodeContext {
         before
     }
 
-    /// Returns true unless the disk of a member with `status` stalls or its log may lack entries.
+    /// Returns true if this member is fit to lead: its disk is not stalled, and its log has lost no entries.
     pub(crate) fn may_lead(&self, status: &Status) -> bool {
         status.has_whole_log() && !*self.stalled.borrow() && !self.is_stuck()
     }
 
-    /// Lets this member start elections, or stops it. The prober calls this at each tick.
+    /// Enables or disables campaigning according to this member's current state. The prober calls this on
+    /// every tick.
     ///
-    /// A member with a slow disk leaves two to three election timeouts to the others. A slow leader is better
-    /// than none.
+    /// A member with a stalled disk gives the others a head start of two to three election timeouts. After
+    /// that it campaigns too, because a slow leader is better than none.
     pub(crate) fn allow_elections(&self) {
         let head_start = self.options.election * (200 + (self.process % 100) as u32) / 100;
         let defers = *self.stalled.borrow() && self.contact.silence() < head_start;
         let is_ready = !defers && self.log.vote_pause.is_over();
-        // Under the status's lock, so that the last of two callers decides.
+        // Runs under the status lock, so that concurrent callers cannot overwrite a newer decision.
         self.status.send_if_modified(|status| {
             let config = self.raft().runtime_config();
             let may_campaign = is_ready && status.has_whole_log();
-            // Setting the switch wakes openraft.
+            // Skip redundant updates, because each one wakes openraft.
             if config.is_elect_enabled() != may_campaign {
                 config.elect(may_campaign);
             }
@@ -133,7 +136,8 @@ impl NodeContext {
         });
     }
 
-    /// Answers a vote request as if the current leader had asked for the election.
+    /// Handles a vote request as part of a leadership transfer, so that the current leader's lease does not
+    /// cause it to be rejected.
     pub(crate) async fn vote_despite_lease(
         &self,
         mut request: VoteRequest<TypeConfig>,
@@ -142,20 +146,20 @@ impl NodeContext {
             let own_vote = self.raft.with_raft_state(|state| *state.vote_ref()).await?;
             request.leadership_transfer_from = Some(own_vote);
             let reply = self.raft.vote(request.clone()).await?;
-            // Otherwise the leader has changed between the two calls.
+            // Retry if this member's vote changed between the two calls.
             if reply.vote_granted || reply.vote == own_vote {
                 return Ok(reply);
             }
         }
     }
 
-    /// Time limit for a read index.
+    /// Returns how long a request, such as a read index, may take in total.
     pub(crate) fn read_timeout(&self) -> Duration {
         REQUEST_TIMEOUT + 2 * self.options.election
     }
 
-    /// Returns true if a write to the log is taking too long at this moment, or any disk hangs. `stalled`
-    /// stays true for longer: until the log's disk has worked well for a while.
+    /// Returns true if the current log write is taking too long, or if any disk is hung. Unlike this check,
+    /// `stalled` stays true until the log's disk has worked well for a while.
     pub(crate) fn is_stuck(&self) -> bool {
         let limit = self.options.stall.after;
         !limit.is_zero() && (self.log.busy_for() > limit || self.hung_call().is_some())
@@ -163,8 +167,7 @@ impl NodeContext {
 
     /// See [`Node::hung_call`](crate::Node::hung_call).
     pub(crate) fn hung_call(&self) -> Option<PendingCall> {
-        let call = self.options.disk_watch.hung();
-        call.filter(|_| !Bug::OverlookedHang.is_planted())
+        if Bug::OverlookedHang.is_planted() { None } else { self.options.disk_watch.hung() }
     }
 
     pub(crate) fn proposals_failed(&self, request_ids: &[u64], failure: ProposeFailure) {
@@ -175,7 +178,7 @@ impl NodeContext {
         (self.options.on_failed)(request_ids, failure);
     }
 
-    /// The error for calls after the node has stopped, with the fault that stopped it.
+    /// Returns the error for calls to a stopped node, including the fault that stopped it, if any.
     pub(crate) fn stopped(&self) -> Error {
         Error::Stopped { fault: self.status.borrow().fault.clone() }
     }

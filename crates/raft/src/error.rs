@@ -4,16 +4,14 @@ use kvd_base::ids::{LogIndex, MemberId};
 
 use crate::wal;
 
-/// Result with this crate's [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// An error of this crate.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Only the leader can do this.
+    /// The operation requires the leader.
     #[error("this member is not the leader (the leader is {leader:?})")]
     NotLeader {
-        /// The leader that this member knows.
+        /// The current leader, if this member knows it.
         leader: Option<MemberId>,
     },
     /// No leader was known until the deadline.
@@ -28,7 +26,6 @@ pub enum Error {
         /// The fault that stopped it, if any.
         fault: Option<String>,
     },
-    /// The deadline passed.
     #[error("timed out")]
     Timeout,
     /// The queue of proposals is full.
@@ -40,28 +37,27 @@ pub enum Error {
     /// The operating system refused a file operation.
     #[error("{what}: {source}")]
     Io {
-        /// The operation that failed, with the file's name.
+        /// The operation that failed, including the file name.
         what: String,
-        /// The system's error.
         #[source]
         source: std::io::Error,
     },
     /// The membership has changed, or is changing, since the caller read it. Nothing was written.
     #[error("the membership has changed since it was read")]
     Superseded,
-    /// The membership change is not possible.
+    /// The requested membership change is invalid.
     #[error("membership: {0}")]
     Membership(String),
-    /// The state machine lacks entries that the log has purged.
+    /// The log has purged entries that the state machine has not applied, so they cannot be replayed.
     #[error(
         "the store is {}, but the log begins only after entry {purged}: the store's files are missing \
          or older than the log; restore them, or replace the member: `kvctl member replace NAME`",
         applied.map_or("empty".into(), |index| format!("at entry {index}"))
     )]
     StoreBehindLog {
-        /// The state machine's last entry.
+        /// The last entry that the state machine has applied, or `None` if it is empty.
         applied: Option<LogIndex>,
-        /// The last purged entry.
+        /// The last entry purged from the log.
         purged: LogIndex,
     },
     /// An option, a peer URL, or the state machine's stored position cannot be used.
@@ -70,9 +66,9 @@ pub enum Error {
 }
 
 impl Error {
-    /// Refuses the state machine's stored position.
+    /// Returns the error for a stored position that cannot be decoded.
     pub(crate) fn position(why: impl std::fmt::Display) -> Error {
-        Error::Unusable(format!("the state machine's stored position: {why}"))
+        Error::Unusable(format!("cannot read the store's log position: {why}"))
     }
 
     /// Wraps an I/O error with the operation that failed.

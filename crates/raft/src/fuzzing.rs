@@ -1,5 +1,5 @@
-//! Decoders of peers' messages and log records, for `fuzz/` and this module's tests. They take any
-//! bytes, and encode again what they could decode. They must never panic.
+//! Fuzz targets for the decoders of peer messages and log records, used by `fuzz/` and by this module's
+//! tests. They accept arbitrary bytes, and must never panic.
 
 use bytes::Bytes;
 use kvd_api::pb::kvdpeerpb as pb;
@@ -9,7 +9,7 @@ use crate::proposal::commands::Commands;
 use crate::transport::codec;
 use crate::wal::record::{FRAME_HEADER_BYTES, FrameHeader, Record};
 
-/// Decodes records of the log, and the header of the frame around them.
+/// Decodes `data` as a frame header and as log records, and checks that each record survives a round trip.
 pub fn wal_records(data: &[u8]) {
     let header = FrameHeader::decode(data, 7);
     if let Some(header) = header {
@@ -24,7 +24,7 @@ pub fn wal_records(data: &[u8]) {
     }
 }
 
-/// Decodes a message of the peers' protocol. The first byte selects the type.
+/// Decodes `data` as a message of the peer protocol. The first byte selects the message type.
 pub fn peer_message(data: &[u8]) {
     let Some((kind, data)) = data.split_first() else {
         return;

@@ -1,4 +1,4 @@
-//! Replicates commands by Raft: every member applies the same commands in the same order.
+//! Replicates commands with Raft, so that every member applies the same commands in the same order.
 //!
 //! # The life of a proposal
 //!
@@ -11,23 +11,22 @@
 //!        │                     │                  │ ◀── on disk ──────────────────── │
 //!        │                     │              committed: a quorum has it             │
 //!        ▼                     ▼                  ▼
-//!   StateMachine::apply(entries)  on every member: answers the waiting requests
+//!   StateMachine::apply(entries)  on every member: responds to the waiting requests
 //! ```
-//! 1. [`Node::propose`] puts a command into a queue and returns. The batcher ([`proposal::batcher`]) frames
-//!    the waiting commands ([`proposal::commands`]) and proposes them as one entry. On a follower it sends
-//!    the batch to the leader.
-//! 2. openraft appends the entry to the write-ahead log ([`wal`], through [`log_store`]) and to
-//!    the followers' ([`transport`]) at the same time, and commits it when a quorum has it on
-//!    disk.
-//! 3. Committed entries go to the application's [`StateMachine`] ([`proposal::apply`]), as many as are ready
-//!    with one call. The state machine answers the caller itself.
+//! 1. [`Node::propose`] queues a command and returns. The batcher ([`proposal::batcher`]) frames the waiting
+//!    commands ([`proposal::commands`]) and proposes them as one entry. On a follower it sends the batch to
+//!    the leader.
+//! 2. openraft appends the entry to the write-ahead log ([`wal`], through [`log_store`]) and sends it to the
+//!    followers ([`transport`]) at the same time. It commits the entry once a quorum has it on disk.
+//! 3. Committed entries go to the application's [`StateMachine`] ([`proposal::apply`]), several per call if
+//!    they are ready. The state machine itself responds to the caller.
 //!
-//! A read asks [`Node::read_index`] for the entry that it must wait for ([`read::read_index`]). A member
-//! that is too far behind gets the application's snapshot ([`snapshot`]). The [`watcher`] publishes
-//! the [`Status`]. It also purges entries that are applied, durable in the application, and not
-//! needed for slow followers. The module [`membership::change`] changes the members, and
-//! [`election::transfer`] the leader. The [`membership::promoter`] gives votes to members that have caught
-//! up. The [`transport::prober`] finds out which peers are reachable.
+//! A read asks [`Node::read_index`] for the entry that it must wait for ([`read::read_index`]). A member that
+//! is too far behind gets the application's snapshot ([`snapshot`]). The [`watcher`] publishes the
+//! [`Status`]. It also purges entries that are applied, durable in the application, and not needed by slow
+//! followers. [`membership::change`] changes the membership, and [`election::transfer`] transfers leadership.
+//! The [`membership::promoter`] gives votes to members that have caught up. The [`transport::prober`] finds
+//! out which peers are reachable.
 //!
 //! # Guarantees
 //!
@@ -43,19 +42,18 @@
 //!
 //! # Terms
 //!
-//! *Term*: a period with at most one leader. *Entry*: a batch of commands at a *log index*.
-//! *Voter*, *learner*: members with and without a vote. *Position*: a log index together with the
-//! data that a restart needs to continue from there. The application stores it and does not look
-//! inside.
+//! *Term*: a period with at most one leader. *Entry*: a batch of commands at a *log index*. *Voter*,
+//! *learner*: members with and without a vote. *Position*: a log index together with the data that a restart
+//! needs to continue from there. The application stores it as opaque bytes.
 //!
 //! openraft does the consensus. Its types do not leave this crate, because they change with every
 //! release. [`adapter::type_config`] names them all.
 //!
 //! # Not included
 //!
-//! - Lease reads, because they trust clocks.
-//! - Transport security. The server brings a [`Dialer`] that speaks TLS, and mounts
-//!   [`Node::routes`] behind it.
+//! - Lease reads, because they depend on clocks.
+//! - Transport security. The server supplies a [`Dialer`] that speaks TLS, and serves [`Node::routes`] behind
+//!   TLS.
 
 // Only kvd uses this crate, so an item whose name says everything needs no comment.
 #![allow(missing_docs)]

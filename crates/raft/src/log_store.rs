@@ -1,8 +1,8 @@
 //! Implements openraft's log storage on the write-ahead log.
 //!
-//! openraft appends without waiting. Entries are readable at once, and the log's own thread calls
-//! back after the sync. Only votes are waited for. Truncations and purges are queued in the same
-//! file, so anything acknowledged after them is also behind them on disk.
+//! openraft appends without waiting. Entries are readable immediately, and the log's own thread calls back
+//! after the sync. Only saving a vote waits for the disk. Truncations and purges go through the same queue
+//! and file, so they are on disk before anything that is acknowledged after them.
 
 pub(crate) mod laggards;
 pub(crate) mod purge;
@@ -38,7 +38,7 @@ use crate::proposal::commands::Commands;
 use crate::transport::codec::{membership_in, membership_out};
 use crate::wal::{self, EntryPlace, Wal};
 
-/// Kinds of entries in the log's files.
+/// Values of `wal::Entry::kind`. They are stored on disk.
 const BLANK: u8 = 0;
 const COMMANDS: u8 = 1;
 const MEMBERSHIP: u8 = 2;
@@ -51,12 +51,12 @@ pub(crate) struct LogStore {
     pub(crate) vote_pause: Arc<VotePause>,
     /// True if the cluster has no other member.
     is_alone: Arc<AtomicBool>,
-    /// The index after the last entry that is known to be committed.
+    /// One past the index of the last entry that is known to be committed.
     commit_end: Arc<AtomicU64>,
 }
 
 impl LogStore {
-    /// Opens the log and blocks while reading it; see [`Wal::open`].
+    /// Opens the log, and blocks while reading it; see [`Wal::open`].
     pub(crate) fn open(options: wal::Options) -> wal::Result<LogStore> {
         let wal = Wal::open(options)?;
         let commit_end = wal.committed().map_or(0, |id| id.index.saturating_add(1));
@@ -74,7 +74,7 @@ impl LogStore {
         index < self.commit_end.load(Ordering::Acquire)
     }
 
-    /// Adds the membership in `entry`, if it has one, to the copy beside the vote.
+    /// If `entry` changes the membership, records that in the copy that is stored next to the vote.
     pub(crate) fn copy_membership(&self, entry: &Entry) -> io::Result<()> {
         let EntryPayload::Membership(membership) = &entry.payload else {
             return Ok(());
@@ -85,14 +85,13 @@ impl LogStore {
 
     /// Brings the log in line with `applied`, the last entry that is durable in the state machine.
     ///
-    /// An entry that a quorum has may be applied here before this log has it on disk. A power cut
-    /// can then take the log's end, together with a truncation before it. The log then holds
-    /// entries that had been replaced. openraft would refuse such a log or, worse, count those
-    /// entries as the newest of all. The state machine has everything up to `applied`, and no entry
-    /// after a replaced one was ever committed. So the log is emptied and continues after
-    /// `applied`.
+    /// This member may apply an entry that a quorum has stored before its own log has it on disk. A power cut
+    /// can then lose the log's tail, including a truncation, so that the log again holds entries that had
+    /// been replaced. openraft would reject such a log or, worse, treat those entries as the newest. The
+    /// state machine has everything up to `applied`, and no entry after a replaced one was ever committed. So
+    /// it is safe to empty the log and continue after `applied`.
     ///
-    /// Errors: [`Error::StoreBehindLog`].
+    /// Fails with [`Error::StoreBehindLog`] if the log has purged entries after `applied`.
     pub(crate) fn reconcile(&self, applied: Option<LogId>) -> crate::error::Result<()> {
         let (purged, last) = self.wal.bounds();
         let applied = applied.map(id_out);
@@ -124,18 +123,19 @@ impl LogStore {
         Ok(self.save_space(applied)?)
     }
 
-    /// Compares the log with the data that a peer knows this member once had: a vote in `term`, and
-    /// the entry `last` from that term's leader. Returns a description of the missing part, or
-    /// `None` if the log has both or its doubt covers them.
+    /// Checks the log against a peer's evidence that this member once stored a vote in `term`, and the entry
+    /// `last` from that term's leader. Returns a description of what is missing, or `None` if the log has
+    /// both, or if this member already knows that it may have lost them.
     pub(crate) fn lost(&self, term: u64, last: Option<LogId>) -> Option<String> {
-        // Read first, because the doubt ends after the entries have come.
+        // Read the doubt before the entries, because it is cleared only after the missing entries have
+        // arrived.
         let doubt = self.doubt();
         if doubt.is_some_and(|doubt| doubt.has_lost_vote()) {
             return None;
         }
         let last = last.filter(|last| doubt.is_none_or(|doubt| id_out(*last) > doubt.bound));
-        // The order matters. Entries are replaced only after a vote of a later term, and a purge
-        // only moves them from one to the other.
+        // Read the entry, the purge point and the vote in this order, to tolerate concurrent changes: a
+        // purged entry is then seen as purged, and a replaced entry is preceded by a vote in a later term.
         let is_held = last.is_none_or(|last| {
             let held = self.wal.last_of_each_term(last.index, last.index);
             held.first() == Some(&id_out(last))
@@ -145,10 +145,13 @@ impl LogStore {
         let voted = self.wal.vote().map_or(0, |vote| vote.term);
         if voted < term {
             return Some(format!(
-                "this member has voted in term {term}, but its log knows no vote after term {voted}"
+                "this member has voted in term {term}, but its log has no vote after term {voted}"
             ));
         }
-        let last = last.filter(|_| voted == term && !is_held)?;
+        let last = last?;
+        if voted != term || is_held {
+            return None;
+        }
         Some(format!(
             "this member has acknowledged entry {}, but its log ends at entry {}",
             last.index,
@@ -156,29 +159,31 @@ impl LogStore {
         ))
     }
 
-    /// Returns the doubt about the log's end; see [`crate::election::doubt`].
+    /// Returns the entries that this log may have lost, if any; see [`crate::election::doubt`].
     pub(crate) fn doubt(&self) -> Option<wal::Doubt> {
         self.wal.doubt()
     }
 
-    /// Lowers the bound of the doubt, and waits until that is durable. `None` ends the doubt.
+    /// Lowers the upper bound on the entries that the log may have lost, and waits until that is durable.
+    /// `None` declares that nothing was lost.
     pub(crate) async fn limit_doubt(&self, bound: Option<wal::LogId>) -> io::Result<()> {
         durably(|done| self.wal.limit_doubt(bound, done)).await
     }
 
-    /// Returns the last entry, or the purged one if none follows it.
+    /// Returns the ID of the last entry. If all entries are purged, returns that of the last purged entry.
     pub(crate) fn last(&self) -> Option<wal::LogId> {
         self.wal.bounds().1
     }
 
-    /// Describes the first of a leader's `ids` whose index is committed here with another term.
+    /// Checks the entry `ids` sent by the leader of `term` against the entries committed here. Returns a
+    /// description of the first conflict, which means that the members have diverged.
     pub(crate) fn contradiction(
         &self,
         term: u64,
         ids: impl Iterator<Item = LogId>,
     ) -> Option<String> {
         let (theirs, own) = self.wal.contradiction(ids.map(id_out))?;
-        // A deposed leader may have other entries.
+        // A conflict with a deposed leader is expected, because its entries may have been replaced.
         (term >= self.voted_term()).then(|| {
             format!(
                 "the leader of term {term} has entry {} of term {}, but this member has applied \
@@ -188,20 +193,18 @@ impl LogStore {
         })
     }
 
-    /// The log itself, for its findings and its scrub.
     pub(crate) fn wal(&self) -> &Wal {
         &self.wal
     }
 
-    /// The first damage that was met since the start, if any.
+    /// Describes the first corruption found in the log since startup, if any.
     pub(crate) fn damage(&self) -> Option<String> {
         self.wal.damage()
     }
 
-    /// Returns the last vote that was saved if it is of a later term than `term`.
+    /// Returns the last saved vote if its term is later than `term`.
     pub(crate) fn vote_after(&self, term: u64) -> Option<Vote> {
-        let vote = self.wal.vote().filter(|vote| vote.term > term);
-        vote.map(vote_in)
+        self.wal.vote().filter(|vote| vote.term > term).map(vote_in)
     }
 
     /// Returns the term of the last vote, or 0 if there is none.
@@ -209,8 +212,8 @@ impl LogStore {
         self.wal.vote().map_or(0, |vote| vote.term)
     }
 
-    /// Tells the log if the cluster has no other member. Then consensus may wait for the disk, because it
-    /// sends no heartbeats.
+    /// Tells the log whether this is the cluster's only member. If so, an append may block the consensus
+    /// thread on the disk, because there are no heartbeats to delay.
     pub(crate) fn set_alone(&self, is_alone: bool) {
         self.is_alone.store(is_alone, Ordering::Relaxed);
     }
@@ -230,19 +233,19 @@ impl LogStore {
         self.wal.busy_for()
     }
 
-    /// Deletes files whose entries are all applied, if the disk is almost full. Applying the rest
-    /// needs that space.
+    /// Purges all applied entries if the disk is almost full, because replaying the remaining entries needs
+    /// the space.
     fn save_space(&self, applied: wal::LogId) -> wal::Result<()> {
         let is_tight = self.wal.options().space_is_tight.load(Ordering::Relaxed);
         if is_tight && self.segment_count() > 1 { self.wal.purge(applied) } else { Ok(()) }
     }
 
-    /// Number of files in the log.
+    /// Returns the number of files in the log.
     pub(crate) fn segment_count(&self) -> usize {
         self.wal.segment_count()
     }
 
-    /// The failure that ended all writing, if any.
+    /// Describes the failure after which the log stopped writing, if any.
     pub(crate) fn fault(&self) -> Option<String> {
         self.wal.fault()
     }
@@ -265,19 +268,18 @@ impl LogStore {
         durably(|done| self.wal.append(vec![entry_out(entry)], done)).await
     }
 
-    /// Writes the queued entries and stops the log's thread. Blocks until that is done.
+    /// Writes the queued entries and stops the log's thread. Blocks until both are done.
     pub(crate) fn close(&self) -> wal::Result<()> {
         self.wal.close()
     }
 
     async fn entries(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        let places = self.wal.find(range, bytes_max);
-        let on_disk = places.iter().any(|place| matches!(place, EntryPlace::In(..)));
+        let locations = self.wal.find(range, bytes_max);
+        let on_disk = locations.iter().any(|location| matches!(location, EntryPlace::In(..)));
         let entries = if on_disk {
-            let loading = tasks::spawn_blocking(move || wal::load(places));
-            loading.await.map_err(io::Error::other)?
+            tasks::spawn_blocking(move || wal::load(locations)).await.map_err(io::Error::other)?
         } else {
-            wal::load(places)
+            wal::load(locations)
         };
         entries
             .inspect_err(|error| self.wal.note_damage(error))
@@ -287,9 +289,9 @@ impl LogStore {
             .collect()
     }
 
-    /// Reads the next piece of a stream: entries from the front of `range`, up to a number of
-    /// bytes.
-    async fn piece(&self, range: &mut Range<u64>) -> io::Result<Vec<Entry>> {
+    /// Reads entries from the start of `range`, up to the log's byte limit per read, and advances `range`
+    /// past them.
+    async fn read_chunk(&self, range: &mut Range<u64>) -> io::Result<Vec<Entry>> {
         let bytes_max = self.wal.options().read_bytes_max;
         let entries = self.entries(range.clone(), bytes_max).await?;
         range.start = entries.last().map_or(range.end, |last| last.log_id.index + 1);
@@ -322,8 +324,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
-        // Reads piece by piece, so that a long replay after a restart is never in memory as a
-        // whole.
+        // Read in chunks, so that a long replay after a restart is never in memory all at once.
         let state = (self.clone(), bounds(&range), Vec::new().into_iter());
         Box::pin(stream::try_unfold(state, |(store, mut range, mut ready)| async move {
             loop {
@@ -333,7 +334,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 if range.is_empty() {
                     return Ok(None);
                 }
-                ready = store.piece(&mut range).await?.into_iter();
+                ready = store.read_chunk(&mut range).await?.into_iter();
             }
         }))
     }
@@ -346,8 +347,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
-        // The vote is checked after each piece is read. Entries that were read before the vote
-        // changed are the leader's.
+        // Check the vote after reading each chunk. If it is unchanged, the chunk's entries belong to
+        // `leader`.
         let state = (self.clone(), Some(bounds(&range)), Vec::new().into_iter());
         Box::pin(stream::try_unfold(state, move |(store, range, mut ready)| async move {
             let mut range = range;
@@ -358,7 +359,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 let Some(mut rest) = range.take() else {
                     return Ok(None);
                 };
-                let entries = store.piece(&mut rest).await?;
+                let entries = store.read_chunk(&mut rest).await?;
                 let vote = store.wal.vote().map(vote_in);
                 if vote != Some(Vote { leader_id: leader, committed: true }) {
                     let changed = openraft::errors::LeaderChanged::new(leader, vote);
@@ -375,8 +376,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {
-        // openraft's documentation asks for the first entry of each leader, its code and its test
-        // suite for the last.
+        // openraft's documentation asks for the first entry of each term, but its code and test suite expect
+        // the last.
         let last = self.wal.last_of_each_term(range.start().index, range.end().index);
         Ok(last.into_iter().map(id_in).collect())
     }
@@ -398,12 +399,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let saved = self.wal.vote().map_or(0, |it| it.term);
         let term = vote.leader_id.term;
         assert!(term >= saved, "the term goes back from {saved} to {term}");
-        let saving = durably(|done| self.wal.save_vote(vote_out(vote), done));
-        self.vote_pause.during(saving).await
+        self.vote_pause.during(durably(|done| self.wal.save_vote(vote_out(vote), done))).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        // An error and no assertion, because a leader that has lost committed entries can cause it.
+        // Return an error rather than assert, because a remote leader that has lost committed entries can
+        // cause this.
         let end = committed.map_or(0, |id| id.index.saturating_add(1));
         let previous = self.commit_end.fetch_max(end, Ordering::Release);
         if end < previous {
@@ -435,12 +436,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries = entries.into_iter().map(entry_out).collect();
         self.wal.room().await;
         let done = Box::new(move |outcome| callback.io_completed(outcome));
-        let appended = if is_lone_command && self.is_alone.load(Ordering::Relaxed) {
+        let result = if is_lone_command && self.is_alone.load(Ordering::Relaxed) {
             self.wal.append_here(entries, done)
         } else {
             self.wal.append(entries, done)
         };
-        appended.map_err(wal::Error::into_io)
+        result.map_err(wal::Error::into_io)
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
@@ -452,7 +453,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// Makes a change of the log, and waits until it is durable.
+/// Queues a change to the log, and waits until it is durable.
 async fn durably(change: impl FnOnce(wal::Done) -> wal::Result<()>) -> io::Result<()> {
     let (done, durable) = tokio::sync::oneshot::channel();
     let done = Box::new(move |outcome| {
@@ -505,7 +506,7 @@ fn entry_out(entry: Entry) -> wal::Entry {
     wal::Entry { id: id_out(entry.log_id), kind, data }
 }
 
-/// Reads a stored entry.
+/// Decodes an entry from the log. Fails if its format is unknown.
 pub(crate) fn entry_in(entry: wal::Entry) -> io::Result<Entry> {
     let malformed = || {
         let what = format!("entry {} in the log has an unknown format", entry.id.index);

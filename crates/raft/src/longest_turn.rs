@@ -1,11 +1,11 @@
-//! Measures the longest turn of the thread of consensus.
+//! Measures the longest uninterrupted piece of work on the consensus thread.
 //!
-//! A turn is the work between two chances for a heartbeat: one poll of a client's connection, or one call of
-//! the state machine. No client may make it longer than a few milliseconds. Work inside
-//! [`let_others_run`](crate::let_others_run) ends the turn, because another thread takes over.
+//! Heartbeats can be sent only between two *polls*: one poll of a client connection, or one call of the state
+//! machine. No client may make a poll last longer than a few milliseconds.
+//! [`let_others_run`](crate::let_others_run) ends the measurement, because another thread takes over.
 //!
-//! A turn is measured in CPU time, so a busy machine does not lengthen it. Reading that clock takes a system
-//! call. So a reading is reused for [`RESOLUTION`], and a turn may count that much too long.
+//! Polls are measured in CPU time, so a busy machine does not inflate them. Reading that clock takes a system
+//! call, so a reading is reused for [`RESOLUTION`], and a measurement may be too long by that much.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,41 +13,41 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Time for which a reading of the CPU time is reused.
+/// How long a reading of the CPU clock is reused, to save system calls.
 const RESOLUTION: Duration = Duration::from_millis(2);
-/// A new longest turn is logged from this length on: the default time between two heartbeats.
+/// A new longest poll is logged if it takes at least this long, which is the default heartbeat interval.
 const LOGGED: Duration = Duration::from_millis(100);
 
-/// The longest turn, in microseconds.
+/// CPU time of the longest poll so far, in microseconds.
 static LONGEST: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
-    /// The time at which this thread's last reading expires, and its CPU time.
+    /// When this thread's cached reading of the CPU clock expires, and the value that was read.
     static READING: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
-    static IN_TURN: Cell<bool> = const { Cell::new(false) };
+    static IN_POLL: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Returns the CPU time of the longest turn since the process started.
+/// Returns the CPU time of the longest poll since the process started.
 pub fn get() -> Duration {
     Duration::from_micros(LONGEST.load(Ordering::Relaxed))
 }
 
-/// Runs one turn, which begins at `now`.
+/// Runs `poll`, and records its CPU time if it is the longest so far. `now` is the current time.
 #[inline]
-pub fn measure<T>(now: Instant, turn: impl FnOnce() -> T) -> T {
+pub fn measure<T>(now: Instant, poll: impl FnOnce() -> T) -> T {
     if READING.get().is_none_or(|(until, _)| now >= until) {
         READING.set(Some((now + RESOLUTION, cpu_time())));
     }
-    IN_TURN.set(true);
-    let result = turn();
-    IN_TURN.set(false);
+    IN_POLL.set(true);
+    let result = poll();
+    IN_POLL.set(false);
     end_if_long();
     result
 }
 
-/// Ends the measurement, because the thread leaves its tasks to another one.
+/// Ends the current measurement, because this thread is about to hand its tasks to another thread.
 pub(crate) fn interrupt() {
-    if IN_TURN.get() {
+    if IN_POLL.get() {
         end_if_long();
     }
     READING.set(None);
@@ -70,9 +70,8 @@ fn record(before: Duration) {
 }
 
 fn cpu_time() -> Duration {
-    // This clock begins at 0.
-    let time = clock_gettime(ClockId::ThreadCPUTime);
-    time.try_into().unwrap_or_default()
+    // The conversion cannot fail, because this clock starts at 0.
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 #[cfg(test)]

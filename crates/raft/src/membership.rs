@@ -1,8 +1,8 @@
 //! Members as other crates see them, and their translation to openraft's membership.
 //!
-//! A member that is added with a vote gets it at once, unless that raises the quorum. Then it is *pending*:
-//! openraft lists it as a learner until it has caught up, so a cluster of one keeps working while its second
-//! member starts. The member list shows it as a voter from the entry that added it.
+//! A member that is added as a voter gets its vote immediately, unless that raises the quorum. In that case
+//! it is *pending*: openraft lists it as a learner until it has caught up, so a cluster of one keeps working
+//! while its second member starts. The member list shows it as a voter from the entry that added it.
 
 pub(crate) mod change;
 pub(crate) mod force;
@@ -12,16 +12,15 @@ use kvd_base::ids::MemberId;
 
 use crate::adapter::type_config::{Membership, PeerNode};
 
-/// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// The member's ID, never reused.
+    /// IDs are never reused, even after a member is removed.
     pub id: MemberId,
-    /// Its human-readable name. May be empty until the member has started.
+    /// May be empty until the member has started.
     pub name: String,
-    /// Its URLs for peers, tried in order.
+    /// Peers try these URLs in order.
     pub peer_urls: Vec<String>,
-    /// True if it votes, or will as soon as it has caught up. False for a learner.
+    /// True if the member votes, or will as soon as it has caught up. False for a learner.
     pub voter: bool,
 }
 
@@ -43,7 +42,8 @@ pub(crate) fn to_members(membership: &Membership) -> Vec<Member> {
         .nodes()
         .filter_map(|(id, node)| {
             let votes = voters.binary_search(id).is_ok();
-            // While voters change, the new set counts. A voter never becomes a learner.
+            // During a joint change, omit a member that is only in the old voter set. It is being removed,
+            // because a voter never becomes a learner.
             let leaves = !votes && configs.iter().any(|config| config.contains(id));
             (!leaves).then(|| Member {
                 id: *id,
@@ -60,7 +60,7 @@ pub(crate) fn next_vote_raises_quorum(membership: &Membership) -> bool {
     membership.voter_ids().count() % 2 == 1
 }
 
-/// Lists the members that were given a vote and have not caught up, ascending.
+/// Lists the members that were added as voters but are still waiting for their vote, in ascending order.
 pub(crate) fn pending(membership: &Membership) -> Vec<MemberId> {
     let (_, others) = split(membership);
     others

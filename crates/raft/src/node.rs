@@ -1,4 +1,4 @@
-//! The handle to a running node: starts it, stops it, and passes calls to its parts.
+//! The public handle to a running node. Starts and stops the node, and delegates calls to its components.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -38,7 +38,7 @@ use crate::proposal::apply::{Applier, Progress};
 use crate::proposal::batcher::{Batcher, Proposer, Queue};
 use crate::read::read_index::{self, ReadIndex};
 use crate::read::rounds::Rounds;
-use crate::repair::Supplies;
+use crate::repair::OfferedSnapshots;
 use crate::snapshot::Receiver;
 use crate::state_machine::{SnapshotSource, StateMachine};
 use crate::status::Status;
@@ -66,7 +66,7 @@ struct NodeParts {
     proposer: Proposer,
     read_index: ReadIndex,
     snapshots: Arc<Receiver>,
-    supplies: Supplies,
+    offers: OfferedSnapshots,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -79,9 +79,9 @@ impl Node {
     /// ignored if the log is not empty. Without it, a node with an empty log waits until a leader
     /// contacts it.
     ///
-    /// Errors: [`Error::Wal`] if the log belongs to another member, or has lost entries that no other member
-    /// has; [`Error::StoreBehindLog`];
-    /// [`Error::Unusable`] for options that cannot work.
+    /// Fails with [`Error::Wal`] if the log belongs to another member or has lost entries that no other
+    /// member has, with [`Error::StoreBehindLog`] if the state machine is older than the log, and with
+    /// [`Error::Unusable`] if an option is invalid.
     pub fn start<S: StateMachine>(
         options: Options,
         state_machine: S,
@@ -112,7 +112,7 @@ impl Node {
         log.reconcile(applier.applied())?;
         restore_first_entry(&log, bootstrap.as_deref()).await?;
         if let Some(member) = &options.force_new_cluster {
-            force::alone(&mut log, applier.membership(), member).await?;
+            force::make_sole_member(&mut log, applier.membership(), member).await?;
             force::fork(&mut log, &mut applier).await?;
         }
         applier.replay(&mut log).await?;
@@ -153,42 +153,45 @@ impl Node {
         Ok(Node { parts: Arc::new(NodeParts::spawn(context, snapshots)) })
     }
 
-    /// Puts a command into the queue of proposals. Never waits.
+    /// Queues a command to be proposed. Never waits.
     ///
-    /// The answer comes through [`StateMachine::apply`] on this member, by `request_id`, or through
-    /// [`Options::on_failed`]. Without a leader the command waits. A command that was not proposed
-    /// before its `deadline` is dropped without a report.
+    /// The result arrives through [`StateMachine::apply`] on this member, identified by `request_id`, or
+    /// through [`Options::on_failed`]. While there is no leader, the command waits. A command that could not
+    /// be proposed before its `deadline` is dropped silently.
     ///
-    /// Errors: [`Error::Overloaded`] if the queue is full, [`Error::Stopped`].
+    /// Fails with [`Error::Overloaded`] if the queue is full, or with [`Error::Stopped`].
     pub fn propose(
         &self,
         request_id: u64,
         command: Bytes,
         deadline: std::time::Instant,
     ) -> Result<()> {
-        let proposed = self.parts.proposer.propose(request_id, command, Instant::from(deadline));
-        proposed.map_err(|error| match error {
-            Error::Stopped { .. } => self.parts.context.stopped(),
-            other => other,
+        self.parts.proposer.propose(request_id, command, Instant::from(deadline)).map_err(|error| {
+            match error {
+                Error::Stopped { .. } => self.parts.context.stopped(),
+                other => other,
+            }
         })
     }
 
-    /// Returns the index that this member must apply before a read that starts now is linearizable.
-    /// A quorum confirms it through the leader. Callers that ask at the same time share one round.
+    /// Returns the index that this member must apply before a read that starts now is linearizable. The
+    /// leader confirms it with a quorum (Raft thesis, section 6.4). Concurrent callers share one round.
     ///
-    /// Errors: [`Error::NoLeader`] or [`Error::Timeout`] after five seconds and two election
-    /// timeouts, [`Error::Stopped`]. Source: Raft thesis, section 6.4.
+    /// Fails with [`Error::NoLeader`] or [`Error::Timeout`] after five seconds plus two election timeouts, or
+    /// with [`Error::Stopped`].
     pub async fn read_index(&self) -> Result<LogIndex> {
         let index = self.parts.read_index.get(&self.parts.context).await?;
         Ok(LogIndex(index))
     }
 
-    /// Returns the read index if this member needs no other to confirm it, because it is the only one.
+    /// Returns the read index without waiting, if this is the only member and therefore needs no
+    /// confirmation.
     pub fn own_read_index(&self) -> Option<LogIndex> {
         read_index::of_sole_voter(&self.parts.context).map(LogIndex)
     }
 
-    /// Subscribes to the node's status. A change of its indexes is signalled up to 128 ms later.
+    /// Subscribes to the node's status. Subscribers are notified of index changes with a delay of up to 128
+    /// ms.
     pub fn status(&self) -> watch::Receiver<Status> {
         self.parts.context.status.subscribe()
     }
@@ -205,27 +208,27 @@ impl Node {
         self.parts.context.status.borrow().clone()
     }
 
-    /// Hands leadership to `to`, or to the best successor. Waits until another
-    /// member leads and returns its ID. Writes wait during the transfer.
+    /// Hands leadership to `to`, or to the best successor if `to` is `None`. Waits until another member is
+    /// the leader, and returns its ID. Writes wait during the transfer.
     ///
-    /// Errors: [`Error::NotLeader`], [`Error::Membership`] if no other member can lead, and
-    /// [`Error::Timeout`] after two election timeouts, or at once if `to` is down.
+    /// Fails with [`Error::NotLeader`] on a follower, with [`Error::Membership`] if no other member can lead,
+    /// and with [`Error::Timeout`] after two election timeouts, or immediately if `to` is down.
     pub fn transfer_leadership(&self, to: Option<MemberId>) -> BoxFuture<'_, Result<MemberId>> {
         Box::pin(transfer::transfer_leadership(&self.parts.context, to))
     }
 
-    /// Returns the membership that a change can start from.
+    /// Identifies the current membership and term, as the precondition for [`Node::change`].
     ///
-    /// Errors: [`Error::NotLeader`].
+    /// Fails with [`Error::NotLeader`] on a follower.
     pub fn basis(&self) -> Result<Basis> {
         change::basis(&self.parts.context)
     }
 
     /// Changes the membership by one entry. Returns the entry's index once it is committed.
     ///
-    /// Errors: after [`Error::NotLeader`] and [`Error::Superseded`] nothing was written, so read
-    /// the membership again and retry. [`Error::Membership`] means that the change is impossible.
-    /// After [`Error::LeaderChanged`] and [`Error::Timeout`] the change may still take effect.
+    /// After [`Error::NotLeader`] or [`Error::Superseded`], nothing was written, so read the membership again
+    /// and retry. [`Error::Membership`] means that the change is invalid. After [`Error::LeaderChanged`] or
+    /// [`Error::Timeout`], the change may still take effect.
     pub fn change<'a>(
         &'a self,
         basis: &'a Basis,
@@ -234,19 +237,20 @@ impl Node {
         Box::pin(change::change(&self.parts.context, basis, change))
     }
 
-    /// Returns a handle to a peer's port, for services of the application there. Returns `None` if
-    /// `id` is not a member.
+    /// Returns a channel for calling the application's own services on a peer, or `None` if `id` is not a
+    /// member.
     pub fn peer(&self, id: MemberId) -> Option<PeerHandle> {
         self.parts.context.peer(id).map(PeerHandle::new)
     }
 
-    /// Puts the check of the sender in front of a service for the peer port.
+    /// Wraps a service on the peer port so that it refuses calls from other clusters and from removed
+    /// members.
     pub fn check_senders<S>(&self, service: S) -> SenderCheck<S> {
         SenderCheck { context: self.parts.context.clone(), service }
     }
 
-    /// Marks this member as removed from the cluster. The application calls it when it learns of
-    /// the removal, because the node may not.
+    /// Marks this member as removed from the cluster. The application calls this when it learns of the
+    /// removal, because the node may never receive the entry that removes it.
     pub fn learn_removal(&self) {
         self.parts.context.status.send_if_modified(|status| {
             let is_news = !status.removed;
@@ -260,10 +264,9 @@ impl Node {
         self.parts.context.peers.connected_since(id)
     }
 
-    /// Returns true if one of the connections to a peer cannot be opened, although the peer answers probes.
+    /// Returns true if a peer responds to probes, but one of the other connections to it cannot be opened.
     pub fn has_blocked_connection(&self, id: MemberId) -> bool {
-        let peer = self.parts.context.peer(id);
-        peer.is_some_and(|it| it.failures.is_any_blocked())
+        self.parts.context.peer(id).is_some_and(|it| it.failures.is_any_blocked())
     }
 
     /// Returns true if a voter that has been reachable for `time` reports that it cannot dial this member.
@@ -277,48 +280,50 @@ impl Node {
             .any(|unreachable| unreachable.contains(&context.options.member_id))
     }
 
-    /// Returns the time since a peer has last answered, or `None` if it never has.
+    /// Returns the time since a peer last responded, or `None` if it never has.
     pub fn silence(&self, id: MemberId) -> Option<std::time::Duration> {
         self.parts.context.peers.silence(id)
     }
 
-    /// Returns the part of a snapshot that has arrived, in percent, or `None` if none is arriving.
+    /// Returns the progress of the snapshot that is being received, or `None` if there is no transfer.
     pub fn received_percent(&self) -> Option<u32> {
         *self.parts.context.received_percent.lock()
     }
 
-    /// Offers a snapshot to the member `to`, which [repairs](crate::repair) itself. Does nothing for others.
+    /// Makes `source` available for the member `to` to fetch while it [repairs](crate::repair) its store.
+    /// Does nothing if `to` is not a member.
     pub fn offer_snapshot(&self, to: MemberId, transfer_id: u64, source: Box<dyn SnapshotSource>) {
         if let Some(peer) = self.parts.context.peer(to) {
-            self.parts.supplies.begin(peer, transfer_id, source);
+            self.parts.offers.begin(peer, transfer_id, source);
         }
     }
 
-    /// Returns the parts of an offered snapshot from `offset` on, or `None` if it is gone. They end without
-    /// the checksum if the transfer fails.
+    /// Streams an offered snapshot from the byte `offset` onwards, or returns `None` if the offer has
+    /// expired. If the transfer fails, the stream ends without the checksum.
     pub fn offered_parts(
         &self,
         to: MemberId,
         transfer_id: u64,
         offset: u64,
     ) -> Option<mpsc::Receiver<Part>> {
-        self.parts.supplies.stream(to, transfer_id, offset)
+        self.parts.offers.stream(to, transfer_id, offset)
     }
 
-    /// Ends the transfers that are reading a snapshot, so that the store can compact. They begin again.
+    /// Cancels the outgoing snapshot transfers that are still reading the store, so that it can be compacted.
+    /// The transfers then restart.
     pub fn cancel_transfers(&self) {
-        let transfers = self.parts.context.peers.transfers();
-        transfers.cancelled.notify_waiters();
+        self.parts.context.peers.transfers().cancelled.notify_waiters();
     }
 
-    /// Returns the write or sync that shows that a disk of this member hangs, if there is one.
+    /// Returns a write or sync that has been pending for so long that the disk is considered hung, if any.
     pub fn hung_call(&self) -> Option<PendingCall> {
         self.parts.context.hung_call()
     }
 
-    /// Returns the free bytes that this member needs, if it has just refused a snapshot for lack of room.
+    /// Returns the free bytes that this member needs, if it has recently refused a snapshot for lack of disk
+    /// space.
     pub fn room_for_snapshot(&self) -> Option<u64> {
-        self.parts.snapshots.wanted_room()
+        self.parts.snapshots.needed_space()
     }
 
     /// Returns the last log index that a member is known to have. Returns `None` unless this member
@@ -334,26 +339,28 @@ impl Node {
     /// Returns the highest term in which this member has voted or followed. It never again votes
     /// for a leader of an earlier term, even after a restart.
     ///
-    /// Errors: [`Error::Stopped`].
+    /// Fails with [`Error::Stopped`] if the node has stopped.
     pub async fn promised_term(&self) -> Result<Term> {
-        let raft = self.parts.context.raft();
-        let term = raft.with_raft_state(|state| Term(state.vote_ref().leader_id.term));
-        term.await.map_err(|fatal| Error::Stopped { fault: Some(fatal.to_string()) })
+        self.parts
+            .context
+            .raft()
+            .with_raft_state(|state| Term(state.vote_ref().leader_id.term))
+            .await
+            .map_err(|fatal| Error::Stopped { fault: Some(fatal.to_string()) })
     }
 
-    /// Reads the log and the vote files back from the disk, past the page cache, and checks them. Calls
-    /// `go_on` with the number of bytes after each piece of about 1 MiB. Returns `false` if `go_on` has ended
-    /// the check by returning `false`. Blocks. Damage does not stop the node; the next start repairs it.
+    /// Reads the log and the vote files back from the disk, bypassing the page cache, and verifies them.
+    /// Blocks. Calls `on_progress` with the number of bytes after each chunk of about 1 MiB, and stops early
+    /// and returns `false` if that returns `false`. Damage does not stop the node; the next start repairs it.
     ///
-    /// Errors: [`Error::Wal`] with [`wal::Error::Corrupt`] for damage, or with an error of the disk.
-    pub fn scrub_log(&self, go_on: &mut dyn FnMut(u64) -> bool) -> Result<bool> {
-        Ok(self.parts.context.log.wal().scrub(go_on)?)
+    /// Fails with [`Error::Wal`], which contains either [`wal::Error::Corrupt`] or an I/O error.
+    pub fn scrub_log(&self, on_progress: &mut dyn FnMut(u64) -> bool) -> Result<bool> {
+        Ok(self.parts.context.log.wal().scrub(on_progress)?)
     }
 
-    /// Returns true if the start has found and repaired damage in the log or the vote files.
+    /// Returns true if damage in the log or the vote files was found and repaired at startup.
     pub fn has_repaired_log(&self) -> bool {
-        let mut findings = self.parts.context.log.wal().findings().iter();
-        findings.any(|finding| finding.is_damage)
+        self.parts.context.log.wal().findings().iter().any(|finding| finding.is_damage)
     }
 
     /// Returns the service that peers call. The server mounts it on the peer port. Accepted sockets
@@ -371,20 +378,21 @@ impl Node {
         parts.stop.cancel();
         parts.tasks.close();
         parts.tasks.wait().await;
-        let stopped = parts.context.raft().try_shutdown().await;
+        let raft_result = parts.context.raft().try_shutdown().await;
         parts.context.status.send_modify(|status| {
             status.running = false;
             status.leader = None;
         });
         let log = parts.context.log.clone();
-        let closed = tasks::spawn_blocking(move || log.close()).await;
-        closed.map_err(|error| Error::Stopped { fault: Some(error.to_string()) })??;
-        stopped.map_err(|error| Error::Stopped { fault: Some(error.to_string()) })
+        tasks::spawn_blocking(move || log.close())
+            .await
+            .map_err(|error| Error::Stopped { fault: Some(error.to_string()) })??;
+        raft_result.map_err(|error| Error::Stopped { fault: Some(error.to_string()) })
     }
 }
 
-/// Starts a node. Futures of this crate that hold much code are boxed in plain functions like this one.
-/// Otherwise each crate that awaits them would compile them again.
+/// Boxes the future that starts a node. This crate boxes its large futures in non-generic functions like this
+/// one, because otherwise every crate that awaits them would compile them again.
 fn launch(
     options: Options,
     state_machine: Box<dyn StateMachine>,
@@ -401,21 +409,18 @@ impl NodeParts {
         let tasks = TaskTracker::new();
         let spawn = |name, task| drop(tasks.spawn(supervise(context.clone(), name, task)));
         let until_stop = |task: BoxFuture<'static, ()>| {
-            let running = stop.clone().run_until_cancelled_owned(task);
-            running.map(drop).boxed()
+            stop.clone().run_until_cancelled_owned(task).map(drop).boxed()
         };
-        let batcher = Batcher::run(context.clone(), queue, stop.clone());
-        spawn("batcher", batcher.boxed());
+        spawn("batcher", Batcher::run(context.clone(), queue, stop.clone()).boxed());
         spawn("promoter", until_stop(promoter::run(context.clone()).boxed()));
-        let stalls = stall::run(context.clone(), context.stalled.clone());
-        spawn("stalls", until_stop(stalls.boxed()));
+        spawn("stalls", until_stop(stall::run(context.clone(), context.stalled.clone()).boxed()));
         spawn("doubt", until_stop(doubt::run(context.clone()).boxed()));
         spawn("prober", until_stop(prober::run(context.clone()).boxed()));
         spawn("reachability", until_stop(reachability::run(context.clone()).boxed()));
-        let failover = failover::run(context.clone());
-        spawn("failover", until_stop(failover.boxed()));
+        spawn("failover", until_stop(failover::run(context.clone()).boxed()));
         let stopping = stop.clone();
-        // Once openraft has stopped, proposals are pointless.
+        // The watcher returns when openraft has stopped. Stop the other tasks then, because no proposal can
+        // succeed.
         let watcher = watcher::watch(context.clone()).map(move |()| stopping.cancel());
         spawn("watcher", until_stop(watcher.boxed()));
         NodeParts {
@@ -423,7 +428,7 @@ impl NodeParts {
             proposer,
             read_index: ReadIndex::default(),
             snapshots,
-            supplies: Supplies::default(),
+            offers: OfferedSnapshots::default(),
             stop,
             tasks,
         }
@@ -433,12 +438,13 @@ impl NodeParts {
 /// Runs a task of the node. A panic in it stops the node with a fault.
 async fn supervise(context: Arc<NodeContext>, name: &'static str, task: BoxFuture<'static, ()>) {
     if AssertUnwindSafe(task).catch_unwind().await.is_err() {
-        let fault = format!("its task {name} panicked; the log has the location");
+        let fault =
+            format!("the Raft task {name} panicked; see the member's log output for details");
         context.status.send_modify(|status| status.fail(fault));
     }
 }
 
-/// Creates the table of peers, without connections.
+/// Creates an empty table of peers. Connections are opened later.
 fn peers(options: &Options, status: Arc<watch::Sender<Status>>) -> Peers {
     let identity = Identity {
         cluster_id: options.cluster_id,
@@ -451,7 +457,8 @@ fn peers(options: &Options, status: Arc<watch::Sender<Status>>) -> Peers {
     Peers::new(identity, limits, dialer, events, status)
 }
 
-/// Opens and repairs the log of a state machine at `position`, and reports what was wrong with it.
+/// Opens the log, repairs it if necessary, and logs any damage. `position` is the state machine's stored
+/// position.
 async fn open_log(
     options: &Options,
     position: Option<Bytes>,
@@ -470,29 +477,33 @@ async fn open_log(
     wal.stalled = stalled.clone();
     wal.space_is_tight = options.space_is_tight.clone();
     wal.is_only_copy = !is_forced && is_sole_voter(options, &wal, position)?;
-    let opened = tasks::spawn_blocking(move || LogStore::open(wal))
+    let log = tasks::spawn_blocking(move || LogStore::open(wal))
         .await
-        .map_err(|error| Error::Stopped { fault: Some(error.to_string()) })?;
-    let log = opened?;
+        .map_err(|error| Error::Stopped { fault: Some(error.to_string()) })??;
     for finding in log.wal().findings() {
         tracing::warn!(%finding, "the write-ahead log was torn or damaged: continuing with its intact part");
     }
-    if let Some(doubt) = log.doubt().filter(|_| is_forced) {
+    if let Some(doubt) = log.doubt()
+        && is_forced
+    {
         tracing::warn!("--force-new-cluster: continuing although {}", doubt::describe(doubt));
-        let ended = log.limit_doubt(None).await;
-        ended.map_err(|error| Error::io("--force-new-cluster: the log", error))?;
+        log.limit_doubt(None)
+            .await
+            .map_err(|error| Error::io("--force-new-cluster: cannot update the log", error))?;
     }
     Ok(log)
 }
 
-/// Returns true if neither the store at `position` nor the copy of the memberships names another voter.
+/// Returns true if this member is the only voter, according to the store's `position` and the memberships
+/// saved next to the vote. No other member could then supply lost entries.
 fn is_sole_voter(
     options: &Options,
     wal: &wal::Options,
     position: Option<AppliedState>,
 ) -> Result<bool> {
     let copy = doubt::copy::decode(wal::saved_memberships(wal)?);
-    // The store may be older than a change.
+    // Without saved memberships, assume that the known peers vote, because the store may predate their
+    // addition.
     if copy.is_none() && !options.known_peers.is_empty() {
         return Ok(false);
     }
@@ -507,7 +518,7 @@ fn is_sole_voter(
     Ok(voters.into_keys().eq([options.member_id]))
 }
 
-/// Returns the status of a node that has only opened its log.
+/// Returns the initial status, after the log has been opened but before consensus starts.
 fn first_status(log: &LogStore) -> Status {
     let findings = log.wal().findings().iter();
     Status {
@@ -518,30 +529,33 @@ fn first_status(log: &LogStore) -> Status {
     }
 }
 
-/// Writes the first membership to a log that has lost it, as in a power cut during the first start. With a
-/// vote, openraft would wait for a leader forever. Without one, it would campaign in spite of a doubt.
-/// The entry is the same on all founders, and no evidence of today's voters; see [`doubt`].
+/// Rewrites the initial membership entry if the log has lost it, for example in a power cut during the first
+/// start. Without that entry, openraft would wait for a leader forever if it has a stored vote, and would
+/// otherwise campaign although the log may have lost entries. The entry is identical on all founding members,
+/// and says nothing about the current voters; see [`doubt`].
 async fn restore_first_entry(log: &LogStore, bootstrap: Option<&[Member]>) -> Result<()> {
     let has_begun = log.voted_term() > 0 || log.doubt().is_some();
-    let Some(members) = bootstrap.filter(|_| has_begun && log.last().is_none()) else {
-        return Ok(());
+    let members = match bootstrap {
+        Some(members) if has_begun && log.last().is_none() => members,
+        _ => return Ok(()),
     };
     let nodes: BTreeMap<MemberId, PeerNode> = members.iter().map(|m| (m.id, m.node())).collect();
     let membership = Membership::new(vec![nodes.keys().copied().collect()], nodes)
         .map_err(|error| Error::Membership(error.to_string()))?;
-    let written = log.write(log_id(0, 0), EntryPayload::Membership(membership)).await;
-    written.map_err(|error| Error::io("write the first entry of the log", error))
+    log.write(log_id(0, 0), EntryPayload::Membership(membership))
+        .await
+        .map_err(|error| Error::io("cannot write the first entry of the log", error))
 }
 
-/// Writes the first membership. Every member of a new cluster writes the same one.
+/// Writes the initial membership. Every founding member of a cluster writes the same entry.
 async fn initialize(context: &NodeContext, members: &[Member]) -> Result<()> {
     if let Some(learner) = members.iter().find(|member| !member.voter) {
-        let what = format!("a new cluster cannot begin with learner {:x}", learner.id);
+        let what = format!("a new cluster cannot include the learner {:x}", learner.id);
         return Err(Error::Membership(what));
     }
     let nodes: BTreeMap<MemberId, PeerNode> = members.iter().map(|m| (m.id, m.node())).collect();
     match context.raft().initialize(nodes).await {
-        // The log is not empty: this is a restart.
+        // `NotAllowed` means that the log is not empty, so this is a restart.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
         Err(RaftError::APIError(error)) => Err(Error::Membership(error.to_string())),
         Err(RaftError::Fatal(fatal)) => Err(Error::Stopped { fault: Some(fatal.to_string()) }),

@@ -20,77 +20,77 @@ use crate::wal::StallLimits;
 /// Settings for [`Node::start`](crate::Node::start).
 #[derive(Clone)]
 pub struct Options {
-    /// This member's ID, never reused.
+    /// IDs are never reused, even after a member is removed.
     pub member_id: MemberId,
-    /// The cluster's ID. Traffic of other clusters is refused.
+    /// Requests that carry a different cluster ID are refused.
     pub cluster_id: u64,
-    /// The hash of the state that this member was restored from. Peers with another one are refused.
+    /// The hash of the state that this member was restored from. Peers with a different hash are refused.
     pub origin: Option<u64>,
-    /// Folder of the write-ahead log.
     pub wal_dir: PathBuf,
-    /// The second copy of the vote: a file outside of `wal_dir`, in a folder that exists.
+    /// Path of the second copy of the vote. It must be outside `wal_dir`, in an existing directory.
     pub vote_copy: PathBuf,
-    /// True if an earlier start has created the log. An empty folder then means that it is lost.
+    /// True if an earlier start created the log. An empty `wal_dir` then means that the log was lost.
     pub has_begun: bool,
-    /// Members to ask for the membership if this one has lost it. The list may be outdated.
+    /// The peers to ask for the membership if this member has lost its own record of it. The list may be
+    /// outdated.
     pub known_peers: Vec<Member>,
-    /// A folder on the disk of the state machine. The start removes the snapshots of older versions from it.
+    /// A directory on the state machine's disk, where free space is measured. Partial snapshots that older
+    /// versions left there are deleted at startup.
     pub snapshot_dir: PathBuf,
-    /// Returns the free bytes on the disk of a folder, or `None` if it cannot be measured.
+    /// Returns the free bytes on the disk that holds a directory, or `None` if they cannot be measured.
     pub free_bytes: fn(&Path) -> Option<u64>,
     /// Interval between a leader's heartbeats.
     pub heartbeat: Duration,
     /// Election timeout. A follower that hears nothing from the leader for this long, or up to
     /// twice as long, starts an election.
     pub election: Duration,
-    /// Makes a member ask if it could win before it starts an election. A member that returns from
-    /// a partition then does not depose the leader.
+    /// Makes a member check that it could win before it starts an election, so that it does not depose the
+    /// leader when it returns from a partition.
     pub pre_vote: bool,
-    /// Entries between two snapshots. The log is purged as often.
+    /// Number of applied entries between two snapshots, and thus between two purges of the log.
     pub snapshot_count: u64,
-    /// Applied entries kept in the log for followers that lag.
+    /// Number of applied entries that the log keeps for lagging followers.
     pub catchup_entries: u64,
-    /// Size of one log file.
+    /// Size of one log file, in bytes.
     pub segment_bytes: u64,
-    /// Number of log files above which the older half is purged, however few entries they have.
+    /// If the log has more files than this, the older half is purged, however few entries they contain.
     pub segments_max: usize,
     /// Maximum number of commands in one entry.
     pub batch_commands_max: usize,
-    /// Maximum size of an entry, unless a single command is larger.
+    /// Maximum size of an entry in bytes, unless a single command is larger.
     pub batch_bytes_max: usize,
     /// Maximum number of this member's entries that are proposed but not applied.
     pub inflight_max: usize,
     /// Maximum number of proposals that wait to be put into an entry.
     pub queue_max: usize,
-    /// Receives the proposals that failed.
+    /// Called with the request IDs of proposals that failed.
     pub on_failed: OnFailed,
-    /// Last index that the application has made durable. The log is never purged above it. The
-    /// application writes it.
+    /// The last index that the application has made durable. The log is never purged beyond it. Set by the
+    /// application.
     pub purgeable_index: Arc<AtomicU64>,
-    /// True while the disk is getting full. The log then keeps only entries that it needs. The
-    /// application writes it.
+    /// True while the disk is nearly full. The log then purges applied entries as early as possible. Set by
+    /// the application.
     pub space_is_tight: Arc<AtomicBool>,
-    /// True while a longer log would soon stop writes. No entries are then kept for members that are far
-    /// behind. The application writes it.
+    /// True while further growth of the log would soon stop writes. No entries are then kept for members that
+    /// are far behind. Set by the application.
     pub space_is_short: Arc<AtomicBool>,
-    /// The pending writes and syncs of the log and the state machine.
+    /// Tracks the pending writes and syncs of the log and the state machine, to detect a hung disk.
     pub disk_watch: DiskWatch,
-    /// Makes a cluster of this member alone out of an old cluster's data. Its URLs are used if the
-    /// data does not contain the member.
+    /// If set, discards the old membership and makes this member the only one. The URLs given here are used
+    /// only if the old membership does not contain the member.
     pub force_new_cluster: Option<Member>,
     /// Returns true for members that were removed from the cluster. Their requests are refused, and
     /// the refusal tells them that they were removed.
     pub is_removed: IsRemoved,
     /// Returns the cluster's protocol level. Members below it are refused, and get no data.
     pub protocol_level: ProtocolLevel,
-    /// Limits after which the disk under the log counts as stalled. This member then hands over
-    /// leadership and does not start elections.
+    /// Thresholds above which the log's disk is considered stalled. This member then hands over leadership,
+    /// and lets the other members campaign first.
     pub stall: StallLimits,
     /// Receives events for metrics.
     pub events: Arc<dyn Events>,
-    /// The disk under the log.
+    /// The file system that holds the log. Tests substitute a simulated one.
     pub disk: Arc<dyn Disk>,
-    /// Opens connections to peers.
     pub dialer: Arc<dyn Dialer>,
 }
 
@@ -104,25 +104,26 @@ pub type IsRemoved = Arc<dyn Fn(MemberId) -> bool + Send + Sync>;
 /// See [`Options::protocol_level`]. Must not block.
 pub type ProtocolLevel = Arc<dyn Fn() -> u32 + Send + Sync>;
 
-/// The reason why this member will not soon answer a proposal by applying it.
+/// Why a proposal will not get its result through the state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProposeFailure {
     /// There was no leader, so the proposal was not appended. The node itself never reports this: a
     /// proposal without a leader waits until its deadline.
     NoLeader,
-    /// Its leader was deposed, and this member cannot tell what became of it. It may or may not be applied.
+    /// The leader was deposed, and this member cannot tell what became of the proposal. It may or may not be
+    /// applied.
     LeaderChanged,
-    /// The connection to the leader broke before the answer. The proposal may or may not be
+    /// The connection to the leader broke before the response arrived. The proposal may or may not be
     /// applied.
     ConnectionLost,
     /// The node has stopped. The proposal may or may not be applied.
     Stopped,
-    /// It was not appended and will not be applied.
+    /// The proposal was not appended and will not be applied.
     Dropped,
 }
 
 impl Options {
-    /// Refuses values that cannot work.
+    /// Fails with [`Error::Unusable`] if an option has a value that cannot work.
     pub(crate) fn validate(&self) -> Result<()> {
         if self.member_id == MemberId::NONE {
             return refuse("member_id", "must not be 0");

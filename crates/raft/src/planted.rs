@@ -4,15 +4,16 @@
 
 use std::sync::OnceLock;
 
-/// A bug. The first two are wrong [verdicts](crate::proposal::verdicts), which make a member propose a
-/// committed batch again.
+/// A deliberate bug. The first two produce wrong [verdicts](crate::proposal::verdicts), which make a member
+/// propose a committed batch again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// A member overlooks its batch among the applied entries, so the next term calls it lost.
+    /// A member overlooks its own batch among the applied entries, and considers it lost in the next term.
     OverlookedBatch,
-    /// A member keeps waiting after a snapshot that contains its batch, so the next term calls it lost.
+    /// A member keeps waiting for a batch that an installed snapshot contains, and considers it lost in the
+    /// next term.
     OverlookedSnapshot,
-    /// A leader keeps the stream of a follower that holds back a purge.
+    /// A leader never closes the stream to a follower that blocks a purge of the log.
     EndlessStream,
     /// A member does not notice that its disk hangs.
     OverlookedHang,
@@ -21,7 +22,7 @@ pub enum Bug {
 static PLANTED: OnceLock<Bug> = OnceLock::new();
 
 impl Bug {
-    /// Plants this bug in all members of the process, unless it has one.
+    /// Enables this bug in all members of the process. Does nothing if a bug is already enabled.
     #[cfg(feature = "sim")]
     pub fn plant(self) {
         PLANTED.get_or_init(|| self);

@@ -1,7 +1,8 @@
-//! Lets a member whose node does not run fetch the state machine of any peer.
+//! Lets a member whose node is not running fetch a snapshot from any peer, to repair its store.
 //!
-//! The receiver asks, so this needs no leader. Otherwise it is a transfer like [Raft's](crate::snapshot): it
-//! resumes, keeps the log, and gives way to an urgent compaction.
+//! The receiver pulls the data, so no leader is needed. Otherwise the transfer works like
+//! [Raft's](crate::snapshot): it can resume, postpones purging the log, and is cancelled for an urgent
+//! compaction.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -25,19 +26,20 @@ use crate::transport::Dialer;
 use crate::transport::channel::{PeerChannel, Target};
 use crate::transport::client::Peer;
 
-/// A stream that a receiver has opened, with the offset at which it begins.
+/// A receiver's request for a stream: the byte offset to start at, and the channel to send the parts to.
 type Opened = (u64, mpsc::Sender<Part>);
 
-/// The last transfer to each member, with its ID.
+/// The snapshots offered to members that are repairing their stores. Holds the latest transfer for each
+/// member, with its ID.
 #[derive(Default)]
-pub(crate) struct Supplies(Mutex<HashMap<MemberId, (u64, mpsc::Sender<Opened>)>>);
+pub(crate) struct OfferedSnapshots(Mutex<HashMap<MemberId, (u64, mpsc::Sender<Opened>)>>);
 
-impl Supplies {
-    /// Ends the last transfer to `peer`, and begins another.
+impl OfferedSnapshots {
+    /// Offers `source` to `peer`, and cancels any earlier transfer to that peer.
     pub(crate) fn begin(&self, peer: Arc<Peer>, id: u64, source: Box<dyn SnapshotSource>) {
         let (opener, streams) = mpsc::channel(1);
         self.0.lock().insert(peer.id, (id, opener));
-        tasks::spawn(supply(peer, source, streams));
+        tasks::spawn(serve_offer(peer, source, streams));
     }
 
     pub(crate) fn stream(
@@ -46,15 +48,16 @@ impl Supplies {
         id: u64,
         offset: u64,
     ) -> Option<mpsc::Receiver<Part>> {
-        let supplies = self.0.lock();
-        let (_, opener) = supplies.get(&to).filter(|(latest, _)| *latest == id)?;
+        let offers = self.0.lock();
+        let (_, opener) = offers.get(&to).filter(|(latest, _)| *latest == id)?;
         let (parts, stream) = mpsc::channel(1);
         opener.try_send((offset, parts)).ok().map(|()| stream)
     }
 }
 
-/// Feeds the newest stream, until the receiver has taken nothing for [`RESUME_WAIT`].
-async fn supply(
+/// Sends the snapshot on whichever stream the receiver opened last. Gives up once the receiver has read
+/// nothing for [`RESUME_WAIT`].
+async fn serve_offer(
     peer: Arc<Peer>,
     source: Box<dyn SnapshotSource>,
     mut streams: mpsc::Receiver<Opened>,
@@ -66,7 +69,7 @@ async fn supply(
         let mut next = streams.recv().await;
         while let Some((offset, parts)) = next.filter(|(offset, _)| feed.can_resume(*offset)) {
             let feeding = async {
-                feed.pass_on(offset, &parts).await;
+                feed.send_from(offset, &parts).await;
                 drop(parts);
                 pending().await
             };
@@ -90,8 +93,8 @@ async fn supply(
     }
 }
 
-/// Returns a channel for a long transfer from the peer at `urls`. `id` is `NONE` if it is unknown.
-/// `timers` are the heartbeat interval and the election timeout.
+/// Returns a channel suited to a long transfer from the peer at `urls`. `id` is `NONE` if the peer's ID is
+/// unknown. `timers` are the heartbeat interval and the election timeout.
 pub fn connect(
     dialer: &Arc<dyn Dialer>,
     id: MemberId,

@@ -34,15 +34,16 @@ pub trait StateMachine: Send + 'static {
         position: Position,
     ) -> std::result::Result<(), Fault>;
 
-    /// Returns true if [`apply`](StateMachine::apply) would wait for the disk now. The node then
-    /// calls `apply` in a way that does not delay heartbeats, which share its threads.
+    /// Returns true if [`apply`](StateMachine::apply) would have to wait for the disk. The node then moves
+    /// its other tasks to another thread during the call, so that heartbeats are not delayed.
     fn is_behind(&self) -> bool {
         false
     }
 
-    /// Lets the state of a forced cluster depart from that of the old one, after the whole log is applied.
-    /// Returns false if nothing has changed. Otherwise state and `position` must be durable on return. No
-    /// entry has that position, so the log is dropped, and new members get a snapshot.
+    /// Called for `--force-new-cluster` after the whole log has been applied, so that the state can be made
+    /// distinct from the old cluster's. Returns false if nothing was changed. Otherwise the state and
+    /// `position` must be durable on return. No entry has that position, so the log is discarded, and new
+    /// members get a snapshot.
     fn fork(&mut self, _position: Position) -> std::result::Result<bool, Fault> {
         Ok(false)
     }
@@ -53,21 +54,21 @@ pub trait StateMachine: Send + 'static {
     /// Returns the function that receives snapshots. The node calls this once, when it starts.
     fn loader(&self) -> Loader;
 
-    /// Replaces the state by a result of its [`Loader`]. State and `position` must be durable on return,
-    /// because the log before them is dropped.
+    /// Replaces the state with one that the [`Loader`] has built. The state and `position` must be durable on
+    /// return, because the log before that position is discarded.
     fn install(&mut self, loaded: Loaded, position: Position) -> std::result::Result<(), Fault>;
 }
 
-/// Builds a state beside the current one, from the chunks of a peer's [`StateMachine::snapshot`] as they
-/// arrive. Entries may be applied at the same time. It must verify every byte. A fault ends only the
-/// transfer.
+/// Builds a new state next to the current one, from the chunks of a peer's [`StateMachine::snapshot`] as they
+/// arrive. Entries may be applied concurrently. It must verify every byte. A fault fails only the transfer,
+/// not the node.
 pub type Loader =
     Arc<dyn Fn(&mut dyn Read, Position) -> std::result::Result<Loaded, Fault> + Send + Sync>;
 
-/// A state that is not installed. Dropping it must free its space.
+/// A state built from a snapshot but not yet installed. Dropping it must free its disk space.
 pub type Loaded = Box<dyn Any + Send>;
 
-/// A state machine's place in the log.
+/// How far a state machine has applied the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Position {
     /// The index of the last entry applied.
@@ -76,14 +77,12 @@ pub struct Position {
     pub bytes: Bytes,
 }
 
-/// A committed entry.
+/// A committed log entry, ready to be applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
-    /// Its log index.
     pub index: LogIndex,
-    /// The term of the leader that wrote it.
+    /// The term of the leader that appended the entry.
     pub term: Term,
-    /// Its content.
     pub payload: Payload,
 }
 
@@ -92,7 +91,7 @@ pub struct Committed {
 pub enum Payload {
     /// No content. A new leader writes it to learn which entries are committed.
     Blank,
-    /// The members' proposals.
+    /// A batch of proposed commands.
     Commands(Commands),
     /// The members from this entry on. While a change of voters is in progress, these are the
     /// members after the change.
@@ -104,14 +103,15 @@ pub trait SnapshotSource: Send {
     /// Returns the next chunk, at most a few MiB, or `None` after the last one. May block on the
     /// disk.
     fn next_chunk(&mut self) -> std::result::Result<Option<Bytes>, Fault>;
-    /// Returns the CRC-32C of all chunks, after the last one. Members before 0.3.0 check it.
+    /// Returns the CRC-32C of all chunks. Call it after the last chunk. Only members older than 0.3.0 check
+    /// it.
     fn checksum(&self) -> u32;
     /// Returns the approximate size in bytes, or 0 if it is unknown.
     fn size_hint(&self) -> u64;
 }
 
-/// A failure of this member alone, which stops the node: a full disk, a broken invariant, an entry
-/// that cannot be decoded. An answer that is the same on every member is not a fault.
+/// A failure that is local to this member and stops the node, such as a full disk, a broken invariant or an
+/// undecodable entry. An error that every member computes identically is not a fault.
 #[derive(Debug)]
 pub struct Fault {
     what: String,
@@ -119,12 +119,10 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// Creates a fault with a description.
     pub fn new(what: impl Into<String>) -> Fault {
         Fault { what: what.into(), source: None }
     }
 
-    /// Creates a fault with a description and the error that caused it.
     pub fn with_source(
         what: impl Into<String>,
         source: impl std::error::Error + Send + Sync + 'static,

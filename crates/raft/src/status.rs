@@ -2,7 +2,7 @@
 
 use kvd_base::ids::{LogIndex, MemberId, Term};
 
-/// A member's view, published on every change of leadership and after every apply.
+/// A member's view of itself and its cluster, published when leadership changes and as entries are applied.
 ///
 /// On the watch channel, `last_index`, `commit_index`, `snapshot_index` and `purged_index` may lag
 /// a little. [`Node::current_status`](crate::Node::current_status) returns them up to date.
@@ -12,11 +12,10 @@ pub struct Status {
     pub term: Term,
     /// The leader of this term, if known.
     pub leader: Option<MemberId>,
-    /// This member's role.
     pub role: Role,
     /// The last entry in the log, durable or not.
     pub last_index: LogIndex,
-    /// The last entry known to be on a quorum.
+    /// The last entry known to be stored on a quorum.
     pub commit_index: LogIndex,
     /// The last entry given to the state machine.
     pub applied_index: LogIndex,
@@ -24,22 +23,23 @@ pub struct Status {
     pub snapshot_index: LogIndex,
     /// The last entry that is no longer in the log.
     pub purged_index: LogIndex,
-    /// The members that vote, ascending.
+    /// The voting members, in ascending order.
     pub voters: Vec<MemberId>,
-    /// The members without a vote, ascending.
+    /// The non-voting members, in ascending order.
     pub learners: Vec<MemberId>,
     /// True if this member was removed from the cluster. It never becomes a member again.
     pub removed: bool,
-    /// Data that this member once had on disk and has lost, if a peer has noticed. Its votes and
-    /// acknowledgements must not count any more.
+    /// Set if a peer has shown that this member lost data that it once had on disk. Describes that data. The
+    /// member's votes and acknowledgements must no longer count.
     pub outdated: Option<String>,
-    /// The entries that the log may have lost, and the members that this one waits for. While this is set,
-    /// the member does not lead, and votes only for logs that have all that it may have had.
+    /// Set while the log may have lost acknowledged entries. Describes those entries and what the member is
+    /// waiting for. Meanwhile the member does not campaign, and votes only for candidates whose logs cover
+    /// the possible loss.
     pub doubt: Option<String>,
-    /// The damage that the start has found in the log and the vote files, with a torn tail. The files are
-    /// repaired.
+    /// Descriptions of the damage, including a torn tail, that was found and repaired in the log and the vote
+    /// files at startup.
     pub log_findings: Vec<String>,
-    /// The damaged part, if damage is the reason for `fault`.
+    /// Which data is damaged, if damage is the cause of `fault`.
     pub damage: Option<Damage>,
     /// True until the node stops.
     pub running: bool,
@@ -53,31 +53,31 @@ impl Status {
         self.doubt.is_none() && self.outdated.is_none()
     }
 
-    /// Marks the node as stopped by a fault. The first fault stays.
+    /// Marks the node as stopped by `fault`. An earlier fault is not overwritten.
     pub(crate) fn fail(&mut self, fault: String) {
         self.fault.get_or_insert(fault);
         self.running = false;
     }
 }
 
-/// A damaged part of a member.
+/// Identifies which of a member's data is damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Damage {
     /// A file of the log. The next start repairs it.
     Log,
-    /// The state machine has applied an entry that the leader does not have. It must be replaced.
+    /// The state machine has applied an entry that conflicts with the leader's log, so the store must be
+    /// replaced.
     Store,
 }
 
 /// A member's role in the current term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Role {
-    /// Takes writes.
     Leader,
     /// Follows a leader, or waits for one.
     #[default]
     Follower,
-    /// Tries to be elected.
+    /// Is campaigning in an election.
     Candidate,
     /// Follows without a vote.
     Learner,

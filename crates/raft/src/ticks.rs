@@ -1,10 +1,10 @@
 //! Lets periodic work happen together, so that an idle member wakes up less often.
 //!
-//! tokio keeps its timers in slots of 64 ms since the start of its runtime, and wakes up at the beginning of
-//! a slot to sort them. So [`ticks`] rounds each period to a multiple or a fraction of a slot.
+//! tokio groups its timers into 64 ms slots, counted from the start of its runtime, and wakes up at the
+//! beginning of a slot to sort them. So [`ticks`] rounds each period to a multiple or a fraction of a slot.
 //!
-//! tokio also wakes its own thread for each new timer that ends before all others, although that thread is
-//! awake. So [`before_limit`] keeps a timer armed that ends before the time limits of requests.
+//! tokio also signals its own thread for every new timer that expires before all others, even if that thread
+//! is awake. So [`before_limit`] keeps a timer armed that expires before any request timeout.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -14,39 +14,40 @@ use kvd_base::tasks;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
-/// The beginning of the first slot.
-static BEGAN: OnceLock<Instant> = OnceLock::new();
+/// The start of the first 64 ms slot of tokio's timers. All ticks are aligned to it.
+static EPOCH: OnceLock<Instant> = OnceLock::new();
 
-/// Length of a slot in microseconds.
+/// Length of a slot in tokio's timer wheel, in microseconds.
 const SLOT: u64 = 64_000;
 
-/// Time limits of requests are longer than this.
+/// Period of the timer that is kept armed. No request timeout is shorter.
 const SHORTEST_LIMIT: Duration = Duration::from_secs(1);
 
 thread_local! {
-    /// True if a time limit was set since the timer last fired.
+    /// True if a request timeout was set on this thread since the armed timer last fired.
     static HAS_LIMITS: Cell<bool> = const { Cell::new(false) };
     /// True while a task keeps a timer armed.
     static HAS_TIMER_TASK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Half a tick of tokio's timers, which round up.
+/// Ticks are scheduled this much early, because tokio rounds deadlines up to the next millisecond.
 const EARLY: Duration = Duration::from_micros(500);
 
-/// Begins the first slot. Call it right before the runtime is built. It is only needed for the fewest
-/// wake-ups.
+/// Aligns future ticks with tokio's timer slots. Call it right before building the runtime. Omitting it only
+/// causes more wake-ups.
 pub fn begin() {
     began();
 }
 
 fn began() -> Instant {
-    *BEGAN.get_or_init(|| {
+    *EPOCH.get_or_init(|| {
         let now = Instant::now();
         now.checked_sub(EARLY).unwrap_or(now)
     })
 }
 
-/// Returns ticks of about `period`. The first comes at once. Missed ones are left out.
+/// Returns an interval of about `period`, aligned with all other such intervals. The first tick is immediate,
+/// and missed ticks are skipped.
 pub fn ticks(period: Duration) -> Interval {
     let period = fit(micros(period));
     let now = Instant::now();
@@ -57,14 +58,15 @@ pub fn ticks(period: Duration) -> Interval {
     ticks
 }
 
-/// Call this before a time limit of a second or more is set for a request. Then the limits of many requests
-/// wake this thread once a second, not once for each.
+/// Call this before setting a request timeout of a second or more. The timeouts then wake this thread once
+/// per second, instead of once per request.
 pub fn before_limit() {
     HAS_LIMITS.set(true);
     if HAS_TIMER_TASK.get() {
         return;
     }
-    // The threads of other runtimes share their timers, of which some always end soon.
+    // A multi-threaded runtime needs no extra timer: its threads share their timers, and one of those always
+    // expires soon.
     if let Ok(runtime) = Handle::try_current()
         && runtime.runtime_flavor() == RuntimeFlavor::CurrentThread
     {
@@ -73,7 +75,7 @@ pub fn before_limit() {
     }
 }
 
-/// Notes the end of the task, also if the runtime ends first.
+/// Clears `HAS_TIMER_TASK` when dropped, even if the runtime shuts down before the task finishes.
 struct TimerTask;
 
 impl Drop for TimerTask {
@@ -89,7 +91,8 @@ async fn keep_timer_armed() {
     }
 }
 
-/// Returns the multiple of a slot that is closest to `period`, or a fraction that is not longer.
+/// Rounds `period`, in microseconds, to the nearest multiple of a timer slot. A shorter period is rounded
+/// down to a power-of-two fraction of a slot.
 fn fit(period: u64) -> u64 {
     if period >= SLOT {
         (period + SLOT / 2) / SLOT * SLOT

@@ -1,4 +1,4 @@
-//! Publishes a node's status, and has its log [purged](crate::log_store::purge).
+//! Publishes a node's status, and periodically [purges](crate::log_store::purge) its log.
 //!
 //! Changes of leadership and membership are published at once. Everything else is read at intervals, so that
 //! writing an entry does not wake the tasks that subscribe to the status.
@@ -23,10 +23,10 @@ use crate::membership;
 use crate::status::{Damage, Role, Status};
 use crate::ticks::ticks;
 
-/// Longest interval between two checks.
+/// Longest interval between two refreshes of the status.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Runs until openraft stops, or the task is cancelled.
+/// Keeps the status up to date and purges the log. Runs until openraft stops or the task is cancelled.
 pub(crate) async fn watch(context: Arc<NodeContext>) {
     let mut changes = context.raft().server_metrics();
     let mut last_seen = changes.borrow_watched().clone();
@@ -62,14 +62,15 @@ async fn next_change(
             return false;
         }
         let metrics = changes.borrow_and_update();
-        // This time changes with every message from the leader.
+        // Ignore this field in the comparison, because it changes with every message from the leader.
         last_seen.last_leader_contact = metrics.last_leader_contact;
         if *last_seen != *metrics {
             last_seen.clone_from(&metrics);
             break;
         }
     }
-    // The status comes from the full metrics, which openraft sends a moment later, perhaps on another thread.
+    // The status is built from the full metrics, so wait for those too. openraft publishes them a moment
+    // later, possibly on another thread.
     let mut full = context.raft().metrics();
     let is_current = {
         let full = full.borrow_and_update();
@@ -87,7 +88,7 @@ pub(crate) fn refresh(context: &NodeContext) {
     context.log.set_alone(is_alone);
     let leader = context.status.borrow().leader;
     context.status.send_if_modified(|status| {
-        // Another task has read openraft's state later, and published it first.
+        // Another task has already published a newer state.
         if fresh.term < status.term {
             return false;
         }
@@ -116,10 +117,10 @@ pub(crate) fn refresh(context: &NodeContext) {
 
 fn stopped(context: &NodeContext) {
     context.status.send_modify(|status| {
-        // openraft gives the reason why it ends, unless it panics.
+        // openraft reports why it stopped, unless it panicked.
         if status.running && status.fault.is_none() {
             status.fault =
-                Some("it ended without a reason; look for a panic in the log".to_owned());
+                Some("consensus stopped without reporting a reason; look for a panic in the member's log output".to_owned());
         }
         status.running = false;
         status.leader = None;
@@ -130,7 +131,7 @@ fn stopped(context: &NodeContext) {
     }
 }
 
-/// Reads openraft's current state.
+/// Builds a status from openraft's current metrics. Fields that openraft does not know are left empty.
 pub(crate) fn current(context: &NodeContext) -> Status {
     let receiver = context.raft().metrics();
     let metrics: &RaftMetrics<TypeConfig> = &receiver.borrow_watched();
@@ -143,7 +144,7 @@ pub(crate) fn current(context: &NodeContext) -> Status {
         ServerState::Learner => Role::Learner,
         ServerState::Leader | ServerState::Follower | ServerState::Shutdown => Role::Follower,
     };
-    // In this order, because damage is noted before the fault that it causes.
+    // Read the fault first. Damage is recorded before the fault that it causes, so it cannot be missed.
     let fault = fault(context, metrics);
     let damage = context.log.damage();
     Status {
@@ -171,7 +172,7 @@ fn index_or_zero(log_id: Option<crate::adapter::type_config::LogId>) -> LogIndex
     LogIndex(log_id.map_or(0, |id| id.index))
 }
 
-/// Returns the reason why openraft has stopped itself, in the words of the part that failed.
+/// Returns the reason why openraft stopped itself. Prefers the log's own error, which is more specific.
 fn fault(context: &NodeContext, metrics: &RaftMetrics<TypeConfig>) -> Option<String> {
     match &metrics.running_state {
         Ok(()) | Err(Fatal::Stopped) => context.log.fault(),
@@ -179,16 +180,16 @@ fn fault(context: &NodeContext, metrics: &RaftMetrics<TypeConfig>) -> Option<Str
     }
 }
 
-/// Returns true if the leader still leads, as far as this member can tell. A leader must hear from
-/// a quorum, and a follower from the leader. After the longest election timeout without that, there
-/// is no leader, as in etcd.
+/// Returns true if `leader` is still in office, as far as this member can tell. A leader must have heard from
+/// a quorum, and a follower from the leader, within two election timeouts. Otherwise there is no leader, as
+/// in etcd.
 fn is_live(
     context: &NodeContext,
     metrics: &RaftMetrics<TypeConfig>,
     leader: MemberId,
     voters: &[MemberId],
 ) -> bool {
-    // A sole voter is its own quorum. No other member's answer renews its time.
+    // A sole voter is its own quorum, so there are no acknowledgements whose age could be checked.
     if voters == [context.options.member_id] && leader == context.options.member_id {
         return true;
     }

@@ -8,12 +8,12 @@ use crate::error::{Error, Result};
 use crate::limits::Limits;
 use crate::options::Options;
 
-/// Maximum number of entries in one append to a peer. Entries are batches, and the log limits their
-/// bytes.
+/// Maximum number of entries in one append request. Each entry is already a batch, and the log separately
+/// limits the bytes that it reads for one request.
 const APPEND_ENTRIES_MAX: u64 = 512;
 
-/// Returns openraft's settings. They name every value that differs from openraft's default, or
-/// matters too much to depend on it.
+/// Builds openraft's configuration. It sets every value that differs from openraft's default, or that is too
+/// important to leave to the default.
 pub(crate) fn config(options: &Options) -> Result<Config> {
     let limits = Limits::new(options.heartbeat, options.election);
     let config = Config {
@@ -23,21 +23,21 @@ pub(crate) fn config(options: &Options) -> Result<Config> {
         election_timeout_max: to_millis(limits.lease()),
         enable_pre_vote: Some(options.pre_vote),
         max_payload_entries: APPEND_ENTRIES_MAX,
-        // purge.rs decides when to take a snapshot and which entries to purge. A
-        // follower gets a snapshot only if the entries that it needs are purged, not because it
-        // lags.
+        // purge.rs decides when to take a snapshot and which entries to purge. A follower gets a snapshot
+        // only if the entries that it needs are purged, not merely because it lags.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,
-        // A restarted leader must win an election, because clients expect one leader a term without
-        // interruption.
+        // A restarted leader must win a new election, because clients expect one uninterrupted leader per
+        // term.
         enable_leader_restore: Some(false),
         removed_leader_step_down: StepDownPolicy::After(to_millis(limits.round_trip_max())),
-        // Node::open turns them on, unless the log is in doubt.
+        // `Node::open` enables elections later, unless the log may have lost entries.
         enable_elect: false,
-        // The transport passes a lost entry on only if the follower is in doubt; see doubt.rs.
+        // The transport tells openraft that a follower has lost entries only if that follower is in doubt;
+        // see doubt.rs.
         allow_log_reversion: Some(true),
-        // See quorum.rs.
+        // quorum.rs replaces this option, which mistakes distant followers for quorum loss.
         quorum_loss_probe_interval: None,
         ..Config::default()
     };

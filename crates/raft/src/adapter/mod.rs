@@ -1,4 +1,4 @@
-//! Implements the traits of openraft, and sets it up.
+//! Implements openraft's traits and builds its configuration.
 
 pub(crate) mod config;
 pub(crate) mod network;

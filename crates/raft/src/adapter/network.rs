@@ -25,10 +25,10 @@ use crate::transport::append::{Link, Session};
 use crate::transport::client::{Peer, Peers};
 use crate::transport::codec;
 
-/// Pause after a peer was not found to support the protocol level. openraft would ask again at once.
+/// Delay before reporting that a peer does not support the protocol level. Without it, openraft would retry
+/// immediately.
 const LEVEL_PAUSE: Duration = Duration::from_millis(80);
 
-/// Creates openraft's connections to members.
 pub(crate) struct NetworkFactory {
     peers: Arc<Peers>,
     log: LogStore,
@@ -75,7 +75,8 @@ pub(crate) struct Network {
     purpose: Purpose,
     log: LogStore,
     level: ProtocolLevel,
-    /// Never locked. openraft requires a type that can be shared but uses it from one task.
+    /// The open append stream, if any. The mutex is never locked: it only makes the type `Sync`, as openraft
+    /// requires, although a single task uses it.
     link: Mutex<Option<Link>>,
 }
 
@@ -88,8 +89,10 @@ impl RaftNetworkV2<TypeConfig> for Network {
         option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let mut replies = self.stream_append(stream::iter([request]), option).await?;
-        let reply = replies.next().await;
-        reply.ok_or_else(|| NetworkError::from_string("the stream ended without a reply"))?
+        replies
+            .next()
+            .await
+            .ok_or_else(|| NetworkError::from_string("the stream ended without a reply"))?
     }
 
     fn stream_append<'s, S>(
@@ -106,14 +109,15 @@ impl RaftNetworkV2<TypeConfig> for Network {
     where
         S: stream::Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        // After a certificate reload, only the newest connections are kept open in advance.
+        // A certificate reload replaces the `Peer`. Switch to the new one, because only its connections are
+        // opened in advance.
         if self.link.get_mut().is_none()
             && let Some(peer) = self.peers.current(self.peer.id)
         {
             self.peer = peer;
         }
         let is_ready = match self.purpose {
-            Purpose::Control => check_entries_pass(&self.peer),
+            Purpose::Control => check_append_connection(&self.peer),
             _ => check_backlog(&self.peer),
         };
         if let Err(error) = is_ready {
@@ -122,14 +126,14 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let link = self.link.get_mut();
         let session = Session::new(&self.peer, self.purpose, link, input);
         let session: BoxStream<'s, _> = if self.purpose == Purpose::Control {
-            // The answer may wait for the follower's disk. The next heartbeat must come before its timer
-            // ends.
+            // The response may be waiting for the follower's disk. Give up after one lease, so that the next
+            // heartbeat arrives before the follower's election timer expires.
             Box::pin(session.take_until(sleep(self.peer.limits.lease())))
         } else {
             Box::pin(session)
         };
-        let checking = check_level(&self.peer, (self.level)());
-        Box::pin(async move { checking.await.map(|()| session) })
+        let level_check = check_level(&self.peer, (self.level)());
+        Box::pin(async move { level_check.await.map(|()| session) })
     }
 
     async fn vote(
@@ -159,9 +163,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
         check_level(&self.peer, (self.level)()).await?;
         let started = Instant::now();
         self.peer.events().snapshot_sending(self.peer.id);
-        let sending = snapshot::send(&self.peer, &vote, snapshot);
+
         let result = tokio::select! {
-            result = sending => result.map_err(StreamingError::from),
+            result = snapshot::send(&self.peer, &vote, snapshot) => result.map_err(StreamingError::from),
             closed = cancel => Err(closed.into()),
         };
         self.peer.events().snapshot_sent(self.peer.id, started.elapsed(), result.is_ok());
@@ -175,8 +179,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.peer.client(Purpose::Control);
         let message = self.peer.request(codec::transfer_out(&request));
-        let call = client.transfer_leader(message);
-        let reply = self.peer.call(call).await?;
+        let reply = self.peer.call(client.transfer_leader(message)).await?;
         if reply.accepted {
             Ok(Ok(()))
         } else {
@@ -184,9 +187,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         }
     }
 
-    /// Returns the delays between failed tries. They are short, so that a member is reached soon
-    /// after it returns. They are longer for snapshots, because a failed transfer may have cost
-    /// both sides much, and the next try costs the same.
+    /// Returns the delays between retries. They are short, so that a member is reached soon after it comes
+    /// back. They are longer for snapshots, because every attempt is expensive for both sides.
     fn backoff(&self) -> Option<Backoff> {
         let pauses = match self.purpose {
             Purpose::Snapshot => [100, 200, 400, 800, 1_600],
@@ -197,12 +199,12 @@ impl RaftNetworkV2<TypeConfig> for Network {
     }
 }
 
-/// Refuses to send data to a peer below the protocol `level`. So that peer never catches up, and gets no vote
-/// that raises the quorum.
+/// Fails unless `peer` supports the protocol `level`. An outdated peer thus receives no data, never catches
+/// up, and is never given a vote that would raise the quorum.
 async fn check_level(peer: &Peer, level: u32) -> Result<(), RPCError<TypeConfig>> {
     if level > 0 && peer.report().is_none() {
-        // The prober reports failures.
-        drop(timeout(peer.limits.answer(), peer.probe(0)).await);
+        // Probe the peer to learn its level. Ignore a failure, which the prober reports.
+        drop(timeout(peer.limits.response_timeout(), peer.probe(0)).await);
     }
     if peer.supports(level) {
         return Ok(());
@@ -211,15 +213,17 @@ async fn check_level(peer: &Peer, level: u32) -> Result<(), RPCError<TypeConfig>
     Err(Unreachable::from_string("the member has not confirmed the protocol level").into())
 }
 
-/// Refuses to lead a peer to which no entries can be sent, so that it can follow another member.
-fn check_entries_pass(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
+/// Fails if cannot open the connection for log replication. Such a peer gets no heartbeats or vote requests
+/// either, so that it is free to follow another member.
+fn check_append_connection(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
     if peer.failures.is_blocked(Purpose::Append) {
-        return Err(Unreachable::from_string("the connection for entries cannot be opened"));
+        return Err(Unreachable::from_string("cannot open the connection for log replication"));
     }
     Ok(())
 }
 
-/// Refuses to send data to a peer that has a [backlog](crate::transport::append::backlog).
+/// Fails while `peer` has not responded to the requests of an abandoned session (its
+/// [backlog](crate::transport::append::backlog)). More data would only pile up behind its disk.
 fn check_backlog(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
     if peer.backlog.is_outstanding() {
         return Err(Unreachable::from_string("the member has not answered earlier requests"));
@@ -233,12 +237,16 @@ impl Network {
         request: &VoteRequest<TypeConfig>,
         kind: codec::VoteKind,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        check_entries_pass(&self.peer)?;
+        check_append_connection(&self.peer)?;
         let mut client = self.peer.client(Purpose::Control);
         let message = self.peer.request(codec::vote_request_out(request, kind));
         let call = client.request_vote(message);
         let limits = self.peer.limits;
-        let limit = if kind == codec::VoteKind::PreVote { limits.answer() } else { limits.vote() };
+        let limit = if kind == codec::VoteKind::PreVote {
+            limits.response_timeout()
+        } else {
+            limits.vote()
+        };
         let started = Instant::now();
         let reply = self.peer.call_within(limit, call).await?;
         if reply.granted && kind == codec::VoteKind::Vote {

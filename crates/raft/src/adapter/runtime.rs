@@ -1,8 +1,8 @@
 //! openraft's tokio runtime, except that very short sleeps only yield to other tasks.
 //!
-//! If the log reports two syncs within a microsecond, openraft sleeps until that microsecond has passed, to
-//! handle both together. But tokio's clock ticks in milliseconds, so the sleep would delay every entry in
-//! flight by one or two of them.
+//! If the log reports two syncs within a microsecond, openraft sleeps for the rest of that microsecond in
+//! order to handle them together. tokio's timers have millisecond resolution, so that sleep would delay every
+//! entry in flight by 1 to 2 ms.
 
 use std::fmt;
 use std::future::Future;
@@ -19,7 +19,6 @@ type TokioInstant = <Tokio as AsyncRuntime>::Instant;
 /// Sleeps shorter than this do not start a timer.
 const SHORTEST: Duration = Duration::from_micros(50);
 
-/// The runtime given to openraft.
 pub(crate) struct Runtime(Tokio);
 
 impl fmt::Debug for Runtime {
@@ -31,7 +30,7 @@ impl fmt::Debug for Runtime {
 /// A timer, or a single yield to other tasks.
 pub(crate) enum Sleep {
     Timer(Pin<Box<<Tokio as AsyncRuntime>::Sleep>>),
-    GiveWay { done: bool },
+    Yield { done: bool },
 }
 
 impl Future for Sleep {
@@ -40,8 +39,8 @@ impl Future for Sleep {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         match &mut *self {
             Sleep::Timer(timer) => timer.as_mut().poll(cx),
-            Sleep::GiveWay { done: true } => Poll::Ready(()),
-            Sleep::GiveWay { done } => {
+            Sleep::Yield { done: true } => Poll::Ready(()),
+            Sleep::Yield { done } => {
                 *done = true;
                 cx.waker().wake_by_ref();
                 Poll::Pending
@@ -73,7 +72,7 @@ impl AsyncRuntime for Runtime {
 
     fn sleep(duration: Duration) -> Sleep {
         if duration < SHORTEST {
-            Sleep::GiveWay { done: false }
+            Sleep::Yield { done: false }
         } else {
             Sleep::Timer(Box::pin(Tokio::sleep(duration)))
         }

@@ -1,4 +1,4 @@
-//! Every type parameter of openraft, chosen once. They are not visible outside this crate.
+//! Chooses all of openraft's type parameters in one place. None of them is visible outside this crate.
 
 use std::fmt;
 
@@ -11,8 +11,8 @@ use openraft::vote::RaftLeaderId;
 use crate::adapter::runtime::Runtime;
 use crate::proposal::commands::Commands;
 
-/// kvd's type parameters: one leader a term (as in the Raft thesis and in etcd), and framed commands
-/// as the content of an entry. Terms and log indexes are plain numbers here, and get their types where
+/// kvd's type parameters: one leader per term (as in the Raft thesis and in etcd), and framed commands as the
+/// content of an entry. Terms and log indexes are plain numbers here, and become `Term` and `LogIndex` when
 /// they leave this crate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TypeConfig;
@@ -51,7 +51,6 @@ pub(crate) type Membership = openraft::Membership<MemberId, PeerNode>;
 pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 
-/// Builds a log ID from a term and an index.
 pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::from(term), index)
 }
@@ -60,10 +59,10 @@ pub(crate) fn log_id(term: u64, index: u64) -> LogId {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PeerNode {
     pub(crate) name: String,
-    /// URLs for peers, as configured. Names are resolved at every connect.
+    /// The member's peer URLs, as configured. Host names are resolved again for every connection.
     pub(crate) peer_urls: Vec<String>,
-    /// True for a learner that must be promoted to vote. A member that is neither a learner nor
-    /// among the voters gets its vote as soon as it has caught up (`membership/promoter.rs`).
+    /// True for a learner, which votes only after an explicit promotion. A member that is neither a learner
+    /// nor a voter gets its vote automatically once it has caught up (`membership/promoter.rs`).
     pub(crate) learner: bool,
 }
 
@@ -76,21 +75,21 @@ impl fmt::Display for PeerNode {
 type OnCommit = Box<dyn FnOnce() + Send>;
 type OnComplete<T> = Box<dyn FnOnce(T) + Send>;
 
-/// Runs callbacks on openraft's own tasks, so an answer wakes no channel and no task of this crate.
-/// A stopping openraft drops the callbacks without calling them. The values that they own must
-/// notice that.
+/// Reports the result of a proposal by running callbacks on openraft's own tasks, which saves a channel and a
+/// task wake-up. When openraft stops, it drops the callbacks without calling them, so the values that they
+/// capture must handle being dropped.
 pub(crate) struct Callback<T> {
     on_commit: Option<OnCommit>,
     on_complete: OnComplete<T>,
 }
 
 impl<T> Callback<T> {
-    /// Creates a callback for when the entry is applied on this member, or cannot be.
+    /// Runs `call` once this member has applied the entry, or the proposal has failed.
     pub(crate) fn on_complete(call: impl FnOnce(T) + Send + 'static) -> Callback<T> {
         Callback { on_commit: None, on_complete: Box::new(call) }
     }
 
-    /// Adds a callback for when a quorum has the entry, before it is applied.
+    /// Also runs `call` as soon as a quorum has stored the entry, before it is applied.
     pub(crate) fn with_on_commit(mut self, call: impl FnOnce() + Send + 'static) -> Callback<T> {
         self.on_commit = Some(Box::new(call));
         self

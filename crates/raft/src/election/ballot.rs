@@ -1,4 +1,4 @@
-//! Counts the answers of the voters to a question of this member.
+//! Tallies the voters' responses when this member asks whether it is, or may become, the leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,18 +9,18 @@ use tokio::sync::oneshot;
 
 use crate::adapter::type_config::StoredMembership;
 
-/// A voter's answer to the question if this member leads, or may lead.
+/// A voter's response when asked whether this member is, or may become, the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum VoterAnswer {
-    /// The voter agrees.
+pub(crate) enum VoterResponse {
     Agrees,
-    /// The voter has voted in a later term, so this member may have been deposed. This decides the ballot.
+    /// The voter has voted in a later term, so this member may have been deposed. One such response fails the
+    /// whole ballot.
     VotedLater,
-    /// The voter did not answer, or does not agree. The others can outvote it.
+    /// The voter did not respond, or does not agree. The other voters can still form a majority.
     Abstains,
 }
 
-/// One question to all voters. It is decided by the first answers that suffice.
+/// The tally of one question to all voters. It is decided as soon as enough responses have arrived.
 pub(crate) struct Ballot {
     membership: Arc<StoredMembership>,
     count: Mutex<Count>,
@@ -44,30 +44,30 @@ impl Ballot {
         (Arc::new(Ballot { membership, count }), outcome)
     }
 
-    /// Counts the answer of one voter.
-    pub(crate) fn note(&self, voter: MemberId, answer: VoterAnswer) {
+    /// Records one voter's response, and sends the outcome if that decides the ballot.
+    pub(crate) fn note(&self, voter: MemberId, response: VoterResponse) {
         let mut count = self.count.lock();
         if count.outcome.is_none() {
             return;
         }
-        match answer {
-            VoterAnswer::Agrees => count.agreeing.insert(voter),
-            VoterAnswer::VotedLater | VoterAnswer::Abstains => count.abstaining.insert(voter),
+        match response {
+            VoterResponse::Agrees => count.agreeing.insert(voter),
+            VoterResponse::VotedLater | VoterResponse::Abstains => count.abstaining.insert(voter),
         };
-        let leads = match answer {
-            VoterAnswer::VotedLater => Some(false),
+        let leads = match response {
+            VoterResponse::VotedLater => Some(false),
             _ => self.decide(&count),
         };
         if let Some(leads) = leads
             && let Some(outcome) = count.outcome.take()
         {
-            // A reader that has gone needs no answer.
+            // The caller may have stopped waiting.
             let _ = outcome.send(leads);
         }
     }
 
-    /// Returns the result if the answers suffice. During a joint change both sets of voters need a
-    /// majority.
+    /// Returns the outcome, or `None` if more responses are needed. During a joint membership change, both
+    /// voter sets need a majority.
     fn decide(&self, count: &Count) -> Option<bool> {
         let sets = self.membership.get_joint_config();
         if sets.iter().all(|set| 2 * count_in_set(set, &count.agreeing) > set.len()) {
@@ -90,23 +90,23 @@ mod tests {
     use super::*;
     use crate::adapter::type_config::{Membership, PeerNode};
 
-    /// Returns the result of a ballot among `sets` after `answers`, or `None` if it is open.
-    fn result(sets: &[&[u64]], answers: &[(u64, VoterAnswer)]) -> Option<bool> {
+    /// Returns the outcome of a ballot among the voter `sets`, or `None` if it is still undecided.
+    fn result(sets: &[&[u64]], responses: &[(u64, VoterResponse)]) -> Option<bool> {
         let ids = sets.iter().flat_map(|set| set.iter());
         let nodes: BTreeMap<MemberId, PeerNode> =
             ids.map(|id| (MemberId(*id), PeerNode::default())).collect();
         let sets = sets.iter().map(|set| set.iter().copied().map(MemberId).collect());
         let membership = Membership::new(sets.collect(), nodes).expect("valid");
         let (ballot, mut outcome) = Ballot::new(Arc::new(StoredMembership::new(None, membership)));
-        for (voter, answer) in answers {
-            ballot.note(MemberId(*voter), *answer);
+        for (voter, response) in responses {
+            ballot.note(MemberId(*voter), *response);
         }
         outcome.try_recv().ok()
     }
 
     #[test]
     fn a_majority_of_each_set_of_voters_decides() {
-        use VoterAnswer::{Abstains, Agrees, VotedLater};
+        use VoterResponse::{Abstains, Agrees, VotedLater};
         let three: &[&[u64]] = &[&[1, 2, 3]];
         assert_eq!(result(three, &[(1, Agrees)]), None);
         assert_eq!(result(three, &[(1, Agrees), (1, Agrees)]), None, "one voter counts once");

@@ -1,43 +1,45 @@
-//! Keeps a member that may have lost acknowledged entries from doing harm, and ends its doubt.
+//! Restricts a member that may have lost acknowledged entries (a member *in doubt*), until it is safe again.
 //!
-//! A log that was torn or damaged has a [`Doubt`]: a *bound* above all entries that it may have had. The
-//! member acts as if its log ended there. It votes only for a candidate whose log reaches the bound, and does
-//! not campaign. It follows a leader as usual, and the doubt ends when its own log reaches the bound. Any
-//! entry of a later term does.
+//! A log that was torn or damaged has a [`Doubt`], whose *bound* is an upper limit on the entries that the
+//! log may have contained. The member acts as if its log ended at the bound: it votes only for a candidate
+//! whose log reaches the bound, and does not campaign. It follows a leader as usual, and the doubt ends when
+//! its own log reaches the bound. Any entry of a later term is past the bound.
 //!
 //! The member asks the other voters where their logs end, to lower the bound:
 //!
-//! - The leader of the bound's term has every entry that it has sent. So its last entry is a bound.
-//! - If all other voters answer, the last entry that any of them has is a bound. A later entry was on no
-//!   majority, unless a majority knows that it has lost synced entries. Then the doubt stays.
+//! - The leader of the bound's term has every entry that it has sent, so its last entry is a bound.
+//! - If all other voters respond, the newest entry that any of them has is a bound. No later entry was stored
+//!   on a majority, unless a majority knows that it has lost synced entries. In that case the doubt remains.
 //!
-//! The second rule needs two rounds. A leader may count an old acknowledgement of this member until it has
-//! answered the first, and only the second shows all that it committed that way.
+//! The second rule needs two rounds. Until a leader has responded to the first round, it may still count an
+//! old acknowledgement from this member. Only the second round shows everything that it committed that way.
 //!
-//! A member that has lost its vote takes no part at all. Each candidate stores its vote before it asks for
-//! others. So the member waits for the terms of all other voters, and gives up its vote in the highest.
+//! A member that has also lost its stored vote neither votes nor follows. Every candidate stores its own vote
+//! before it requests others. So the member waits until it knows the terms of all other voters, and gives up
+//! its vote in the highest of them.
 //!
 //! # The voters
 //!
-//! The lost entries may have changed the voters, so neither the rest of the log, nor the store, nor the flags
-//! tell them. Each answer carries [`Memberships`], and *all voters* are those of the newest committed
-//! membership in any answer, and of each later one. Older ones do not matter: their entries precede a
-//! committed entry that the answering member has.
+//! The lost entries may have changed the set of voters, so the member cannot rely on its remaining log, its
+//! store or its flags. Instead, each response carries [`Memberships`]. *All voters* means the voters of the
+//! newest committed membership in any response, and of every later membership. Older memberships do not
+//! matter, because their entries precede a committed entry that the responding member has.
 //!
-//! All who answer may have missed a change. If A and B add C, then A and C can commit without B. So the
-//! member also needs evidence that no unknown membership has counted it. One of these suffices:
+//! Every responding member may have missed a change. If A and B add C, then A and C can commit without B. So
+//! the member also needs evidence that no unknown membership has counted its acknowledgements. Any one of
+//! these is enough:
 //!
-//! - It remembers each membership that it has acknowledged, by the [`copy`] beside its vote. An older version
-//!   does not keep that copy, and voids it by writing the vote.
-//! - In each known membership, fewer than half of the voters may have forgotten one. A change adds or removes
-//!   one voter, so a quorum of the next membership has at least half of this one's voters. One of them would
-//!   have told it.
-//! - The leader of the highest term answers. A successor would have needed one of its voters.
+//! - It remembers every membership that it has acknowledged, through the [`copy`] stored next to its vote.
+//!   Older versions of kvd do not maintain that copy, and invalidate it when they write the vote.
+//! - In each known membership, fewer than half of the voters may have forgotten a membership. A change adds
+//!   or removes one voter, so a quorum of the next membership includes at least half of the current voters,
+//!   and one of them would have reported it.
+//! - The leader of the highest term responds. A successor would have needed one of its voters.
 //!
-//! Older versions tell no memberships, so the last two need an answer of this version from the newest log.
-//! Without evidence the doubt stays.
+//! Older versions report no memberships, so the last two rules require that a member with the newest log
+//! reports them. Without evidence the doubt remains.
 //!
-//! The question is a pre-vote for term 0, which changes nothing and which older versions answer, too.
+//! The request is a pre-vote for term 0, which changes no state and which older versions also respond to.
 //!
 //! Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", 2018.
 
@@ -58,7 +60,7 @@ use kvd_base::tasks;
 use openraft::raft::VoteRequest;
 
 pub(crate) use self::memberships::Memberships;
-use self::round::{Answer, Round, Step};
+use self::round::{Response, Round, Step};
 use crate::adapter::type_config::{PeerNode, Vote};
 use crate::context::NodeContext;
 use crate::limits::Purpose;
@@ -66,20 +68,20 @@ use crate::log_store::{id_in, id_out, vote_in};
 use crate::transport::codec;
 use crate::wal::{self, Doubt};
 
-/// Pause between two rounds of questions.
+/// Delay between two rounds of asking the voters where their logs end.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Describes a doubt for the status.
+/// Returns the text for `Status::doubt`, which says which entries the log may have lost.
 pub(crate) fn describe(doubt: Doubt) -> String {
     format!("the log may have lost {doubt}")
 }
 
-/// Runs until it is cancelled.
+/// If the log may have lost entries, resolves that doubt and then lets the member vote and campaign again.
 pub(crate) async fn run(context: Arc<NodeContext>) {
     if context.log.doubt().is_some() {
-        // After an error consensus has stopped, which the watcher reports.
+        // An error means that consensus has stopped, which the watcher reports.
         if let Err(error) = resolve(&context).await {
-            tracing::debug!(%error, "the doubt about the log was not resolved");
+            tracing::debug!(%error, "stopped before establishing whether the log has lost entries");
             return;
         }
         tracing::info!("the log contains all committed entries: this member votes again");
@@ -114,7 +116,8 @@ async fn resolve(context: &NodeContext) -> io::Result<()> {
             let is_stuck = progress.1.elapsed() > context.options.election;
             if leader.is_old && leader.term <= first_term && is_stuck {
                 tracing::warn!(
-                    "the leader runs a version that cannot catch this member up in its term: ending the term"
+                    "the leader runs an older version of kvd that cannot resend this member's lost \
+                     entries: forcing a new election"
                 );
                 spend_vote(context, leader.term + 1).await?;
             }
@@ -135,58 +138,60 @@ fn publish(context: &NodeContext, doubt: String) {
     if is_news && context.refusals.allows(&doubt) {
         tracing::warn!(
             doubt,
-            "this member does not vote for a log that may lack its entries. {}",
+            "this member may have lost log entries, so it votes only for candidates that are sure to \
+             have them. {}",
             kvd_api::health::DOUBT_REMEDY
         );
     }
 }
 
-/// Makes sure that this member grants no further vote in `term`, and follows no leader of an earlier one.
+/// Ensures that this member grants no further vote in `term`, and follows no leader of an earlier term.
 async fn spend_vote(context: &NodeContext, term: u64) -> io::Result<()> {
     let request = VoteRequest::new(vote_in(wal::Vote::spent(term)), Some(id_in(Doubt::ANY_TERM)));
-    // openraft refuses only if it has a vote in this term or a later one.
-    let reply = context.vote_despite_lease(request).await;
-    reply.map(drop).map_err(io::Error::other)
+    // A rejection is fine: openraft rejects only if it has already voted in this term or a later one.
+    context.vote_despite_lease(request).await.map_err(io::Error::other)?;
+    Ok(())
 }
 
 async fn ask_voters(context: &NodeContext, previous: &Round) -> Round {
     let asker = context.options.member_id;
-    let recollection = context.log.memberships.get();
-    let mut memberships = recollection.memberships;
+    let known = context.log.memberships.get();
+    let mut memberships = known.memberships;
     memberships.merge(&previous.memberships);
     let mut others = memberships.voters();
-    if !recollection.is_whole {
+    if !known.is_complete {
         for member in &context.options.known_peers {
             others.entry(member.id).or_insert_with(|| member.node());
         }
     }
     others.remove(&asker);
     let replies = tasks::join_all(others.iter().map(|(id, node)| ask(context, *id, node))).await;
-    let own = Answer {
+    let own = Response {
         term: context.log.voted_term(),
         last: context.log.last(),
         synced: context.log.doubt().and_then(|doubt| doubt.synced),
-        tells_memberships: true,
-        has_lost_memberships: !recollection.is_whole,
-        ..Answer::default()
+        reports_memberships: true,
+        has_lost_memberships: !known.is_complete,
+        ..Response::default()
     };
-    // Read after the log's end, so that they cover it.
+    // Read the memberships again after the log's last entry, so that they include every change up to that
+    // entry.
     memberships.merge(&context.log.memberships.get().memberships);
-    let mut answers = BTreeMap::from([(asker, own)]);
+    let mut responses = BTreeMap::from([(asker, own)]);
     for (id, reply) in others.into_keys().zip(replies) {
-        if let Some((answer, theirs)) = reply {
-            answers.insert(id, answer);
+        if let Some((response, theirs)) = reply {
+            responses.insert(id, response);
             memberships.merge(&theirs);
         }
     }
-    Round { asker, answers, memberships }
+    Round { asker, responses, memberships }
 }
 
 async fn ask(
     context: &NodeContext,
     id: MemberId,
     node: &PeerNode,
-) -> Option<(Answer, Memberships)> {
+) -> Option<(Response, Memberships)> {
     let peer = context.peers.get(id, node);
     let question = VoteRequest::new(Vote::new(0, context.options.member_id), None);
     let request = peer.request(codec::vote_request_out(&question, codec::VoteKind::PreVote));
@@ -196,16 +201,17 @@ async fn ask(
     let read_id = |id| id_out(codec::log_id_in(id));
     let memberships = reply.memberships.and_then(Memberships::from_message);
     let synced = reply.doubt.and_then(|doubt| doubt.synced).map(read_id);
-    let answer = Answer {
+    let response = Response {
         term: vote.term,
-        // A member that has restarted does not call its own vote committed.
+        // This is false for a former leader that has restarted, because it does not report its own vote as
+        // committed.
         leads: vote.committed && vote.node_id == Some(id.0),
         last: reply.last_log_id.map(read_id),
         synced,
         is_old: reply.doubt.is_none(),
-        tells_memberships: memberships.is_some(),
+        reports_memberships: memberships.is_some(),
         has_lost_memberships: reply.has_lost_memberships
             || memberships.is_none() && synced.is_some(),
     };
-    Some((answer, memberships.unwrap_or_default()))
+    Some((response, memberships.unwrap_or_default()))
 }

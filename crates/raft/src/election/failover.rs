@@ -1,24 +1,26 @@
 //! Elects a new leader as soon as a majority sees that the old one is gone.
 //!
-//! A follower takes its leader for gone if the leader's stream has ended and a new connection is refused or
-//! reaches another process, or if the leader has been silent for long. It then asks the other voters, in a
-//! pre-vote that ignores the lease. Each of them looks for itself, so one broken link elects no leader.
+//! A follower considers its leader gone if the leader's stream has closed and a new connection is refused or
+//! reaches a different process, or if the leader has been silent for too long. It then polls the other voters
+//! with a pre-vote that ignores the leader's lease. Each voter checks the leader for itself, so one broken
+//! link cannot cause an election.
 //!
 //! ```text
 //!   leader ─╳            the process exits
 //!   A ── probe: refused ── "is it gone for you?" ──▶ B ── probe: refused ──▶ "yes" ──▶ A campaigns
 //! ```
-//! The pre-vote changes no state, and the election is an ordinary one. Reads use no lease. So a wrong hint
-//! costs an election and nothing else, and without a majority the election timeout applies as always.
+//! The pre-vote changes no state, the election is an ordinary one, and reads do not rely on leases. A false
+//! alarm therefore costs only an election. Without a majority, the election timeout applies as usual.
 //!
-//! A voter applies the same rule to an ordinary pre-vote. So the early election replaces the random timeout,
-//! and is no second chance to depose a leader that was only slow.
+//! A voter applies the same rule to an ordinary pre-vote. The early election thus replaces the random
+//! timeout, rather than adding a second chance to depose a leader that was only slow.
 //!
-//! Silence is long after 1.25 election timeouts and a round trip. A leader that answers probes, but has not
-//! renewed its broken connection, gets 1.65 election timeouts and a round trip.
+//! "Too long" is 1.25 election timeouts plus a round trip. A leader that responds to probes, but has not
+//! reopened its broken connection, gets 1.65 election timeouts plus a round trip.
 //!
-//! Two candidates would split the vote. So followers ask in [one order](predecessors), a voter agrees only to
-//! a candidate that is better than itself, and then does not ask for a while.
+//! Two candidates would split the vote. So followers ask in [a fixed order](predecessors), a voter agrees
+//! only to a candidate that is a better successor than itself, and after agreeing it does not campaign for a
+//! while.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,27 +37,29 @@ use tokio::time::sleep;
 
 use crate::adapter::type_config::{StoredMembership, TypeConfig, Vote};
 use crate::context::NodeContext;
-use crate::election::ballot::{Ballot, VoterAnswer};
+use crate::election::ballot::{Ballot, VoterResponse};
 use crate::limits::{Limits, Purpose};
 use crate::log_store::id_in;
 use crate::transport::codec;
 use crate::transport::prober::{self, Reach};
 
-/// Time between the questions of two followers, besides a round trip.
+/// Delay, on top of one round trip, between the pre-votes of two successive followers.
 const STAGGER: Duration = Duration::from_millis(10);
 
-/// Number of times that a follower asks after one hint. The others may see the leader's end a moment later.
+/// How often a follower tries to start an election after suspecting the leader. The other voters may notice
+/// the leader's failure slightly later.
 const ROUNDS: usize = 4;
 
 /// The state that the failover's task shares with the peer service.
 #[derive(Default)]
 pub(crate) struct Failover {
     hint: Notify,
-    /// The term of the last candidate that this member has agreed to, or been, and the time.
+    /// The term and the time of the last failover candidacy that this member supported or started itself.
     granted: Mutex<Option<(u64, Instant)>>,
 }
 
-/// Notes that a stream of the member `from` has ended.
+/// Records that an append stream from the member `from` has closed, and wakes the failover task if that
+/// member is the leader.
 pub(crate) fn note_close(context: &NodeContext, from: MemberId) {
     if followed(context).is_some_and(|(leader, _)| leader.leader_id.voted_for == from) {
         context.contact.note_close();
@@ -63,8 +67,8 @@ pub(crate) fn note_close(context: &NodeContext, from: MemberId) {
     }
 }
 
-/// Looks for the leader if it has been silent for a lease, or since its stream ended. That ends when the
-/// status has no leader any more, so a member that is cut off does not ask for ever.
+/// Wakes the failover task if the leader has been silent for a whole lease, or its stream has closed. Does
+/// nothing once the status shows no leader, so that a partitioned member does not keep asking forever.
 pub(crate) fn check_leader(context: &NodeContext) {
     let is_missed = context.contact.is_closed() || is_silent_for(context, context.limits.lease());
     if is_missed && context.status.borrow().leader.is_some() {
@@ -72,7 +76,7 @@ pub(crate) fn check_leader(context: &NodeContext) {
     }
 }
 
-/// Runs until it is cancelled.
+/// Tries to replace the leader whenever it is suspected to be gone. Runs until it is cancelled.
 pub(crate) async fn run(context: Arc<NodeContext>) {
     loop {
         context.failover.hint.notified().await;
@@ -88,14 +92,15 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
     }
 }
 
-/// Answers a candidate. Returns true if this member has lost the same leader, and would not be a better
-/// successor.
+/// Decides a failover pre-vote. Returns true if this member has lost the same leader as the candidate, and
+/// would not be a better successor.
 pub(crate) async fn grants(context: &NodeContext, request: &VoteRequest<TypeConfig>) -> bool {
     let candidate = request.vote.leader_id;
     let Some((leader, membership)) = followed(context) else {
         return false;
     };
-    // A voter whose long timeout keeps it from leading must not delay the failover of the others.
+    // Use the shorter of the leader's election timeout and this member's. A long timeout is meant to keep
+    // this member from leading, and must not delay failover to the others.
     let own_timeout = context.options.election;
     let election = context
         .election_timeout_of(leader.leader_id.voted_for)
@@ -117,7 +122,8 @@ pub(crate) async fn grants(context: &NodeContext, request: &VoteRequest<TypeConf
     grants
 }
 
-/// Returns true if this member follows a leader that is not gone, and that is not the `candidate`.
+/// Returns true if this member follows a live leader other than `candidate`, and must therefore reject its
+/// pre-vote.
 pub(crate) async fn keeps_leader(context: &NodeContext, candidate: MemberId) -> bool {
     match followed(context) {
         Some((leader, _)) if leader.leader_id.voted_for != candidate => {
@@ -127,8 +133,9 @@ pub(crate) async fn keeps_leader(context: &NodeContext, candidate: MemberId) -> 
     }
 }
 
-/// Returns the vote of the other member that this voter has followed last, and the membership. Returns `None`
-/// during an election, and until a leader has sent something.
+/// Returns the vote that identifies the leader that this member follows, and the current membership. Returns
+/// `None` if this member is the leader or not a voter, during an election, and before any leader has sent a
+/// message.
 fn followed(context: &NodeContext) -> Option<(Vote, Arc<StoredMembership>)> {
     let me = context.options.member_id;
     context.contact.age()?;
@@ -144,36 +151,35 @@ fn is_silent_for(context: &NodeContext, time: Duration) -> bool {
     context.contact.age().is_some_and(|age| age >= time)
 }
 
-/// Returns the round trip to the leader, as it was last measured.
+/// Returns the measured round-trip time to the leader, or zero if it is unknown.
 fn round_trip(context: &NodeContext, leader: &Vote) -> Duration {
-    let peer = context.peer(leader.leader_id.voted_for);
-    peer.and_then(|peer| peer.round_trip()).unwrap_or_default()
+    context.peer(leader.leader_id.voted_for).and_then(|peer| peer.round_trip()).unwrap_or_default()
 }
 
-/// Returns true if the leader's process has ended, or if the leader has been silent for long.
+/// Returns true if the leader's process has exited, or if the leader has been silent for too long.
 ///
-/// A leader needs time to renew a broken connection. It gets that time if it answers a probe.
+/// A leader that still responds to probes gets extra time to reopen a broken connection.
 async fn is_gone(context: &NodeContext, leader: &Vote, limits: Limits) -> bool {
     let round_trip = round_trip(context, leader);
     if is_silent_for(context, limits.reconnection(round_trip)) {
         return true;
     }
     let is_silent = || is_silent_for(context, limits.failover(round_trip));
-    let peer = context.peer(leader.leader_id.voted_for);
-    let Some(peer) = peer.filter(|_| context.contact.is_closed()) else {
-        return is_silent();
+    let peer = match context.peer(leader.leader_id.voted_for) {
+        Some(peer) if context.contact.is_closed() => peer,
+        _ => return is_silent(),
     };
     let limit = if is_silent() { STAGGER + 2 * round_trip } else { limits.round_trip_max() };
     let reach = prober::reach(context, &peer, limit).await;
     let age = context.contact.age().unwrap_or_default();
     let has_ended = reach == Reach::Refuses || peer.has_restarted_within(age);
-    has_ended && context.contact.is_closed() || reach != Reach::Answers && is_silent()
+    has_ended && context.contact.is_closed() || reach != Reach::Responds && is_silent()
 }
 
 /// Returns the voters that come before this member as successors of `leader`.
 ///
-/// A shorter election timeout comes first, and then a lower ID. All voters must agree on the order, and older
-/// versions neither report nor compare timeouts. So the IDs alone decide unless every timeout is known.
+/// Voters are ordered by election timeout and then by ID. All voters must agree on the order, and older
+/// versions neither report nor compare timeouts, so the IDs alone decide unless every timeout is known.
 fn predecessors(
     context: &NodeContext,
     leader: &Vote,
@@ -206,7 +212,7 @@ async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMem
         {
             return;
         }
-        // Both may change while the voters answer.
+        // Check both conditions again afterwards, because they may change while the voters respond.
         if may_campaign(context, &leader)
             && ask_voters(context, &leader, membership, &others).await
             && is_gone(context, &leader, context.limits).await
@@ -215,7 +221,8 @@ async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMem
             *context.failover.granted.lock() = Some((leader.leader_id.term + 1, Instant::now()));
             let old_leader = format!("{old:x}");
             tracing::info!(old_leader, "a majority has lost the leader: starting an election");
-            // The voters ignore their lease in the election of a transfer. openraft compares the vote first.
+            // Start the election as a leadership transfer, because voters then ignore the leader's lease.
+            // openraft drops the request if this member no longer follows `leader`.
             let request = TransferLeaderRequest::new(leader, me, None);
             if let Err(error) = context.raft().handle_transfer_leader(request).await {
                 tracing::debug!(%error, "cannot start an election");
@@ -225,7 +232,8 @@ async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMem
     }
 }
 
-/// Returns true if this member may lead, and has not just agreed to a successor of `leader` or campaigned.
+/// Returns true if this member is fit to lead, and has not recently supported a successor of `leader` or
+/// campaigned itself.
 fn may_campaign(context: &NodeContext, leader: &Vote) -> bool {
     let granted = *context.failover.granted.lock();
     let defers = granted.is_some_and(|(term, at)| {
@@ -234,7 +242,8 @@ fn may_campaign(context: &NodeContext, leader: &Vote) -> bool {
     !defers && context.may_lead(&context.status.borrow())
 }
 
-/// Returns true if a majority agrees that this member succeeds `leader`. `others` are the remaining voters.
+/// Returns true if a majority agrees that this member should succeed `leader`. `others` are all voters except
+/// these two.
 async fn ask_voters(
     context: &NodeContext,
     leader: &Vote,
@@ -250,9 +259,9 @@ async fn ask_voters(
         ..codec::vote_request_out(&request, codec::VoteKind::PreVote)
     };
     let (ballot, mut outcome) = Ballot::new(Arc::clone(membership));
-    ballot.note(me, VoterAnswer::Agrees);
-    ballot.note(old, VoterAnswer::Abstains);
-    let mut answers: FuturesUnordered<_> = others
+    ballot.note(me, VoterResponse::Agrees);
+    ballot.note(old, VoterResponse::Abstains);
+    let mut responses: FuturesUnordered<_> = others
         .iter()
         .map(|&id| async move { (id, ask_voter(context, id, request).await) })
         .collect();
@@ -260,20 +269,20 @@ async fn ask_voters(
         if let Ok(agrees) = outcome.try_recv() {
             return agrees;
         }
-        match answers.next().await {
-            Some((id, answer)) => ballot.note(id, answer),
+        match responses.next().await {
+            Some((id, response)) => ballot.note(id, response),
             None => return false,
         }
     }
 }
 
-async fn ask_voter(context: &NodeContext, id: MemberId, request: pb::VoteRequest) -> VoterAnswer {
+async fn ask_voter(context: &NodeContext, id: MemberId, request: pb::VoteRequest) -> VoterResponse {
     let Some(peer) = context.peer(id).filter(|it| !it.failures.is_blocked(Purpose::Append)) else {
-        return VoterAnswer::Abstains;
+        return VoterResponse::Abstains;
     };
     let mut client = peer.client(Purpose::Control);
     match peer.call(client.request_vote(peer.request(request))).await {
-        Ok(reply) if reply.granted => VoterAnswer::Agrees,
-        _ => VoterAnswer::Abstains,
+        Ok(reply) if reply.granted => VoterResponse::Agrees,
+        _ => VoterResponse::Abstains,
     }
 }

@@ -1,4 +1,4 @@
-//! Decides who leads: failover, handovers, and the limits on a vote.
+//! Decides who leads: failover, leadership transfer, and restrictions on voting and campaigning.
 
 pub(crate) mod ballot;
 pub(crate) mod doubt;

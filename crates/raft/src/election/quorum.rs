@@ -4,15 +4,14 @@
 //!   old leader ──── A ──── B        The old leader reaches A alone. A, B and C are a majority,
 //!                   └───── C        but A hears the old leader and elects no other.
 //! ```
-//! etcd's leader steps down if it hears nothing from a quorum. openraft's leader stays in office
-//! and keeps sending heartbeats, so A would follow it until the network heals. Here such a leader
-//! stops its heartbeats. A's lease runs out, and the majority elects a leader. If a quorum answers
-//! before that, even if only to a probe, the heartbeats continue and nothing has changed.
+//! etcd's leader steps down if it hears nothing from a quorum. openraft's leader stays in office and keeps
+//! sending heartbeats, so A would follow it until the network heals. kvd therefore pauses the heartbeats of
+//! such a leader. Its lease at A expires, and the majority elects a new leader. If a quorum responds before
+//! then, even if only to a probe, the heartbeats resume and nothing has changed.
 //!
-//! openraft's own option for this, `quorum_loss_probe_interval`, uses the time when the
-//! acknowledged heartbeats were *sent*. It would take members that are far apart for lost ones, and
-//! stops the heartbeats for at least 1.6 election timeouts each time. So this module counts
-//! answers, as etcd does.
+//! openraft's own option for this, `quorum_loss_probe_interval`, uses the time at which the acknowledged
+//! heartbeats were *sent*. It would mistake distant members for lost ones, and it pauses the heartbeats for
+//! at least 1.6 election timeouts each time. So this module uses the arrival of responses, as etcd does.
 
 use std::time::Instant;
 
@@ -22,11 +21,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::context::NodeContext;
 
-/// Number of checks in a row that must find no quorum. One is not enough: at the first check after
-/// this process was paused, all answers are old.
+/// Number of consecutive checks that must find no quorum. One is not enough, because all responses look stale
+/// at the first check after this process was suspended.
 const FAILED_CHECKS_MIN: u32 = 2;
 
-/// Checks one member's quorum.
+/// Detects that this member, as leader, has lost contact with its quorum.
 #[derive(Debug, Default)]
 pub(crate) struct Quorum {
     /// Number of checks in a row that found no quorum.
@@ -34,7 +33,7 @@ pub(crate) struct Quorum {
 }
 
 impl Quorum {
-    /// Checks if a quorum answers this member, and stops or starts its heartbeats.
+    /// Pauses heartbeats if this leader has lost contact with a quorum, and resumes them otherwise.
     pub(crate) fn check(&mut self, context: &NodeContext) {
         self.missing = if leads_alone(context) { self.missing.saturating_add(1) } else { 0 };
         let is_silent = self.missing >= FAILED_CHECKS_MIN;
@@ -52,7 +51,7 @@ impl Quorum {
     }
 }
 
-/// Returns true if this member leads, and no quorum has answered anything lately.
+/// Returns true if this member is the leader, but no quorum has recently responded to any request.
 fn leads_alone(context: &NodeContext) -> bool {
     let receiver = context.raft().server_metrics();
     let metrics = receiver.borrow_watched();
@@ -60,11 +59,12 @@ fn leads_alone(context: &NodeContext) -> bool {
     let Some(then) = Instant::now().checked_sub(limit) else {
         return false;
     };
-    let answers = |id: &MemberId| {
-        *id == context.options.member_id || context.peers.has_answered_since(*id, then)
+    let has_responded = |id: &MemberId| {
+        *id == context.options.member_id || context.peers.has_responded_since(*id, then)
     };
     let membership = metrics.membership_config.membership();
     let mut voters = membership.get_joint_config().iter();
     metrics.state == ServerState::Leader
-        && voters.any(|voters| voters.iter().filter(|id| answers(id)).count() * 2 <= voters.len())
+        && voters
+            .any(|voters| voters.iter().filter(|id| has_responded(id)).count() * 2 <= voters.len())
 }

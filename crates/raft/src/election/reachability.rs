@@ -1,13 +1,14 @@
 //! Hands leadership over if followers cannot dial the leader.
 //!
-//! A follower forwards requests on a connection that it opens itself. If only the leader's connections work,
-//! the leader stays in office, and the follower serves no client. So answers to probes list the members that
-//! their sender cannot reach.
+//! A follower forwards requests over a connection that it opens itself. If only the leader's outgoing
+//! connections work, the leader stays in office, but the follower cannot serve its clients. So each probe
+//! response lists the members that its sender cannot reach.
 //!
-//! The *circle* of a member is itself and the voters that it can dial and that can dial it. The leader hands
-//! over to a voter whose circle is a majority, and larger than its own. So leadership does not move back, and
-//! a mistake costs one handover. Voters that the leader cannot dial are in no circle, so a broken link moves
-//! nothing. A voter with a slow disk takes over only from a slow leader whose circle is no majority.
+//! The *circle* of a member consists of itself and the voters with which it can connect in both directions.
+//! The leader hands over to a voter whose circle is a majority and is larger than the leader's. Leadership
+//! therefore never moves back, and a mistake costs one handover. Voters that the leader cannot dial belong to
+//! no circle, so a single broken link causes no handover. A voter with a slow disk takes over only from a
+//! leader that is also slow and whose circle is not a majority.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,12 +22,13 @@ use crate::election::transfer;
 use crate::ticks::ticks;
 use crate::transport::prober;
 
-/// The voters that answer the leader, each with the members that it cannot reach.
+/// For each voter that responds to the leader, the members that this voter cannot reach.
 type Reports = BTreeMap<MemberId, Vec<MemberId>>;
 
-/// Runs until it is cancelled.
+/// Hands over leadership whenever another voter has been better connected for a while. Runs until it is
+/// cancelled.
 pub(crate) async fn run(context: Arc<NodeContext>) {
-    // Longer than the life of a report, so that one lost probe moves nothing.
+    // Wait longer than it takes to refresh a peer's report, so that one lost probe causes no handover.
     let patience = context.options.election + prober::INTERVAL;
     let mut ticks = ticks(prober::INTERVAL);
     let mut since = None;
@@ -45,14 +47,15 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
             "other members cannot connect to this leader, so it is handing over leadership: check \
              its peer URLs, its certificate and the firewall"
         );
-        // The successor may be unable to tell this member that it leads.
+        // An error is only informational: the successor may have won but be unable to reach this member.
         if let Err(error) = transfer::transfer_leadership(&context, Some(successor)).await {
-            tracing::info!(%error, "the handover was not confirmed");
+            tracing::info!(%error, "the leadership transfer was not confirmed");
         }
     }
 }
 
-/// Returns a voter that would serve more members, if this member leads.
+/// Returns a voter that has working connections to more members than this leader has. Returns `None` on a
+/// follower.
 fn successor(context: &NodeContext) -> Option<MemberId> {
     let me = context.options.member_id;
     let progress = context.raft().metrics().borrow_watched().replication.clone()?;
@@ -60,9 +63,12 @@ fn successor(context: &NodeContext) -> Option<MemberId> {
     let others = voters.iter().filter(|id| context.peers.is_connected(**id));
     let mut peers = Vec::from_iter(others.filter_map(|id| context.peer(*id)));
     peers.sort_by_cached_key(|peer| transfer::preference(context, peer.id));
-    let reports = peers.iter().filter_map(|peer| Some((peer.id, peer.unreachable_members()?)));
-    let reports: Reports = reports.chain([(me, Vec::new())]).collect();
-    // A member that is catching up cannot be elected.
+    let reports: Reports = peers
+        .iter()
+        .filter_map(|peer| Some((peer.id, peer.unreachable_members()?)))
+        .chain([(me, Vec::new())])
+        .collect();
+    // Consider only the most up-to-date voters, because a member that is catching up cannot be elected.
     let newest = peers.iter().map(|peer| progress.get(&peer.id)).max()?;
     let candidates = peers
         .iter()
@@ -72,32 +78,34 @@ fn successor(context: &NodeContext) -> Option<MemberId> {
     choose(&reports, voters.len(), (me, is_fit), candidates)
 }
 
-/// Returns the best of the `candidates` that would serve more members. Each comes with true if it is fit to
-/// lead, as does the leader. Among equals, the last one wins.
+/// Returns the candidate that is best connected, if it is better connected than the leader. The flag next to
+/// each ID says whether that member is fit to lead. Among equal candidates, the last one wins.
 fn choose(
     reports: &Reports,
     voters: usize,
     (leader, is_leader_fit): (MemberId, bool),
     candidates: impl Iterator<Item = (MemberId, bool)>,
 ) -> Option<MemberId> {
-    let own_size = circle(reports, leader);
-    let takes_any = !is_leader_fit && 2 * own_size <= voters;
+    let own_size = circle_size(reports, leader);
+    let accepts_unfit = !is_leader_fit && 2 * own_size <= voters;
     candidates
-        .map(|(id, is_fit)| (is_fit, circle(reports, id), id))
-        .filter(|(is_fit, size, _)| (*is_fit || takes_any) && *size > own_size && 2 * size > voters)
+        .map(|(id, is_fit)| (is_fit, circle_size(reports, id), id))
+        .filter(|(is_fit, size, _)| {
+            (*is_fit || accepts_unfit) && *size > own_size && 2 * size > voters
+        })
         .max_by_key(|(is_fit, size, _)| (*is_fit, *size))
         .map(|(.., id)| id)
 }
 
-/// Returns the size of the circle of `member`.
-fn circle(reports: &Reports, member: MemberId) -> usize {
+/// Counts the voters, including `member` itself, with which `member` can connect in both directions.
+fn circle_size(reports: &Reports, member: MemberId) -> usize {
     let Some(unreachable) = reports.get(&member) else {
         return 0;
     };
-    let linked = reports
+    reports
         .iter()
-        .filter(|(id, theirs)| !unreachable.contains(id) && !theirs.contains(&member));
-    linked.count()
+        .filter(|(id, theirs)| !unreachable.contains(id) && !theirs.contains(&member))
+        .count()
 }
 
 #[cfg(test)]

@@ -1,9 +1,8 @@
-//! Hands over leadership while the disk under this member's log stalls, or the disk of its store hangs.
+//! Hands over leadership while the log's disk is stalled or the store's disk is hung.
 //!
-//! Members may share a disk or its storage, and then all stall at once. So the leader hands over
-//! only while one of its writes takes too long, and only if another voter's disk works at that
-//! moment. A leader that hands over takes no more writes, so it must not do that if no other member
-//! can lead.
+//! Members may share a disk or a storage system, and then all stall at once. So the leader hands over only
+//! while one of its own writes is overdue, and only if another voter's disk works at that moment. A leader
+//! stops accepting writes once it begins a handover, so it must not begin one if no other member can lead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,18 +17,19 @@ use crate::error::Error;
 use crate::ticks::ticks;
 use crate::transport::prober::{self, Reach};
 
-/// Delay between two tries to hand over. It is also the time, besides the round trip, that other
-/// voters have to store the latest entries.
+/// Delay between two handover attempts. It is also the time, on top of a round trip, within which a successor
+/// must store the latest entries.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Time between two checks for a hung disk.
 const HANG_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs until it is cancelled.
+/// Watches the disks, and hands over leadership while one is stalled or hung. Runs until it is cancelled.
 pub(crate) async fn run(context: Arc<NodeContext>, stalled: watch::Receiver<bool>) {
     tokio::join!(watch_log(&context, stalled), watch_hangs(&context));
 }
 
-/// Logs a hung disk. Hands over if the log works, because the log's watchdog does not see the store's disk.
+/// Logs when a disk hangs or recovers. Also hands over leadership if the log is not stalled, because the
+/// log's watchdog does not cover the store's disk.
 async fn watch_hangs(context: &NodeContext) {
     let mut ticks = ticks(HANG_INTERVAL);
     let mut was_hung = false;
@@ -73,7 +73,7 @@ async fn watch_log(context: &NodeContext, mut stalled: watch::Receiver<bool>) {
     }
 }
 
-/// Tries once to hand over, if this member leads and its disk is stuck.
+/// Makes one attempt to hand over leadership, if this member is the leader and its disk is stuck.
 async fn hand_over(context: &NodeContext) {
     if !context.is_stuck() {
         return;
@@ -96,14 +96,14 @@ async fn hand_over(context: &NodeContext) {
     }
 }
 
-/// Returns a voter whose disk is better than that of this leader.
+/// Returns a reachable, up-to-date voter whose disk works, or `None` if no voter could take over.
 async fn successor(context: &NodeContext) -> Option<MemberId> {
     let mut voters = up_to_date_voters(context).await;
     voters.sort_by_cached_key(|id| transfer::preference(context, *id));
     for id in voters.into_iter().rev() {
         let peer = context.peer(id)?;
-        let reach = prober::reach(context, &peer, context.limits.answer()).await;
-        if reach == Reach::Answers && peer.may_lead() && transfer::reaches_majority(context, &peer)
+        let reach = prober::reach(context, &peer, context.limits.response_timeout()).await;
+        if reach == Reach::Responds && peer.may_lead() && transfer::reaches_majority(context, &peer)
         {
             return Some(id);
         }
@@ -111,21 +111,19 @@ async fn successor(context: &NodeContext) -> Option<MemberId> {
     None
 }
 
-/// Returns the other voters that have stored all that the log here had a moment ago, if this member leads.
+/// Returns the other voters that store this leader's latest entry within [`PAUSE`] plus a round trip. Returns
+/// an empty list on a follower.
 async fn up_to_date_voters(context: &NodeContext) -> Vec<MemberId> {
-    let last = {
-        let metrics = context.raft().metrics();
-        let last = metrics.borrow_watched().last_log_index;
-        last.unwrap_or(0)
-    };
+    let last = context.raft().metrics().borrow_watched().last_log_index.unwrap_or(0);
     tokio::time::sleep(PAUSE + context.peers.round_trip()).await;
     let receiver = context.raft().metrics();
     let metrics = receiver.borrow_watched();
     let Some(progress) = metrics.replication.as_ref() else {
         return Vec::new();
     };
-    let voters = metrics.membership_config.voter_ids();
-    voters
+    metrics
+        .membership_config
+        .voter_ids()
         .filter(|id| *id != context.options.member_id)
         .filter(|id| {
             let matched = progress.get(id).copied().flatten();

@@ -1,7 +1,7 @@
 //! Hands leadership from this member to another one.
 //!
-//! A leader that has begun to hand over accepts no more writes in its term. So the successor must first
-//! answer a probe, and report that it reaches a majority. If no member has taken over after an election
+//! Once a leader has begun a handover, it accepts no more writes in its term. So the successor must first
+//! respond to a probe and report that it can reach a majority. If no member has taken over after an election
 //! timeout, the old leader campaigns for a new term.
 
 use std::cmp::Reverse;
@@ -19,19 +19,19 @@ use crate::transport::client::Peer;
 use crate::transport::prober::{self, Reach};
 use crate::watcher;
 
-/// Time for a member to be elected before another one is asked to take over. The round trips for
-/// the request, the election and the news are added. The time doubles with each try: on a slow
-/// machine an election takes longer, and the next member would only compete with the first.
+/// Time for the chosen successor to win its election before another member is asked. Three round trips are
+/// added: for the request, the election and the announcement. The time doubles with each attempt, because an
+/// election takes longer on a slow machine, and a second candidate would only compete with the first.
 const TAKE_OVER: Duration = Duration::from_millis(150);
 
-/// Hands leadership to `to`, or to the best successor. Waits until another member
-/// leads and returns its ID.
+/// Hands leadership to `to`, or to the best successor if `to` is `None`. Waits until another member is the
+/// leader, and returns its ID.
 pub(crate) async fn transfer_leadership(
     context: &NodeContext,
     to: Option<MemberId>,
 ) -> Result<MemberId> {
     let me = context.options.member_id;
-    // Makes sure that a member that was promoted a moment ago can take over.
+    // Refresh the list of voters, so that a member that has just been promoted can take over.
     watcher::refresh(context);
     let mut status = context.status.subscribe();
     let deadline = Instant::now() + 2 * context.options.election;
@@ -52,21 +52,22 @@ pub(crate) async fn transfer_leadership(
         let peer = context.peer(target).ok_or(Error::Timeout)?;
         let try_end = deadline.min(Instant::now() + take_over);
         match prober::reach(context, &peer, take_over).await {
-            Reach::Answers if reaches_majority(context, &peer) => {}
+            Reach::Responds if reaches_majority(context, &peer) => {}
             Reach::Refuses if to.is_some() => return Err(Error::Timeout),
             Reach::Refuses => {
                 down.insert(target);
                 continue;
             }
-            Reach::Answers | Reach::Unknown if try_end == deadline => return Err(Error::Timeout),
-            Reach::Answers | Reach::Unknown => {
+            Reach::Responds | Reach::Unknown if try_end == deadline => return Err(Error::Timeout),
+            Reach::Responds | Reach::Unknown => {
                 sleep_until(try_end).await;
                 take_over *= 2;
                 continue;
             }
         }
         if !std::mem::replace(&mut has_begun, true) {
-            // openraft may campaign after a fifth of this time, and would compete with a slow successor.
+            // Suppress this member's own campaigns for one election timeout. openraft may otherwise start one
+            // after a fifth of that time, and compete with a slow successor.
             context.log.vote_pause.pause_for(context.options.election);
             context.allow_elections();
         }
@@ -75,9 +76,9 @@ pub(crate) async fn transfer_leadership(
         if is_same_term && trigger.transfer_leader(target).await.is_err() {
             return Err(context.stopped());
         }
-        let moved = status
+        let new_leader = status
             .wait_for(|status| !status.running || status.term > term && status.leader.is_some());
-        match timeout_at(deadline.min(Instant::now() + take_over), moved).await {
+        match timeout_at(deadline.min(Instant::now() + take_over), new_leader).await {
             Ok(Ok(status)) => match status.leader {
                 Some(leader) if status.running && leader == me => return Err(Error::Timeout),
                 Some(leader) if status.running => return Ok(leader),
@@ -99,8 +100,8 @@ pub(crate) fn reaches_majority(context: &NodeContext, peer: &Peer) -> bool {
     2 * voters.iter().filter(|id| !unreachable.contains(id)).count() > voters.len()
 }
 
-/// Returns a key that is greater for a voter with a shorter election timeout. Operators set a long timeout on
-/// a member that should not lead. A timeout that is unknown counts as this member's.
+/// Returns a sort key that ranks voters with shorter election timeouts higher. Operators set a long timeout
+/// on a member that should not lead. If a timeout is unknown, this member's own is assumed.
 pub(crate) fn preference(context: &NodeContext, id: MemberId) -> Reverse<Duration> {
     Reverse(context.election_timeout_of(id).unwrap_or(context.options.election))
 }
@@ -110,12 +111,14 @@ fn check_target(context: &NodeContext, target: MemberId) -> Result<()> {
     if is_voter && target != context.options.member_id {
         Ok(())
     } else {
-        Err(Error::Membership(format!("member {target:x} cannot take over")))
+        Err(Error::Membership(format!(
+            "member {target:x} cannot take over leadership: it is not a voter, or is already the leader"
+        )))
     }
 }
 
-/// Returns the preferred voter that is not `down`, and among equals the one with most of the log. Each is
-/// tried once before any is tried again.
+/// Returns the voter with the shortest election timeout, and among equals the most up-to-date one. Skips
+/// voters that are `down`, and tries every voter once before repeating any.
 fn best_successor(
     context: &NodeContext,
     tried: &mut BTreeSet<MemberId>,

@@ -1,15 +1,17 @@
 //! Keeps a member from campaigning while the last election is still under way.
 //!
-//! Candidate and voter each sync a vote, and then the result. openraft's timer ignores that time, so with
-//! slow disks each election would be overtaken by the next. After a vote, the member therefore waits a random
-//! multiple of the time that the vote took. With quick disks the pause ends long before the timer does.
+//! The candidate and the voter each sync a vote, and then the election's result. openraft's timer ignores
+//! that time, so with slow disks every election would be overtaken by the next. After a vote, the member
+//! therefore waits a random multiple of the time that the vote took. With fast disks, the pause is over long
+//! before the timer expires.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Longest time of a vote that counts. A disk that has hung once must not delay the next election as long.
+/// Cap on the measured duration of a vote, so that a disk that hung once does not delay the next election
+/// equally long.
 const VOTE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The time during which a member does not campaign.
@@ -20,7 +22,8 @@ pub(crate) struct VotePause {
 }
 
 impl VotePause {
-    /// Pauses while `saving` writes a vote, and afterwards.
+    /// Suppresses campaigning while `saving` writes a vote, and afterwards for a multiple of the time that it
+    /// took.
     pub(crate) async fn during<T>(&self, saving: impl Future<Output = T>) -> T {
         let started = Instant::now();
         self.is_saving.store(true, Ordering::Relaxed);
@@ -30,13 +33,13 @@ impl VotePause {
         outcome
     }
 
-    /// Pauses for one to three times `took`.
+    /// Suppresses campaigning for a random one to three times `took`, the duration of a vote.
     pub(crate) fn extend(&self, took: Duration) {
         let pause = took.min(VOTE_TIME_MAX).mul_f64(rand::random_range(1.0..3.0));
         self.pause_for(pause);
     }
 
-    /// Pauses for at least `pause` from now.
+    /// Suppresses campaigning for at least `pause` from now.
     pub(crate) fn pause_for(&self, pause: Duration) {
         let mut end = self.end.lock();
         *end = end.max(Some(Instant::now() + pause));

@@ -1,8 +1,9 @@
 //! Decides for which followers the leader keeps entries that are due to be purged.
 //!
-//! Such a follower is a *laggard*. The log is kept for it while it gains ground: it must acknowledge entries
-//! at least once per [`PATIENCE`], and must stay closer to the leader than it was after the first `PATIENCE`.
-//! That first period lets a burst of writes pass. So the log exceeds its usual size by a bounded amount.
+//! Such a follower is a *laggard*. The leader keeps the log for it as long as it is catching up: it must
+//! acknowledge entries at least once per [`PATIENCE`], and its lag must stay below what it was after the
+//! first `PATIENCE`. That first period lets a burst of writes pass. The log therefore exceeds its usual size
+//! only by a bounded amount.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,27 +11,28 @@ use std::time::{Duration, Instant};
 use kvd_base::disk_calls::HUNG_AFTER;
 use kvd_base::ids::MemberId;
 
-/// Time in which a laggard must make progress. A disk that is only slow completes a sync within it.
+/// Time within which a lagging follower must make progress. A disk that is slow but not hung completes a sync
+/// in this time.
 const PATIENCE: Duration = HUNG_AFTER;
 
 /// A follower that lacks entries which are due to be purged.
 #[derive(Clone, Copy)]
 pub(super) struct Progress {
     pub(super) id: MemberId,
-    /// Its last acknowledged entry.
+    /// The index of the last entry that the follower has acknowledged.
     pub(super) matched: u64,
-    /// The number of entries that it lacks.
+    /// The number of entries by which the follower is behind the leader.
     pub(super) lag: u64,
     pub(super) is_connected: bool,
 }
 
-/// The laggards of a leader.
+/// Tracks the followers for which the leader postpones purging its log.
 #[derive(Default)]
 pub(crate) struct Laggards(BTreeMap<MemberId, Laggard>);
 
 impl Laggards {
-    /// Takes the progress of all current laggards. Returns the last entry that may be purged in spite of
-    /// them, or `None` if the log is kept for none.
+    /// Updates the state from `followers`, which lists all that lack entries due to be purged. Returns the
+    /// last index that may be purged without affecting those that are catching up, or `None` if none is.
     pub(super) fn purge_limit(&mut self, followers: &[Progress], now: Instant) -> Option<u64> {
         self.0.retain(|id, _| followers.iter().any(|it| it.id == *id));
         let kept = followers.iter().filter(|follower| {
@@ -49,17 +51,19 @@ impl Laggards {
 
 struct Laggard {
     matched: u64,
-    /// The time of its last progress as a laggard.
+    /// When the follower last acknowledged new entries, or `None` if it has not since it fell behind.
     advanced_at: Option<Instant>,
-    /// The start of the current period. The lag is compared only at the end of one, because it fluctuates.
+    /// The start of the current [`PATIENCE`] period. The lag fluctuates, so it is compared only at the end of
+    /// a period.
     compared_at: Instant,
-    /// The lag at the end of the first period.
+    /// The lag at the end of the first period. The leader gives up if a later period ends with no smaller
+    /// lag.
     lag_max: Option<u64>,
     is_abandoned: bool,
 }
 
 impl Laggard {
-    /// Returns true if the log is kept for this follower.
+    /// Records the follower's `progress`. Returns true if the leader should still keep the log for it.
     fn observe(&mut self, progress: &Progress, now: Instant) -> bool {
         if std::mem::replace(&mut self.matched, progress.matched) < progress.matched {
             self.advanced_at = Some(now);
@@ -70,7 +74,7 @@ impl Laggard {
             self.is_abandoned |= self.lag_max.is_some_and(|max| progress.lag >= max);
             self.lag_max.get_or_insert(progress.lag);
         }
-        // A follower that is catching up may miss a probe, but one that is down holds nothing back.
+        // Tolerate a missed probe from a follower that is catching up, but keep nothing for one that is down.
         !self.is_abandoned && (progress.is_connected || self.advanced_at.is_some())
     }
 }

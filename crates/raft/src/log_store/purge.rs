@@ -7,9 +7,9 @@
 //! | it has more than `segments_max` files | the newer half of them |
 //! | otherwise | the entries after the last snapshot, and `catchup_entries` at least |
 //!
-//! A leader also keeps the entries of [followers that gain ground](super::laggards). While space is short,
-//! it does so only within the newest [`SEGMENTS_WHEN_SHORT`] files. The streams of all other followers that
-//! lack purged entries are [ended](crate::transport::append::backlog).
+//! A leader also keeps the entries that [followers need to catch up](super::laggards). While space is short,
+//! it does so only within the newest [`SEGMENTS_WHEN_SHORT`] files. The streams to all other followers that
+//! lack purged entries are [closed](crate::transport::append::backlog).
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -22,14 +22,15 @@ use super::laggards::{Laggards, Progress};
 use crate::adapter::type_config::TypeConfig;
 use crate::context::NodeContext;
 
-/// The log is purged when more entries can go than the snapshot count divided by this. Fewer are
-/// not worth the work.
+/// A purge must remove more than `snapshot_count / PURGE_FRACTION` entries. Smaller purges are not worth the
+/// work.
 const PURGE_FRACTION: u64 = 10;
-/// Number of files that a follower may need while space is short. With one, a healthy follower would get a
-/// snapshot whenever a new file begins.
+/// While disk space is short, entries are kept for lagging followers only in this many of the newest log
+/// files. With one, a healthy follower would need a snapshot whenever a new file begins.
 const SEGMENTS_WHEN_SHORT: usize = 2;
 
-/// Takes a snapshot when enough entries were applied, and purges entries that no member needs.
+/// Triggers a snapshot once enough entries have been applied, and purges the entries that are no longer
+/// needed.
 pub(crate) async fn check(context: &NodeContext, laggards: &mut Laggards) {
     let options = &context.options;
     let receiver = context.raft().data_metrics();
@@ -40,7 +41,8 @@ pub(crate) async fn check(context: &NodeContext, laggards: &mut Laggards) {
     let segments = context.log.segment_count();
     let is_short = options.space_is_short.load(Ordering::Relaxed);
     let caught_up = applied.saturating_sub(options.catchup_entries);
-    // The entries between two snapshots, and the last entry that may go.
+    // `count` is the number of entries between two snapshots, and `last` is the last index that may be
+    // purged.
     let (count, last) = if !is_short && context.peers.transfers().need_log() {
         (options.snapshot_count, 0)
     } else if options.space_is_tight.load(Ordering::Relaxed) && segments > 1 {

@@ -1,10 +1,9 @@
 //! Creates the log of a member whose store comes from a backup, and reads stored positions. Works
 //! offline.
 //!
-//! For a restored cluster, etcd writes one entry per member and a snapshot after them. kvd writes
-//! no entry: the log begins as if all its entries were purged, and the store's position says that
-//! it has applied them. All members of the new cluster are seeded alike, so they agree on their
-//! position.
+//! For a restored cluster, etcd writes one entry per member, followed by a snapshot. kvd writes no entries:
+//! the log begins as if all of them were purged, and the store's position says that they were applied. All
+//! members of the new cluster are seeded in the same way, so they agree on their position.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,23 +20,23 @@ use crate::state_machine::{Payload, Position};
 use crate::transport::codec::{PositionEncoder, decode_position};
 use crate::wal::{self, Wal};
 
-/// The term of everything before the new cluster's first election.
+/// The term in which a restored cluster starts, before its first election.
 const TERM: u64 = 1;
 
-/// The content of a stored position.
+/// The decoded form of the log position that the state machine stores with its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredPosition {
     /// The index of the last entry applied.
     pub index: LogIndex,
-    /// The term of that entry.
+    /// The term of the last entry applied.
     pub term: Term,
-    /// The members at that entry, ascending by ID.
+    /// The members as of the last entry applied, sorted by ID.
     pub members: Vec<Member>,
 }
 
 /// Reads a position as [`StateMachine::position`](crate::StateMachine::position) returned it.
 ///
-/// Errors: [`Error::Unusable`] if it is damaged.
+/// Fails with [`Error::Unusable`] if the bytes are malformed.
 pub fn read_position(bytes: Bytes) -> Result<StoredPosition> {
     let (applied, stored) = decode_position(bytes).map_err(Error::position)?;
     Ok(StoredPosition {
@@ -47,7 +46,8 @@ pub fn read_position(bytes: Bytes) -> Result<StoredPosition> {
     })
 }
 
-/// Returns true for a position that [`seed_log`] has returned: the store has applied nothing since.
+/// Returns true if `bytes` is a position created by [`seed_log`], which means that the store has applied
+/// nothing since it was restored.
 pub fn is_seeded(bytes: Bytes) -> bool {
     decode_position(bytes).is_ok_and(|(applied, stored)| {
         let seeded = Some(log_id(TERM, stored.membership().nodes().count() as u64));
@@ -57,7 +57,7 @@ pub fn is_seeded(bytes: Bytes) -> bool {
 
 /// Decodes an entry of the log.
 ///
-/// Errors: [`Error::Unusable`] if its format is unknown.
+/// Fails with [`Error::Unusable`] if its format is unknown.
 pub fn read_entry(entry: wal::Entry) -> Result<Payload> {
     let entry = entry_in(entry).map_err(Error::position)?;
     Ok(match entry.payload {
@@ -67,11 +67,11 @@ pub fn read_entry(entry: wal::Entry) -> Result<Payload> {
     })
 }
 
-/// Creates the log of member `member_id` in `dir`, which must not contain one. The log is that of a
-/// new cluster of `members`. Returns the position that the store has to start with. The log is
-/// durable on return. Blocks on the disk.
+/// Creates the log of `member_id` for a new cluster of `members`. `dir` must not contain a log. Returns the
+/// position that the store must start with. Blocks until the log is durable.
 ///
-/// Errors: [`Error::Membership`] if the members cannot form a cluster, [`Error::Wal`].
+/// Fails with [`Error::Membership`] if the members cannot form a cluster, and with [`Error::Wal`] on an I/O
+/// error.
 pub fn seed_log(
     dir: &Path,
     cluster_id: u64,
@@ -88,8 +88,8 @@ pub fn seed_log(
     let last = log_id(TERM, members.len() as u64);
     let stored = StoredMembership::new(Some(last), membership);
     let wal = Wal::open(wal::Options::new(dir, cluster_id, member_id.0))?;
-    // Votes are durable before anything of their term. All members vote for the lowest ID among the
-    // first members, as in etcd. No member has won.
+    // A term's vote must be durable before its entries. As in etcd, all members vote for the lowest member
+    // ID. The vote is not committed, so no member starts as leader.
     let vote = wal::Vote {
         term: TERM,
         node: members.iter().map(|member| member.id.0).min().unwrap_or(0),
@@ -99,12 +99,14 @@ pub fn seed_log(
     wal.save_vote(
         vote,
         Box::new(move |outcome| {
-            // The receiver waits below.
+            // This cannot fail, because the receiver is waiting below.
             let _ = done.send(outcome);
         }),
     )?;
-    let voted = durable.recv().map_err(|_| Error::Stopped { fault: None })?;
-    voted.map_err(|error| Error::Stopped { fault: Some(error.to_string()) })?;
+    durable
+        .recv()
+        .map_err(|_| Error::Stopped { fault: None })?
+        .map_err(|error| Error::Stopped { fault: Some(error.to_string()) })?;
     wal.purge(wal::LogId { term: TERM, index: last.index })?;
     wal.close()?;
     Ok(Position { index: LogIndex(last.index), bytes: PositionEncoder::new(&stored).encode(&last) })
@@ -125,9 +127,9 @@ mod tests {
         };
         let members = [member(3), member(1), member(2)];
         let position = seed_log(dir.path(), 7, MemberId(2), &members).unwrap();
-        let place = read_position(position.bytes).unwrap();
-        assert_eq!((place.index, place.term), (LogIndex(3), Term(1)));
-        assert_eq!(place.members, [member(1), member(2), member(3)]);
+        let location = read_position(position.bytes).unwrap();
+        assert_eq!((location.index, location.term), (LogIndex(3), Term(1)));
+        assert_eq!(location.members, [member(1), member(2), member(3)]);
         let wal = Wal::open(wal::Options::new(dir.path(), 7, 2)).unwrap();
         let id = wal::LogId { term: 1, index: 3 };
         assert_eq!(wal.bounds(), (Some(id), Some(id)));

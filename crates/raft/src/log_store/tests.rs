@@ -236,7 +236,7 @@ async fn log_of_term_3(disk: &SimDisk) -> LogStore {
 
 #[tokio::test]
 async fn replaced_entries_that_came_back_give_way_to_what_the_store_has() {
-    // The same place, and later places of an older and a newer term. The log has none of them.
+    // The same index, and later indexes in an older and a newer term. The log has none of them.
     for applied in [log_id(4, 2), log_id(4, 9), log_id(2, 9), log_id(1, 1)] {
         let disk = SimDisk::new();
         let mut store = log_of_term_3(&disk).await;

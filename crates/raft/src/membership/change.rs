@@ -1,12 +1,11 @@
 //! Changes the membership. Only the leader does this.
 //!
-//! Each change is one entry of the log, so it is either there or not, and a crash leaves nothing
-//! unfinished. Voters are added and removed one at a time, so consensus needs no second step
-//! (thesis, 4.1). openraft refuses a change while the previous one is not committed, and until the
-//! leader has committed an entry of its own term.
+//! Each change is a single log entry, so it is atomic, and a crash leaves nothing unfinished. Voters are
+//! added and removed one at a time, so joint consensus is not needed (Raft thesis, 4.1). openraft refuses a
+//! change while the previous one is uncommitted, and until the leader has committed an entry in its own term.
 //!
-//! The caller reads the members before it asks for a change. A [`Basis`] names the membership that
-//! it saw. If the membership has changed since, the change is refused and nothing is written.
+//! The caller reads the members before it requests a change. A [`Basis`] identifies the membership that it
+//! saw. If the membership has changed since, the change is refused and nothing is written.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,25 +23,23 @@ use crate::context::NodeContext;
 use crate::error::{Error, Result};
 use crate::membership::{Member, next_vote_raises_quorum, pending};
 
-/// A change of the membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Adds a member. If its vote would raise the quorum, it gets that vote when it has caught up.
+    /// Adds a member. If its vote would raise the quorum, it votes only after it has caught up.
     Add(Member),
-    /// Gives a learner a vote. If that would raise the quorum, it gets it when it has caught up.
+    /// Promotes a learner to a voter. If its vote would raise the quorum, it votes only after it has caught
+    /// up.
     Promote(MemberId),
-    /// Removes a member.
     Remove(MemberId),
     /// Changes a member's peer URLs.
     Update {
-        /// The member's ID.
         id: MemberId,
-        /// Its new peer URLs.
         peer_urls: Vec<String>,
     },
 }
 
-/// The membership that a change starts from, as the leader of one term saw it.
+/// Identifies the membership and the leader term that the caller saw. A change is refused if either has
+/// changed since.
 #[derive(Debug, Clone)]
 pub struct Basis {
     term: u64,
@@ -50,8 +47,8 @@ pub struct Basis {
 }
 
 impl Basis {
-    /// Index of the entry that made this membership. Once it is applied, the application has seen
-    /// it.
+    /// Returns the index of the entry that created this membership. The state machine shows this membership
+    /// once it has applied that entry.
     pub fn index(&self) -> LogIndex {
         LogIndex(self.log_id.map_or(0, |id| id.index))
     }
@@ -66,7 +63,8 @@ impl Basis {
     }
 }
 
-/// Returns the current basis for changes, if this member leads.
+/// Identifies the current membership and term, as the precondition for a change. Fails unless this member is
+/// the leader.
 pub(crate) fn basis(context: &NodeContext) -> Result<Basis> {
     let leader = context.status.borrow().leader;
     if leader != Some(context.options.member_id) {
@@ -94,11 +92,12 @@ pub(crate) async fn change(
     Ok(index)
 }
 
-/// Waits until the promoter has committed a vote that is due at once after the entry `index`. The caller may
-/// stop this leader next, and the others could then need that vote.
+/// If the change at `index` lets a pending member vote without raising the quorum, waits until the promoter
+/// has committed that vote. The caller may stop this leader next, and the other members could then need the
+/// vote.
 async fn wait_for_due_vote(context: &NodeContext, index: LogIndex) {
     let wait = context.raft().wait(Some(context.options.election));
-    let settled = wait.metrics(
+    let vote_committed = wait.metrics(
         |metrics| {
             let stored = &metrics.membership_config;
             let membership = stored.membership();
@@ -108,8 +107,8 @@ async fn wait_for_due_vote(context: &NodeContext, index: LogIndex) {
         },
         "the vote of a new member",
     );
-    if let Err(error) = settled.await {
-        tracing::debug!(%error, "a new member gets its vote later");
+    if let Err(error) = vote_committed.await {
+        tracing::debug!(%error, "a new member is not a voter yet: it will be promoted later");
     }
 }
 
@@ -145,8 +144,9 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
             })?;
             append(context, basis, proposed).await
         }
-        // The node keeps its flag `learner`, which means nothing for a voter. openraft cannot change both in
-        // one entry, and between two the list would show a majority that cannot elect.
+        // Leave the node's `learner` flag set, because it is ignored for a voter. openraft cannot change the
+        // flag and the voters in one entry, and between two entries the member list would show a majority
+        // that cannot elect a leader.
         Change::Promote(id) if !next_vote_raises_quorum(membership) => {
             find_node(membership, id)?;
             let proposed = rebuilt(membership, |voters, _| {
@@ -166,18 +166,23 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
 }
 
 fn find_node(membership: &Membership, id: MemberId) -> Result<PeerNode> {
-    let node = membership.get_node(&id).cloned();
-    node.ok_or_else(|| Error::Membership(format!("member {id:x} does not exist")))
+    membership
+        .get_node(&id)
+        .cloned()
+        .ok_or_else(|| Error::Membership(format!("member {id:x} does not exist")))
 }
 
-/// Gives a pending member its vote before the next voter comes. Two pending members and one of three voters
-/// would be a majority of the list that cannot elect. A sole voter is exempt, because it has the only copy.
+/// Gives a pending member (a voter that is still catching up) its vote before another voter is added.
+/// Otherwise two pending members and one of three voters would look like a majority in the member list, but
+/// be unable to elect a leader. A sole voter is exempt, because it has the only copy of the data.
 ///
-/// Errors: [`Error::Superseded`] if a member was pending. It stays so if its vote would stop the cluster.
+/// Fails with [`Error::Superseded`] if a member was pending. That member stays pending if giving it a vote
+/// would cost the cluster its quorum.
 async fn settle_pending_vote(context: &NodeContext, stored: &StoredMembership) -> Result<()> {
     let voters = stored.voter_ids().count();
-    let Some(id) = pending(stored.membership()).pop().filter(|_| voters > 1) else {
-        return Ok(());
+    let id = match pending(stored.membership()).pop() {
+        Some(id) if voters > 1 => id,
+        _ => return Ok(()),
     };
     if 2 * count_active_voters(context, stored) > voters + 1 {
         give_vote(context, stored, id).await?;
@@ -185,10 +190,10 @@ async fn settle_pending_vote(context: &NodeContext, stored: &StoredMembership) -
     Err(Error::Superseded)
 }
 
-/// Counts this leader, and the voters that are connected and have the entry of `stored`.
+/// Counts this leader and the connected voters that have replicated the membership `stored`.
 fn count_active_voters(context: &NodeContext, stored: &StoredMembership) -> usize {
-    let receiver = context.raft().metrics();
-    let progress = receiver.borrow_watched().replication.clone().unwrap_or_default();
+    let progress =
+        context.raft().metrics().borrow_watched().replication.clone().unwrap_or_default();
     let active = stored.voter_ids().filter(|id| {
         *id == context.options.member_id
             || context.peers.is_connected(*id) && progress.get(id) >= Some(stored.log_id())
@@ -196,7 +201,7 @@ fn count_active_voters(context: &NodeContext, stored: &StoredMembership) -> usiz
     active.count()
 }
 
-/// Makes a voter of a member, unless the membership is no longer `stored`.
+/// Makes the member `id` a voter. Fails if `stored` is no longer the current membership.
 pub(crate) async fn give_vote(
     context: &NodeContext,
     stored: &StoredMembership,
@@ -209,7 +214,7 @@ pub(crate) async fn give_vote(
     append(context, &basis, proposed).await
 }
 
-/// Returns a copy of `membership` that `step` has changed.
+/// Returns a copy of `membership` with the changes that `step` makes to its voters and nodes.
 fn rebuilt(
     membership: &Membership,
     step: impl FnOnce(&mut BTreeSet<MemberId>, &mut BTreeMap<MemberId, PeerNode>),
@@ -227,9 +232,9 @@ fn rebuilt(
 }
 
 async fn append(context: &NodeContext, basis: &Basis, proposed: Membership) -> Result<LogIndex> {
-    let raft = context.raft();
-    let appending = raft.append_membership(proposed, EntryPayload::Blank, basis.preconditions());
-    outcome(context, timeout(context.read_timeout(), appending).await)
+    let write =
+        context.raft().append_membership(proposed, EntryPayload::Blank, basis.preconditions());
+    outcome(context, timeout(context.read_timeout(), write).await)
 }
 
 async fn set_node(
@@ -239,8 +244,8 @@ async fn set_node(
     node: PeerNode,
 ) -> Result<LogIndex> {
     let nodes = ChangeMembers::SetNodes(BTreeMap::from([(id, node)]));
-    let changing = context.raft().change_membership_if(nodes, false, basis.preconditions());
-    outcome(context, timeout(context.read_timeout(), changing).await)
+    let write = context.raft().change_membership_if(nodes, false, basis.preconditions());
+    outcome(context, timeout(context.read_timeout(), write).await)
 }
 
 type Written = std::result::Result<
@@ -262,7 +267,8 @@ fn outcome(
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => {
             let leader = context.status.borrow().leader;
             if leader == Some(context.options.member_id) {
-                // The leader refuses while it has no lease from a quorum. Nothing was written.
+                // This member is the leader, but has no lease from a quorum at the moment. Nothing was
+                // written, so the caller can retry.
                 Error::Superseded
             } else {
                 Error::NotLeader { leader }

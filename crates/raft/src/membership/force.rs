@@ -1,9 +1,9 @@
-//! Makes a new cluster of one member out of an old cluster's data, after the old cluster has lost
-//! its quorum for good.
+//! Implements `--force-new-cluster`: creates a single-member cluster from the data of a cluster that has
+//! permanently lost its quorum.
 //!
-//! The member keeps its whole log, including entries that it does not know to be committed, because
-//! some of them may have been acknowledged. One more entry makes it the only member. That entry is
-//! written before consensus starts. It commits itself, because no other member has to agree.
+//! The member keeps its whole log, including entries that it does not know to be committed, because some of
+//! them may have been acknowledged. One more entry makes it the only member. That entry is written before
+//! consensus starts, and needs no other member's agreement to commit.
 
 use futures_util::StreamExt;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
@@ -17,14 +17,13 @@ use crate::proposal::apply::Applier;
 /// Makes `member` the only member, unless it already is. `stored` is the state machine's
 /// membership.
 ///
-/// Errors: if the log cannot be read or written.
-pub(crate) async fn alone(
+/// Fails if the log is empty, or cannot be read or written.
+pub(crate) async fn make_sole_member(
     log: &mut LogStore,
     stored: &StoredMembership,
     member: &Member,
 ) -> Result<()> {
-    let state = log.get_log_state().await.map_err(failed)?;
-    let Some(last) = state.last_log_id else {
+    let Some(last) = log.get_log_state().await.map_err(failed)?.last_log_id else {
         return Err(Error::Membership("--force-new-cluster: this member has no data".into()));
     };
     let membership = last_membership(log, stored).await.map_err(failed)?;
@@ -53,9 +52,10 @@ pub(crate) async fn alone(
     Ok(())
 }
 
-/// Applies the whole log of a member that is [`alone`], and lets the state machine fork.
+/// Commits and applies the whole log after [`make_sole_member`], and then calls
+/// [`StateMachine::fork`](crate::StateMachine::fork).
 ///
-/// Errors: those of the log and of the state machine.
+/// Fails on an I/O error in the log, or a fault of the state machine.
 pub(crate) async fn fork(log: &mut LogStore, applier: &mut Applier) -> Result<()> {
     let Some(last) = log.get_log_state().await.map_err(failed)?.last_log_id else {
         return Ok(());
@@ -63,12 +63,13 @@ pub(crate) async fn fork(log: &mut LogStore, applier: &mut Applier) -> Result<()
     log.save_committed(Some(last)).await.map_err(failed)?;
     applier.replay(log).await?;
     applier.fork(log_id(last.leader_id.term, last.index + 1)).map_err(failed)?;
-    // A start after a crash does the same, because it finds the store ahead of the log.
+    // This is crash-safe: the next start would find the store ahead of the log, and reconcile them in the
+    // same way.
     log.reconcile(applier.applied())
 }
 
 fn failed(error: std::io::Error) -> Error {
-    Error::io("--force-new-cluster: the log", error)
+    Error::io("--force-new-cluster: cannot update the log", error)
 }
 
 /// Returns the last membership in the log, or the state machine's if the log has none.

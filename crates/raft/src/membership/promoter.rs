@@ -1,7 +1,8 @@
 //! Gives votes to [pending](crate::membership) members.
 //!
-//! A vote that raises the quorum waits until its member has caught up: it has the last change of the
-//! membership, and all that was committed an election timeout ago. Source: Raft thesis, section 4.2.1.
+//! A vote that raises the quorum waits until its member has caught up: the member must have the last
+//! membership change, and everything that was committed an election timeout ago. Source: Raft thesis, section
+//! 4.2.1.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,10 +18,10 @@ use crate::membership;
 use crate::membership::change;
 use crate::ticks::ticks;
 
-/// Interval between two checks.
+/// How often the leader checks whether a new member has caught up.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Runs until it is cancelled.
+/// On the leader, gives new members their votes once they have caught up. Runs until it is cancelled.
 pub(crate) async fn run(context: Arc<NodeContext>) {
     let mut promoter = Promoter::default();
     let mut ticks = ticks(TICK);
@@ -33,19 +34,21 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
         match change::give_vote(&context, &stored, id).await {
             Ok(_) => tracing::info!(member, "a new member got its vote"),
             Err(Error::Superseded | Error::NotLeader { .. }) => {}
-            Err(error) => tracing::warn!(member, %error, "cannot give a new member its vote"),
+            Err(error) => tracing::warn!(member, %error, "cannot make a new member a voter"),
         }
     }
 }
 
-/// The commit positions at the recent checks, oldest first.
+/// Remembers the commit position at each recent check, oldest first. A new member has caught up when it
+/// reaches the oldest one.
 #[derive(Default)]
 struct Promoter {
     commits: VecDeque<(Instant, Option<LogId>)>,
 }
 
 impl Promoter {
-    /// Returns the membership and a member that is due for its vote, if this member leads.
+    /// Returns the current membership and a pending member that should now get its vote. Returns `None` if
+    /// there is no such member, or if this member is not the leader.
     fn due(&mut self, context: &NodeContext) -> Option<(Arc<StoredMembership>, MemberId)> {
         let receiver = context.raft().metrics();
         let metrics = receiver.borrow_watched();

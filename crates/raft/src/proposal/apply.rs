@@ -34,8 +34,8 @@ use crate::wal;
 
 /// Maximum number of entries in one call of the state machine.
 const ENTRIES_MAX: usize = 64;
-/// Maximum number of bytes of commands in one call, unless one entry is larger. Consensus waits on
-/// the same thread.
+/// Maximum bytes of commands in one call of the state machine, unless a single entry is larger. The call
+/// blocks consensus, which shares its thread.
 const BYTES_MAX: usize = 1 << 20;
 
 /// The last applied entry, readable without a lock.
@@ -54,15 +54,16 @@ impl Progress {
         self.term.store(applied.leader_id.term, Ordering::Release);
     }
 
-    /// Returns the index of the last applied entry if it is of `term`.
+    /// Returns the index of the last applied entry, or `None` if that entry does not belong to `term`.
     pub(crate) fn in_term(&self, term: u64) -> Option<u64> {
         (self.term.load(Ordering::Acquire) == term).then(|| self.index.load(Ordering::Acquire))
     }
 }
 
-/// openraft's state machine. It keeps the position and passes everything else to the application.
+/// Implements openraft's state machine. Tracks the applied position, and delegates everything else to the
+/// application.
 pub(crate) struct Applier {
-    /// Taken only by openraft's apply task, and by the thread that installs a snapshot for it.
+    /// Locked only by openraft's apply task, and by the thread that installs a snapshot on its behalf.
     machine: Arc<Mutex<Box<dyn StateMachine>>>,
     applied: Option<LogId>,
     membership: StoredMembership,
@@ -72,12 +73,13 @@ pub(crate) struct Applier {
     verdicts: Arc<Verdicts>,
     log: LogStore,
     events: Arc<dyn Events>,
-    /// True once peers may ask for snapshots. During the start openraft only needs the position.
+    /// True once startup is complete and peers may need snapshots. Before that, openraft needs only a
+    /// snapshot's position.
     serving: bool,
 }
 
 impl Applier {
-    /// Takes over a state machine at its stored position.
+    /// Wraps a state machine, and resumes from its stored position.
     pub(crate) fn new(
         machine: Box<dyn StateMachine>,
         status: Arc<watch::Sender<Status>>,
@@ -107,12 +109,13 @@ impl Applier {
         Ok(applier)
     }
 
-    /// Applies the entries that are known to be committed. openraft would do it at its start, but it
-    /// reads 64 entries at once, however large. Then brings the copy of the memberships up to date.
+    /// Applies the entries that are known to be committed, and then updates the memberships saved next to the
+    /// vote. openraft would replay the entries itself at startup, but it reads 64 at a time, however large
+    /// they are.
     ///
-    /// Errors: [`Error::Stopped`] if an entry cannot be read or applied.
+    /// Fails with [`Error::Stopped`] if an entry cannot be read or applied.
     pub(crate) async fn replay(&mut self, log: &mut LogStore) -> Result<()> {
-        let replayed = async {
+        let replay = async {
             let committed = log.read_committed().await?;
             let first = self.applied.map_or(0, |applied| applied.index + 1);
             let end = committed.map_or(0, |committed| committed.index + 1);
@@ -125,41 +128,42 @@ impl Applier {
             }
             self.log.memberships.resume().map_err(wal::Error::into_io)
         };
-        replayed.await.map_err(|error| Error::Stopped { fault: Some(error.to_string()) })
+        replay.await.map_err(|error| Error::Stopped { fault: Some(error.to_string()) })
     }
 
-    /// Calls [`StateMachine::fork`] with the position `next`.
+    /// Lets the state machine diverge from the old cluster for `--force-new-cluster`, and advances to `next`
+    /// if it did. See [`StateMachine::fork`].
     pub(crate) fn fork(&mut self, next: LogId) -> io::Result<()> {
         let position = Position { index: LogIndex(next.index), bytes: self.encoder.encode(&next) };
-        let forked = self.machine.lock().fork(position);
-        if forked.map_err(|fault| self.fault(&fault))? {
+        let result = self.machine.lock().fork(position);
+        if result.map_err(|fault| self.fault(&fault))? {
             self.applied = Some(next);
             self.publish();
         }
         Ok(())
     }
 
-    /// Allows snapshots with content, at the end of the start.
+    /// Marks the end of startup. From then on, snapshots include the state machine's data.
     pub(crate) fn serve(&mut self) {
         self.serving = true;
     }
 
-    /// The last entry that the state machine has.
+    /// Returns the last entry that the state machine has applied.
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.applied
     }
 
-    /// The verdicts that follow from the entries that this applies.
+    /// Returns the tracker that this applier notifies of applied batches.
     pub(crate) fn verdicts(&self) -> Arc<Verdicts> {
         Arc::clone(&self.verdicts)
     }
 
-    /// The membership at that entry.
+    /// Returns the membership as of the last applied entry.
     pub(crate) fn membership(&self) -> &StoredMembership {
         &self.membership
     }
 
-    /// Notes the applied membership in the copy beside the vote.
+    /// Records the applied membership in the copy that is stored next to the vote.
     fn copy_membership(&self) -> io::Result<()> {
         let copy = &self.log.memberships;
         copy.update(|it| it.commit(self.applied, &self.membership)).map_err(wal::Error::into_io)
@@ -170,48 +174,48 @@ impl Applier {
         SnapshotMeta { last_log_id: self.applied, last_membership }
     }
 
-    /// Applies several entries with one call.
-    fn apply_run(&mut self, run: &mut Run) -> io::Result<()> {
-        let Some(last) = run.last else { return Ok(()) };
+    /// Applies the collected entries in one call of the state machine, and leaves `batch` empty.
+    fn apply_batch(&mut self, batch: &mut ApplyBatch) -> io::Result<()> {
+        let Some(last) = batch.last else { return Ok(()) };
         assert!(
             self.log.is_committed(last.index),
             "entry {} is applied before it is committed",
             last.index
         );
         let is_new_term = self.applied.is_none_or(|it| it.leader_id != last.leader_id);
-        let decides_membership = is_new_term || run.membership.is_some();
-        if let Some(membership) = run.membership.take() {
+        let decides_membership = is_new_term || batch.membership.is_some();
+        if let Some(membership) = batch.membership.take() {
             self.membership = membership;
             self.encoder = PositionEncoder::new(&self.membership);
         }
         let position = Position { index: LogIndex(last.index), bytes: self.encoder.encode(&last) };
         let mut machine = self.machine.lock();
-        let applied = catch_panic(|| match machine.is_behind() {
-            true => let_others_run(|| machine.apply(&run.entries, position)),
+        let result = catch_panic(|| match machine.is_behind() {
+            true => let_others_run(|| machine.apply(&batch.entries, position)),
             false if self.serving => {
-                longest_turn::measure(Instant::now(), || machine.apply(&run.entries, position))
+                longest_turn::measure(Instant::now(), || machine.apply(&batch.entries, position))
             }
-            false => machine.apply(&run.entries, position),
+            false => machine.apply(&batch.entries, position),
         });
         drop(machine);
-        applied.map_err(|fault| self.fault(&fault))?;
+        result.map_err(|fault| self.fault(&fault))?;
         self.applied = Some(last);
         if decides_membership {
             self.copy_membership()?;
         }
         self.publish();
-        self.verdicts.note_applied(&run.entries);
-        for responder in run.responders.drain(..) {
+        self.verdicts.note_applied(&batch.entries);
+        for responder in batch.responders.drain(..) {
             responder.send(());
         }
-        run.entries.clear();
-        run.bytes = 0;
-        run.last = None;
+        batch.entries.clear();
+        batch.bytes = 0;
+        batch.last = None;
         Ok(())
     }
 
-    /// Stops the member if an entry would be applied twice or left out. Stopping is better than
-    /// diverging from the other members.
+    /// Stops the member if an entry would be applied twice or skipped. Stopping is better than diverging from
+    /// the other members.
     fn check_follows(&self, last: Option<LogId>, index: u64) -> io::Result<()> {
         let expected = last.map_or(0, |last| last.index.saturating_add(1));
         if index == expected {
@@ -228,12 +232,12 @@ impl Applier {
             status.applied_index = LogIndex(applied.index);
             status.commit_index = status.commit_index.max(status.applied_index);
             status.last_index = status.last_index.max(status.applied_index);
-            // The watcher signals it later. Each entry would wake all subscribers.
+            // Do not wake all subscribers for every entry. The watcher notifies them periodically.
             false
         });
     }
 
-    /// Publishes a fault. openraft stops when it gets the error.
+    /// Logs and publishes a fault. Returns the error that makes openraft stop.
     fn fault(&self, fault: &Fault) -> io::Error {
         tracing::error!(%fault, "the state machine has failed: this member is stopping");
         self.status.send_modify(|status| status.fail(fault.to_string()));
@@ -245,22 +249,23 @@ impl Applier {
 fn catch_panic<T>(
     call: impl FnOnce() -> std::result::Result<T, Fault>,
 ) -> std::result::Result<T, Fault> {
-    catch_unwind(AssertUnwindSafe(call))
-        .unwrap_or_else(|_| Err(Fault::new("the state machine panicked; the log has the location")))
+    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|_| {
+        Err(Fault::new("the state machine panicked; see the member's log output for details"))
+    })
 }
 
-/// Entries that are applied together.
+/// Consecutive entries that are applied in one call of the state machine.
 #[derive(Default)]
-struct Run {
+struct ApplyBatch {
     entries: Vec<Committed>,
-    /// Size of their commands.
+    /// Total size of the commands in `entries`.
     bytes: usize,
     responders: Vec<ApplyResponder<TypeConfig>>,
     membership: Option<StoredMembership>,
     last: Option<LogId>,
 }
 
-impl Run {
+impl ApplyBatch {
     fn push(&mut self, (entry, responder): EntryResponder<TypeConfig>) {
         let log_id = entry.log_id;
         let payload = match entry.payload {
@@ -293,28 +298,28 @@ impl RaftStateMachine<TypeConfig> for Applier {
         Ok((self.applied, self.membership.clone()))
     }
 
-    /// Applies all entries that are ready with one call. Waits only if none is.
+    /// Applies all entries that are ready in as few calls as possible, and waits only when none is ready.
     async fn apply<Entries>(&mut self, mut entries: Entries) -> io::Result<()>
     where
         Entries: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
-        let mut run = Run::default();
+        let mut batch = ApplyBatch::default();
         loop {
             let next = match entries.next().now_or_never() {
                 Some(next) => next,
                 None => {
-                    self.apply_run(&mut run)?;
+                    self.apply_batch(&mut batch)?;
                     entries.next().await
                 }
             };
             let Some(entry) = next else {
-                return self.apply_run(&mut run);
+                return self.apply_batch(&mut batch);
             };
             let entry = entry?;
-            self.check_follows(run.last.or(self.applied), entry.0.log_id.index)?;
-            run.push(entry);
-            if run.entries.len() >= ENTRIES_MAX || run.bytes >= BYTES_MAX {
-                self.apply_run(&mut run)?;
+            self.check_follows(batch.last.or(self.applied), entry.0.log_id.index)?;
+            batch.push(entry);
+            if batch.entries.len() >= ENTRIES_MAX || batch.bytes >= BYTES_MAX {
+                self.apply_batch(&mut batch)?;
                 // A long replay must leave time for heartbeats.
                 tokio::task::yield_now().await;
             }
@@ -331,7 +336,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
         snapshot: SnapshotData,
     ) -> io::Result<()> {
         let (SnapshotData::Received(loaded), Some(last)) = (snapshot, meta.last_log_id) else {
-            return Err(io::Error::other("a snapshot without content or position"));
+            return Err(io::Error::other("the snapshot has no content or no log position"));
         };
         if let Some(applied) = self.applied.filter(|applied| last.index < applied.index) {
             return Err(self.fault(&Fault::new(format!(
@@ -346,10 +351,9 @@ impl RaftStateMachine<TypeConfig> for Applier {
         let started = Instant::now();
         tracing::info!(index = last.index, "installing a snapshot");
         self.events.snapshot_installing(true);
-        let installed =
-            tasks::spawn_blocking(move || machine.lock().install(loaded, position)).await;
+        let result = tasks::spawn_blocking(move || machine.lock().install(loaded, position)).await;
         self.events.snapshot_installing(false);
-        installed.map_err(io::Error::other)?.map_err(|fault| self.fault(&fault))?;
+        result.map_err(io::Error::other)?.map_err(|fault| self.fault(&fault))?;
         tracing::info!(index = last.index, took = ?started.elapsed(), "installed a snapshot");
         self.applied = Some(last);
         self.membership = meta.last_membership.clone();
@@ -360,8 +364,8 @@ impl RaftStateMachine<TypeConfig> for Applier {
         Ok(())
     }
 
-    /// Returns a new snapshot. It may be newer than the one that openraft knows. The member that
-    /// receives it continues from the snapshot's position.
+    /// Returns a fresh snapshot, which may be newer than the last one that openraft knows of. The receiving
+    /// member continues from the snapshot's own position.
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         if self.applied.is_none() {
             return Ok(None);
@@ -376,8 +380,8 @@ impl RaftStateMachine<TypeConfig> for Applier {
     }
 }
 
-/// Makes a call that takes long or waits for the disk, and lets another thread run this thread's
-/// tasks during it. Otherwise heartbeats would be late, which share the thread.
+/// Runs a slow or blocking `call`, while another thread takes over this thread's tasks. Heartbeats share the
+/// thread, and would otherwise be delayed.
 pub fn let_others_run<T>(call: impl FnOnce() -> T) -> T {
     let flavor = Handle::try_current().map(|handle| handle.runtime_flavor());
     match flavor {
@@ -408,8 +412,8 @@ mod tests {
     use super::*;
     use crate::adapter::type_config::log_id;
 
-    /// A sole voter answers reads by this. Entries committed in earlier terms lie below the first
-    /// entry of its own term.
+    /// A sole voter uses this index for reads. Entries committed in earlier terms precede the first entry of
+    /// its own term.
     #[test]
     fn progress_counts_in_a_term_only_with_an_entry_of_it() {
         let progress = Progress::default();

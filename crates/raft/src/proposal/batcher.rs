@@ -6,11 +6,11 @@
 //!  propose() ─▶   │         └────── refused, or lost with its leader: again ┘
 //! ```
 //!
-//! The batcher takes all waiting commands, up to a number of commands and bytes, frames them once
-//! and proposes them as one entry. It never waits for more. Only a limited number of entries may be
-//! in flight, so under load the queue fills and the batches grow by themselves.
+//! The batcher takes all waiting commands, up to a limit on their number and size, frames them once and
+//! proposes them as one entry. It never waits for more. Only a limited number of entries may be in flight, so
+//! under load the queue fills and the batches grow by themselves.
 //!
-//! [`in_flight`](crate::proposal::in_flight) follows each batch to its end.
+//! [`in_flight`](crate::proposal::in_flight) tracks each batch until its outcome is known.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub(crate) struct Proposer {
 }
 
 impl Proposer {
-    /// Puts a command into the queue. Never waits.
+    /// Queues a command without waiting. Fails if the queue is full or the batcher has stopped.
     pub(crate) fn propose(&self, request_id: u64, command: Bytes, deadline: Instant) -> Result<()> {
         if self.waiting.fetch_add(1, Ordering::Relaxed) >= self.waiting_max {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
@@ -59,15 +59,15 @@ pub(crate) struct Batcher {
     context: Arc<NodeContext>,
     queue: mpsc::UnboundedReceiver<Proposal>,
     waiting: Arc<AtomicUsize>,
-    /// Proposals taken from the queue but not in a batch.
+    /// Proposals that have been taken from the queue but not yet put into a batch.
     drained: VecDeque<Proposal>,
-    slots: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     refused: mpsc::UnboundedReceiver<Batch>,
     refuse: mpsc::UnboundedSender<Batch>,
     status: watch::Receiver<Status>,
 }
 
-/// The two ends of the queue. It exists before the node that proposals go to.
+/// Both ends of the proposal queue, before the receiver is handed to the batcher.
 pub(crate) struct Queue {
     pub(crate) proposer: Proposer,
     receiver: mpsc::UnboundedReceiver<Proposal>,
@@ -83,14 +83,14 @@ impl Queue {
 }
 
 impl Batcher {
-    /// Runs until `stop`.
+    /// Proposes batches until `stop` is cancelled, and then fails all waiting proposals.
     pub(crate) async fn run(context: Arc<NodeContext>, queue: Queue, stop: CancellationToken) {
         let (refuse, refused) = mpsc::unbounded_channel();
         let mut batcher = Batcher {
             queue: queue.receiver,
             waiting: queue.proposer.waiting,
             drained: VecDeque::new(),
-            slots: Arc::new(Semaphore::new(context.options.inflight_max)),
+            permits: Arc::new(Semaphore::new(context.options.inflight_max)),
             refused,
             refuse,
             status: context.status.subscribe(),
@@ -105,9 +105,9 @@ impl Batcher {
             let batch = tokio::select! {
                 biased;
                 Some(batch) = self.refused.recv() => batch,
-                slot = self.slots.clone().acquire_owned() => {
-                    let Ok(slot) = slot else { return };
-                    match self.fill(slot).await {
+                permit = self.permits.clone().acquire_owned() => {
+                    let Ok(permit) = permit else { return };
+                    match self.fill(permit).await {
                         Some(batch) => batch,
                         None => continue,
                     }
@@ -117,9 +117,9 @@ impl Batcher {
         }
     }
 
-    /// Waits for proposals and frames them. Returns a refused batch instead if one comes back
-    /// first.
-    async fn fill(&mut self, slot: OwnedSemaphorePermit) -> Option<Batch> {
+    /// Waits for proposals and builds a batch from them. If a refused batch comes back first, returns that
+    /// batch instead.
+    async fn fill(&mut self, permit: OwnedSemaphorePermit) -> Option<Batch> {
         let commands_max = self.context.options.batch_commands_max;
         let mut proposals = Vec::new();
         if self.drained.is_empty() {
@@ -127,7 +127,7 @@ impl Batcher {
                 biased;
                 Some(batch) = self.refused.recv() => return Some(batch),
                 count = self.queue.recv_many(&mut proposals, commands_max) => if count == 0 {
-                    // Every handle is dropped, so no proposal will come.
+                    // All proposers are gone, so wait until the batcher is stopped.
                     std::future::pending::<()>().await;
                 },
             }
@@ -140,11 +140,11 @@ impl Batcher {
             }
         }
         self.drained.extend(proposals);
-        self.frame(slot)
+        self.frame(permit)
     }
 
     /// Frames the drained proposals into one batch. Drops those whose deadline has passed.
-    fn frame(&mut self, slot: OwnedSemaphorePermit) -> Option<Batch> {
+    fn frame(&mut self, permit: OwnedSemaphorePermit) -> Option<Batch> {
         let now = Instant::now();
         let commands_max = self.context.options.batch_commands_max;
         let bytes_max = self.context.options.batch_bytes_max;
@@ -152,7 +152,7 @@ impl Batcher {
         let mut builder = CommandsBuilder::with_capacity(expected_bytes.min(bytes_max));
         let mut deadline = now;
         let mut bytes = 0;
-        let mut left = 0;
+        let mut removed = 0;
         while let Some(proposal) = self.drained.front() {
             let len = framed_len(proposal);
             let full = builder.count() >= commands_max || bytes + len > bytes_max;
@@ -165,22 +165,22 @@ impl Batcher {
                 bytes += len;
             }
             self.drained.pop_front();
-            left += 1;
+            removed += 1;
         }
-        self.waiting.fetch_sub(left, Ordering::Relaxed);
+        self.waiting.fetch_sub(removed, Ordering::Relaxed);
         let commands = (builder.count() > 0).then(|| builder.finish())?;
-        Some(Batch { commands, deadline, pause: None, _slot: slot })
+        Some(Batch { commands, deadline, pause: None, _permit: permit })
     }
 
-    /// Proposes the batch here or through the leader. Waits while there is no leader. If the task
-    /// is cancelled during that time, the batch is reported as failed.
+    /// Appends the batch locally or forwards it to the leader. Waits while there is no leader. If the task is
+    /// cancelled meanwhile, the batch is reported as failed.
     async fn dispatch(&mut self, mut batch: Batch) {
         let pause = batch.pause.take();
         let deadline = batch.deadline;
         let in_flight = InFlight::new(self.context.clone(), batch, self.refuse.clone());
         if let Some(Pause { leader, end }) = pause {
             let changed = self.status.wait_for(|now| Leader::of(now) != Some(leader));
-            // The pause ends either way.
+            // Retry as soon as the leader changes or the pause is over.
             drop(timeout_at(end, changed).await);
         }
         loop {
@@ -202,7 +202,7 @@ impl Batcher {
         }
     }
 
-    /// Reports everything that waits as failed, at the end.
+    /// Reports all waiting proposals as failed, when the batcher stops.
     fn fail_all(&mut self) {
         self.queue.close();
         let mut ids: Vec<u64> = self.drained.drain(..).map(|p| p.request_id).collect();

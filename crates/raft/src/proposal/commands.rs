@@ -17,7 +17,7 @@ pub(crate) const FRAME_HEADER_BYTES: usize = 8 + 4;
 
 /// Framed commands of one entry, in the order in which they were proposed.
 ///
-/// [`Commands::decode`] checks the frames of bytes from outside, so iterating never fails.
+/// [`Commands::decode`] validates the frames of untrusted bytes, so iterating never fails.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Commands {
     framed: Bytes,
@@ -63,7 +63,6 @@ impl Commands {
         self.framed.first_chunk().copied().map(u64::from_le_bytes)
     }
 
-    /// The request IDs, in order.
     pub fn request_ids(&self) -> Vec<u64> {
         self.iter().map(|(request_id, _)| request_id).collect()
     }
@@ -108,7 +107,7 @@ impl Iterator for CommandIter {
     }
 }
 
-/// Frames commands one after the other.
+/// Builds [`Commands`] by appending one frame per command.
 #[derive(Default)]
 pub(crate) struct CommandsBuilder {
     framed: BytesMut,

@@ -1,4 +1,4 @@
-//! Answers the proposals and the requests for a read index that followers forward to this leader.
+//! Handles the proposals and read index requests that followers forward to this leader.
 
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ use crate::read::leadership::Witness;
 use crate::read::read_index::confirm_for_peer;
 use crate::transport::codec::Malformed;
 
-/// Answers one request of a stream of the member `from`. An error ends the stream.
-pub(crate) async fn answer(
+/// Handles one request on the forwarding stream from the member `from`. An error closes the stream.
+pub(crate) async fn handle(
     context: Arc<NodeContext>,
     from: MemberId,
     pb::ForwardRequest { sequence, request }: pb::ForwardRequest,
@@ -39,7 +39,7 @@ pub(crate) async fn answer(
     Ok(pb::ForwardReply { sequence, reply: Some(reply) })
 }
 
-/// Appends a batch of the member `from` as one entry, and answers when a quorum has it.
+/// Appends a batch from the member `from` as one entry, and responds once a quorum has stored it.
 pub(crate) async fn propose(
     context: &NodeContext,
     from: MemberId,
@@ -79,27 +79,27 @@ async fn commit(
     })
     .with_on_commit(move || {
         if let Some(follower) = &follower {
-            follower.hurry.set();
+            follower.notice_wanted.set();
         }
         send_once(&on_commit, ProposeCommitted);
     });
-    let mut writing = context.raft().write(commands).responder(callback);
+    let mut write = context.raft().write(commands).responder(callback);
     if let Some(term) = term {
-        writing = writing.with_leader(term);
+        write = write.with_leader(term);
     }
-    writing.await.map_err(|error| peer_unavailable(error.to_string()))?;
+    write.await.map_err(|error| peer_unavailable(error.to_string()))?;
     // If openraft stops while the entry is in flight, it drops the callback without calling it.
     Ok(outcome.await.unwrap_or(ProposeLost))
 }
 
 fn send_once<T>(sender: &Mutex<Option<oneshot::Sender<T>>>, outcome: T) {
     if let Some(sender) = sender.lock().take() {
-        // A caller that has gone needs no answer.
+        // The caller may have stopped waiting.
         let _ = sender.send(outcome);
     }
 }
 
-/// Returns a read index for the member `from`, if this member can confirm that it leads.
+/// Returns a read index for the member `from`, if this member can confirm that it is the leader.
 pub(crate) async fn read_index(
     context: &Arc<NodeContext>,
     from: MemberId,
@@ -108,7 +108,7 @@ pub(crate) async fn read_index(
     let witness = Witness { id: from, voted_term: request.voted_term };
     let index = confirm_for_peer(context, witness).await;
     if let Some(follower) = context.peer(from) {
-        follower.hurry.set();
+        follower.notice_wanted.set();
     }
     pb::ReadIndexReply {
         ok: index.is_some(),

@@ -1,15 +1,15 @@
-//! Proposes a batch to a leader, and follows it to its end.
+//! Proposes a batch to the leader, and tracks it until its outcome is known.
 //!
 //! | The batch is | Then |
 //! |---|---|
-//! | applied | the state machine answers |
+//! | applied | the state machine responds to the caller |
 //! | refused, or not sent | it goes back to the batcher, which pauses |
 //! | [lost](super::verdicts) with its leader | it goes back to the batcher, and to the next leader |
 //! | of unknown fate | its request IDs go to [`Options::on_failed`](crate::Options) |
 //!
-//! The fate stays unknown if a snapshot comes before the verdict, if the connection breaks and the leader
-//! stays, if no successor is elected, or if the leader is of a version that ignores the term. Such a batch is
-//! never proposed again, because it could then be applied twice.
+//! The fate stays unknown if a snapshot is installed before the verdict, if the connection breaks but the
+//! leader stays in office, if no successor is elected, or if the leader runs an older version that ignores
+//! the batch's term. Such a batch is never proposed again, because it could then be applied twice.
 
 use std::future::pending;
 use std::pin::pin;
@@ -32,14 +32,14 @@ use crate::status::Status;
 use crate::transport::channel::{innermost, was_not_sent};
 use crate::transport::client::Peer;
 
-/// Delay before a batch that a leader refused is tried again. A leader refuses if it has no lease
-/// from a quorum at the moment, is handing over leadership, or has just lost it.
+/// Delay before retrying a batch that the leader refused. A leader refuses if it currently has no lease from
+/// a quorum, is handing over leadership, or has just lost it.
 const REFUSED_PAUSE: Duration = Duration::from_millis(5);
 
-/// Delay before a batch that could not be sent to the leader is tried again.
+/// Delay before retrying a batch that could not be sent to the leader.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
 
-/// A member that leads in a term.
+/// A leader and its term. The same member in a later term counts as a different leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Leader {
     pub(crate) id: MemberId,
@@ -47,33 +47,34 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// Returns the leader that `status` names.
+    /// Returns the current leader according to `status`, or `None` if there is none.
     pub(crate) fn of(status: &Status) -> Option<Leader> {
         let term = status.term;
         status.leader.map(|id| Leader { id, term })
     }
 }
 
-/// Commands that are proposed as one entry, with the slot that allows the entry to be in flight.
+/// Commands that are proposed as one entry. The batch holds a permit of the semaphore that limits the entries
+/// in flight.
 pub(crate) struct Batch {
     pub(crate) commands: Commands,
-    /// The latest deadline of its commands. No caller waits after it.
+    /// The latest deadline among the commands. After it, no caller is waiting for the batch.
     pub(crate) deadline: Instant,
     pub(crate) pause: Option<Pause>,
-    pub(crate) _slot: OwnedSemaphorePermit,
+    pub(crate) _permit: OwnedSemaphorePermit,
 }
 
-/// The pause before a batch goes to the same leader again.
+/// Holds back a refused batch until `end`, or until `leader` is replaced.
 pub(crate) struct Pause {
     pub(crate) leader: Leader,
     pub(crate) end: Instant,
 }
 
-/// The end of one try to propose a batch.
+/// The result of one attempt to propose a batch.
 enum Outcome {
     /// The batch was or will be applied.
     Committed,
-    /// The batch will never be applied from this try. The next one waits this long.
+    /// This attempt will never be applied. The batch is retried after the given delay.
     Refused(Duration),
     /// The batch may or may not be applied.
     Unknown(ProposeFailure),
@@ -88,8 +89,8 @@ impl From<Verdict> for Outcome {
     }
 }
 
-/// A batch that is being proposed. Its slot becomes free however that ends. If it is dropped
-/// without an outcome, the node has stopped, and the batch is reported as failed.
+/// A batch that is being proposed. Its permit is released whatever the outcome. Dropping it without an
+/// outcome means that the node has stopped, and reports the batch as failed.
 pub(crate) struct InFlight {
     context: Arc<NodeContext>,
     batch: Option<Batch>,
@@ -97,7 +98,7 @@ pub(crate) struct InFlight {
 }
 
 impl InFlight {
-    /// Takes a batch. If a leader refuses it, it goes to `refuse`.
+    /// If the leader refuses the batch, it is sent back to the batcher through `refuse`.
     pub(crate) fn new(
         context: Arc<NodeContext>,
         batch: Batch,
@@ -122,12 +123,12 @@ impl InFlight {
         }
     }
 
-    /// Handles openraft's answer to a proposal on this member.
+    /// Handles openraft's result for a batch that was appended locally.
     fn complete(self, leader: Leader, ticket: Ticket, result: ClientWriteResult<TypeConfig>) {
         let outcome = match result {
             Ok(_) => Outcome::Committed,
             Err(ClientWriteError::ForwardToLeader(_)) => Outcome::Refused(REFUSED_PAUSE),
-            // Another member may still have the entry, and commit it.
+            // The entry was removed from this log, but another member may still have it and commit it.
             Err(ClientWriteError::LogEntryDiscarded(_)) => {
                 let runtime = self.context.runtime.clone();
                 return drop(runtime.spawn(async move {
@@ -145,7 +146,7 @@ impl InFlight {
         self.end(leader, outcome);
     }
 
-    /// Sends the batch to the `leader`, and waits for its reply or for the verdict.
+    /// Sends the batch to the `leader`, and waits until its reply or the local log shows the outcome.
     pub(crate) async fn forward(self, leader: Leader) {
         let context = Arc::clone(&self.context);
         let commands = self.commands();
@@ -156,36 +157,35 @@ impl InFlight {
         let ticket = term.map(|term| context.verdicts.track(&commands, term));
         let mut reply = pin!(peer.forwards.propose(commands.as_bytes().clone(), term));
         let mut has_reply = false;
-        let answer = async {
+        let reply_outcome = async {
             let reply = (&mut reply).await;
             has_reply = true;
             read_reply(&context, &peer, leader, reply).await
         };
         let patience = match ticket {
             Some(_) => context.limits.verdict(),
-            None => context.limits.answer(),
+            None => context.limits.response_timeout(),
         };
         let outcome = tokio::select! {
             biased;
-            outcome = answer => outcome,
+            outcome = reply_outcome => outcome,
             verdict = verdict(ticket) => verdict.into(),
             () = deposed(&context, leader, patience) => Outcome::Unknown(ProposeFailure::LeaderChanged),
         };
         let is_reply_due = !has_reply && matches!(outcome, Outcome::Committed);
         self.end(leader, outcome);
         if is_reply_due {
-            // The entry has overtaken the reply. A server ends a connection on which many calls are
-            // cancelled.
-            drop(timeout(context.limits.answer(), reply).await);
+            // The entry was applied before the reply arrived. Wait for the reply instead of cancelling the
+            // call, because a server closes a connection on which many calls are cancelled.
+            drop(timeout(context.limits.response_timeout(), reply).await);
         }
     }
 
     fn commands(&self) -> Commands {
-        let batch = self.batch.as_ref();
-        batch.map(|it| it.commands.clone()).unwrap_or_default()
+        self.batch.as_ref().map(|it| it.commands.clone()).unwrap_or_default()
     }
 
-    /// Ends the proposal without a report, because its deadline has passed.
+    /// Drops the batch without reporting a failure, because its deadline has passed.
     pub(crate) fn done(mut self) {
         self.batch = None;
     }
@@ -199,7 +199,7 @@ impl InFlight {
             Outcome::Refused(pause) => {
                 let end = Instant::now() + pause;
                 batch.pause = Some(Pause { leader, end });
-                // Without a batcher, dropping this reports the batch.
+                // If the batcher has stopped, keep the batch, so that `drop` reports it as failed.
                 self.batch = self.refuse.send(batch).err().map(|error| error.0);
             }
             Outcome::Unknown(failure) => {
@@ -218,8 +218,8 @@ impl Drop for InFlight {
     }
 }
 
-/// Returns the outcome that a leader's reply means. If the reply leaves it open, waits as long as a verdict
-/// may come.
+/// Translates the leader's reply into an outcome. If the reply is inconclusive, first waits for as long as
+/// the log may still show whether the batch was applied.
 async fn read_reply(
     context: &NodeContext,
     peer: &Peer,
@@ -228,7 +228,7 @@ async fn read_reply(
 ) -> Outcome {
     let failure = match reply {
         Ok(reply) => {
-            peer.answered();
+            peer.note_response();
             match reply.outcome() {
                 ProposeOutcome::ProposeCommitted => return Outcome::Committed,
                 ProposeOutcome::ProposeRefused => return Outcome::Refused(REFUSED_PAUSE),
@@ -241,11 +241,12 @@ async fn read_reply(
                 return Outcome::Refused(UNREACHABLE_PAUSE);
             }
             let error = innermost(&status);
-            tracing::debug!(error, "lost the leader's answer to a proposal");
+            tracing::debug!(error, "lost the leader's response to a proposal");
             ProposeFailure::ConnectionLost
         }
     };
-    // A leader of an older version gets one wait, in which its successor may commit the batch.
+    // If the leader runs an older version, no verdict can come. Wait only once then, to give its successor
+    // time to commit the batch.
     let wait = context.options.election / 2;
     loop {
         sleep(wait).await;
@@ -257,7 +258,8 @@ async fn read_reply(
     }
 }
 
-/// Waits for the verdict. Never returns if there will be none.
+/// Waits until the log shows whether the batch was applied or lost. Never returns if that cannot be
+/// determined.
 async fn verdict(ticket: Option<Ticket>) -> Verdict {
     if let Some(ticket) = ticket
         && let Some(verdict) = ticket.verdict().await

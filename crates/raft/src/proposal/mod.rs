@@ -1,4 +1,4 @@
-//! Takes commands from their callers into the log, and on to the state machine.
+//! Carries commands from their callers into the log, and on to the state machine.
 
 pub(crate) mod apply;
 pub(crate) mod batcher;

@@ -1,4 +1,4 @@
-//! Decides if a batch that was proposed in a term is applied, or never can be.
+//! Determines whether a proposed batch has been applied or can never be: its *verdict*.
 //!
 //! A batch is appended only in the term that it was proposed for, and terms never go down in the log. So a
 //! member that applies an entry of a later term without having seen its batch knows that the batch is lost.
@@ -10,7 +10,7 @@
 //!   batch b, term 4          Applied
 //!   batch c, term 4                  Lost
 //! ```
-//! A snapshot skips entries, so it ends all open questions without a verdict.
+//! A snapshot skips entries, so all batches that are waiting at that time get no verdict.
 
 use std::sync::Arc;
 
@@ -22,16 +22,17 @@ use crate::planted::Bug;
 use crate::proposal::commands::Commands;
 use crate::state_machine::{Committed, Payload};
 
-/// The fate of a batch.
+/// What the applied log shows about a proposed batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// This member has applied it.
+    /// This member has applied the batch.
     Applied,
-    /// No member has applied it, and none will.
+    /// No member has applied the batch, and none ever will, so it is safe to propose it again.
     Lost,
 }
 
-/// The batches of this member that wait for a verdict. The batcher's slots limit their number.
+/// Tracks this member's batches until the log shows whether they were applied or lost. The batcher's limit on
+/// entries in flight bounds their number.
 #[derive(Default)]
 pub(crate) struct Verdicts {
     open: Mutex<Vec<OpenBatch>>,
@@ -43,14 +44,14 @@ struct OpenBatch {
     verdict: oneshot::Sender<Verdict>,
 }
 
-/// The wait for the verdict on one batch.
+/// A handle for awaiting the fate of one batch. Dropping it stops the tracking.
 pub(crate) struct Ticket {
     verdicts: Arc<Verdicts>,
     verdict: oneshot::Receiver<Verdict>,
 }
 
 impl Verdicts {
-    /// Begins to look for `commands` among the entries of `term`. Call it before they are proposed.
+    /// Starts watching for `commands` among the entries applied in `term`. Call this before proposing them.
     pub(crate) fn track(self: &Arc<Self>, commands: &Commands, term: Term) -> Ticket {
         let (sender, verdict) = oneshot::channel();
         self.open.lock().push(OpenBatch { first_id: commands.first_id(), term, verdict: sender });
@@ -58,7 +59,7 @@ impl Verdicts {
         Ticket { verdicts, verdict }
     }
 
-    /// Gives the verdicts that follow from `entries`, which this member has just applied.
+    /// Resolves the batches that `entries`, which were just applied, show to be applied or lost.
     pub(crate) fn note_applied(&self, entries: &[Committed]) {
         let mut open = self.open.lock();
         for entry in entries {
@@ -72,7 +73,7 @@ impl Verdicts {
             for batch in open.extract_if(.., is_decided) {
                 let verdict =
                     if batch.first_id == first_id { Verdict::Applied } else { Verdict::Lost };
-                // The ticket may be gone.
+                // The ticket may have been dropped.
                 let _ = batch.verdict.send(verdict);
             }
         }
@@ -87,7 +88,7 @@ impl Verdicts {
 }
 
 impl Ticket {
-    /// Waits for the verdict. Returns `None` if a snapshot came first.
+    /// Waits until the batch is applied or lost. Returns `None` if an installed snapshot hides the outcome.
     pub(crate) async fn verdict(mut self) -> Option<Verdict> {
         (&mut self.verdict).await.ok()
     }
@@ -115,7 +116,7 @@ mod tests {
         builder.finish()
     }
 
-    /// Returns the verdict on batch 7 of term 4 after `entries`, each a term and a batch.
+    /// Returns the verdict on batch 7 of term 4 after applying `entries`, each given as a term and a batch.
     fn verdict_after(entries: &[(u64, u64)]) -> Option<Verdict> {
         let verdicts = Arc::new(Verdicts::default());
         let ticket = verdicts.track(&batch(7), Term(4));

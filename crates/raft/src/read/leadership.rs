@@ -1,14 +1,14 @@
-//! Confirms that this member leads, by asking the voters.
+//! Confirms with the voters that this member is still the leader.
 //!
-//! A leader may have been deposed without knowing it, for example while its process was paused. It
-//! asks all voters if they have voted in a later term. Another leader needs the votes of a majority,
-//! so if a majority answers no, there was no other leader before the question.
+//! A leader may have been deposed without knowing it, for example while its process was paused. So it asks
+//! all voters whether they have voted in a later term. Another leader needs the votes of a majority, so if a
+//! majority says no, there was no other leader before the question was asked.
 //!
-//! A follower that asks for a read index gives its own answer with the request. Of three voters, the leader
-//! then asks no other one.
+//! A follower that requests a read index includes the term of its own vote. With three voters, the leader
+//! then needs to ask nobody else.
 //!
-//! Each answer belongs to one question by its number. openraft's own read index is not used, because it
-//! cannot count the asking follower, and so takes another round trip.
+//! Sequence numbers match each response to its question. openraft's own read index is not used, because it
+//! cannot count the requesting follower, and so takes an extra round trip.
 
 use std::sync::Arc;
 
@@ -17,31 +17,33 @@ use openraft::ServerState;
 use tokio::time::timeout;
 
 use crate::adapter::type_config::{StoredMembership, Vote};
-use crate::context::{Confirmation, Failure, NodeContext};
-use crate::election::ballot::{Ballot, VoterAnswer};
+use crate::context::{Confirmation, NodeContext, ReadFailure};
+use crate::election::ballot::{Ballot, VoterResponse};
 
-/// This member as a leader, at one moment.
+/// A consistent view of this member's state, taken while it is the leader.
 struct LeaderState {
     vote: Vote,
-    /// The last committed entry, or `None` if it is of an earlier term. That term's leader may have
-    /// committed more.
+    /// The commit index, or `None` if this leader has not yet committed an entry in its own term. Until it
+    /// has, the previous leader may have committed more than it knows.
     committed: Option<u64>,
     membership: Arc<StoredMembership>,
 }
 
-/// A member, and the term of its last vote at a time after its readers came. It counts only for them.
+/// A follower that requests a read index, and the term of its last vote, read after its readers arrived. This
+/// counts as its confirmation of the leader, but only for those readers.
 #[derive(Clone, Copy)]
 pub(crate) struct Witness {
     pub(crate) id: MemberId,
     pub(crate) voted_term: u64,
 }
 
-/// Asks the voters once, unless this member and the `witness` are a majority.
+/// Asks the voters once whether this member is still the leader. Sends nothing if this member and the
+/// requesting follower (`witness`) already form a majority.
 ///
-/// Errors: [`Failure::Stopped`].
+/// Fails with [`ReadFailure::Stopped`] if the node has stopped.
 pub(crate) async fn confirm(context: Arc<NodeContext>, witness: Option<Witness>) -> Confirmation {
     let me = context.options.member_id;
-    let standing = context.raft().with_raft_state(move |state| {
+    let state_query = context.raft().with_raft_state(move |state| {
         let vote = *state.vote_ref();
         let leads = state.server_state == ServerState::Leader && vote.leader_id.voted_for == me;
         let committed = state.local_committed();
@@ -52,28 +54,28 @@ pub(crate) async fn confirm(context: Arc<NodeContext>, witness: Option<Witness>)
             membership: state.membership_state.effective().clone(),
         })
     });
-    let Some(standing) = standing.await.map_err(|_| Failure::Stopped)? else {
+    let Some(leader) = state_query.await.map_err(|_| ReadFailure::Stopped)? else {
         return Ok(None);
     };
-    let Some(committed) = standing.committed else {
+    let Some(committed) = leader.committed else {
         return Ok(None);
     };
-    let (ballot, mut outcome) = Ballot::new(standing.membership.clone());
-    ballot.note(me, VoterAnswer::Agrees);
-    if let Some(witness) = witness.filter(|it| it.voted_term == standing.vote.leader_id.term) {
-        ballot.note(witness.id, VoterAnswer::Agrees);
+    let (ballot, mut outcome) = Ballot::new(leader.membership.clone());
+    ballot.note(me, VoterResponse::Agrees);
+    if let Some(witness) = witness.filter(|it| it.voted_term == leader.vote.leader_id.term) {
+        ballot.note(witness.id, VoterResponse::Agrees);
     }
     if let Ok(leads) = outcome.try_recv() {
         return Ok(leads.then_some(committed));
     }
-    let others = standing.membership.voter_ids().filter(|id| *id != me);
+    let others = leader.membership.voter_ids().filter(|id| *id != me);
     for id in others {
         match context.peer(id) {
-            Some(peer) => peer.questions.ask(&standing.vote, &ballot),
-            None => ballot.note(id, VoterAnswer::Abstains),
+            Some(peer) => peer.questions.ask(&leader.vote, &ballot),
+            None => ballot.note(id, VoterResponse::Abstains),
         }
     }
-    // A peer of an earlier version answers only after its log is synced.
+    // The timeout is needed because a peer with an older version responds only after syncing its log.
     let leads = timeout(context.limits.read(), outcome).await;
     Ok(matches!(leads, Ok(Ok(true))).then_some(committed))
 }

@@ -1,15 +1,14 @@
 //! Read indexes: the entry that a member must apply before a read is linearizable.
 //!
-//! The leader asks a quorum if it still leads ([`leadership`]; thesis, 6.4). A follower asks the
-//! leader. Every read index is of a committed entry, so a reader never waits for an entry that is
-//! lost with its leader.
+//! The leader asks a quorum whether it is still the leader ([`leadership`]; Raft thesis, 6.4). A follower
+//! asks the leader. A read index always refers to a committed entry, so a reader never waits for an entry
+//! that could be lost with its leader.
 //!
-//! One round is in flight at a time, and all callers that asked before it began share its answer.
-//! Callers that ask during a round share the next one. The answer of a round that began earlier
-//! might miss a write that has been acknowledged since.
+//! One round is in flight at a time, and all callers that asked before it began share its result. Callers
+//! that ask during a round share the next one, because a round that began earlier might miss a write that has
+//! been acknowledged since.
 //!
-//! A leader that is the only member asks no other member, because no other member can be elected
-//! without it.
+//! A leader that is the only member needs no confirmation, because no other leader can be elected without it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,18 +18,18 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::context::{Confirmation, Failure, NodeContext};
+use crate::context::{Confirmation, NodeContext, ReadFailure};
 use crate::error::{Error, Result};
 use crate::read::leadership::{self, Witness};
 use crate::read::rounds::Rounds;
 use crate::status::Status;
 
-/// Delay between two tries if a known leader does not answer.
+/// Delay before retrying when the leader returns no read index.
 const PAUSE: Duration = Duration::from_millis(10);
 
-type Round = std::result::Result<u64, Failure>;
+type Round = std::result::Result<u64, ReadFailure>;
 
-/// Lets the readers of this member share rounds.
+/// Lets concurrent readers on this member share one read index request.
 #[derive(Default)]
 pub(crate) struct ReadIndex {
     rounds: Rounds<Round>,
@@ -43,15 +42,15 @@ impl ReadIndex {
             return Ok(index);
         }
         let round = self.rounds.join(&context.runtime, context, run_round).await;
-        round.unwrap_or(Err(Failure::Stopped)).map_err(|failure| match failure {
-            Failure::NoLeader => Error::NoLeader,
-            Failure::Timeout => Error::Timeout,
-            Failure::Stopped => context.stopped(),
+        round.unwrap_or(Err(ReadFailure::Stopped)).map_err(|failure| match failure {
+            ReadFailure::NoLeader => Error::NoLeader,
+            ReadFailure::Timeout => Error::Timeout,
+            ReadFailure::Stopped => context.stopped(),
         })
     }
 }
 
-/// Runs one round. Retries until the deadline, because asking twice does no harm.
+/// Obtains one read index. Retries until the deadline, which is safe because the request changes nothing.
 async fn run_round(context: Arc<NodeContext>) -> Round {
     let deadline = Instant::now() + context.read_timeout();
     let mut status = context.status.subscribe();
@@ -61,39 +60,39 @@ async fn run_round(context: Arc<NodeContext>) -> Round {
             (status.leader, status.running)
         };
         if !running {
-            return Err(Failure::Stopped);
+            return Err(ReadFailure::Stopped);
         }
         match leader {
             Some(leader) => {
-                let answer = tokio::select! {
-                    answer = timeout(context.limits.read(), ask(&context, leader)) => answer,
-                    // The answer of a deposed leader is useless.
+                let result = tokio::select! {
+                    result = timeout(context.limits.read(), ask(&context, leader)) => result,
+                    // Stop waiting for a leader that has been deposed.
                     _ = status.wait_for(|status| status.leader != Some(leader)) => Ok(None),
                 };
-                if let Ok(Some(round)) = answer {
+                if let Ok(Some(round)) = result {
                     return round;
                 }
                 if Instant::now() >= deadline {
-                    return Err(Failure::Timeout);
+                    return Err(ReadFailure::Timeout);
                 }
                 sleep(PAUSE).await;
             }
             None => match timeout_at(deadline, status.changed()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(_)) => return Err(Failure::Stopped),
-                Err(_) => return Err(Failure::NoLeader),
+                Ok(Err(_)) => return Err(ReadFailure::Stopped),
+                Err(_) => return Err(ReadFailure::NoLeader),
             },
         }
     }
 }
 
-/// Returns the read index of a leader that is the only member, once it has applied an entry of its
-/// own term. Everything that it answered was applied before, and entries that earlier leaders
-/// committed lie below that entry.
+/// Returns the read index if this leader is the only member and has applied an entry of its own term. The
+/// applied index is then enough: writes are acknowledged only after they are applied, and everything that
+/// earlier leaders committed precedes that entry.
 ///
-/// The membership comes from openraft directly. A membership takes effect when it is appended, so a
-/// second member is seen here before it can vote. A learner counts as a second member: if it lost
-/// its vote a moment ago, it may have answered for an entry that this member has not applied.
+/// The membership is read directly from openraft. It takes effect when it is appended, so a second member
+/// shows up here before it can vote. A learner also counts as a second member: if it was a voter until a
+/// moment ago, it may have acknowledged a write that this member has not applied.
 pub(crate) fn of_sole_voter(context: &NodeContext) -> Option<u64> {
     let receiver = context.raft().server_metrics();
     let metrics = receiver.borrow_watched();
@@ -110,7 +109,7 @@ pub(crate) fn of_sole_voter(context: &NodeContext) -> Option<u64> {
     is_sole.then(|| context.progress.in_term(metrics.vote.leader_id.term)).flatten()
 }
 
-/// Asks the leader. Returns `None` if there was no answer; the caller asks again.
+/// Requests a read index from `leader`, which may be this member. Returns `None` if the caller should retry.
 async fn ask(context: &Arc<NodeContext>, leader: MemberId) -> Option<Round> {
     if leader == context.options.member_id {
         return confirm(context).await.transpose();
@@ -118,7 +117,7 @@ async fn ask(context: &Arc<NodeContext>, leader: MemberId) -> Option<Round> {
     let peer = context.peer(leader)?;
     match peer.forwards.read_index(context.log.voted_term()).await {
         Ok(reply) => {
-            peer.answered();
+            peer.note_response();
             reply.ok.then_some(Ok(reply.index))
         }
         Err(status) => {
@@ -128,26 +127,25 @@ async fn ask(context: &Arc<NodeContext>, leader: MemberId) -> Option<Round> {
     }
 }
 
-/// Confirms with a quorum that this member leads. Callers share one question to the quorum: the
-/// readers of this member, and in a large cluster each follower that asks.
+/// Confirms with a quorum that this member is the leader. Concurrent callers share one round: local readers
+/// and, with more than three voters, requesting followers.
 async fn confirm(context: &Arc<NodeContext>) -> Confirmation {
     let confirmations = &context.confirmations;
     let confirmation =
         confirmations.join(&context.runtime, context, |context| ask_quorum(context, None)).await;
-    confirmation.unwrap_or(Err(Failure::Stopped))
+    confirmation.unwrap_or(Err(ReadFailure::Stopped))
 }
 
 async fn ask_quorum(context: Arc<NodeContext>, witness: Option<Witness>) -> Confirmation {
     if !context.raft().runtime_config().is_heartbeat_enabled() {
-        // No quorum answers. A question would keep followers of an earlier version from electing
-        // another leader.
+        // Heartbeats are paused because no quorum responds. Followers with an older version would treat the
+        // question as a heartbeat, which would keep them from electing another leader.
         return Ok(None);
     }
     leadership::confirm(context, witness).await
 }
 
-/// Answers a follower's question with the index, or `None` if this member cannot confirm that it
-/// leads.
+/// Returns the read index for a follower, or `None` if this member cannot confirm that it is the leader.
 pub(crate) async fn confirm_for_peer(context: &Arc<NodeContext>, witness: Witness) -> Option<u64> {
     let two_suffice = context.status.borrow().voters.len() <= 3;
     let confirmation = if two_suffice {

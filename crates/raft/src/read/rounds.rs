@@ -1,10 +1,10 @@
-//! Lets callers with the same question share its answer. One round runs at a time. Callers that ask
-//! during a round share the next one, because the answer to an earlier question might be too old.
-//! After a round with many callers, the next one waits for more of them.
+//! Lets concurrent callers share one request, called a *round*. One round runs at a time. Callers that arrive
+//! during a round share the next one, because the result of an earlier request might be stale. After a round
+//! with many callers, the next one waits briefly for more.
 //!
-//! A caller that finds no round in progress runs one itself, which saves waking a task. Other
-//! callers must not depend on that round: the caller may be a stream whose client does not read,
-//! and is then not polled until it does. So a task runs the rounds of all other callers.
+//! A caller that finds no round in progress runs one itself, which saves waking a task. Other callers must
+//! not depend on that round: its caller may be a stream whose client is not reading, and which is not polled
+//! until the client does. So a separate task runs the rounds of all other callers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,60 +13,70 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// Number of callers of a round after which the next one waits for more callers. That saves a quarter of
-/// the CPU time for the reads of 100 clients.
+/// After a round with at least this many callers, the next round waits briefly for more. That saves a quarter
+/// of the CPU time when 100 clients read.
 const MANY: usize = 16;
 
-/// Time to wait for more callers. tokio's timers add up to a millisecond.
-const GATHER: Duration = Duration::from_micros(500);
+/// How long a round waits for more callers. tokio's timers add up to a millisecond.
+const GATHER_DELAY: Duration = Duration::from_micros(500);
 
 struct Schedule<T> {
     /// True while a caller runs a round for itself.
-    alone: bool,
+    inline: bool,
     /// True while a task runs rounds.
     running: bool,
     /// The callers that share the task's next round.
     waiting: Vec<oneshot::Sender<T>>,
 }
 
-/// Rounds whose answer is a `T`.
+/// Coalesces concurrent requests for a `T`, so that many callers share one request.
 pub(crate) struct Rounds<T> {
     schedule: Arc<Mutex<Schedule<T>>>,
 }
 
 impl<T> Default for Rounds<T> {
     fn default() -> Rounds<T> {
-        let schedule = Schedule { alone: false, running: false, waiting: Vec::new() };
+        let schedule = Schedule { inline: false, running: false, waiting: Vec::new() };
         Rounds { schedule: Arc::new(Mutex::new(schedule)) }
     }
 }
 
 impl<T: Copy + Send + 'static> Rounds<T> {
-    /// Returns the answer of a round of `ask` that begins after this call. All callers of one
-    /// `Rounds` must ask the same of the same `whom`. Shared rounds run on `runtime`. Returns
-    /// `None` if this member is being stopped.
-    pub(crate) async fn join<C, F, A>(&self, runtime: &Handle, whom: &Arc<C>, ask: F) -> Option<T>
+    /// Returns the result of a call of `ask` that begins after this call. All callers of one `Rounds` must
+    /// pass the same `ask` and `context`. Shared rounds run on `runtime`. Returns `None` if this member is
+    /// stopping.
+    pub(crate) async fn join<C, F, A>(
+        &self,
+        runtime: &Handle,
+        context: &Arc<C>,
+        ask: F,
+    ) -> Option<T>
     where
         C: Send + Sync + 'static,
         F: Fn(Arc<C>) -> A + Copy + Send + 'static,
         A: Future<Output = T> + Send + 'static,
     {
-        match self.part(runtime, whom, ask) {
-            Part::Alone(_alone) => Some(ask(whom.clone()).await),
-            Part::Shared(receiver) => receiver.await.ok(),
+        match self.participate(runtime, context, ask) {
+            Participation::Inline(_guard) => Some(ask(context.clone()).await),
+            Participation::Shared(receiver) => receiver.await.ok(),
         }
     }
 
-    fn part<C, F, A>(&self, runtime: &Handle, whom: &Arc<C>, ask: F) -> Part<'_, T>
+    fn participate<C, F, A>(
+        &self,
+        runtime: &Handle,
+        context: &Arc<C>,
+        ask: F,
+    ) -> Participation<'_, T>
     where
         C: Send + Sync + 'static,
         F: Fn(Arc<C>) -> A + Copy + Send + 'static,
         A: Future<Output = T> + Send + 'static,
     {
         let mut schedule = self.schedule.lock();
-        if !schedule.alone && !schedule.running {
-            schedule.alone = true;
-            return Part::Alone(Alone { schedule: &self.schedule });
+        if !schedule.inline && !schedule.running {
+            schedule.inline = true;
+            return Participation::Inline(Inline { schedule: &self.schedule });
         }
         let (sender, receiver) = oneshot::channel();
         schedule.waiting.push(sender);
@@ -74,34 +84,34 @@ impl<T: Copy + Send + 'static> Rounds<T> {
         drop(schedule);
         if !is_served {
             let schedule = self.schedule.clone();
-            let whom = whom.clone();
-            runtime.spawn(async move { run(&schedule, &whom, ask).await });
+            let context = context.clone();
+            runtime.spawn(async move { run(&schedule, &context, ask).await });
         }
-        Part::Shared(receiver)
+        Participation::Shared(receiver)
     }
 }
 
-/// A caller's way to an answer.
-enum Part<'r, T> {
+/// How a caller obtains its result.
+enum Participation<'r, T> {
     /// The caller runs a round itself.
-    Alone(Alone<'r, T>),
-    /// A task runs the round.
+    Inline(Inline<'r, T>),
+    /// A background task runs the round and sends the result.
     Shared(oneshot::Receiver<T>),
 }
 
-/// A round that a caller runs for itself. Dropping this ends it.
-struct Alone<'r, T> {
+/// A guard for a round that a caller runs itself. Dropping it lets the next caller do the same.
+struct Inline<'r, T> {
     schedule: &'r Mutex<Schedule<T>>,
 }
 
-impl<T> Drop for Alone<'_, T> {
+impl<T> Drop for Inline<'_, T> {
     fn drop(&mut self) {
-        self.schedule.lock().alone = false;
+        self.schedule.lock().inline = false;
     }
 }
 
 /// Runs rounds until no caller waits.
-async fn run<T, C, F, A>(schedule: &Mutex<Schedule<T>>, whom: &Arc<C>, ask: F)
+async fn run<T, C, F, A>(schedule: &Mutex<Schedule<T>>, context: &Arc<C>, ask: F)
 where
     T: Copy,
     F: Fn(Arc<C>) -> A,
@@ -116,14 +126,14 @@ where
             }
             std::mem::take(&mut schedule.waiting)
         };
-        let answer = ask(whom.clone()).await;
+        let result = ask(context.clone()).await;
         let are_many = waiting.len() >= MANY;
         for sender in waiting {
-            // A caller that has gone does not need the answer.
-            let _ = sender.send(answer);
+            // The caller may have stopped waiting.
+            let _ = sender.send(result);
         }
         if are_many {
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(GATHER_DELAY).await;
         }
     }
 }
@@ -137,7 +147,7 @@ mod tests {
 
     use super::*;
 
-    /// Numbers its rounds and keeps each open until it is let go.
+    /// Numbers its rounds, and keeps each one open until the test releases it.
     struct Held {
         begun: AtomicU32,
         go: Semaphore,
@@ -161,8 +171,8 @@ mod tests {
         let rounds = Rounds::default();
         let runtime = Handle::current();
         let join = || Box::pin(rounds.join(&runtime, &held, ask));
-        let mut alone = join();
-        assert!(poll!(&mut alone).is_pending());
+        let mut inline = join();
+        assert!(poll!(&mut inline).is_pending());
         let mut shared = join();
         assert!(poll!(&mut shared).is_pending());
         begun(&held, 2).await;
@@ -171,7 +181,7 @@ mod tests {
             assert!(poll!(reader).is_pending());
         }
         held.go.add_permits(3);
-        assert_eq!(alone.await, Some(1));
+        assert_eq!(inline.await, Some(1));
         assert_eq!(shared.await, Some(2));
         for reader in late {
             assert_eq!(reader.await, Some(3), "round 2 began before it asked");

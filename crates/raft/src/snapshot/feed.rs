@@ -9,29 +9,31 @@ use kvd_base::tasks;
 use tokio::sync::{Notify, mpsc};
 use tonic::Status;
 
-use crate::snapshot::pace::Pace;
+use crate::snapshot::progress::TransferProgress;
 use crate::state_machine::{Fault, SnapshotSource};
 use crate::transport::client::Peer;
 use crate::transport::transfers::Transfers;
 
-/// Maximum number of chunks between the disk and the network.
+/// Maximum number of chunks that have been read from the disk but not yet sent.
 const CHUNKS_AHEAD: usize = 8;
-/// Bytes of sent chunks that are kept. Flow control lets fewer be on their way, so a break loses no others.
+/// Bytes of sent chunks that are kept for resending. Flow control allows fewer bytes in flight, so a broken
+/// connection loses no older chunks.
 const KEPT_BYTES: u64 = 12 << 20;
 
-/// The parts of a snapshot. Dropping this releases its source.
+/// The parts of an outgoing snapshot, with a buffer for resending. Dropping it releases the snapshot's
+/// source.
 pub(crate) struct Feed {
     unsent: mpsc::Receiver<Part>,
-    /// The last parts, each with the bytes of all chunks before it.
+    /// The most recently sent parts, each with its byte offset in the snapshot.
     sent: VecDeque<(u64, Part)>,
     sent_bytes: u64,
-    /// Signalled for each new part.
+    /// Notified whenever a part is sent for the first time.
     pub(crate) progress: Arc<Notify>,
     transfers: Arc<Transfers>,
 }
 
 impl Feed {
-    /// Reads `source` on a thread that may block. Returns that thread, too.
+    /// Starts reading `source` on a blocking thread. Returns the feed and that thread's task.
     pub(crate) fn start(
         source: Box<dyn SnapshotSource>,
         peer: Arc<Peer>,
@@ -47,8 +49,13 @@ impl Feed {
         (feed, tasks::spawn_blocking(move || read_source(source, &parts, &peer)))
     }
 
-    /// Passes on all parts from `offset` on. Loses no part if it is cancelled.
-    pub(crate) async fn pass_on(&mut self, offset: u64, parts: &mpsc::Sender<Part>) -> Option<()> {
+    /// Sends all parts from the byte `offset` onwards to `parts`. Cancelling this loses no part. Returns
+    /// `None` once either side is closed.
+    pub(crate) async fn send_from(
+        &mut self,
+        offset: u64,
+        parts: &mpsc::Sender<Part>,
+    ) -> Option<()> {
         for (at, part) in &self.sent {
             if *at >= offset {
                 parts.send(part.clone()).await.ok()?;
@@ -70,7 +77,8 @@ impl Feed {
         }
     }
 
-    /// Returns true if the parts have ended without the checksum.
+    /// Returns true if reading the source stopped before the final checksum, so that the transfer cannot
+    /// complete.
     pub(crate) fn has_lost_source(&self) -> bool {
         let is_complete = matches!(self.sent.back(), Some((_, Part::Crc(_))));
         self.unsent.is_closed() && self.unsent.is_empty() && !is_complete
@@ -81,7 +89,8 @@ impl Feed {
     }
 }
 
-/// Waits until the transfer is [cancelled](crate::Node::cancel_transfers) while it is `reading` the snapshot.
+/// Returns an error status once transfers are [cancelled](crate::Node::cancel_transfers) while the task
+/// `reading` is still reading the store.
 pub(crate) async fn cancellation<T>(peer: &Peer, reading: &tasks::Task<T>) -> Status {
     loop {
         peer.transfers.cancelled.notified().await;
@@ -97,24 +106,24 @@ pub(crate) async fn cancellation<T>(peer: &Peer, reading: &tasks::Task<T>) -> St
     }
 }
 
-/// Feeds the parts of a snapshot into the channel. Stops early if the receiving end is closed.
-/// After a fault it leaves out the checksum, so that the receiver refuses the snapshot.
+/// Reads the snapshot into `parts`, and stops early if that channel is closed. After a fault it omits the
+/// checksum, so that the receiver rejects the snapshot.
 fn read_source(
     mut source: Box<dyn SnapshotSource>,
     parts: &mpsc::Sender<Part>,
     peer: &Peer,
 ) -> Result<(), Fault> {
-    let mut pace = Pace::begin("sending a snapshot", peer.id, source.size_hint());
+    let mut progress = TransferProgress::begin("sending a snapshot", peer.id, source.size_hint());
     while let Some(chunk) = source.next_chunk()? {
         let bytes = chunk.len();
         if parts.blocking_send(Part::Chunk(chunk)).is_err() {
             return Ok(());
         }
-        pace.advance(bytes);
-        peer.events().snapshot_sent_bytes(peer.id, pace.bytes(), pace.total());
+        progress.advance(bytes);
+        peer.events().snapshot_sent_bytes(peer.id, progress.bytes(), progress.total());
     }
     if parts.blocking_send(Part::Crc(source.checksum())).is_ok() {
-        pace.complete();
+        progress.complete();
     }
     Ok(())
 }

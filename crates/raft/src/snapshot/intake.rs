@@ -7,9 +7,9 @@ use kvd_base::tasks;
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
 
-/// Maximum number of chunks between the network and the disk.
+/// Maximum number of chunks that have been received but not yet written to the disk.
 const CHUNKS_AHEAD: usize = 8;
-/// Most room that a snapshot must leave to the old state and the log.
+/// Cap on the spare disk space that must remain for the old state and the log while a snapshot is received.
 const MARGIN_MAX: u64 = 64 << 20;
 
 /// Returns the free bytes that a disk needs to receive a snapshot of about `size_hint` bytes.
@@ -17,9 +17,10 @@ pub fn room_for(size_hint: u64) -> u64 {
     size_hint.saturating_add(MARGIN_MAX.min(size_hint / 16))
 }
 
-/// A function that reads a snapshot while it arrives. Dropping this makes its next read fail.
+/// Feeds the chunks of an incoming snapshot to a blocking load function. Dropping it makes that function's
+/// next read fail.
 pub struct Intake<T> {
-    /// `None` marks the end.
+    /// `None` marks the end of the snapshot.
     chunks: mpsc::Sender<Option<Bytes>>,
     loading: tasks::Task<T>,
 }
@@ -33,20 +34,21 @@ impl<T: Send + 'static> Intake<T> {
         Intake { chunks, loading }
     }
 
-    /// Passes on a chunk, unless it is cancelled. Returns false if the function has returned.
+    /// Queues a chunk for the load function. If the future is dropped, the chunk is not queued. Returns false
+    /// if the load function has already returned.
     pub async fn push(&self, chunk: Bytes) -> bool {
         self.chunks.send(Some(chunk)).await.is_ok()
     }
 
-    /// Ends the snapshot, and returns the result of the function.
+    /// Signals the end of the snapshot, and returns the result of the load function.
     ///
-    /// Errors: it has panicked.
+    /// Fails if the load function panicked.
     pub async fn finish(self) -> Result<T, JoinError> {
         let _has_returned = self.chunks.send(None).await;
         self.loading.await
     }
 
-    /// Breaks the snapshot off, and waits until the function has freed its space.
+    /// Aborts the snapshot, and waits until the load function has freed its disk space.
     pub async fn abort(self) {
         drop(self.chunks);
         drop(self.loading.await);

@@ -1,7 +1,7 @@
-//! Receives a snapshot into a new state, from one stream or several, and has it installed.
+//! Receives a snapshot over one or more streams, builds a new state from it, and installs that state.
 //!
-//! The stream before a break may still be open when the next one begins. Both carry the same chunks, so each
-//! chunk is written by the stream that brings it first.
+//! A broken stream may still be open when its replacement begins. Both carry the same chunks, so each chunk
+//! is written by whichever stream delivers it first.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,17 +27,19 @@ use crate::adapter::type_config::{SnapshotMeta, Vote};
 use crate::context::NodeContext;
 use crate::error::Error;
 use crate::options::Options;
-use crate::snapshot::pace::Pace;
+use crate::snapshot::progress::TransferProgress;
 use crate::state_machine::{Fault, Loaded, Loader, Position};
 use crate::transport::codec::{self, PositionEncoder};
 
-/// File name extension of the snapshots that older versions receive.
+/// File name extension of the partial snapshots that older versions of kvd left behind.
 const PART: &str = "part";
-/// Time for which a transfer without a stream is kept. The sender may notice a break later.
+/// How long an interrupted transfer is kept for resuming. Longer than the sender waits, because the sender
+/// may notice the interruption later.
 const KEPT: Duration = RESUME_WAIT.saturating_mul(2);
-/// Time between two checks if a transfer is still of use.
+/// How often the receiver checks whether an unfinished transfer should be discarded.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Time for which a refusal for lack of room is reported. The leader tries again much sooner.
+/// How long a snapshot that was refused for lack of disk space is still reported. The leader retries much
+/// sooner.
 const REFUSAL_KEPT: Duration = Duration::from_secs(30);
 
 /// Receives snapshots, one at a time.
@@ -46,23 +48,24 @@ pub(crate) struct Receiver {
     free_bytes: fn(&Path) -> Option<u64>,
     loader: Loader,
     latest: Mutex<Weak<Download>>,
-    /// The time and the wanted bytes of the last snapshot, if the disk had no room for it.
+    /// If the last snapshot was refused for lack of disk space: when that happened, and how many free bytes
+    /// it needed.
     refusal: Mutex<Option<(Instant, u64)>>,
 }
 
 impl Receiver {
-    /// Creates the folder and removes files of interrupted transfers.
+    /// Creates the snapshot directory, and deletes the partial snapshots that older versions left in it.
     pub(crate) fn open(options: &Options, loader: Loader) -> Result<Receiver, Error> {
         let dir = options.snapshot_dir.clone();
         let failed = |what: &str| {
             let what = format!("{what} {}", dir.display());
             move |error| Error::io(what, error)
         };
-        fs::create_dir_all(&dir).map_err(failed("make"))?;
-        for entry in fs::read_dir(&dir).map_err(failed("list"))? {
-            let path = entry.map_err(failed("list"))?.path();
+        fs::create_dir_all(&dir).map_err(failed("cannot create"))?;
+        for entry in fs::read_dir(&dir).map_err(failed("cannot list"))? {
+            let path = entry.map_err(failed("cannot list"))?.path();
             if path.extension().is_some_and(|extension| extension == PART) {
-                fs::remove_file(&path).map_err(failed("clean"))?;
+                fs::remove_file(&path).map_err(failed("cannot delete a partial snapshot in"))?;
             }
         }
         Ok(Receiver {
@@ -74,7 +77,8 @@ impl Receiver {
         })
     }
 
-    /// Refuses a snapshot that would fill the disk. The old state stays until the new one is complete.
+    /// Refuses a snapshot that would fill the disk. It needs space of its own, because the old state is kept
+    /// until the new one is complete.
     fn check_room(&self, bytes: u64) -> Result<(), String> {
         let Some(free) = (self.free_bytes)(&self.dir) else {
             return Ok(());
@@ -95,19 +99,19 @@ impl Receiver {
     }
 
     /// See [`Node::room_for_snapshot`](crate::Node::room_for_snapshot).
-    pub(crate) fn wanted_room(&self) -> Option<u64> {
+    pub(crate) fn needed_space(&self) -> Option<u64> {
         let (at, wanted) = (*self.refusal.lock())?;
         (at.elapsed() < REFUSAL_KEPT).then_some(wanted)
     }
 
-    /// Returns the bytes that have arrived of a transfer, or `None` if it cannot be resumed.
+    /// Returns the number of bytes received so far, or `None` if the transfer cannot be resumed.
     pub(crate) fn offset(&self, transfer_id: u64) -> Option<u64> {
         Some(self.find(transfer_id)?.bytes.load(Ordering::Acquire))
     }
 
     fn find(&self, transfer_id: u64) -> Option<Arc<Download>> {
-        let latest = self.latest.lock().upgrade();
-        latest.filter(|download| download.id == transfer_id)
+        let latest = self.latest.lock().upgrade()?;
+        (latest.id == transfer_id).then_some(latest)
     }
 
     /// Receives a stream. If that completes the snapshot, installs it and returns this member's vote.
@@ -118,7 +122,7 @@ impl Receiver {
         context: &Arc<NodeContext>,
     ) -> Result<Vote, Status> {
         let Some(Part::Header(header)) = parts.message().await?.and_then(|part| part.part) else {
-            return Err(peer_malformed("a snapshot begins with its header"));
+            return Err(peer_malformed("the snapshot does not begin with a header"));
         };
         let vote = codec::vote_in(header.vote).map_err(refuse_malformed)?;
         let meta = codec::meta_in(header.position.unwrap_or_default()).map_err(refuse_malformed)?;
@@ -135,46 +139,51 @@ impl Receiver {
             }
         };
         let mut offset = header.resumes_at.unwrap_or(0);
-        let mut pace = Pace::begin("receiving a snapshot", from, header.size_hint);
-        pace.skip(offset);
+        let mut progress = TransferProgress::begin("receiving a snapshot", from, header.size_hint);
+        progress.skip(offset);
         loop {
             let chunk = match parts.message().await?.and_then(|part| part.part) {
                 Some(Part::Chunk(chunk)) => chunk,
-                // The loader has checksums of its own.
+                // The sender's checksum is ignored, because the loader verifies the data itself.
                 Some(Part::Crc(_)) => break,
-                Some(Part::Header(_)) => return Err(peer_malformed("a snapshot has one header")),
+                Some(Part::Header(_)) => {
+                    return Err(peer_malformed("the snapshot has more than one header"));
+                }
                 None => return Err(peer_malformed("the snapshot's checksum is missing")),
             };
             let bytes = chunk.len();
-            let written = download.append(offset, chunk).await;
-            written.inspect_err(|_| self.forget(&download))?;
+            download.append(offset, chunk).await.inspect_err(|_| self.forget(&download))?;
             offset = offset.saturating_add(bytes as u64);
-            pace.advance(bytes);
-            let events = &context.options.events;
-            events.snapshot_received_bytes(from, pace.bytes(), pace.total());
-            // The size is an estimate. The store is complete only when it is installed.
-            let percent = pace.bytes().saturating_mul(100) / pace.total().max(1);
+            progress.advance(bytes);
+            context.options.events.snapshot_received_bytes(
+                from,
+                progress.bytes(),
+                progress.total(),
+            );
+            // Stay below 100: the total is only an estimate, and the snapshot must still be installed.
+            let percent = progress.bytes().saturating_mul(100) / progress.total().max(1);
             *context.received_percent.lock() = Some(percent.min(99) as u32);
         }
-        pace.complete();
-        drop(pace);
+        progress.complete();
+        drop(progress);
         let installation = download.installation.get_or_init(|| {
-            let installing = install(download.clone(), vote, meta, context.clone());
-            let task = tasks::spawn(installing);
-            task.map(|ended| ended.map_err(failed)?).boxed().shared()
+            tasks::spawn(install(download.clone(), vote, meta, context.clone()))
+                .map(|result| result.map_err(failed)?)
+                .boxed()
+                .shared()
         });
-        let installed = installation.clone().await;
-        installed.inspect_err(|_| self.forget(&download))
+        installation.clone().await.inspect_err(|_| self.forget(&download))
     }
 
-    /// Discards the transfer before, and begins a new one.
+    /// Discards any earlier transfer, and begins a new one.
     async fn begin(
         &self,
         id: u64,
         size_hint: u64,
         meta: &SnapshotMeta,
     ) -> Result<Arc<Download>, Status> {
-        let last = meta.last_log_id.ok_or_else(|| peer_malformed("a snapshot has a position"))?;
+        let last =
+            meta.last_log_id.ok_or_else(|| peer_malformed("the snapshot has no log position"))?;
         let position = Position {
             index: LogIndex(last.index),
             bytes: PositionEncoder::new(&meta.last_membership).encode(&last),
@@ -189,7 +198,7 @@ impl Receiver {
         Ok(download)
     }
 
-    /// Makes the sender start again.
+    /// Forgets a failed transfer, so that the sender cannot resume it and must start over.
     fn forget(&self, download: &Arc<Download>) {
         let mut latest = self.latest.lock();
         if latest.ptr_eq(&Arc::downgrade(download)) {
@@ -205,11 +214,12 @@ fn refuse_malformed(error: codec::Malformed) -> Status {
 /// The receiver's side of a transfer.
 struct Download {
     id: u64,
-    /// `None` once it is discarded or being installed. Locked while the disk works.
+    /// `None` once the transfer is discarded or being installed. Stays locked while waiting for the disk.
     partial: tokio::sync::Mutex<Option<Partial>>,
-    /// The length of the chunks that have arrived.
+    /// Total size of the chunks received so far.
     bytes: AtomicU64,
-    /// Outlives the stream that began it, so that a break during the installation repeats nothing.
+    /// The task that installs the snapshot. It outlives the stream that started it, so a connection that
+    /// breaks during installation causes no repeated work.
     installation: OnceLock<Shared<BoxFuture<'static, Result<Vote, Status>>>>,
 }
 
@@ -241,7 +251,8 @@ impl Download {
         }
     }
 
-    /// Passes on the chunk at `offset`, unless it has arrived before. An error discards the transfer.
+    /// Passes the chunk at the byte `offset` to the loader, unless it is a duplicate. An error discards the
+    /// transfer.
     async fn append(&self, offset: u64, chunk: Bytes) -> Result<(), Status> {
         let mut slot = self.partial.lock().await;
         let bytes = self.bytes.load(Ordering::Acquire);
@@ -251,7 +262,7 @@ impl Download {
         }
         if offset != bytes {
             *slot = None;
-            return Err(peer_malformed("a part of the snapshot is out of place"));
+            return Err(peer_malformed("a chunk of the snapshot arrived out of order"));
         }
         let partial = slot.as_mut().ok_or_else(discarded)?;
         if !partial.intake.push(chunk).await {
@@ -262,13 +273,13 @@ impl Download {
         Ok(())
     }
 
-    /// Returns the new state.
+    /// Waits for the loader to finish, and returns the state that it has built.
     async fn finish(&self) -> Result<Loaded, Status> {
         let partial = self.partial.lock().await.take().ok_or_else(discarded)?;
         partial.finish().await
     }
 
-    /// Frees the space of the new state, which may take long.
+    /// Deletes the partly built state, which may take a long time.
     async fn discard(&self) {
         if let Some(partial) = self.partial.lock().await.take() {
             partial.intake.abort().await;
@@ -276,7 +287,8 @@ impl Download {
     }
 }
 
-/// Keeps a transfer until it has had no stream for [`KEPT`], or its sender no longer leads in `term`.
+/// Keeps a transfer resumable until it has had no stream for [`KEPT`], or this member has voted in a term
+/// after the sender's `term`.
 async fn keep(download: Arc<Download>, context: Weak<NodeContext>, term: u64) {
     let mut last_used = Instant::now();
     while is_current_term(&context, term) && last_used.elapsed() < KEPT {
@@ -285,7 +297,7 @@ async fn keep(download: Arc<Download>, context: Weak<NodeContext>, term: u64) {
             last_used = Instant::now();
         }
     }
-    // A stream goes on, so that a deposed sender gets the later vote as its reply.
+    // Let an open stream finish, so that a deposed sender learns of the later term from the reply.
     if Arc::strong_count(&download) == 1 {
         download.discard().await;
     }
@@ -302,9 +314,12 @@ async fn install(
     context: Arc<NodeContext>,
 ) -> Result<Vote, Status> {
     let snapshot = SnapshotData::Received(download.finish().await?);
-    let raft = context.raft();
-    let reply = raft.install_full_snapshot(vote, Snapshot { meta, snapshot });
-    Ok(reply.await.map_err(failed)?.vote)
+    let reply = context
+        .raft()
+        .install_full_snapshot(vote, Snapshot { meta, snapshot })
+        .await
+        .map_err(failed)?;
+    Ok(reply.vote)
 }
 
 fn failed(error: impl std::fmt::Display) -> Status {

@@ -1,4 +1,4 @@
-//! Sends a snapshot, in as many streams as it takes.
+//! Sends a snapshot, and resumes it on a new stream whenever the connection breaks.
 
 use std::future::pending;
 use std::sync::{Arc, OnceLock};
@@ -23,10 +23,10 @@ use crate::transport::client::{Peer, unreachable};
 use crate::transport::codec;
 use crate::transport::transfers::Transfer;
 
-/// Time before each question for the offset.
+/// Delay before each request that asks the receiver where to resume.
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
-/// Most streams in a row that bring the receiver nothing.
-const FRUITLESS_MAX: usize = 10;
+/// The transfer fails after this many consecutive streams that deliver no new bytes.
+const IDLE_STREAMS_MAX: usize = 10;
 
 /// Streams `snapshot` to `peer` and waits until the peer has installed it.
 pub(crate) async fn send(
@@ -35,7 +35,7 @@ pub(crate) async fn send(
     snapshot: Snapshot,
 ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
     let SnapshotData::Source(source) = snapshot.snapshot else {
-        return Err(NetworkError::from_string("a snapshot without content").into());
+        return Err(NetworkError::from_string("the snapshot has no content").into());
     };
     let meta = &snapshot.meta;
     let header = pb::SnapshotHeader {
@@ -71,17 +71,17 @@ struct Upload<'a> {
     peer: &'a Peer,
     header: pb::SnapshotHeader,
     feed: Feed,
-    /// Set when the peer takes the first part.
+    /// Set once the peer accepts the first part. While it is set, the log is kept for that peer.
     transfer: Arc<OnceLock<Transfer>>,
 }
 
 impl Upload<'_> {
     async fn run(mut self) -> Result<pb::SnapshotReply, Status> {
-        let mut fruitless = 0;
+        let mut idle_streams = 0;
         loop {
             let status = match self.stream().await {
                 Ok(reply) => {
-                    self.peer.answered();
+                    self.peer.note_response();
                     self.peer.transfers.installed();
                     return Ok(reply);
                 }
@@ -95,9 +95,9 @@ impl Upload<'_> {
             let Some(offset) = offset.ok().flatten().filter(|at| self.feed.can_resume(*at)) else {
                 return Err(status);
             };
-            fruitless = match self.header.resumes_at.replace(offset) == Some(offset) {
-                true if fruitless == FRUITLESS_MAX => return Err(status),
-                true => fruitless + 1,
+            idle_streams = match self.header.resumes_at.replace(offset) == Some(offset) {
+                true if idle_streams == IDLE_STREAMS_MAX => return Err(status),
+                true => idle_streams + 1,
                 false => 0,
             };
             let peer = format!("{:x}", self.peer.id);
@@ -105,10 +105,11 @@ impl Upload<'_> {
         }
     }
 
-    /// Sends one stream, and waits for the reply.
+    /// Streams the snapshot from the resume offset, and waits for the peer's reply.
     async fn stream(&mut self) -> Result<pb::SnapshotReply, Status> {
         let (parts, outgoing) = mpsc::channel(1);
-        // The connection may keep a broken stream, which must not keep the log.
+        // Hold only a weak reference: the connection may keep a broken stream alive, and that must not
+        // postpone purging the log.
         let begun = Arc::downgrade(&self.transfer);
         let transfers = self.peer.transfers.clone();
         let outgoing = ReceiverStream::new(outgoing).map(move |part| {
@@ -121,7 +122,7 @@ impl Upload<'_> {
         let call = client.snapshot(self.peer.request(outgoing));
         let feeding = async {
             if parts.send(Part::Header(self.header.clone())).await.is_ok() {
-                self.feed.pass_on(self.header.resumes_at.unwrap_or(0), &parts).await;
+                self.feed.send_from(self.header.resumes_at.unwrap_or(0), &parts).await;
             }
             drop(parts);
             pending().await
@@ -133,7 +134,8 @@ impl Upload<'_> {
         }
     }
 
-    /// Asks until the peer answers. Returns `None` if it does not have the transfer, or is too old to resume.
+    /// Asks the peer how many bytes it has received, and retries until it responds. Returns `None` if the
+    /// peer no longer has the transfer, or runs a version that cannot resume.
     async fn ask_offset(&self) -> Option<u64> {
         let transfer_id = self.header.transfer_id;
         loop {

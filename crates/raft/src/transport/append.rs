@@ -8,15 +8,15 @@
 //!     │ ◀───────────────────────── 8: success ── │
 //! ```
 //!
-//! openraft sends in *sessions*. A session is a stream of requests with a stream of replies. It
-//! ends at the first conflict, or when openraft drops it. A [`Session`] does not open a stream of
-//! its own but borrows the [`Link`], so a heartbeat costs one message each way. Replies to requests
-//! of a dropped session are recognised by their number and skipped.
+//! openraft sends in *sessions*. A session is a stream of requests with a stream of replies. It ends at the
+//! first conflict, or when openraft drops it. A [`Session`] does not open a gRPC stream of its own but reuses
+//! the [`Link`], so a heartbeat costs one message each way. Replies to the requests of a dropped session are
+//! recognised by their sequence numbers and skipped.
 //!
-//! A request that only tells the commit position gets no reply; see [`notices`](super::notices).
+//! A request that carries only the commit position gets no reply; see [`notices`](super::notices).
 //!
-//! A session asks openraft for a request before it opens a link, because openraft waits there
-//! during its back-off. It ends if it holds back a purge; see [`backlog`].
+//! A session takes a request from openraft before it opens a link, because that is where openraft waits
+//! during its backoff. A session is closed if it blocks a purge of the log; see [`backlog`].
 
 pub(crate) mod backlog;
 
@@ -50,12 +50,12 @@ const BYTES_MAX: usize = 16 << 20;
 
 type Opening = Pin<Box<dyn Future<Output = Result<Streaming<pb::AppendReply>, Status>> + Send>>;
 
-/// A stream to a peer. It may still be opening.
+/// A long-lived gRPC append stream to a peer, shared by successive sessions. It may still be opening.
 pub(crate) struct Link {
     requests: mpsc::UnboundedSender<pb::AppendRequest>,
     replies: Replies,
     next_sequence: u64,
-    /// The number of requests since the last reply, including those of dropped sessions.
+    /// The number of requests sent since the last reply arrived, including those of dropped sessions.
     unanswered: usize,
 }
 
@@ -84,7 +84,7 @@ impl Replies {
                 }
                 Replies::Open(replies) => {
                     let reply = ready!(Pin::new(replies.as_mut()).poll_next(cx));
-                    let ended = || kvd_api::error::peer_unavailable("the peer ended the stream");
+                    let ended = || kvd_api::error::peer_unavailable("the peer closed the stream");
                     return Poll::Ready(reply.unwrap_or_else(|| Err(ended())));
                 }
             }
@@ -92,10 +92,10 @@ impl Replies {
     }
 }
 
-/// A request that waits for its reply.
+/// A request that has been sent and is awaiting its reply.
 struct Pending {
     sequence: u64,
-    /// The term in which this member leads.
+    /// The term in which this member sent the request as leader.
     term: u64,
     has_entries: bool,
     prev: Option<LogId>,
@@ -104,7 +104,7 @@ struct Pending {
     sent: Instant,
 }
 
-/// One of openraft's append streams over a link.
+/// One of openraft's replication streams, carried over the peer's long-lived [`Link`].
 pub(crate) struct Session<'s, S> {
     peer: &'s Arc<Peer>,
     purpose: Purpose,
@@ -113,10 +113,11 @@ pub(crate) struct Session<'s, S> {
     input: Option<S>,
     pending: VecDeque<Pending>,
     pending_bytes: usize,
-    /// The end of the last request that wants a reply.
+    /// The last log ID covered by the most recent request that expects a reply.
     last_sent: Option<LogId>,
     notices: Notices<AppendEntriesRequest<TypeConfig>>,
-    /// The last entry that the leader purges, and its later values. Heartbeats have no such stream.
+    /// The index up to which the leader wants to purge its log. `purge_indexes` delivers updates to it, and
+    /// is `None` for heartbeat sessions.
     purge_index: u64,
     purge_indexes: Option<BoxStream<'static, u64>>,
 }
@@ -148,7 +149,7 @@ where
         }
     }
 
-    /// Sends openraft's ready requests, as far as the window allows.
+    /// Sends the requests that openraft has ready, up to the limits on requests and bytes in flight.
     fn poll_input(&mut self, cx: &mut Context<'_>) {
         while self.pending.len() < REQUESTS_MAX && self.pending_bytes < BYTES_MAX {
             let Some(input) = &mut self.input else { return };
@@ -164,7 +165,8 @@ where
         }
     }
 
-    /// Returns true if the reply to `request` would repeat that to the one before.
+    /// Returns true if `request` only updates the commit position, so that its reply would repeat the
+    /// previous one.
     fn is_notice(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         request.entries.is_empty()
             && self.last_sent.is_some()
@@ -174,8 +176,8 @@ where
     fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
         let notice = self.is_notice(&request);
         if self.pending.is_empty() {
-            // Replaces a link that broke while no session used it. Also replaces one on which heartbeats
-            // pile up, as they do while the peer's disk hangs.
+            // Replace a link that broke while no session was using it, or on which heartbeats have piled up,
+            // as they do while the peer's disk is hung.
             self.link.take_if(|link| link.requests.is_closed() || link.unanswered >= REQUESTS_MAX);
         }
         let link = self.link.get_or_insert_with(|| Link::open(self.peer, self.purpose));
@@ -211,7 +213,7 @@ where
         self.pending_bytes += bytes;
     }
 
-    /// Handles a reply. Returns `None` for replies to a dropped session.
+    /// Converts a reply into a result for openraft. Returns `None` if the reply is not for this session.
     fn take_reply(&mut self, reply: pb::AppendReply) -> Option<Item> {
         use pb::append_reply::Result as Reply;
         let oldest = self.pending.front()?;
@@ -219,12 +221,14 @@ where
             return None; // The reply belongs to a dropped session, or to a notice.
         }
         if reply.sequence > oldest.sequence {
-            return Some(Err(self.end(NetworkError::from_string("a reply is missing").into())));
+            return Some(Err(self.end(
+                NetworkError::from_string("the peer skipped the reply to an append request").into(),
+            )));
         }
         let Pending { term, has_entries, prev, last, bytes, sent, .. } =
             self.pending.pop_front()?;
         self.pending_bytes -= bytes;
-        self.peer.answered();
+        self.peer.note_response();
         self.peer.events().peer_round_trip(self.peer.id, sent.elapsed());
         let partial = |session: &mut Self, up_to: Option<LogId>| {
             if up_to != last {
@@ -234,14 +238,15 @@ where
         };
         Some(match reply.result {
             Some(Reply::Success(_)) => {
-                let stored = last.filter(|_| has_entries);
+                let stored = if has_entries { last } else { None };
                 self.peer.evidence.acknowledged(term, stored);
                 Ok(Ok(last))
             }
             Some(Reply::Partial(up_to)) => partial(self, Some(codec::log_id_in(up_to))),
             Some(Reply::Nothing(_)) => partial(self, None),
             Some(Reply::Conflict(_)) => match prev {
-                // A peer that does not know of its loss may have voted as if it had never had the entry.
+                // The peer has lost an acknowledged entry without knowing it, so it may have voted as if it
+                // had never had the entry. Do not let openraft catch it up.
                 Some(prev) if !reply.in_doubt && self.peer.evidence.covers(term, prev) => {
                     let what = format!("the peer has lost acknowledged entry {}", prev.index);
                     self.peer.has_lost(&what, None);
@@ -252,7 +257,7 @@ where
                     Ok(Err(AppendError::Conflict { log_id, hint: None }))
                 }
                 None => {
-                    let what = "a conflict before the first entry";
+                    let what = "the peer reported a conflict before the first log entry";
                     Err(self.end(NetworkError::from_string(what).into()))
                 }
             },
@@ -268,11 +273,11 @@ where
                 self.peer.failed(&status);
                 Err(self.end(unreachable(&status)))
             }
-            None => Err(self.end(NetworkError::from_string("an empty reply").into())),
+            None => Err(self.end(NetworkError::from_string("the peer sent an empty reply").into())),
         })
     }
 
-    /// Returns true if the peer has not acknowledged entries that the leader purges.
+    /// Returns true if the peer has not yet acknowledged entries that the leader wants to purge.
     fn holds_back_purge(&mut self, cx: &mut Context<'_>) -> bool {
         while let Some(indexes) = &mut self.purge_indexes
             && let Poll::Ready(Some(index)) = indexes.poll_next_unpin(cx)
@@ -284,8 +289,9 @@ where
             && !Bug::EndlessStream.is_planted()
     }
 
-    /// Finishes, and leaves the unanswered requests to the peer's backlog.
-    fn give_way(&mut self) -> RPCError<TypeConfig> {
+    /// Gives up on a follower that blocks a purge. Its outstanding requests become its backlog, which it must
+    /// work off before it gets more data.
+    fn abandon_follower(&mut self) -> RPCError<TypeConfig> {
         tracing::warn!(
             peer = format!("{:x}", self.peer.id),
             "a member is too far behind, so the log is no longer kept for it. It will get a snapshot \
@@ -294,10 +300,12 @@ where
         if let Some(link) = self.link.take() {
             self.peer.backlog.drain(link);
         }
-        self.end(Unreachable::from_string("the member holds back a purge").into())
+        self.end(
+            Unreachable::from_string("the member is too far behind to keep the log for it").into(),
+        )
     }
 
-    /// Stops taking requests and waiting for replies. The link stays.
+    /// Stops sending requests and waiting for replies, but keeps the link open for the next session.
     fn finish(&mut self) {
         self.input = None;
         self.notices = Notices::new();
@@ -305,7 +313,7 @@ where
         self.pending_bytes = 0;
     }
 
-    /// Finishes after an error that makes the link useless.
+    /// Finishes the session and closes the link, after an error that makes the link unusable.
     fn end(&mut self, error: RPCError<TypeConfig>) -> RPCError<TypeConfig> {
         self.finish();
         *self.link = None;
@@ -323,14 +331,14 @@ where
         let this = self.get_mut();
         loop {
             this.poll_input(cx);
-            if let Some(notice) = this.notices.take_due(&this.peer.hurry, cx) {
+            if let Some(notice) = this.notices.take_due(&this.peer.notice_wanted, cx) {
                 this.send(notice);
             }
             if this.pending.is_empty() {
                 return if this.input.is_none() { Poll::Ready(None) } else { Poll::Pending };
             }
             if this.holds_back_purge(cx) {
-                return Poll::Ready(Some(Err(this.give_way())));
+                return Poll::Ready(Some(Err(this.abandon_follower())));
             }
             let Some(link) = this.link.as_mut() else {
                 return Poll::Ready(None);

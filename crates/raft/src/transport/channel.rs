@@ -1,11 +1,11 @@
-//! A [`PeerChannel`] is the connection to a peer for one purpose. It is made when it is first used, and
-//! made again after it breaks.
+//! A [`PeerChannel`] is the connection to a peer for one kind of traffic. It connects on first use, and
+//! reconnects after it breaks.
 //!
-//! A peer can disappear without closing its connections, for example a pod that loses its address.
-//! Requests on such a connection are neither refused nor answered. Each channel notices this by HTTP/2
-//! pings. But a ping waits behind the data that was sent before it, so only the control channel, which
-//! carries nothing large, can have a short limit. If the probes on the control channel find another
-//! process than before, all channels to the peer [disconnect](PeerChannel::disconnect).
+//! A peer can disappear without closing its connections, for example when a pod loses its address. Requests
+//! on such a connection get neither an error nor a response. Each channel detects this with HTTP/2 pings. But
+//! a ping waits behind the data that was sent before it, so only the control channel, which carries nothing
+//! large, can have a short timeout. If the probes on the control channel reach a different process than
+//! before, all channels to the peer [disconnect](PeerChannel::disconnect).
 
 use std::error::Error;
 use std::io;
@@ -33,26 +33,27 @@ use crate::limits::{Limits, Purpose};
 
 pub(crate) type Client = pb::peer_client::PeerClient<Channel>;
 
-/// Bytes in flight on one stream before the receiver must have read some.
+/// HTTP/2 flow-control window of one stream.
 const WINDOW_BYTES: u32 = 8 << 20;
 
 /// The destination of a channel. The peer's URLs change with the membership.
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) id: MemberId,
-    /// Read for every new connection.
+    /// Read again for every new connection, because a membership change may update the URLs.
     pub(crate) urls: Arc<Mutex<Vec<String>>>,
     pub(crate) dialer: Arc<dyn Dialer>,
     pub(crate) addresses: Arc<Mutex<PeerAddresses>>,
 }
 
-/// The connection of one purpose.
+/// The connection to one peer for one kind of traffic.
 pub(crate) struct PeerChannel {
     channel: Channel,
     client: Client,
-    /// Cancelled when the current connection must not be used any more.
+    /// Cancelling this token closes the current connection.
     current: Arc<Mutex<CancellationToken>>,
-    /// The flag of the current connection, which ends with it: true once a probe has passed over it.
+    /// True once a probe has succeeded on the current connection. The connection owns the flag, so the flag
+    /// disappears when it closes.
     is_verified: Arc<Mutex<Weak<AtomicBool>>>,
     pub(super) hints: Hints,
 }
@@ -68,8 +69,8 @@ impl PeerChannel {
         let is_verified = Arc::<Mutex<Weak<AtomicBool>>>::default();
         let current_flag = Arc::clone(&is_verified);
         let connector = tower::service_fn(move |_: Uri| {
-            // Taken before the name is resolved, so that a hang-up during that time ends this
-            // connection, too.
+            // Take the token before resolving the name, so that a `disconnect` during the lookup also closes
+            // this connection.
             let token = tokens.lock().clone();
             dial_hints.forget_connection();
             let urls = target.urls.lock().clone();
@@ -109,13 +110,13 @@ impl PeerChannel {
         self.channel.clone()
     }
 
-    /// Returns true if a connection is open, and a probe has passed over it.
+    /// Returns true if a connection is open and a probe has succeeded on it.
     pub(super) fn is_verified(&self) -> bool {
         let flag = self.is_verified.lock().upgrade();
         flag.is_some_and(|it| it.load(Ordering::Relaxed))
     }
 
-    /// Notes that a probe has passed over the current connection.
+    /// Records that a probe has succeeded on the current connection.
     pub(super) fn mark_verified(&self) {
         if let Some(flag) = self.is_verified.lock().upgrade() {
             flag.store(true, Ordering::Relaxed);
@@ -130,7 +131,7 @@ impl PeerChannel {
     }
 }
 
-/// A channel, with the metadata and the runtime for calls that a task of their own serves.
+/// Everything that a background task needs to call a peer: a client, the identity metadata and a runtime.
 pub(crate) struct Route {
     client: Client,
     metadata: MetadataMap,
@@ -138,18 +139,17 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Creates a route whose tasks run on the current runtime, as that of `channel` does.
+    /// Captures the current runtime, on which the task of `channel` runs too.
     pub(crate) fn new(channel: &PeerChannel, metadata: &MetadataMap) -> Route {
         Route { client: channel.client(), metadata: metadata.clone(), runtime: Handle::current() }
     }
 
-    /// Returns a client, and the request with `message` for it.
+    /// Returns a client, and `message` as a request with the identity metadata.
     pub(crate) fn prepare<T>(&self, message: T) -> (Client, Request<T>) {
         (self.client.clone(), with_metadata(&self.metadata, message))
     }
 }
 
-/// Creates a request.
 pub(crate) fn with_metadata<T>(metadata: &MetadataMap, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().clone_from(metadata);
@@ -190,11 +190,11 @@ pub(crate) fn innermost(status: &Status) -> String {
     text
 }
 
-/// A connection that [`PeerChannel::disconnect`] ends.
+/// A connection that [`PeerChannel::disconnect`] can close from outside.
 struct ClosableConnection {
     connection: Box<dyn Connection>,
     _is_verified: Arc<AtomicBool>,
-    /// True if other tasks have run since the last flush.
+    /// True if this connection has already yielded to other tasks since the last flush.
     has_waited: bool,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
 }
@@ -210,8 +210,8 @@ impl ClosableConnection {
         }
     }
 
-    /// Lets other tasks run once before a write. HTTP/2 hands over the head, the message and the end of a
-    /// request one after the other, and each write could wake the peer.
+    /// Yields to other tasks once before writing, so that writes are combined. HTTP/2 produces the headers,
+    /// the message and the end of a request separately, and each write could wake the peer.
     fn poll_others(&mut self, cx: &Context<'_>) -> Poll<()> {
         if std::mem::replace(&mut self.has_waited, true) {
             return Poll::Ready(());
@@ -290,7 +290,7 @@ mod tests {
         for _ in 0..2 {
             let mut client = channel.client();
             let call = tokio::spawn(async move { client.probe(pb::ProbeRequest::default()).await });
-            // Nothing is answered, as by a peer that is gone.
+            // The server never responds, like a peer that has disappeared.
             let (mut there, _) = listener.accept().await.expect("a connection");
             let mut preface = [0; 14];
             there.read_exact(&mut preface).await.expect("HTTP/2 begins");

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use self::preconnect::Failures;
+use self::preconnect::ConnectFailures;
 use self::processes::Processes;
 use super::append::backlog::Backlog;
 use super::channel::{Client, PeerChannel, Route, Target, innermost, with_metadata};
@@ -38,14 +38,14 @@ use crate::adapter::type_config::{PeerNode, TypeConfig};
 use crate::events::Events;
 use crate::limits::{Limits, Purpose};
 
-/// All members that this member has talked to.
+/// The table of peers, by member ID. A peer is created on first use.
 pub(crate) struct Peers {
     pub(crate) identity: Identity,
     pub(crate) limits: Limits,
     dialer: Arc<dyn Dialer>,
     events: Arc<dyn Events>,
     transfers: Arc<Transfers>,
-    /// Receives the news if a peer says that this member was removed.
+    /// Used to mark this member as removed when a peer reports its removal.
     status: Arc<watch::Sender<crate::status::Status>>,
     /// Runtime of all connections, no matter which thread needs them first.
     runtime: Handle,
@@ -73,13 +73,13 @@ impl Peers {
         }
     }
 
-    /// The snapshots that are being sent to peers.
+    /// Returns the tracker of outgoing snapshot transfers.
     pub(crate) fn transfers(&self) -> &Transfers {
         &self.transfers
     }
 
-    /// Returns the peer `id`. If its URLs have changed, the next connection uses the new ones. If
-    /// the dialer asks for new connections ([`Dialer::generation`]), the returned peer has its own.
+    /// Returns the peer `id`, and creates it if necessary. If its URLs have changed, the next connection uses
+    /// the new ones. If the dialer requires new connections ([`Dialer::generation`]), the peer is replaced.
     /// Requests in flight on the old peer's connections can finish.
     pub(crate) fn get(&self, id: MemberId, node: &PeerNode) -> Arc<Peer> {
         let generation = self.dialer.generation();
@@ -101,7 +101,7 @@ impl Peers {
         if let Some(old) = old {
             *peer.connected_since.lock() = *old.connected_since.lock();
             peer.processes.lock().clone_from(&old.processes.lock());
-            *peer.last_answer.lock() = *old.last_answer.lock();
+            *peer.last_response.lock() = *old.last_response.lock();
             *peer.report.lock() = old.report();
             peer.round_trips.lock().clone_from(&old.round_trips.lock());
         }
@@ -127,9 +127,9 @@ impl Peers {
         });
     }
 
-    /// Notes the process that currently speaks for the member `id`. If it is a new process, the old
-    /// connections lead nowhere, even if they look open. They are replaced, and the member's name
-    /// is resolved again.
+    /// Records the random process ID in a message from the member `id`. A new ID means that the member has
+    /// restarted, so the old connections are dead even if they look open. They are replaced, and the member's
+    /// host name is resolved again.
     pub(crate) fn note_process(&self, id: MemberId, process: u64) {
         if let Some(peer) = self.current(id) {
             peer.note_process(process);
@@ -141,13 +141,14 @@ impl Peers {
         *self.by_id.lock().get(&id)?.connected_since.lock()
     }
 
-    /// Returns the time since a peer has last answered.
+    /// Returns the time since a peer last responded, or `None` if it never has.
     pub(crate) fn silence(&self, id: MemberId) -> Option<Duration> {
-        let last_answer = *self.by_id.lock().get(&id)?.last_answer.lock();
-        last_answer.map(|time| time.elapsed())
+        let last_response = *self.by_id.lock().get(&id)?.last_response.lock();
+        last_response.map(|time| time.elapsed())
     }
 
-    /// Returns true if a peer does not take this member for one of its cluster.
+    /// Returns true if any peer refused this member's last probe, for example because it belongs to another
+    /// cluster.
     pub(crate) fn any_refuses(&self) -> bool {
         self.by_id
             .lock()
@@ -155,7 +156,8 @@ impl Peers {
             .any(|peer| *peer.probe_error.lock() == Some(Code::FailedPrecondition))
     }
 
-    /// Returns the peers to which calls fail. Those that only answer late are not among them.
+    /// Returns the peers to which calls fail, in ascending order. Peers that only respond late are not
+    /// included.
     pub(crate) fn unreachable(&self) -> Vec<MemberId> {
         let by_id = self.by_id.lock();
         let silent = by_id.values().filter(|peer| {
@@ -172,33 +174,36 @@ impl Peers {
         self.connected_since(id).is_some()
     }
 
-    /// Returns the evidence of the data that the member `id` has had on disk, or `None` for an
+    /// Returns the record of the votes and entries that the member `id` has acknowledged, or `None` for an
     /// unknown member.
     pub(crate) fn evidence(&self, id: MemberId) -> Option<Arc<Evidence>> {
         Some(self.by_id.lock().get(&id)?.evidence.clone())
     }
 
-    /// Returns true if a peer has answered any request since `then`.
-    pub(crate) fn has_answered_since(&self, id: MemberId, then: Instant) -> bool {
-        self.current(id).is_some_and(|peer| peer.answered_since(then))
+    /// Returns true if a peer has responded to any request since `then`.
+    pub(crate) fn has_responded_since(&self, id: MemberId, then: Instant) -> bool {
+        self.current(id).is_some_and(|peer| peer.responded_since(then))
     }
 
     /// Returns the longest round trip to a reachable peer, or 0 if no peer is reachable.
     pub(crate) fn round_trip(&self) -> Duration {
         let by_id = self.by_id.lock();
-        let connected = by_id.values().filter(|peer| peer.is_connected());
-        let round_trips = connected.filter_map(|peer| peer.round_trip());
-        round_trips.max().unwrap_or_default()
+        by_id
+            .values()
+            .filter(|peer| peer.is_connected())
+            .filter_map(|peer| peer.round_trip())
+            .max()
+            .unwrap_or_default()
     }
 }
 
-/// A member and the connections to it.
+/// Another member, with the connections to it and what this member knows about it.
 pub(crate) struct Peer {
     pub(crate) id: MemberId,
     /// Written when the membership changes, and read for every new connection.
     urls: Arc<Mutex<Vec<String>>>,
     addresses: Arc<Mutex<PeerAddresses>>,
-    /// The dialer's generation when the connections were made.
+    /// The value of [`Dialer::generation`] when this peer was created.
     generation: u64,
     pub(super) metadata: MetadataMap,
     append: PeerChannel,
@@ -209,37 +214,38 @@ pub(crate) struct Peer {
     pub(crate) transfers: Arc<Transfers>,
     log_limit: LogLimit,
     status: Arc<watch::Sender<crate::status::Status>>,
-    /// Set by answers, cleared by probes without an answer.
+    /// Set by any response, and cleared when a probe fails.
     connected_since: Mutex<Option<Instant>>,
-    /// Time of the last answer to any request.
-    last_answer: Mutex<Option<Instant>>,
-    /// Written by the probes.
+    /// Time of the last response to any request.
+    last_response: Mutex<Option<Instant>>,
+    /// Recent round-trip times, measured by the probes.
     round_trips: Mutex<RoundTrips>,
     pub(crate) limits: Limits,
-    /// True once the peer is removed from the cluster. Late answers are then ignored.
+    /// True once the peer has been removed from the cluster. Late responses are then ignored.
     gone: AtomicBool,
-    /// The error of the last probe that has ended.
+    /// The error code of the last completed probe, or `None` if it succeeded.
     probe_error: Mutex<Option<Code>>,
-    /// The peer's last answer to a probe.
+    /// The peer's last response to a probe.
     report: Mutex<Option<pb::ProbeReply>>,
-    /// The processes that have spoken for the member.
+    /// The process IDs seen from this member, used to detect its restarts.
     processes: Mutex<Processes>,
-    /// Evidence of the data that the peer has had on disk.
+    /// The votes and entries that the peer has acknowledged, used to detect that it has lost data.
     pub(crate) evidence: Arc<Evidence>,
-    /// The failures to open a connection in advance.
-    pub(crate) failures: Arc<Failures>,
-    /// The requests that the peer must answer before it gets more data.
+    /// Counts failed attempts to open the other connections while the control connection works.
+    pub(crate) failures: Arc<ConnectFailures>,
+    /// Requests of an abandoned session, to which the peer must respond before it gets more data.
     pub(crate) backlog: Arc<Backlog>,
-    /// Questions if this member leads.
+    /// The stream on which this member, as leader, asks the peer to confirm its leadership.
     pub(crate) questions: Questions,
-    /// Requests that this member forwards if the peer leads.
+    /// Forwards proposals and read index requests while the peer is the leader.
     pub(crate) forwards: Forwards,
-    /// Set when the peer waits for the commit position of this leader.
-    pub(crate) hurry: NoticeWanted,
+    /// Set when the peer has a write or read that is waiting for this leader's commit position.
+    pub(crate) notice_wanted: NoticeWanted,
 }
 
 impl Peer {
-    /// Creates a peer without connections. It shares its addresses and records with the `old` one.
+    /// Creates a peer without connections. If it replaces `old`, it inherits the addresses, evidence,
+    /// failures and backlog.
     fn new(
         id: MemberId,
         node: &PeerNode,
@@ -275,7 +281,7 @@ impl Peer {
             status: peers.status.clone(),
             connected_since: Mutex::new(None),
             processes: Mutex::default(),
-            last_answer: Mutex::new(None),
+            last_response: Mutex::new(None),
             round_trips: Mutex::default(),
             limits: peers.limits,
             gone: AtomicBool::new(false),
@@ -284,7 +290,7 @@ impl Peer {
             evidence: old.map(|old| old.evidence.clone()).unwrap_or_default(),
             failures: old.map(|old| old.failures.clone()).unwrap_or_default(),
             backlog: old.map(|old| old.backlog.clone()).unwrap_or_default(),
-            hurry: NoticeWanted::default(),
+            notice_wanted: NoticeWanted::default(),
             generation,
             addresses,
             urls,
@@ -313,7 +319,7 @@ impl Peer {
         self.events.as_ref()
     }
 
-    /// Notes a failed request. Logs it unless one was logged a moment ago.
+    /// Records a failed request, and logs it at most once a minute.
     pub(crate) fn failed(&self, status: &Status) {
         self.events.peer_failed(self.id);
         if kvd_api::error::is_peer_removed(status) {
@@ -330,8 +336,8 @@ impl Peer {
         }
     }
 
-    /// Reports that the peer has lost data that it once had on disk. `sender` is the address of the process
-    /// that said so, if it was not asked at the peer's URLs.
+    /// Logs that the peer has lost data that it once had on disk. If the report came in an incoming call,
+    /// `sender` is the caller's address.
     pub(crate) fn has_lost(&self, what: &str, sender: Option<SocketAddr>) {
         if self.log_limit.allows("lost") {
             let peer = format!("{:x}", self.id);
@@ -347,7 +353,7 @@ impl Peer {
         }
     }
 
-    /// Reports that a process at `sender` runs with an old copy of the peer's data.
+    /// Logs that a process at `sender` is running with an old copy of the peer's data.
     pub(crate) fn has_clone(&self, sender: Option<SocketAddr>) {
         if self.log_limit.allows("clone") {
             tracing::error!(
@@ -355,13 +361,14 @@ impl Peer {
                 urls = self.urls.lock().join(","),
                 sender = sender.map(tracing::field::display),
                 "a clone of a member has connected with an older copy of its data. Stop the process at \
-                 the sender's address. The member itself answers at its URLs: leave it as it is"
+                 the sender's address. The real member is responding at its URLs: leave it running"
             );
         }
     }
 
-    /// Notes that the peer has answered. That does not count while it cannot receive entries.
-    pub(crate) fn answered(&self) {
+    /// Records a response, which marks the peer as reachable. Does nothing while the connection for entries
+    /// cannot be opened.
+    pub(crate) fn note_response(&self) {
         if self.failures.is_blocked(Purpose::Append) {
             return;
         }
@@ -369,7 +376,7 @@ impl Peer {
             tracing::info!(peer = format!("{:x}", self.id), "a member is reachable again");
         }
         if !self.gone.load(Ordering::Relaxed) {
-            *self.last_answer.lock() = Some(Instant::now());
+            *self.last_response.lock() = Some(Instant::now());
             self.connected(true);
         }
     }
@@ -388,18 +395,19 @@ impl Peer {
         }
     }
 
-    /// Returns true if a new process of the peer was noticed within the last `time`.
+    /// Returns true if a restart of the peer was noticed within the last `time`.
     pub(crate) fn has_restarted_within(&self, time: Duration) -> bool {
         let replaced = self.processes.lock().replaced;
         replaced.is_some_and(|replaced| replaced.elapsed() < time)
     }
 
-    /// Returns true if the peer appends a batch only in the term that it is proposed for.
+    /// Returns true if the peer, as leader, appends a forwarded batch only in the term for which it was
+    /// proposed. Older versions do not check that.
     pub(crate) fn checks_terms(&self) -> bool {
         self.report.lock().as_ref().is_some_and(|it| it.checks_terms)
     }
 
-    /// Returns false if the peer has said that its disk stalls or its log may lack entries.
+    /// Returns false if the peer has reported that its disk is stalled or that its log may have lost entries.
     pub(crate) fn may_lead(&self) -> bool {
         self.report().is_none_or(|it| !it.is_unfit_to_lead)
     }
@@ -409,36 +417,36 @@ impl Peer {
         self.report()?.election_timeout_ms.map(Duration::from_millis)
     }
 
-    /// Returns the peer's last answer to a probe.
+    /// Returns the peer's last response to a probe.
     pub(crate) fn report(&self) -> Option<pb::ProbeReply> {
         self.report.lock().clone()
     }
 
-    /// Returns the members that the peer cannot reach, or `None` if it has not answered a probe.
+    /// Returns the members that the peer cannot reach, or `None` if it has never responded to a probe.
     pub(crate) fn unreachable_members(&self) -> Option<Vec<MemberId>> {
-        let report = self.report()?;
-        Some(report.unreachable.into_iter().map(MemberId).collect())
+        Some(self.report()?.unreachable.into_iter().map(MemberId).collect())
     }
 
-    /// Sends one probe, without a time limit. `process` is that of this member, or 0.
+    /// Sends one probe, without a timeout. `process` is this member's random process ID, or 0 to omit it.
     pub(crate) async fn probe(&self, process: u64) -> Result<pb::ProbeReply, Status> {
         let request = self.request(pb::ProbeRequest { process, ..pb::ProbeRequest::default() });
         let reply = self.client(Purpose::Control).probe(request).await;
         *self.probe_error.lock() = reply.as_ref().err().map(Status::code);
-        self.judge_address(reply.as_ref().err());
+        self.close_stale_connections(reply.as_ref().err());
         let reply = reply?.into_inner();
         *self.report.lock() = Some(reply.clone());
         Ok(reply)
     }
 
-    /// Closes the connections that may lead to another process, according to the result of a probe.
-    fn judge_address(&self, failure: Option<&Status>) {
+    /// After a probe, closes the connections that may lead to the wrong process: the control connection if
+    /// the probe was refused, and the others if the peer has moved to a new address.
+    fn close_stale_connections(&self, failure: Option<&Status>) {
         if let Some(status) = failure {
-            let is_answer = status.source().is_none();
-            if is_answer && self.control.hints.connected().is_some() {
+            let is_response = status.source().is_none();
+            if is_response && self.control.hints.connected().is_some() {
                 self.control.disconnect();
             }
-        } else if let Some(moved) = self.addresses.lock().prove() {
+        } else if let Some(moved) = self.addresses.lock().mark_verified() {
             for channel in [&self.append, &self.forward, &self.snapshot] {
                 if channel.hints.connected().is_some_and(|it| it != moved) {
                     channel.disconnect();
@@ -447,19 +455,22 @@ impl Peer {
         }
     }
 
-    /// Notes the address of a call. While the peer answers elsewhere, the caller could only be a clone.
+    /// Remembers the source address of a call from this peer, as one more address to dial. Ignored while the
+    /// peer is reachable, because a caller at another address could then only be a clone.
     pub(crate) fn note_caller(&self, address: SocketAddr) {
         if !self.is_connected() {
             self.addresses.lock().caller = Some(address.ip().to_canonical());
         }
     }
 
-    /// Returns true if the peer has said that it supports the protocol `level`. Logs if it has denied that.
+    /// Returns true if the peer has reported that it supports the protocol `level`. Logs a warning if it has
+    /// reported a lower level.
     pub(crate) fn supports(&self, level: u32) -> bool {
         let Some(report) = self.report() else {
             return level == 0;
         };
-        // Of the releases that do not tell their level, only the one with level 3 checks terms.
+        // Older releases do not report their level. Among those, only the release with level 3 sets
+        // `checks_terms`.
         let theirs = report.protocol_level.unwrap_or(if report.checks_terms { 3 } else { 0 });
         if theirs < level && self.log_limit.allows("level") {
             tracing::warn!(
@@ -472,22 +483,21 @@ impl Peer {
         theirs >= level
     }
 
-    /// Returns the round trip, or `None` before the first answer to a probe.
+    /// Returns the round-trip time, or `None` before the first response to a probe.
     pub(crate) fn round_trip(&self) -> Option<Duration> {
         self.round_trips.lock().shortest()
     }
 
-    /// Returns true if the peer is reachable.
     pub(crate) fn is_connected(&self) -> bool {
         self.connected_since.lock().is_some()
     }
 
-    /// Returns true if the peer has answered any request since `then`.
-    pub(crate) fn answered_since(&self, then: Instant) -> bool {
-        self.last_answer.lock().is_some_and(|at| at >= then)
+    /// Returns true if the peer has responded to any request since `then`.
+    pub(crate) fn responded_since(&self, then: Instant) -> bool {
+        self.last_response.lock().is_some_and(|at| at >= then)
     }
 
-    /// Notes if the peer is reachable, according to an answer or a probe.
+    /// Records whether the peer is reachable, and reports a change to the metrics.
     pub(crate) fn connected(&self, is_open: bool) {
         let mut since = self.connected_since.lock();
         match (is_open, since.is_some()) {
@@ -503,8 +513,8 @@ impl Peer {
         }
     }
 
-    /// Notes the time that a probe's answer took. Logs if the network has become too slow for the
-    /// flags, or fast enough again.
+    /// Records the round-trip time of a probe. Logs when the network becomes too slow for the configured
+    /// timeouts, and when it recovers.
     pub(crate) fn measured(&self, took: Duration) {
         self.events.peer_round_trip(self.id, took);
         let news = self.round_trips.lock().note(took, self.limits.round_trip_max());
@@ -532,15 +542,15 @@ impl Peer {
         }
     }
 
-    /// Waits for a call, notes its outcome, and gives up after a while.
+    /// Awaits `call` with the timeout for small requests, and records whether the peer responded.
     pub(crate) async fn call<T>(
         &self,
         call: impl Future<Output = Result<tonic::Response<T>, Status>>,
     ) -> Result<T, RPCError<TypeConfig>> {
-        self.call_within(self.limits.answer(), call).await
+        self.call_within(self.limits.response_timeout(), call).await
     }
 
-    /// As [`Peer::call`], with another time limit.
+    /// Like [`Peer::call`], but with the timeout `limit`.
     pub(crate) async fn call_within<T>(
         &self,
         limit: Duration,
@@ -548,7 +558,7 @@ impl Peer {
     ) -> Result<T, RPCError<TypeConfig>> {
         match tokio::time::timeout(limit, call).await {
             Ok(Ok(response)) => {
-                self.answered();
+                self.note_response();
                 Ok(response.into_inner())
             }
             Ok(Err(status)) => {
@@ -557,7 +567,7 @@ impl Peer {
             }
             Err(_) => {
                 self.events.peer_failed(self.id);
-                Err(NetworkError::from_string(format!("no answer within {limit:?}")).into())
+                Err(NetworkError::from_string(format!("no response within {limit:?}")).into())
             }
         }
     }

@@ -159,7 +159,7 @@ pub(crate) fn append_reply_out(
     pb::AppendReply { sequence, result: Some(result), in_doubt: false }
 }
 
-/// The round of an election that a request belongs to.
+/// The phase of an election that a vote request belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VoteKind {
     /// Asks whether the peer would grant its vote, without changing its term.
@@ -232,7 +232,7 @@ pub(crate) fn position_in(pb: pb::Position) -> Read<AppliedState> {
     Ok((pb.applied.map(log_id_in), stored))
 }
 
-/// Encodes positions. It encodes the membership only once, because that seldom changes.
+/// Encodes log positions, reusing the encoded membership because it seldom changes.
 pub(crate) struct PositionEncoder {
     membership_part: Vec<u8>,
 }
@@ -242,7 +242,8 @@ impl PositionEncoder {
         PositionEncoder { membership_part: position_out(None, stored).encode_to_vec() }
     }
 
-    /// Encodes the position of `applied`. A protobuf message is the concatenation of its fields.
+    /// Encodes the position of `applied`. Appending the cached membership is valid, because a protobuf
+    /// message is the concatenation of its fields.
     pub(crate) fn encode(&self, applied: &LogId) -> Bytes {
         let head = pb::Position {
             applied: Some(log_id_out(applied)),

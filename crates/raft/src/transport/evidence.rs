@@ -8,14 +8,14 @@
 //!     │ ◀─────────────────────────── probe ──  │
 //!     │ ── evidence: term 5, entry 12 ──────▶  │   the log ends at entry 7: the member stops
 //! ```
-//! A vote or an entry that a member has acknowledged counts for a quorum. A member that has lost
-//! one could help to elect a leader without committed entries, or vote twice in a term. So it must
-//! stop for good, and a new member takes its place.
+//! A member's votes and acknowledged entries count towards quorums. A member that has lost one of them could
+//! help to elect a leader that lacks committed entries, or vote twice in a term. So it must stop permanently
+//! and be replaced by a new member.
 //!
 //! A member that is [in doubt](crate::election::doubt) knows of its loss, and is caught up instead.
 //!
-//! Evidence is kept in memory and lost when the process ends. So members whose disks are all
-//! restored together start as usual.
+//! Evidence is kept only in memory. So if the disks of all members are restored together, the cluster starts
+//! as usual.
 
 use kvd_api::pb::kvdpeerpb as pb;
 use parking_lot::Mutex;
@@ -23,7 +23,8 @@ use parking_lot::Mutex;
 use super::codec;
 use crate::adapter::type_config::LogId;
 
-/// Evidence of the data that one peer has had on disk.
+/// The newest vote and entry that one peer is known to have stored. If the peer later lacks them, it has lost
+/// data.
 #[derive(Debug, Default)]
 pub(crate) struct Evidence(Mutex<Newest>);
 
@@ -44,13 +45,12 @@ impl Newest {
 }
 
 impl Evidence {
-    /// Notes that the peer has voted in `term`, or asked for a vote.
+    /// Records that the peer has granted or requested a vote in `term`.
     pub(crate) fn voted(&self, term: u64) {
         self.0.lock().raise(term);
     }
 
-    /// Notes that the peer has stored the entries up to `last`, which this member sent as leader of
-    /// `term`.
+    /// Records that the peer has stored the entries up to `last`, which this member sent as leader of `term`.
     pub(crate) fn acknowledged(&self, term: u64, last: Option<LogId>) {
         let mut newest = self.0.lock();
         newest.raise(term);
@@ -59,7 +59,7 @@ impl Evidence {
         }
     }
 
-    /// Returns true if the peer has had the entry `id` while this member led in `term`.
+    /// Returns true if the peer has acknowledged the entry `id` to this member as leader of `term`.
     pub(crate) fn covers(&self, term: u64, id: LogId) -> bool {
         let newest = *self.0.lock();
         newest.term == term && newest.last.is_some_and(|last| last.index >= id.index)

@@ -1,11 +1,11 @@
 //! Forwards proposals and requests for a read index to the leader.
 //!
-//! A message on an open stream costs far less than a call. So after several calls in a short time, a
-//! follower opens a stream. It makes calls until the leader has accepted the stream. So a request to a leader
-//! that is unreachable, or too old for the stream, ends like any call.
+//! A message on an open stream costs far less than a separate call. So after several calls in a short time, a
+//! follower opens a stream. It keeps using separate calls until the leader has accepted the stream, so a
+//! request to a leader that is unreachable, or too old to support streams, behaves like any other call.
 //!
-//! A stream takes requests only for a short time, and then ends after its last reply. So the leader can close
-//! the connection without losing a reply, and checks the sender again.
+//! A stream accepts requests only for a short time, and then closes after its last reply. This lets the
+//! leader close the connection without losing a reply, and makes it check the sender again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,27 +26,29 @@ use tonic::{Status, Streaming};
 
 use super::channel::{Route, innermost};
 
-/// Time for which a stream takes requests.
+/// How long one stream accepts requests before it is replaced.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Number of calls within a [`PERIOD`] after which a stream is opened.
 const CALLS: u64 = 4;
 
-/// Maximum size of a proposal on a stream. Reads would wait behind larger ones.
+/// Maximum size of a proposal that is sent on the stream. Larger ones use a separate call, so that reads do
+/// not wait behind them.
 const STREAMED_BYTES_MAX: usize = 32 << 10;
 
-/// Returns the error of a request that the leader may have carried out.
+/// Returns the error for a request whose stream closed before the reply. The leader may have executed the
+/// request.
 fn lost() -> Status {
     peer_unavailable("the stream to the leader ended before the reply")
 }
 
-/// The forwarded requests to one peer.
+/// Forwards proposals and read index requests to one peer, as separate calls or, under load, on a stream.
 pub(crate) struct Forwards {
     route: Route,
     period: Mutex<Option<Period>>,
 }
 
-/// The requests of one [`PERIOD`].
+/// Counts the requests in one [`PERIOD`], and holds the stream that is opened if there are enough.
 struct Period {
     start: Instant,
     count: u64,
@@ -56,9 +58,9 @@ struct Period {
 /// The sending end of a stream.
 #[derive(Default)]
 struct Outgoing {
-    /// `None` before the leader has accepted the stream, and after its time.
+    /// `None` until the leader has accepted the stream, and again once the stream's period is over.
     requests: Option<mpsc::UnboundedSender<pb::ForwardRequest>>,
-    /// The callers that wait, by the numbers of their requests.
+    /// The callers that are waiting for a reply, by sequence number.
     callers: BTreeMap<u64, oneshot::Sender<Reply>>,
 }
 
@@ -68,7 +70,8 @@ impl Forwards {
         Forwards { route, period }
     }
 
-    /// Proposes framed commands through the peer. With a `term`, the peer appends them in no other.
+    /// Proposes framed commands through the peer. If `term` is given, the peer appends them only in that
+    /// term.
     pub(crate) async fn propose(
         &self,
         commands: Bytes,
@@ -87,11 +90,11 @@ impl Forwards {
             return Ok(reply);
         }
         let (mut client, request) = self.route.prepare(request);
-        let call = Box::pin(client.propose(request));
-        Ok(call.await?.into_inner())
+        Ok(Box::pin(client.propose(request)).await?.into_inner())
     }
 
-    /// Asks the peer for a read index.
+    /// Asks the peer for a read index. `voted_term` is the term of this member's last vote, which lets the
+    /// leader count this member towards its quorum.
     pub(crate) async fn read_index(&self, voted_term: u64) -> Result<pb::ReadIndexReply, Status> {
         let request = pb::ReadIndexRequest { voted_term };
         if let Some(reply) = self.send(Request::ReadIndex(request)) {
@@ -101,8 +104,7 @@ impl Forwards {
             return Ok(reply);
         }
         let (mut client, request) = self.route.prepare(request);
-        let call = Box::pin(client.read_index(request));
-        Ok(call.await?.into_inner())
+        Ok(Box::pin(client.read_index(request)).await?.into_inner())
     }
 
     /// Sends `request` on the stream. Returns `None` if no stream is open, and then nothing was sent.
@@ -127,7 +129,7 @@ impl Forwards {
     }
 }
 
-/// Starts the task of a stream.
+/// Spawns a task that opens a stream, serves it for one [`PERIOD`], and then waits for the remaining replies.
 fn open(route: &Route, outgoing: Arc<Mutex<Outgoing>>) {
     let (requests, messages) = mpsc::unbounded_channel();
     let (mut client, request) = route.prepare(UnboundedReceiverStream::new(messages));
@@ -145,7 +147,10 @@ fn open(route: &Route, outgoing: Arc<Mutex<Outgoing>>) {
             }
         };
         if let Err(status) = serving.await {
-            tracing::debug!(error = innermost(&status), "cannot forward on a stream");
+            tracing::debug!(
+                error = innermost(&status),
+                "the stream for forwarding requests to the leader failed"
+            );
         }
         *outgoing.lock() = Outgoing::default();
     });
@@ -159,14 +164,15 @@ async fn pass_replies(
     while let Some(pb::ForwardReply { sequence, reply }) = replies.message().await? {
         let caller = outgoing.lock().callers.remove(&sequence);
         if let Some((caller, reply)) = caller.zip(reply) {
-            // A caller that has gone needs no reply.
+            // The caller may have stopped waiting.
             let _ = caller.send(reply);
         }
     }
     Ok(())
 }
 
-/// Returns when all callers have gone. A leader without a quorum never answers a proposal.
+/// Returns once no caller is waiting any more. Without this the stream could stay open forever, because a
+/// leader without a quorum never responds to a proposal.
 async fn wait_until_abandoned(outgoing: &Mutex<Outgoing>) {
     loop {
         tokio::time::sleep(PERIOD).await;

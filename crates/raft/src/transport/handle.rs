@@ -1,4 +1,4 @@
-//! The way of the application's calls to a peer.
+//! Lets the application call its own services on a peer.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -11,8 +11,8 @@ use tower::Service;
 
 use super::client::Peer;
 
-/// A channel to the application's services on a peer's port. It names the sender in each call, and uses the
-/// connection for forwarded requests.
+/// A channel to the application's services on a peer's port. It adds the identity metadata to each call, and
+/// shares the connection for forwarded requests.
 #[derive(Clone)]
 pub struct PeerHandle {
     peer: Arc<Peer>,
@@ -25,10 +25,10 @@ impl PeerHandle {
         PeerHandle { peer, channel }
     }
 
-    /// Returns the handle once the peer has accepted this member. Released versions answer some calls of
-    /// members that they otherwise refuse.
+    /// Returns the handle once the peer has accepted a probe from this member. This is needed because older
+    /// releases serve some calls even for members that they otherwise refuse.
     ///
-    /// Errors: the refusal, or the failure to ask.
+    /// Fails if the peer refuses this member or cannot be reached.
     pub async fn accepted(self) -> Result<PeerHandle, Status> {
         if !self.peer.is_connected() {
             self.peer.probe(0).await?;

@@ -1,14 +1,14 @@
-//! Remembers the addresses of a peer, because name servers give the old address of a pod for a while.
+//! Remembers the addresses of a peer, because DNS keeps returning a pod's old address for a while.
 //!
-//! A connection to a name tries these in order:
+//! A connection to a host name tries these in order:
 //!
-//! 1. the *proven* address, at which the peer has last accepted a probe;
-//! 2. the addresses of the name;
-//! 3. the address from which the peer has called while it was unreachable. It may be that of a proxy, so only
-//!    the connection of the probes tries it.
+//! 1. the *verified* address, at which the peer last accepted a probe;
+//! 2. the addresses that the name resolves to;
+//! 3. the address from which the peer called while it was unreachable. That may be a proxy's address, so only
+//!    the control connection, which carries the probes, tries it.
 //!
-//! Another process may have taken any of them. So the probes try an address last if it has accepted their
-//! last connection and no probe. URLs with an IP address get no hints.
+//! Another process may have taken over any of these addresses. So if an address accepted the last control
+//! connection but no probe, the next control connection tries it last. URLs with an IP address get no hints.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -18,24 +18,25 @@ use parking_lot::Mutex;
 /// The addresses of one peer, which its channels share.
 #[derive(Debug, Default)]
 pub(crate) struct PeerAddresses {
-    /// With the `host:port` that it stands for.
-    proven: Option<(String, SocketAddr)>,
-    /// The last connection of the probes, until one is accepted.
-    unproven: Option<(String, SocketAddr)>,
+    /// The `host:port` from the peer's URL, and the address at which the peer last accepted a probe.
+    verified: Option<(String, SocketAddr)>,
+    /// The `host:port` and address of the latest control connection, until a probe succeeds on it.
+    unverified: Option<(String, SocketAddr)>,
     pub(super) caller: Option<IpAddr>,
 }
 
 impl PeerAddresses {
-    /// Notes an accepted probe. Returns the proven address if it replaces another one.
-    pub(super) fn prove(&mut self) -> Option<SocketAddr> {
+    /// Marks the address of the control connection as verified, after a successful probe. Returns that
+    /// address if the peer has moved.
+    pub(super) fn mark_verified(&mut self) -> Option<SocketAddr> {
         self.caller = None;
-        let (name, address) = self.unproven.take()?;
-        let (_, before) = self.proven.replace((name, address))?;
+        let (name, address) = self.unverified.take()?;
+        let (_, before) = self.verified.replace((name, address))?;
         (address != before).then_some(address)
     }
 }
 
-/// The addresses that one channel tries beside those of a name. The default has none.
+/// Remembered addresses that a channel dials in addition to the results of DNS. The default value has none.
 #[derive(Clone, Debug, Default)]
 pub struct Hints {
     peer: Arc<Mutex<PeerAddresses>>,
@@ -48,18 +49,18 @@ impl Hints {
         Hints { peer: Arc::clone(peer), is_for_probes, connected: Arc::default() }
     }
 
-    pub(super) fn proven(&self, name: &str) -> Option<SocketAddr> {
-        let (proven_name, address) = self.peer.lock().proven.clone()?;
-        (proven_name == name).then_some(address)
+    pub(super) fn verified(&self, name: &str) -> Option<SocketAddr> {
+        let (verified_name, address) = self.peer.lock().verified.clone()?;
+        (verified_name == name).then_some(address)
     }
 
-    /// Returns the address to try last.
+    /// Returns the address that accepted the last control connection but no probe, and should be tried last.
     pub(super) fn suspect(&self) -> Option<SocketAddr> {
-        let address = self.peer.lock().unproven.as_ref()?.1;
+        let address = self.peer.lock().unverified.as_ref()?.1;
         self.is_for_probes.then_some(address)
     }
 
-    /// Returns the address of the peer's last call, once.
+    /// Takes the source address of the peer's last call. Only the control connection gets it, and only once.
     pub(super) fn take_caller(&self) -> Option<IpAddr> {
         self.peer.lock().caller.take_if(|_| self.is_for_probes)
     }
@@ -67,11 +68,12 @@ impl Hints {
     pub(super) fn note_connection(&self, name: &str, address: SocketAddr) {
         *self.connected.lock() = Some(address);
         if self.is_for_probes {
-            self.peer.lock().unproven = Some((name.to_owned(), address));
+            self.peer.lock().unverified = Some((name.to_owned(), address));
         }
     }
 
-    /// Returns the address of the channel's connection, or `None` if it was not made by a name.
+    /// Returns the address that the channel is connected to, or `None` if it has not connected through a host
+    /// name.
     pub(super) fn connected(&self) -> Option<SocketAddr> {
         *self.connected.lock()
     }
@@ -106,7 +108,7 @@ mod tests {
         peer.lock().caller = Some(new.ip());
         assert_eq!(dial(true).await, new, "the stranger has proven nothing");
         assert_eq!(dial(false).await, stale);
-        peer.lock().prove();
+        peer.lock().mark_verified();
         assert_eq!(dial(false).await, new);
         drop(moved);
         assert_eq!(dial(false).await, stale);

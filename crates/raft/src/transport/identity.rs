@@ -12,7 +12,7 @@ use kvd_base::ids::MemberId;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 const CLUSTER: &str = "kvd-cluster-id";
-/// The header that names the sender. Every request of a peer has it.
+/// The header with the sender's member ID. Every request from a peer carries it.
 pub const SENDER_HEADER: &str = "kvd-from";
 const TO: &str = "kvd-to";
 const ORIGIN: &str = "kvd-origin";
@@ -26,7 +26,7 @@ pub(crate) struct Identity {
     pub(crate) origin: Option<u64>,
 }
 
-/// The reason why a request is refused.
+/// Why a peer's request is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("the request does not name its cluster, sender and receiver")]
@@ -74,7 +74,8 @@ impl Identity {
         if to != self.member_id {
             return Err(Refusal::OtherMember { from, to, ours: self.member_id });
         }
-        // Restored members have the same IDs and the same log, so nothing else would tell them apart.
+        // Members restored from different snapshots have the same IDs and the same log, so only the origin
+        // hash tells them apart.
         let origin =
             metadata.get(ORIGIN).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
         if origin.zip(self.origin).is_some_and(|(theirs, ours)| theirs != ours) {
@@ -89,7 +90,8 @@ fn read_id(metadata: &MetadataMap, key: &str) -> Result<u64, Refusal> {
     text.and_then(|text| u64::from_str_radix(text, 16).ok()).ok_or(Refusal::Anonymous)
 }
 
-/// Refuses a request of member `from` if it does not support the cluster's protocol level.
+/// Refuses a request from the member `from` if that member does not support the cluster's protocol level,
+/// `ours`.
 pub(crate) fn check_level(
     metadata: &MetadataMap,
     from: MemberId,

@@ -1,12 +1,11 @@
-//! Looks up the addresses of host names. Callers that ask for the same name at the same time share
-//! one look-up.
+//! Resolves host names. Concurrent callers that ask for the same name share one lookup.
 //!
-//! The system's resolver asks the name servers of `resolv.conf` in turn and waits five seconds for
-//! each. An attempt to connect has less time than that. So a look-up continues after its caller has
-//! given up, and a late answer is kept for the next attempt.
+//! The system's resolver tries the name servers of `resolv.conf` one by one, and waits five seconds for each.
+//! A connection attempt has less time than that. So a lookup continues after its caller has given up, and a
+//! late result is cached for the next attempt.
 //!
-//! An answer that came in time is never kept, because in Kubernetes a member comes back under the
-//! same name with another address.
+//! A timely result is never cached, because in Kubernetes a member comes back under the same name with a
+//! different address.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -20,13 +19,13 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// An answer that took longer than this is kept. An attempt to connect does not wait longer.
+/// How long a connection attempt waits for DNS. A result that takes longer is cached for the next attempt.
 pub(super) const IN_TIME: Duration = Duration::from_secs(1);
 
-/// Time for which a late answer is kept. A caller that got no answer asks again within seconds.
+/// How long a late DNS result is cached. A caller that gave up on it retries within seconds.
 const KEPT: Duration = Duration::from_secs(10);
 
-/// Look-ups by the system's resolver.
+/// The shared lookups through the system's resolver.
 static ADDRESSES: LazyLock<Lookups<Vec<SocketAddr>>> = LazyLock::new(Lookups::default);
 
 /// Returns the addresses of `host` at `port`, by the system's resolver. `host` is a name or an
@@ -34,7 +33,7 @@ static ADDRESSES: LazyLock<Lookups<Vec<SocketAddr>>> = LazyLock::new(Lookups::de
 ///
 /// Takes as long as the resolver does. A caller that has less time drops the future and asks again.
 ///
-/// Errors: those of the resolver. Their kind is `TimedOut` if no name server has said whether `host` exists.
+/// Fails if the resolver does. The error kind is `TimedOut` if no name server said whether `host` exists.
 pub async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse() {
         return Ok(vec![SocketAddr::new(address, port)]);
@@ -45,8 +44,7 @@ pub async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 }
 
 async fn ask_resolver(host: String) -> io::Result<Vec<SocketAddr>> {
-    let addresses = tokio::net::lookup_host((host.as_str(), 0)).await;
-    Ok(addresses.map_err(mark_if_temporary)?.collect())
+    Ok(tokio::net::lookup_host((host.as_str(), 0)).await.map_err(mark_if_temporary)?.collect())
 }
 
 /// Recognises `EAI_AGAIN` by the texts of glibc and musl, because the standard library drops the code.
@@ -59,9 +57,9 @@ fn mark_if_temporary(error: io::Error) -> io::Error {
     }
 }
 
-/// Look-ups of one kind that are in progress, and late answers.
+/// Shares the DNS lookups that are in progress between callers, and caches late results.
 pub struct Lookups<T> {
-    answers: Mutex<HashMap<String, watch::Receiver<Option<LookupResult<T>>>>>,
+    lookups: Mutex<HashMap<String, watch::Receiver<Option<LookupResult<T>>>>>,
 }
 
 struct LookupResult<T> {
@@ -71,28 +69,28 @@ struct LookupResult<T> {
 
 impl<T> Default for Lookups<T> {
     fn default() -> Lookups<T> {
-        Lookups { answers: Mutex::default() }
+        Lookups { lookups: Mutex::default() }
     }
 }
 
 impl<T: Clone + Send + Sync + 'static> Lookups<T> {
-    /// Returns the answer to `question`: a late answer, or that of the look-up in progress, or that
-    /// of a new look-up by `ask`. All callers of one `Lookups` must use the same `ask`.
+    /// Returns the result for `question` from the cache, from a lookup in progress, or from a new lookup with
+    /// `ask`. All callers of one `Lookups` must use the same `ask`.
     ///
-    /// Errors: those of `ask`.
+    /// Fails if `ask` fails, or if the runtime shuts down first.
     pub async fn join<A>(&self, question: &str, ask: impl FnOnce(String) -> A) -> io::Result<T>
     where
         A: Future<Output = io::Result<T>> + Send + 'static,
     {
-        let mut answer = self.enter(question, ask);
-        let result = match answer.wait_for(Option::is_some).await {
-            Ok(answer) => answer.as_ref().map(|answer| answer.result.clone()),
+        let mut lookup = self.enter(question, ask);
+        let result = match lookup.wait_for(Option::is_some).await {
+            Ok(lookup) => lookup.as_ref().map(|lookup| lookup.result.clone()),
             Err(_) => None,
         };
         match result {
             Some(result) => result.map_err(|(kind, text)| io::Error::new(kind, text)),
             None => {
-                Err(io::Error::other("the look-up was cancelled because the member is stopping"))
+                Err(io::Error::other("the DNS lookup was cancelled because the member is stopping"))
             }
         }
     }
@@ -105,22 +103,22 @@ impl<T: Clone + Send + Sync + 'static> Lookups<T> {
     where
         A: Future<Output = io::Result<T>> + Send + 'static,
     {
-        let mut answers = self.answers.lock();
+        let mut lookups = self.lookups.lock();
         let now = Instant::now();
-        answers.retain(|_, answer| match &*answer.borrow() {
-            Some(answer) => answer.expires > now,
-            // The sender is gone if its runtime has ended.
-            None => answer.has_changed().is_ok(),
+        lookups.retain(|_, lookup| match &*lookup.borrow() {
+            Some(lookup) => lookup.expires > now,
+            // Drop an unfinished lookup if its runtime has shut down.
+            None => lookup.has_changed().is_ok(),
         });
-        if let Some(answer) = answers.get(question) {
-            return answer.clone();
+        if let Some(lookup) = lookups.get(question) {
+            return lookup.clone();
         }
         let (sender, receiver) = watch::channel(None);
-        answers.insert(question.to_owned(), receiver.clone());
-        drop(answers);
-        let asking = ask(question.to_owned());
+        lookups.insert(question.to_owned(), receiver.clone());
+        drop(lookups);
+        let pending = ask(question.to_owned());
         tasks::spawn(async move {
-            let result = asking.await;
+            let result = pending.await;
             let is_late = result.is_ok() && now.elapsed() > IN_TIME;
             sender.send_replace(Some(LookupResult {
                 result: result.map_err(|error| (error.kind(), error.to_string())),
@@ -138,7 +136,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers after some time with the number of the look-up.
+    /// Returns the lookup's sequence number after a delay.
     #[derive(Default)]
     struct Resolver {
         lookups: Lookups<u32>,
@@ -163,16 +161,16 @@ mod tests {
         let slow = 5 * IN_TIME;
         let started = Instant::now();
         let mut attempts = 0;
-        let answer = loop {
+        let lookup = loop {
             attempts += 1;
             let attempt = tokio::time::timeout(IN_TIME, resolver.ask(slow)).await;
-            if let Ok(answer) = attempt {
-                break answer;
+            if let Ok(lookup) = attempt {
+                break lookup;
             }
-            // No caller waits at the moment of the answer.
+            // No caller is waiting when the result arrives.
             tokio::time::sleep(IN_TIME / 2).await;
         };
-        assert_eq!(answer.expect("answer"), 1, "the first look-up answers");
+        assert_eq!(lookup.expect("answer"), 1, "the first look-up answers");
         assert!(attempts > 2 && started.elapsed() < 2 * slow, "{attempts}");
         assert_eq!(resolver.ask(slow).await.expect("kept"), 1);
         tokio::time::sleep(KEPT).await;
@@ -196,8 +194,8 @@ mod tests {
             builder.enable_all().build().expect("a runtime")
         };
         runtime().block_on(async {
-            let asking = resolver.ask(Duration::from_secs(3600));
-            let cut = tokio::time::timeout(Duration::from_millis(1), asking).await;
+            let pending = resolver.ask(Duration::from_secs(3600));
+            let cut = tokio::time::timeout(Duration::from_millis(1), pending).await;
             assert!(cut.is_err());
         });
         let again = runtime().block_on(resolver.ask(Duration::ZERO));

@@ -1,19 +1,18 @@
 //! Communication between members: openraft's messages over gRPC, on the peer port.
 //!
-//! A member has four connections to each peer, so that no message waits behind a large or slow one:
-//! appends, control (heartbeats, votes, leadership transfer, probes), snapshots, and forwarded
-//! requests (proposals and read indexes). Each is a [`mod@channel`]. It is made
-//! [in advance](client::preconnect), and made again when it breaks or the peer has been restarted.
-//! The peer's name is resolved at every attempt ([`Dialer`]).
+//! A member has four connections to each peer, so that no message waits behind a large or slow one: appends,
+//! control (heartbeats, votes, leadership transfer, probes), snapshots, and forwarded requests (proposals and
+//! read indexes). Each is a [`mod@channel`]. It is opened [in advance](client::preconnect), and reopened when
+//! it breaks or the peer has restarted. The peer's name is resolved for every attempt ([`Dialer`]).
 //!
-//! Appends and heartbeats use a stream that stays open ([`append`]). Requests are numbered, many
-//! may be in flight, and replies come back in the same order. A leader's question if it still leads
-//! has a stream of its own ([`questions`]), and so have frequent forwarded requests ([`forwards`]).
+//! Appends and heartbeats use a stream that stays open ([`append`]). Requests are numbered, many may be in
+//! flight, and replies come back in the same order. Leadership confirmations use a separate stream
+//! ([`questions`]), as do frequent forwarded requests ([`forwards`]).
 //!
 //! `Peer` in `proto/peer.proto` is the whole protocol. [`codec`] translates it, [`client`] and
-//! [`network`](crate::adapter::network) send requests, and [`peer_service`]
-//! answers them. Every request names the cluster, the sender and the receiver ([`identity`]), so that a
-//! member with a wrong configuration is refused.
+//! [`network`](crate::adapter::network) send requests, and [`peer_service`] handles them. Every request
+//! identifies the cluster, the sender and the receiver ([`identity`]), so that a misconfigured member is
+//! refused.
 
 /// Maximum size of a message from or to a peer. A larger entry could never be replicated, nor any
 /// entry after it. The server limits commands to far less.

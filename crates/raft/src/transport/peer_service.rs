@@ -1,4 +1,4 @@
-//! Answers the requests of other members. The server mounts this service on its peer port.
+//! Handles the requests of other members. The server mounts this service on its peer port.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -28,10 +28,10 @@ use crate::transport::sender_check::Sender;
 use crate::transport::{MESSAGE_BYTES_MAX, codec};
 use crate::watcher;
 
-/// Maximum number of requests of one stream that openraft has and has not answered.
+/// Maximum number of requests from one stream that are processed concurrently.
 const UNANSWERED_MAX: usize = 256;
 
-/// Answers the peers of one node.
+/// The gRPC service that other members call for replication, elections and forwarding.
 pub struct PeerService {
     context: Arc<NodeContext>,
     snapshots: Arc<Receiver>,
@@ -54,16 +54,20 @@ fn sender<T>(request: &Request<T>) -> Result<MemberId, Status> {
     sender.map(|it| it.0).ok_or_else(|| peer_refused("the sender was not checked"))
 }
 
-/// Refuses a leader while this member has lost its vote, because it may have voted for a later one.
+/// Refuses a leader's data while this member has lost its stored vote, because it may have voted for a later
+/// leader.
 fn check_vote_is_known(context: &NodeContext) -> Result<(), Status> {
     if context.log.doubt().is_some_and(|doubt| doubt.has_lost_vote()) {
-        Err(peer_unavailable("this member has lost its vote, and waits until all voters answer"))
+        Err(peer_unavailable(
+            "this member has lost its stored vote, and is waiting for all voters to respond",
+        ))
     } else {
         Ok(())
     }
 }
 
-/// A snapshot that is being received. Counts as failed unless [`Receiving::succeed`] is called.
+/// Reports an incoming snapshot to the metrics. Dropping it without calling [`Receiving::succeed`] counts as
+/// a failure.
 struct Receiving {
     context: Arc<NodeContext>,
     from: MemberId,
@@ -86,8 +90,7 @@ impl Receiving {
 impl Drop for Receiving {
     fn drop(&mut self) {
         *self.context.received_percent.lock() = None;
-        let events = &self.context.options.events;
-        events.snapshot_received(self.from, self.started.elapsed(), self.ok);
+        self.context.options.events.snapshot_received(self.from, self.started.elapsed(), self.ok);
     }
 }
 
@@ -126,8 +129,11 @@ impl Peer for PeerService {
         let leader_is_gone = request.leader_is_gone;
         let is_transfer = request.leadership_transfer;
         let request = codec::vote_request_in(request).map_err(malformed)?;
-        // A candidate stores its own vote before it asks others.
-        if let Some(evidence) = self.context.peers.evidence(from).filter(|_| !pre_vote) {
+        // A candidate stores its own vote before it requests others, so the request shows that it has voted
+        // in this term.
+        if let Some(evidence) = self.context.peers.evidence(from)
+            && !pre_vote
+        {
             evidence.voted(request.vote.leader_id.term);
         }
         let is_doubt_question = request.vote.leader_id.term == 0;
@@ -140,7 +146,8 @@ impl Peer for PeerService {
         }
         let may_grant =
             may_grant && !(pre_vote && failover::keeps_leader(&self.context, from).await);
-        // A pre-vote changes nothing, and has the same reply.
+        // If the vote must not be granted, treat the request as a pre-vote, which changes no state and has
+        // the same reply.
         let vote = if pre_vote || !may_grant {
             self.context.raft().pre_vote(request).await
         } else if is_transfer {
@@ -150,14 +157,13 @@ impl Peer for PeerService {
             self.context.raft().vote(request).await
         };
         let reply = vote.map_err(|error| peer_unavailable(error.to_string()))?;
-        let synced = doubt.and_then(|doubt| doubt.synced);
-        let synced = synced.map(|id| codec::log_id_out(&id_in(id)));
-        let recollection = is_doubt_question.then(|| self.context.log.memberships.get());
+        let synced = doubt.and_then(|doubt| doubt.synced).map(|id| codec::log_id_out(&id_in(id)));
+        let known = is_doubt_question.then(|| self.context.log.memberships.get());
         Ok(Response::new(pb::VoteReply {
             granted: reply.vote_granted && may_grant,
             doubt: Some(pb::LogDoubt { synced }),
-            has_lost_memberships: recollection.as_ref().is_some_and(|it| !it.is_whole),
-            memberships: recollection.map(|it| it.memberships.to_message()),
+            has_lost_memberships: known.as_ref().is_some_and(|it| !it.is_complete),
+            memberships: known.map(|it| it.memberships.to_message()),
             ..codec::vote_reply_out(&reply)
         }))
     }
@@ -169,10 +175,10 @@ impl Peer for PeerService {
         let request = codec::transfer_in(request.into_inner()).map_err(malformed)?;
         let obstacle = match self.context.log.doubt() {
             Some(_) => Some("the log of this member may lack entries"),
-            None => self.context.is_stuck().then_some("the disk of this member stalls"),
+            None => self.context.is_stuck().then_some("this member's disk is stalling"),
         };
-        if let Some(reason) =
-            obstacle.filter(|_| request.to_node_id() == &self.context.options.member_id)
+        if let Some(reason) = obstacle
+            && request.to_node_id() == &self.context.options.member_id
         {
             return Ok(Response::new(pb::TransferReply {
                 accepted: false,
@@ -197,9 +203,9 @@ impl Peer for PeerService {
     ) -> Result<Response<pb::SnapshotReply>, Status> {
         let from = sender(&request)?;
         check_vote_is_known(&self.context)?;
-        // Each attempt would leave a blocked thread here, and hold back the sender's compactions.
+        // Refuse early: each attempt would leave a blocked thread here, and delay the sender's compactions.
         if self.context.hung_call().is_some() {
-            return Err(peer_unavailable("the disk of this member hangs"));
+            return Err(peer_unavailable("this member's disk is not responding"));
         }
         let receiving = Receiving::begin(self.context.clone(), from);
         let parts = request.into_inner();
@@ -242,7 +248,7 @@ impl Peer for PeerService {
         let from = sender(&request)?;
         let replies = request
             .into_inner()
-            .map_ok(move |request| forwarded::answer(context.clone(), from, request))
+            .map_ok(move |request| forwarded::handle(context.clone(), from, request))
             .try_buffer_unordered(UNANSWERED_MAX);
         Ok(Response::new(replies.boxed()))
     }
@@ -279,22 +285,22 @@ impl Peer for PeerService {
     }
 }
 
-/// A request in progress. A notice ends without a reply.
+/// An append request that is being processed. Yields `None` for a commit notice, which needs no reply.
 type InFlight = Pin<Box<dyn Future<Output = Option<pb::AppendReply>> + Send>>;
 
-/// The replies to an append stream. openraft gets the requests in order as they come. Each is
-/// answered when its entries are on disk.
+/// The stream of replies to an append stream. Requests go to openraft in the order of arrival, and each gets
+/// its reply once its entries are on disk.
 pub struct Replies {
     context: Arc<NodeContext>,
     from: MemberId,
-    /// `None` once the peer has ended the stream.
+    /// `None` once the peer has closed the stream.
     requests: Option<Streaming<pb::AppendRequest>>,
     in_flight: FuturesOrdered<InFlight>,
     /// True once the stream has carried entries. Heartbeats have their own stream and never wait
     /// for the disk.
     carries_entries: bool,
-    /// Set while the log's queue is full. No request is taken until it has room. Otherwise a slow
-    /// disk would block openraft, which would then answer no heartbeats.
+    /// Set while the log's write queue is full. No request is read until there is room. Otherwise a slow disk
+    /// would block openraft, which could then not respond to heartbeats.
     room: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -321,7 +327,7 @@ impl Replies {
                     let bytes = request.encoded_len() as u64;
                     self.context.options.events.peer_received(self.from, bytes);
                     let reply = if request.question {
-                        answer(&self.context, &request)?
+                        confirm_leader(&self.context, &request)?
                     } else {
                         append(self.context.clone(), request)?
                     };
@@ -341,9 +347,9 @@ impl Drop for Replies {
     }
 }
 
-/// Answers a leader's question if this member has voted after the leader's term. openraft saves a
-/// vote before it grants one, so the log knows every vote that another leader may have.
-fn answer(context: &NodeContext, request: &pb::AppendRequest) -> Result<InFlight, Status> {
+/// Tells a leader whether this member has voted in a later term. openraft saves a vote before granting it, so
+/// the log knows every vote that another leader may have received.
+fn confirm_leader(context: &NodeContext, request: &pb::AppendRequest) -> Result<InFlight, Status> {
     use pb::append_reply::Result::{HigherVote, Success};
     let leader = codec::vote_in(request.vote).map_err(malformed)?;
     let later = context.log.vote_after(leader.leader_id.term);
@@ -355,16 +361,17 @@ fn answer(context: &NodeContext, request: &pb::AppendRequest) -> Result<InFlight
     Ok(Box::pin(std::future::ready(Some(reply))))
 }
 
-/// Hands one request to openraft when it is first polled. The caller polls the requests in the
-/// order in which they came.
+/// Returns a future that hands the request to openraft when first polled. The caller must poll these futures
+/// in the order in which the requests arrived.
 fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFlight, Status> {
     let sequence = request.sequence;
     let wants_reply = !request.notice;
     let is_heartbeat = request.heartbeat;
     let request = codec::append_in(request).map_err(malformed)?;
-    let ids = request.entries.iter().map(|entry| entry.log_id);
-    let ids = request.prev_log_id.into_iter().chain(ids);
-    // openraft would take the leader's entry for its own, and the members would differ for good.
+    let ids =
+        request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+    // Stop if the leader's log conflicts with an entry that is committed here. openraft would assume that the
+    // entries are equal, and the members would diverge permanently.
     if let Some(fault) = context.log.contradiction(request.vote.leader_id.term, ids) {
         context.status.send_modify(|status| {
             status.damage.get_or_insert(Damage::Store);
@@ -373,17 +380,19 @@ fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFli
         return Err(peer_unavailable(fault));
     }
     Ok(Box::pin(async move {
-        // Read first, because the doubt may end while the reply waits.
+        // Read this before appending, because the doubt may be resolved while the reply waits for the disk.
         let in_doubt = context.log.doubt().is_some();
-        // Noted before the wait for the disk, because a slow disk here is no silence of the leader.
+        // Record the contact before waiting for the disk, so that a slow local disk is not mistaken for a
+        // silent leader.
         let term = request.vote.leader_id.term;
-        let is_led = term >= context.log.voted_term();
-        let is_first = is_led && context.contact.note();
+        let is_from_leader = term >= context.log.voted_term();
+        let is_first = is_from_leader && context.contact.note();
         let result = context.raft().append_entries(request).await;
         if is_first {
             watcher::refresh(&context);
         }
-        // A member whose disk hangs must not keep up the lease of a leader that can commit nothing.
+        // Withhold heartbeat replies while the disk is hung. They would renew the lease of a leader that may
+        // be unable to commit anything.
         while is_heartbeat && context.log.busy_for() > context.read_timeout() {
             tokio::time::sleep(context.options.heartbeat).await;
         }

@@ -7,7 +7,7 @@
 //! - a removed member, which learns of its removal this way, because it does not get the entry that
 //!   removes it;
 //! - a member whose disk is an older copy ([`evidence`](crate::transport::evidence));
-//! - [`preconnect`], which opens the other connections to a peer that answers;
+//! - [`preconnect`], which opens the other connections to a peer that responds;
 //! - the measurement of the [round trip](crate::transport::round_trip);
 //! - a leader that checks its [quorum](crate::election::quorum).
 
@@ -36,41 +36,41 @@ use crate::transport::sender_check::advise_on_other_origin;
 /// Interval between two probes of a peer.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Interval between two probes of a peer that does not answer. It is short to notice the peer's
-/// return early.
+/// Interval between two probes of an unreachable peer. It is short, so that the peer's return is noticed
+/// early.
 const INTERVAL_LOST: Duration = Duration::from_millis(100);
 
-/// Shortest time limit for an answer. With a longer election timeout, that is the limit.
+/// Minimum timeout for a probe. The election timeout is used instead if it is longer.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Time limit for telling a peer why this member must end.
-const FAREWELL: Duration = Duration::from_secs(1);
+/// Timeout for telling a peer that this member has lost data and must stop.
+const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Number of probes that [`reach`] sends. A process that exits closes its sockets one after the other, so a
-/// probe can still get a connection, which then breaks.
+/// Maximum number of probes that [`reach`] sends. An exiting process closes its sockets one by one, so a
+/// probe may still get a connection that then breaks.
 const TRIES: u32 = 5;
 
-/// Pause after the first of those probes. It doubles with each.
+/// Delay after the first failed probe in [`reach`]. It doubles with each attempt.
 const TRY_PAUSE: Duration = Duration::from_millis(2);
 
-/// The result of [`reach`].
+/// What an immediate probe found out about a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reach {
-    Answers,
+    Responds,
     /// No process listens at the peer's address.
     Refuses,
-    /// The peer is silent, or fails in another way.
+    /// The probe timed out or failed for another reason, so the process may still be running.
     Unknown,
 }
 
-/// Probes a peer now, for at most `limit`.
+/// Probes a peer immediately, retrying for at most `limit`, to find out whether its process is running.
 pub(crate) async fn reach(context: &NodeContext, peer: &Peer, limit: Duration) -> Reach {
     let probing = async {
         for attempt in 0..TRIES {
             match peer.probe(context.process).await {
                 Ok(reply) => {
                     context.peers.note_process(peer.id, reply.process);
-                    return Reach::Answers;
+                    return Reach::Responds;
                 }
                 Err(status) if was_refused(&status) => return Reach::Refuses,
                 Err(_) => sleep(TRY_PAUSE * (1 << attempt)).await,
@@ -81,7 +81,8 @@ pub(crate) async fn reach(context: &NodeContext, peer: &Peer, limit: Duration) -
     timeout(limit, probing).await.unwrap_or(Reach::Unknown)
 }
 
-/// Runs until it is cancelled.
+/// Probes all peers, and runs the periodic checks of the quorum, the leader and campaigning. Runs until it is
+/// cancelled.
 pub(crate) async fn run(context: Arc<NodeContext>) {
     let mut ticks = ticks(INTERVAL_LOST.min(context.options.heartbeat));
     let mut probes = tokio::task::JoinSet::new();
@@ -107,12 +108,13 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
                     }
                 }
             }
-            // A probe does not panic. If one did, its peer would not be probed again.
-            Some(Ok((has_answered, peer))) = probes.join_next() => {
+            // A join error is not handled, because probes do not panic. If one did, its peer would never be
+            // probed again.
+            Some(Ok((has_responded, peer))) = probes.join_next() => {
                 in_flight.remove(&(peer.id, Purpose::Control));
                 for purpose in preconnect::missing(&peer) {
                     let key = (peer.id, purpose);
-                    if has_answered && in_flight.insert(key) {
+                    if has_responded && in_flight.insert(key) {
                         openings.spawn(preconnect::open(peer.clone(), purpose).map(move |()| key));
                     }
                 }
@@ -129,7 +131,8 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
     let receiver = context.raft().server_metrics();
     let metrics = receiver.borrow_watched();
     let membership = metrics.membership_config.membership();
-    // A member in doubt also asks voters that its log does not name.
+    // Keep all peers while the log may have lost entries, because this member then also asks voters that its
+    // log does not list.
     if context.log.doubt().is_none() {
         context.peers.forget_others(|id| membership.get_node(&id).is_some());
     }
@@ -140,10 +143,10 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
         .collect()
 }
 
-/// Probes a peer on the control connection. Returns true if it has answered.
+/// Probes a peer on the control connection. Returns true if it responded and supports the protocol level.
 async fn probe(context: &NodeContext, peer: &Peer) -> bool {
     let started = Instant::now();
-    let patience = context.limits.answer().max(PATIENCE);
+    let patience = context.limits.response_timeout().max(PATIENCE);
     let outcome = timeout(patience, peer.probe(context.process)).await;
     let refusal = match &outcome {
         Ok(Err(status)) => PeerRefusal::decode(status.message()),
@@ -159,7 +162,7 @@ async fn probe(context: &NodeContext, peer: &Peer) -> bool {
             let took = started.elapsed();
             context.peers.note_process(peer.id, reply.process);
             check_own_log(context, peer, reply.evidence).await;
-            peer.answered();
+            peer.note_response();
             peer.measured(took);
             return true;
         }
@@ -167,8 +170,9 @@ async fn probe(context: &NodeContext, peer: &Peer) -> bool {
             peer.failed(&status);
             peer.connected(false);
         }
-        // A slow peer that has answered another request since then is connected.
-        Err(_) if peer.answered_since(started) => peer.events().peer_failed(peer.id),
+        // The probe timed out, but the peer has responded to another request meanwhile, so it still counts as
+        // connected.
+        Err(_) if peer.responded_since(started) => peer.events().peer_failed(peer.id),
         Err(_) => {
             peer.events().peer_failed(peer.id);
             peer.connected(false);
@@ -177,8 +181,8 @@ async fn probe(context: &NodeContext, peer: &Peer) -> bool {
     false
 }
 
-/// Compares this member's log with a peer's evidence. If data is missing, this member stops asking
-/// for votes and tells the peer. Its status then has the reason why it must end.
+/// Compares this member's log with what a peer says it has acknowledged. If data is missing, pauses
+/// campaigning, tells the peer, and sets `Status::outdated` to the reason why this member must stop.
 async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::Evidence>) {
     let Some(pb::Evidence { term, last }) = evidence else {
         return;
@@ -186,13 +190,13 @@ async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::
     let Some(lost) = context.log.lost(term, last.map(codec::log_id_in)) else {
         return;
     };
-    context.log.vote_pause.extend(2 * FAREWELL);
+    context.log.vote_pause.extend(2 * LOSS_REPORT_TIMEOUT);
     context.allow_elections();
     let message = pb::ProbeRequest { process: context.process, lost: lost.clone() };
     let mut client = peer.client(Purpose::Control);
-    // The peer logs the member's name, too. If the call fails, only this member's log has the
-    // reason.
-    drop(timeout(FAREWELL, client.probe(peer.request(message))).await);
+    // Tell the peer, so that it logs the loss too. If the call fails, the reason appears only in this
+    // member's log.
+    drop(timeout(LOSS_REPORT_TIMEOUT, client.probe(peer.request(message))).await);
     context.status.send_if_modified(|status| {
         let is_news = status.outdated.is_none();
         status.outdated.get_or_insert(lost);
@@ -200,15 +204,17 @@ async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::
     });
 }
 
-/// Logs the `notice` of a process at `sender` that it has lost data of `peer`. If another process answers at
-/// the peer's URLs, the sender is a clone, and the member itself is not affected.
+/// Logs a report from the address `sender` that `peer` has lost data. If a different process responds at the
+/// peer's URLs, the sender is a clone, and the real member is not affected.
 pub(crate) async fn report_loss(
     context: Arc<NodeContext>,
     peer: Arc<Peer>,
     notice: pb::ProbeRequest,
     sender: Option<SocketAddr>,
 ) {
-    match timeout(context.limits.answer().max(PATIENCE), peer.probe(context.process)).await {
+    match timeout(context.limits.response_timeout().max(PATIENCE), peer.probe(context.process))
+        .await
+    {
         Ok(Ok(reply)) if reply.process != notice.process => peer.has_clone(sender),
         _ => peer.has_lost(&notice.lost, sender),
     }

@@ -1,12 +1,12 @@
-//! Asks a peer if it has voted in a later term, on a stream that stays open.
+//! Asks a peer whether it has voted in a later term, on a stream that stays open.
 //!
 //! ```text
 //!   leader of term 5                         voter
 //!     │ ── 7: have you voted after term 5? ──▶ │ compares with the last vote in its log
 //!     │ ◀──────────────────────── 7: success ─ │ no, so no later leader existed before question 7
 //! ```
-//! The questions are `AppendRequest`s with `question` set and nothing to append. A peer of an
-//! earlier version takes one for a heartbeat and gives the same answer.
+//! The questions are `AppendRequest`s with `question` set and nothing to append. A peer with an older version
+//! treats them as heartbeats, and gives the same response.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,12 +22,13 @@ use tonic::Status;
 use super::channel::Route;
 use super::codec;
 use crate::adapter::type_config::Vote;
-use crate::election::ballot::{Ballot, VoterAnswer};
+use crate::election::ballot::{Ballot, VoterResponse};
 
-/// Maximum number of questions without an answer. A peer that owes so many is not asked again.
+/// Maximum number of outstanding questions to one peer. Beyond that, the peer counts as abstaining without
+/// being asked.
 const UNANSWERED_MAX: usize = 256;
 
-/// The questions to one peer.
+/// The stream on which a leader asks one peer to confirm that it has not voted in a later term.
 pub(crate) struct Questions {
     peer: MemberId,
     route: Route,
@@ -40,11 +41,11 @@ struct Outgoing {
     unanswered: Arc<Mutex<Unanswered>>,
 }
 
-/// The questions that wait for an answer, the oldest first.
+/// The ballots that are waiting for this peer's response, oldest first.
 #[derive(Default)]
 struct Unanswered {
     ballots: VecDeque<(u64, Arc<Ballot>)>,
-    /// True once the stream has ended. No further question gets an answer.
+    /// True once the stream has closed. No more responses will arrive.
     is_over: bool,
 }
 
@@ -54,7 +55,7 @@ impl Questions {
         Questions { peer, route, stream }
     }
 
-    /// Asks the peer for its part of `ballot`. Never waits.
+    /// Asks the peer to confirm `leader`, and later records the response in `ballot`. Never waits.
     pub(crate) fn ask(&self, leader: &Vote, ballot: &Arc<Ballot>) {
         let mut stream = self.stream.lock();
         stream.take_if(|stream| stream.unanswered.lock().is_over);
@@ -63,12 +64,12 @@ impl Questions {
         let mut unanswered = stream.unanswered.lock();
         if unanswered.is_over || unanswered.ballots.len() >= UNANSWERED_MAX {
             drop(unanswered);
-            return ballot.note(self.peer, VoterAnswer::Abstains);
+            return ballot.note(self.peer, VoterResponse::Abstains);
         }
         unanswered.ballots.push_back((sequence, ballot.clone()));
         drop(unanswered);
         stream.next_sequence += 1;
-        // If the stream has just ended, its reader reports every question as unanswered.
+        // If the stream has just closed, its reader counts every outstanding question as an abstention.
         let _ = stream.requests.send(pb::AppendRequest {
             vote: Some(codec::vote_out(leader)),
             sequence,
@@ -84,16 +85,16 @@ impl Outgoing {
         let unanswered = Arc::new(Mutex::new(Unanswered::default()));
         let (mut client, request) = route.prepare(UnboundedReceiverStream::new(outgoing));
         let waiting = unanswered.clone();
-        // The task ends with the stream, at the latest when the peer is dropped.
+        // The task exits when the stream closes, at the latest when the peer is dropped.
         tasks::spawn_on(&route.runtime, async move {
-            // The prober reports a peer that cannot be reached.
-            let _ = read_answers(id, client.append(request).await, &waiting).await;
+            // Ignore the error, because the prober reports unreachable peers.
+            let _ = read_responses(id, client.append(request).await, &waiting).await;
             let mut unanswered = waiting.lock();
             unanswered.is_over = true;
             let ballots = std::mem::take(&mut unanswered.ballots);
             drop(unanswered);
             for (_, ballot) in ballots {
-                ballot.note(id, VoterAnswer::Abstains);
+                ballot.note(id, VoterResponse::Abstains);
             }
         });
         Outgoing { requests, next_sequence: 0, unanswered }
@@ -102,8 +103,8 @@ impl Outgoing {
 
 type Opened = Result<tonic::Response<tonic::Streaming<pb::AppendReply>>, Status>;
 
-/// Passes the answers to their ballots until the stream ends.
-async fn read_answers(
+/// Records each response in its ballot until the stream closes.
+async fn read_responses(
     peer: MemberId,
     opened: Opened,
     unanswered: &Mutex<Unanswered>,
@@ -112,14 +113,14 @@ async fn read_answers(
     while let Some(reply) = replies.message().await? {
         let oldest = unanswered.lock().ballots.pop_front();
         let Some((sequence, ballot)) = oldest else {
-            return Ok(()); // An answer without a question.
+            return Ok(()); // A response that matches no question.
         };
-        let answer = if sequence == reply.sequence {
-            read_answer(reply.result)
+        let response = if sequence == reply.sequence {
+            read_response(reply.result)
         } else {
-            VoterAnswer::Abstains
+            VoterResponse::Abstains
         };
-        ballot.note(peer, answer);
+        ballot.note(peer, response);
         if sequence != reply.sequence {
             return Ok(());
         }
@@ -127,14 +128,15 @@ async fn read_answers(
     Ok(())
 }
 
-/// Reads an answer. An earlier version compares votes first, and then reports on the log.
-fn read_answer(result: Option<pb::append_reply::Result>) -> VoterAnswer {
+/// Interprets a peer's response. An older version handles the question as an append, but checks the vote
+/// first, so any result about its log means that it agrees.
+fn read_response(result: Option<pb::append_reply::Result>) -> VoterResponse {
     use pb::append_reply::Result as Reply;
     match result {
         Some(Reply::Success(_) | Reply::Partial(_) | Reply::Nothing(_) | Reply::Conflict(_)) => {
-            VoterAnswer::Agrees
+            VoterResponse::Agrees
         }
-        Some(Reply::HigherVote(_)) => VoterAnswer::VotedLater,
-        Some(Reply::Failed(_)) | None => VoterAnswer::Abstains,
+        Some(Reply::HigherVote(_)) => VoterResponse::VotedLater,
+        Some(Reply::Failed(_)) | None => VoterResponse::Abstains,
     }
 }

@@ -1,8 +1,8 @@
 //! Connects to the URLs of peers.
 //!
-//! A peer is known by the text of its URLs, never by its address, because in Kubernetes a member
-//! comes back under the same name with another address. So names are resolved at every attempt
-//! ([`lookup`]), and [`Hints`] bridge the time in which the answers are stale.
+//! A peer is identified by its URLs, never by its address, because in Kubernetes a member comes back under
+//! the same name with a different address. So names are resolved for every attempt ([`lookup`]), and
+//! [`Hints`] cover the time during which DNS is stale.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -26,7 +26,7 @@ use crate::error::{Error, Result};
 /// Time limit for one attempt to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Delay before the next address is tried in parallel.
+/// How long one connection attempt runs before the next address is dialled in parallel.
 const HEAD_START: Duration = Duration::from_millis(150);
 
 /// A stream of bytes in both directions.
@@ -34,16 +34,15 @@ pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
 
-/// The future of [`Dialer::dial`].
 pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn Connection>>> + Send>>;
 
 /// Connects to peers. The server's dialer speaks TLS, and the tests' dialer can cut connections.
 pub trait Dialer: Send + Sync + 'static {
     /// Connects to member `to`, trying its URLs in order. Called for every new connection. `to` is
-    /// [`MemberId::NONE`] if any member may answer.
+    /// [`MemberId::NONE`] if the peer's ID is unknown.
     fn dial(&self, to: MemberId, urls: Vec<String>) -> Dialing;
 
-    /// As [`Dialer::dial`], but may also try the addresses of `hints`.
+    /// Like [`Dialer::dial`], but may also try the remembered addresses in `hints`.
     fn dial_with(&self, to: MemberId, urls: Vec<String>, _hints: Hints) -> Dialing {
         self.dial(to, urls)
     }
@@ -124,17 +123,18 @@ async fn attempt(address: SocketAddr) -> (SocketAddr, io::Result<TcpStream>) {
     (address, stream.unwrap_or_else(|late| Err(late.into())))
 }
 
-/// Tries the hints and the addresses of `name`, one after the other but without waiting long for any. The
-/// address of a pod that is gone does not answer at all.
+/// Dials the remembered addresses and those that `name` resolves to. Attempts are staggered and overlap,
+/// because the address of a deleted pod does not respond at all.
 ///
-/// Errors: those of the name alone, because a refusal tells the caller that the member's process has ended.
+/// On failure, ignores the errors from remembered addresses, because the caller takes a refused connection to
+/// mean that the member's process has exited.
 async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, TcpStream)> {
     let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "must be HOST:PORT");
     let (host, port) = name.rsplit_once(':').ok_or_else(invalid)?;
     let port = port.parse().map_err(|_| invalid())?;
     let suspect = hints.suspect();
-    let proven = hints.proven(name);
-    let first = proven.filter(|_| proven != suspect);
+    let verified = hints.verified(name);
+    let first = if verified == suspect { None } else { verified };
     let mut attempts = FuturesUnordered::from_iter(first.map(attempt));
     if let Ok(Some((address, Ok(stream)))) = timeout(HEAD_START, attempts.next()).await {
         return Ok((address, stream));
@@ -145,7 +145,7 @@ async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, T
         Vec::new()
     });
     let caller = hints.take_caller().map(|ip| SocketAddr::new(ip, port));
-    let hinted = caller.iter().chain(&proven).filter(|it| !named.contains(it));
+    let hinted = caller.iter().chain(&verified).filter(|it| !named.contains(it));
     let mut addresses = VecDeque::from_iter(named.iter().chain(hinted).copied());
     addresses.retain(|it| attempts.is_empty() || Some(*it) != first);
     addresses.make_contiguous().sort_by_key(|it| Some(*it) == suspect);
@@ -163,8 +163,8 @@ async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, T
     }
 }
 
-/// Returns the addresses of `host`. A look-up that takes longer than an attempt to connect
-/// continues, and a later attempt gets its answer.
+/// Resolves `host`, with a timeout. A slow lookup continues in the background, and a later attempt gets its
+/// result.
 async fn look_up(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     match timeout(lookup::IN_TIME, lookup::addresses(host, port)).await {
         Ok(addresses) => addresses,

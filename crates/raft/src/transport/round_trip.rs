@@ -3,28 +3,28 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Number of measurements that count. The shortest is the network's round trip, because the others
-/// include waits for a processor.
+/// Number of recent measurements that are kept. The shortest is used as the round-trip time, because the
+/// others include CPU scheduling delays.
 const PROBES: usize = 10;
 
-/// The latest measurements.
+/// The most recent round-trip times to one peer.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RoundTrips {
     last: VecDeque<Duration>,
     is_too_long: bool,
 }
 
-/// A change that should be logged.
+/// Reports that the round-trip time has crossed the limit that the configured timeouts tolerate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RoundTripChange {
-    /// The round trip has become longer than the limit.
+    /// The round trip has become too long for the configured timeouts.
     TooLong(Duration),
-    /// The round trip is within the limit again.
+    /// The round trip is short enough for the configured timeouts again.
     Fine(Duration),
 }
 
 impl RoundTrips {
-    /// Adds a measurement and compares the round trip with `limit`.
+    /// Adds a measurement. Returns a change if the round-trip time has just crossed `limit`.
     pub(crate) fn note(&mut self, took: Duration, limit: Duration) -> Option<RoundTripChange> {
         if self.last.len() >= PROBES {
             self.last.pop_front();
@@ -42,7 +42,7 @@ impl RoundTrips {
         None
     }
 
-    /// Returns the round trip, or `None` before the first answer.
+    /// Returns the shortest recent round-trip time, or `None` before the first measurement.
     pub(crate) fn shortest(&self) -> Option<Duration> {
         self.last.iter().min().copied()
     }

@@ -1,8 +1,8 @@
 //! The layer that checks the sender of every call on the peer port, by its
 //! [metadata](crate::transport::identity).
 //!
-//! Released versions send no metadata on some calls. These name cluster and receiver in their message
-//! instead, which their service compares.
+//! Older releases send no metadata on some calls. Those calls identify the cluster and the receiver in their
+//! message instead, and their service checks that.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -79,9 +79,11 @@ fn check(context: &NodeContext, request: &mut Request<Body>) -> Result<(), Statu
 fn may_be_anonymous(context: &NodeContext, path: &str) -> bool {
     match path.strip_prefix("/kvdpeerpb.").unwrap_or_default() {
         "Lessor/Renew" | "Lessor/TimeToLive" | "Lessor/Note" | "Lessor/Recall" => true,
-        // The sender may be the member of another state, which the answer would outvote.
+        // While a peer refuses this member, the sender may have been restored from different data, and this
+        // member's hash would wrongly outvote it.
         "Integrity/HashKv" | "Integrity/Digest" => !context.peers.any_refuses(),
-        // A member without a store may not know the receiver's ID. Its message has its own ID and origin.
+        // A member without a store may not know the receiver's ID. Its message contains its own ID and origin
+        // hash.
         "Integrity/FetchStore" | "Records/Fetch" => true,
         _ => false,
     }
@@ -101,8 +103,8 @@ fn refuse(context: &NodeContext, refusal: &Refusal) -> Status {
     peer_refused(text)
 }
 
-/// Logs what to do if `peer` began with other data than this member. Both sides see the same refusal, so only
-/// having a leader tells them apart.
+/// Logs what the operator should do if `peer` was restored from different data than this member. Both sides
+/// see the same refusal, so the advice depends on whether this member has a leader.
 pub(crate) fn advise_on_other_origin(context: &NodeContext, peer: MemberId) {
     let has_leader = context.status.borrow().leader.is_some();
     if !context.refusals.allows(&format!("origin, leader: {has_leader}")) {

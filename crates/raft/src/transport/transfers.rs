@@ -1,9 +1,9 @@
 //! Counts the snapshots that are being sent to peers, so that the log keeps the entries that they
 //! need.
 //!
-//! A member that has received a snapshot needs the entries after it. If these were purged during
-//! the transfer, it would need another snapshot, and so on as long as there are writes. But a receiver
-//! whose disk hangs never finishes, so the log is kept only while a transfer advances.
+//! A member that has received a snapshot needs the entries after it. If those were purged during the
+//! transfer, it would need another snapshot, and this would repeat for as long as there are writes. But a
+//! receiver whose disk hangs never finishes, so the log is kept only while a transfer makes progress.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,23 +15,23 @@ use tokio::sync::Notify;
 /// `releaseDelayAfterSnapshot`.
 const RELEASE_DELAY: Duration = Duration::from_secs(30);
 
-/// Counts transfers.
+/// Tracks outgoing snapshot transfers, to decide whether purging the log must wait.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     counts: Mutex<TransferCounts>,
-    /// Signals the senders that they must release their snapshots.
+    /// Tells the senders to cancel their transfers and release their snapshots.
     pub(crate) cancelled: Notify,
 }
 
 #[derive(Debug, Default)]
 struct TransferCounts {
     in_flight: usize,
-    /// The time at which a peer last took a part of a snapshot.
+    /// When a peer last accepted a part of a snapshot.
     advanced_at: Option<Instant>,
     installed_at: Option<Instant>,
 }
 
-/// A transfer in progress. Dropping this ends it.
+/// A guard that counts one snapshot transfer as in progress until it is dropped.
 pub(crate) struct Transfer(Arc<Transfers>);
 
 impl Drop for Transfer {
@@ -41,24 +41,24 @@ impl Drop for Transfer {
 }
 
 impl Transfers {
-    /// Begins a transfer. Call this when the peer takes the first bytes, because the log is not
-    /// kept for an unreachable peer.
+    /// Counts a transfer as in progress. Call this only when the peer accepts the first bytes, so that the
+    /// log is not kept for an unreachable peer.
     pub(crate) fn begin(self: &Arc<Self>) -> Transfer {
         self.counts.lock().in_flight += 1;
         Transfer(self.clone())
     }
 
-    /// Notes that a peer is taking another part of its snapshot.
+    /// Records that a peer is accepting another part of its snapshot.
     pub(crate) fn advanced(&self) {
         self.counts.lock().advanced_at = Some(Instant::now());
     }
 
-    /// Notes that the peer has installed a snapshot.
+    /// Records that a peer has installed a snapshot.
     pub(crate) fn installed(&self) {
         self.counts.lock().installed_at = Some(Instant::now());
     }
 
-    /// Returns true if the log must be kept.
+    /// Returns true if purging the log must wait, because a transfer has recently made progress or completed.
     pub(crate) fn need_log(&self) -> bool {
         self.need_log_at(Instant::now())
     }

@@ -45,7 +45,7 @@ fn delete_log_and_vote(member: &TestMember) {
     std::fs::remove_file(member.dir.join("vote-copy")).expect("removed");
 }
 
-/// Lets two of three members acknowledge [`VICTIM`], while the third is down. Returns the places of the
+/// Lets two of three members acknowledge [`VICTIM`], while the third is down. Returns the indexes of the
 /// leader, the follower and the third, and a function that takes the command out of a state machine.
 fn acknowledge(cluster: &mut Cluster) -> ([usize; 3], impl Fn(&TestMember) + use<>) {
     let leader = cluster.leader();
@@ -174,7 +174,7 @@ fn members_that_are_all_in_doubt_find_out_that_nothing_was_committed() {
     cluster.converge(1);
     cluster.members.iter_mut().for_each(crash);
     for member in &cluster.members {
-        // A frame was begun at the place of the end mark.
+        // A frame was begun at the offset of the end mark.
         edit(member, VICTIM, |bytes, _| {
             let end = bytes.windows(4).rposition(|it| it == b"KVDe");
             bytes[end.expect("an end mark")..][..40].fill(0x55);

@@ -304,7 +304,7 @@ impl Cluster {
         cluster
     }
 
-    /// Adds a member without starting it. Returns its place.
+    /// Adds a member without starting it. Returns its index.
     pub(crate) fn prepare_member(&mut self, setup: Setup) -> usize {
         let id = MemberId(self.members.len() as u64 + 1);
         let dir = self.dir.path().join(id.to_string());
@@ -320,7 +320,7 @@ impl Cluster {
         self.members.iter().filter(|member| member.is_running())
     }
 
-    /// Waits until all running members agree on a running leader. Returns its place.
+    /// Waits until all running members agree on a running leader. Returns its index.
     #[track_caller]
     pub(crate) fn leader(&self) -> usize {
         self.leader_of(&(0..self.members.len()).collect::<Vec<_>>())
@@ -340,7 +340,7 @@ impl Cluster {
         })
     }
 
-    /// Returns the place of a running member that does not lead.
+    /// Returns the index of a running member that does not lead.
     pub(crate) fn follower(&self) -> usize {
         let leader = self.leader();
         let is_follower = |place: &usize| *place != leader && self.members[*place].is_running();

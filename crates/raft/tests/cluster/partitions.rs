@@ -8,7 +8,7 @@ use kvd_base::ids::MemberId;
 
 use crate::harness::{Cluster, ELECTION, Setup, eventually};
 
-/// Pairs of places that can talk, the lower one first. The leader has place 0.
+/// Pairs of member indexes that can talk, the lower one first. The leader has index 0.
 type Links = BTreeSet<(usize, usize)>;
 
 fn pairs(size: usize) -> Vec<(usize, usize)> {

@@ -1,7 +1,8 @@
 //! The memberships that may be in force: the newest committed one, and all later ones.
 //!
-//! A later one may have been replaced by another leader's entry. It counts until an entry with a higher log
-//! ID is committed. So knowledge only grows, and that of several members can be merged in any order.
+//! An uncommitted membership may have been overwritten by another leader's entry. It is kept anyway until an
+//! entry with a higher log ID is committed. Knowledge therefore only grows, and the sets of several members
+//! can be merged in any order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,17 +12,17 @@ use kvd_base::ids::MemberId;
 use crate::adapter::type_config::{LogId, PeerNode, StoredMembership};
 use crate::transport::codec::{position_in, position_out};
 
-/// The memberships that one or more members know of.
+/// The newest committed membership, and all later ones, known to one or more members.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Memberships {
     committed: Option<LogId>,
-    /// The membership at `committed`.
+    /// The membership in force at the entry `committed`.
     base: StoredMembership,
     later: BTreeMap<Option<LogId>, StoredMembership>,
 }
 
 impl Memberships {
-    /// Notes that `entry` is committed, and that `membership` is in force there.
+    /// Records that `entry` is committed, and that `membership` is in force at that entry.
     pub(crate) fn commit(&mut self, entry: Option<LogId>, membership: &StoredMembership) {
         if entry > self.committed {
             self.committed = entry;
@@ -30,14 +31,14 @@ impl Memberships {
         }
     }
 
-    /// Notes a membership that is in some log.
+    /// Records a membership that appears in some member's log but may not be committed.
     pub(crate) fn append(&mut self, membership: &StoredMembership) {
         if *membership.log_id() > self.committed {
             self.later.insert(*membership.log_id(), membership.clone());
         }
     }
 
-    /// Adds the knowledge of another member.
+    /// Adds the memberships that another member knows.
     pub(crate) fn merge(&mut self, other: &Memberships) {
         self.commit(other.committed, &other.base);
         other.later.values().for_each(|later| self.append(later));
@@ -45,11 +46,9 @@ impl Memberships {
 
     /// Returns the memberships, oldest first.
     fn all(&self) -> impl Iterator<Item = &StoredMembership> {
-        let base = self.committed.map(|_| &self.base);
-        base.into_iter().chain(self.later.values())
+        self.committed.map(|_| &self.base).into_iter().chain(self.later.values())
     }
 
-    /// Returns the log IDs of the memberships.
     pub(crate) fn ids(&self) -> Vec<Option<LogId>> {
         self.all().map(|it| *it.log_id()).collect()
     }

@@ -3,14 +3,14 @@
 //! A history is up to three entries after the founding of a cluster. Each adds a voter, removes one or
 //! changes none, and is on any quorum of its membership. Member 0 then falls back to any earlier entry, as by
 //! a loss or a repair from a lagging peer, with or without its copy of the memberships. Any set of the others
-//! answers.
+//! responds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvd_base::ids::MemberId;
 
 use super::Memberships;
-use super::round::{Answer, Round, Step};
+use super::round::{Response, Round, Step};
 use crate::adapter::type_config::{Membership, PeerNode, StoredMembership, log_id};
 use crate::wal::{Doubt, LogId};
 
@@ -22,9 +22,9 @@ type Set = u32;
 
 #[derive(Debug, Clone)]
 struct History {
-    /// The voters at each entry.
+    /// The voter set in force at each log index.
     voters: Vec<Set>,
-    /// The last entry of each member.
+    /// The index of each member's last entry.
     last: [usize; MEMBERS],
 }
 
@@ -78,21 +78,21 @@ impl History {
         for member in members(running) {
             let last = if member == 0 { kept } else { self.last[member] };
             newest = newest.max(last);
-            let answer = Answer {
+            let response = Response {
                 term: 1,
                 last: Some(entry(last)),
-                synced: doubt.synced.filter(|_| member == 0),
-                tells_memberships: true,
+                synced: if member == 0 { doubt.synced } else { None },
+                reports_memberships: true,
                 has_lost_memberships: member == 0 && !has_copy,
-                ..Answer::default()
+                ..Response::default()
             };
-            round.answers.insert(MemberId(member as u64), answer);
+            round.responses.insert(MemberId(member as u64), response);
         }
         round.memberships = self.memberships(newest);
         round.decide(doubt, &round)
     }
 
-    /// Checks all losses after this history and its successors. Returns their number.
+    /// Checks every possible loss of entries in this history and its successors. Returns the number of cases.
     fn check(&self) -> usize {
         let mut cases = 0;
         let everybody = (1 << MEMBERS) - 1;

@@ -1,11 +1,11 @@
 //! Keeps a replication stream from holding back a purge.
 //!
 //! openraft postpones a purge while any stream may still send the entries. A follower whose disk hangs keeps
-//! its stream open forever. So once [a purge is decided](crate::log_store::purge), a session ends if it still
-//! waits for replies about those entries.
+//! its stream open forever. So once [a purge is decided](crate::log_store::purge), a session is closed if it
+//! is still waiting for replies about those entries.
 //!
-//! Its unanswered requests become the peer's *backlog*. The peer gets neither entries nor a snapshot until it
-//! has answered them or the connection breaks, because they would only pile up behind its disk.
+//! Its outstanding requests become the peer's *backlog*. The peer gets neither entries nor a snapshot until
+//! it has responded to them or the connection breaks, because new data would only pile up behind its disk.
 
 use std::future::poll_fn;
 
@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Link;
 
-/// The backlog of one peer.
+/// Tracks the requests that a peer had not responded to when the leader gave up on its session.
 #[derive(Default)]
 pub(crate) struct Backlog {
     /// The last entry that the leader has decided to purge.
@@ -27,7 +27,7 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    /// Ends the peer's session if it waits for a reply about an entry up to `index`.
+    /// Closes the peer's session if it is still waiting for the acknowledgement of an entry up to `index`.
     pub(crate) fn release_log(&self, index: u64) {
         self.purge_index.send_if_modified(|current| {
             let is_higher = index > *current;
@@ -36,13 +36,13 @@ impl Backlog {
         });
     }
 
-    /// Returns true until the peer has answered the requests of the session that was ended.
+    /// Returns true until the peer has responded to all requests of the abandoned session, or its connection
+    /// breaks.
     pub(crate) fn is_outstanding(&self) -> bool {
-        let draining = self.draining.lock();
-        draining.as_ref().is_some_and(|task| !task.is_finished())
+        self.draining.lock().as_ref().is_some_and(|task| !task.is_finished())
     }
 
-    /// Returns the current index of [`Backlog::release_log`], and then each higher one.
+    /// Yields the last index passed to [`Backlog::release_log`], and then each higher one.
     pub(super) fn purge_indexes(&self) -> BoxStream<'static, u64> {
         let mut receiver = self.purge_index.subscribe();
         receiver.mark_changed();
@@ -54,11 +54,12 @@ impl Backlog {
         indexes.fuse().boxed()
     }
 
-    /// Closes `link` for requests. The peer ends the stream after its last reply.
+    /// Closes the sending side of `link`, and reads the remaining replies in the background. The peer closes
+    /// the stream after its last reply.
     pub(super) fn drain(&self, link: Link) {
         let mut replies = link.replies;
         let task = tokio::spawn(async move {
-            // The next session reports a broken connection.
+            // Ignore the error. If the connection is broken, the next session reports that.
             while poll_fn(|cx| replies.poll_reply(cx)).await.is_ok() {}
         });
         *self.draining.lock() = Some(AbortOnDropHandle::new(task));

@@ -1,8 +1,9 @@
 //! Opens the connections for entries, forwarded requests and snapshots before they are needed.
 //!
-//! A firewall or an expired certificate may block new connections and let established ones live. A member
-//! that dialled only after its election would then reach its followers with heartbeats, but not with entries.
-//! So whenever a peer answers on the control connection, each missing connection is opened with a probe.
+//! A firewall or an expired certificate may block new connections while established ones keep working. A
+//! member that dialled only after its election would then reach its followers with heartbeats, but not with
+//! entries. So whenever a peer responds on the control connection, each missing connection is opened with a
+//! probe.
 //!
 //! If that keeps failing, the connection is *blocked*. A peer that cannot receive entries counts as
 //! unreachable, and gets neither heartbeats nor vote requests. It then tells its clients that it has no
@@ -20,11 +21,11 @@ use crate::limits::Purpose;
 /// Number of consecutive failures after which a connection is blocked. One lost packet can cause the first.
 const FAILURES_MIN: u32 = 2;
 
-/// The consecutive failures to open each connection to a peer whose control connection works.
+/// Counts consecutive failures to open each kind of connection to a peer whose control connection works.
 #[derive(Default)]
-pub(crate) struct Failures(Mutex<BTreeMap<Purpose, u32>>);
+pub(crate) struct ConnectFailures(Mutex<BTreeMap<Purpose, u32>>);
 
-impl Failures {
+impl ConnectFailures {
     pub(crate) fn is_blocked(&self, purpose: Purpose) -> bool {
         self.0.lock().get(&purpose) >= Some(&FAILURES_MIN)
     }
@@ -39,15 +40,15 @@ impl Failures {
     }
 }
 
-/// Returns the connections to `peer` that must be opened.
+/// Returns the kinds of connection to `peer` that are not known to work, and must be opened.
 pub(crate) fn missing(peer: &Peer) -> impl Iterator<Item = Purpose> {
     [Purpose::Append, Purpose::Forward, Purpose::Snapshot]
         .into_iter()
         .filter(|it| !peer.channel(*it).is_verified() || peer.failures.is_blocked(*it))
 }
 
-/// Opens one connection. The probe has no time limit, because it may wait behind entries on a slow link. The
-/// pings of the connection end it if the peer is silent.
+/// Opens one connection by sending a probe on it. The probe has no timeout, because it may wait behind
+/// entries on a slow link. If the peer is silent, HTTP/2 pings close the connection.
 pub(crate) async fn open(peer: Arc<Peer>, purpose: Purpose) {
     let request = peer.request(pb::ProbeRequest::default());
     match peer.client(purpose).probe(request).await {

@@ -2,24 +2,24 @@
 
 use std::time::Instant;
 
-/// The processes that have spoken for a member, by the random numbers that they drew.
+/// The process IDs seen from one member. Each process draws a random ID at startup.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Processes {
     current: Option<u64>,
     /// Earlier processes, the most recent one last.
     past: Vec<u64>,
-    /// The time at which the current process was noticed to have replaced another.
+    /// When this member last noticed that the peer had restarted.
     pub(super) replaced: Option<Instant>,
 }
 
 impl Processes {
-    /// Number of remembered earlier processes. An old process may still send messages while it
-    /// ends, and must not be taken for a new one.
+    /// Number of earlier process IDs that are remembered. An old process may still send messages while it
+    /// exits, and must not be mistaken for a new one.
     const PAST_MAX: usize = 8;
 
-    /// Notes the sending process. Returns true if it is a new process that replaces another.
+    /// Records the process ID of a message. Returns true if it shows that the peer has restarted.
     pub(super) fn has_changed(&mut self, process: u64) -> bool {
-        // Zero comes from an older version of kvd, which sends no number.
+        // Zero comes from an older version of kvd, which sends no process ID.
         if process == 0 || self.current == Some(process) || self.past.contains(&process) {
             return false;
         }

@@ -1,28 +1,27 @@
-//! Progress of a snapshot's transfer, for the log and the metrics.
+//! Tracks the progress of a snapshot transfer, for log messages and metrics.
 
 use std::time::{Duration, Instant};
 
 use kvd_base::ids::MemberId;
 
-/// Interval between two log lines.
+/// Interval between two progress messages in the log.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Progress of one transfer. Dropping it logs the end of the transfer.
-pub(crate) struct Pace {
+/// The progress of one snapshot transfer. Dropping it logs whether the transfer completed.
+pub(crate) struct TransferProgress {
     what: &'static str,
     peer: MemberId,
-    /// Approximate size of the whole. The peer may be wrong.
+    /// Estimated size of the snapshot in bytes. It may come from the peer, and may be wrong.
     total: u64,
     bytes: u64,
-    /// The part of `bytes` that passed before the transfer was resumed.
+    /// The bytes that were transferred before this stream resumed. They are excluded from the rate.
     skipped: u64,
     started: Instant,
     last_line: Instant,
     is_complete: bool,
 }
 
-/// Logs the outcome of the transfer.
-impl Drop for Pace {
+impl Drop for TransferProgress {
     fn drop(&mut self) {
         let what = self.what;
         let took = self.started.elapsed();
@@ -37,12 +36,12 @@ impl Drop for Pace {
     }
 }
 
-impl Pace {
-    /// Begins a transfer of about `total` bytes.
-    pub(crate) fn begin(what: &'static str, peer: MemberId, total: u64) -> Pace {
+impl TransferProgress {
+    /// Logs the start of a transfer of about `total` bytes.
+    pub(crate) fn begin(what: &'static str, peer: MemberId, total: u64) -> TransferProgress {
         tracing::info!(peer = format!("{peer:x}"), about_bytes = total, "{what}");
         let now = Instant::now();
-        Pace {
+        TransferProgress {
             what,
             peer,
             total,
@@ -59,7 +58,7 @@ impl Pace {
         (self.bytes, self.skipped) = (offset, offset);
     }
 
-    /// Counts further bytes. Logs the progress at intervals.
+    /// Adds `bytes` to the count, and periodically logs the progress.
     pub(crate) fn advance(&mut self, bytes: usize) {
         self.bytes = self.bytes.saturating_add(bytes as u64);
         let now = Instant::now();
@@ -77,25 +76,22 @@ impl Pace {
         );
     }
 
-    /// Marks the transfer as complete.
     pub(crate) fn complete(&mut self) {
         self.is_complete = true;
     }
 
-    /// Bytes so far.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Approximate number of bytes in all.
+    /// Returns the estimated size of the snapshot in bytes.
     pub(crate) fn total(&self) -> u64 {
         self.total
     }
 
     /// Progress in percent, or 0 if the size is unknown.
     fn percent(&self) -> u64 {
-        let hundredths = self.bytes.saturating_mul(100);
-        hundredths.checked_div(self.total).unwrap_or(0).min(100)
+        self.bytes.saturating_mul(100).checked_div(self.total).unwrap_or(0).min(100)
     }
 
     fn rate(&self, now: Instant) -> u64 {
@@ -110,13 +106,13 @@ mod tests {
 
     #[test]
     fn the_percentage_needs_a_known_size() {
-        let mut pace = Pace::begin("sending a snapshot", MemberId(7), 200);
-        assert_eq!(pace.percent(), 0);
-        pace.advance(50);
-        assert_eq!((pace.bytes(), pace.percent()), (50, 25));
-        pace.advance(500);
-        assert_eq!(pace.percent(), 100);
-        let unknown = Pace::begin("sending a snapshot", MemberId(7), 0);
+        let mut progress = TransferProgress::begin("sending a snapshot", MemberId(7), 200);
+        assert_eq!(progress.percent(), 0);
+        progress.advance(50);
+        assert_eq!((progress.bytes(), progress.percent()), (50, 25));
+        progress.advance(500);
+        assert_eq!(progress.percent(), 100);
+        let unknown = TransferProgress::begin("sending a snapshot", MemberId(7), 0);
         assert_eq!(unknown.percent(), 0);
     }
 }
