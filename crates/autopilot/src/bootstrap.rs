@@ -6,7 +6,7 @@
 //! replaced counts as another disk. A *configuration* `C` is the sorted list of all N founders:
 //! name, peer URLs and nonce. A disk keeps at most one *promise* `(epoch, C)`, and stores it
 //! durably before any other member hears of it. Members ask one another in rounds. Each round's
-//! answers are used once, in [`decide`]:
+//! responses are used once, in [`decide`]:
 //!
 //! - The founder with the lowest name proposes. When all founders and all other listed addresses
 //!   have answered, it promises `(e, C)`, with an epoch above all that it has heard of.
@@ -121,7 +121,7 @@ pub struct Started {
     pub members: Vec<KnownMember>,
 }
 
-/// The answer of a process on its peer port to `GET /autopilot/identity`.
+/// The response of a process on its peer port to `GET /autopilot/identity`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PeerIdentity {
@@ -169,7 +169,7 @@ pub enum Desired {
 /// The results of one round of questions.
 #[derive(Clone, Debug, Default)]
 pub struct Round {
-    /// All answers with their addresses. This member's own answer may be among them.
+    /// All responses with their addresses. This member's own response may be among them.
     pub answers: Vec<(String, PeerIdentity)>,
     /// Addresses that did not answer, and sources that could not be looked up, with the reason.
     pub silent: Vec<(String, String)>,
@@ -197,14 +197,14 @@ pub enum Step {
     Refuse(String),
 }
 
-/// Decides the next step after a round. All answers must have been asked for after the last promise
+/// Decides the next step after a round. All responses must have been asked for after the last promise
 /// was stored.
 pub fn decide(this: &ThisMember, round: &Round) -> Step {
     let others: Vec<&PeerIdentity> = others(this, round).collect();
     if let Some(twin) = others.iter().find(|other| other.name == this.founder.name) {
         return Step::Refuse(format!(
-            "another process with other data answers as {:?}, at {}: two members with one name; \
-             stop one of the two",
+            "another process with different data also uses the name {:?}, at {}: two members with \
+             one name; stop one of them",
             twin.name,
             twin.peer_urls.join(", ")
         ));
@@ -228,14 +228,14 @@ pub fn seen(this: &ThisMember, round: &Round) -> Vec<Seen> {
     let mut all: Vec<Seen> = round
         .answers
         .iter()
-        .filter(|(_, answer)| answer.nonce != this.founder.nonce)
-        .map(|(address, answer)| Seen {
+        .filter(|(_, identity)| identity.nonce != this.founder.nonce)
+        .map(|(address, identity)| Seen {
             address: address.clone(),
-            name: answer.name.clone(),
-            state: match (&answer.started, &answer.promise) {
-                _ if answer.token != this.token => format!(
+            name: identity.name.clone(),
+            state: match (&identity.started, &identity.promise) {
+                _ if identity.token != this.token => format!(
                     "stranger: its cluster has the token {:?}, this member has {:?}",
-                    answer.token, this.token
+                    identity.token, this.token
                 ),
                 (Some(started), _) => format!("started: cluster {}", started.cluster_id),
                 (None, Some(promise)) => format!("promised: {}", promise.names()),
@@ -252,12 +252,12 @@ pub fn seen(this: &ThisMember, round: &Round) -> Vec<Seen> {
     all
 }
 
-/// Returns the answers with this cluster's token, each process once, without this member itself.
+/// Returns the responses with this cluster's token, each process once, without this member itself.
 fn others<'a>(this: &'a ThisMember, round: &'a Round) -> impl Iterator<Item = &'a PeerIdentity> {
     let mut by_process: BTreeMap<(&str, &str), &PeerIdentity> = BTreeMap::new();
-    for (_, answer) in &round.answers {
-        if answer.token == this.token && answer.nonce != this.founder.nonce {
-            by_process.insert((&answer.name, &answer.nonce), answer);
+    for (_, identity) in &round.answers {
+        if identity.token == this.token && identity.nonce != this.founder.nonce {
+            by_process.insert((&identity.name, &identity.nonce), identity);
         }
     }
     by_process.into_values()
@@ -266,8 +266,8 @@ fn others<'a>(this: &'a ThisMember, round: &'a Round) -> impl Iterator<Item = &'
 fn join(started: &[&PeerIdentity]) -> Step {
     let mut clusters: BTreeMap<&str, Option<Vec<String>>> = BTreeMap::new();
     let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for answer in started {
-        let Some(cluster) = &answer.started else {
+    for identity in started {
+        let Some(cluster) = &identity.started else {
             continue;
         };
         let leader = cluster
@@ -278,15 +278,15 @@ fn join(started: &[&PeerIdentity]) -> Step {
         if let Some(leader) = leader {
             *entry = Some(leader.peer_urls.clone());
         }
-        names.entry(&cluster.cluster_id).or_default().push(&answer.name);
+        names.entry(&cluster.cluster_id).or_default().push(&identity.name);
     }
     let listed = names
         .iter()
         .map(|(id, names)| format!("{id} ({})", names.join(", ")))
         .collect::<Vec<_>>()
         .join(" and ");
-    let mut led = clusters.iter().filter_map(|(id, leader)| Some((id, leader.as_ref()?)));
-    match (led.next(), led.next()) {
+    let mut with_leader = clusters.iter().filter_map(|(id, leader)| Some((id, leader.as_ref()?)));
+    match (with_leader.next(), with_leader.next()) {
         (Some((id, leader)), None) => {
             Step::Join { cluster_id: (*id).to_owned(), leader: leader.clone() }
         }
@@ -295,7 +295,7 @@ fn join(started: &[&PeerIdentity]) -> Step {
              of its members is missing"
         )),
         (Some(_), Some(_)) => Step::Refuse(format!(
-            "several clusters with the same token answer, {listed}: give each its own \
+            "found several clusters with the same token, {listed}: give each its own \
              --initial-cluster-token and --discovery-dns"
         )),
     }
@@ -357,20 +357,23 @@ fn universe(this: &ThisMember, expect: u32, others: &[&PeerIdentity]) -> Result<
             )));
         }
         // A host that has promised keeps to the names in its promise.
-        let promised = this
+        let newest_promise = this
             .promise
             .iter()
             .chain(others.iter().filter_map(|o| o.promise.as_ref()))
             .max_by_key(|promise| promise.epoch);
-        if let Some(promise) = promised.filter(|promise| promise.has(&this.founder.name)) {
-            let names = promise.founders.iter().map(|f| f.name.clone());
-            let (there, gone): (Vec<_>, Vec<_>) = names.partition(|name| has_answered(name));
+        if let Some(promise) = newest_promise.filter(|promise| promise.has(&this.founder.name)) {
+            let (there, gone): (Vec<_>, Vec<_>) = promise
+                .founders
+                .iter()
+                .map(|f| f.name.clone())
+                .partition(|name| has_answered(name));
             return if gone.is_empty() { Ok(there) } else { Err(missing(gone)) };
         }
         names.truncate(expect);
         if !names.contains(&this.founder.name) {
             return Err(Step::Wait(format!(
-                "waiting for {} to begin the cluster, before joining it",
+                "waiting for {} to create the cluster before joining it",
                 names.join(", ")
             )));
         }
@@ -381,7 +384,7 @@ fn universe(this: &ThisMember, expect: u32, others: &[&PeerIdentity]) -> Result<
     if !(this.first_ordinal..=last).contains(&number) {
         return Err(Step::Wait(format!(
             "{} is not one of the first {expect} members: waiting for {set}-{} to {set}-{last} to \
-             begin the cluster, before joining it",
+             create the cluster before joining it",
             this.founder.name, this.first_ordinal
         )));
     }
@@ -403,8 +406,9 @@ fn newer<'a>(
     others: &[&'a PeerIdentity],
     universe: &[String],
 ) -> Option<&'a Promise> {
-    let promises = others.iter().filter_map(|other| other.promise.as_ref());
-    promises
+    others
+        .iter()
+        .filter_map(|other| other.promise.as_ref())
         .filter(|promise| {
             promise.epoch > epoch(&this.promise)
                 && promise.founders.contains(&this.founder)
@@ -428,8 +432,9 @@ fn kept(this: &ThisMember, founders: &[Founder]) -> Result<(), String> {
         Ok(())
     } else {
         Err(format!(
-            "this disk has promised to begin with {}, and they may have begun: it cannot begin \
-             without {}; start them, or if that cluster was never used remove this data directory",
+            "this member has already agreed to form a cluster of {}, which may be running, so it \
+             cannot form one without {}; start the missing members or, if that cluster was never \
+             used, remove this data directory",
             old.names(),
             lacks.join(", ")
         ))
@@ -446,8 +451,10 @@ fn propose(
     if !leads {
         let first = universe.first().map_or("", String::as_str);
         return Step::Wait(match &this.promise {
-            Some(promise) => format!("waiting for {} to promise the same", promise.names()),
-            None => format!("waiting for {first} to propose the first members"),
+            Some(promise) => {
+                format!("waiting for {} to agree on the initial members", promise.names())
+            }
+            None => format!("waiting for {first} to propose the initial members"),
         });
     }
     if let Some(why) = held_back(this, round, others) {
@@ -469,7 +476,7 @@ fn propose(
             .map(|pair| pair[0].name.as_str())
             .collect();
         return Step::Refuse(format!(
-            "two processes with different data answer as {}: stop one of them",
+            "two processes with different data use the name {}: stop one of them",
             twins.join(", ")
         ));
     }
@@ -489,7 +496,10 @@ fn propose(
                     .filter(|other| universe.contains(&other.name) && !agrees(other))
                     .map(|other| other.name.as_str())
                     .collect();
-                return Step::Wait(format!("waiting for {} to promise the same", names.join(", ")));
+                return Step::Wait(format!(
+                    "waiting for {} to agree on the initial members",
+                    names.join(", ")
+                ));
             }
         }
         _ => {}
@@ -505,22 +515,21 @@ fn epoch(promise: &Option<Promise>) -> u64 {
 fn held_back(this: &ThisMember, round: &Round, others: &[&PeerIdentity]) -> Option<String> {
     if let Some((address, why)) = round.silent.first() {
         return Some(format!(
-            "{address} was found and does not answer ({why}): it may belong to an existing \
-             cluster; no cluster begins before it answers or is no longer listed"
+            "{address} was discovered but does not answer ({why}): it may belong to an existing \
+             cluster, so no cluster is created until it answers or is no longer listed"
         ));
     }
     let answering = others.len() + 1;
     match round.desired {
         Desired::Unasked => None,
         Desired::Unknown => Some(
-            "the wanted number of members is unknown: no cluster begins before it can be \
-             read"
+            "the desired number of members is unknown: no cluster is created until it can be read"
                 .to_owned(),
         ),
         Desired::Count(desired) if answering * 2 > desired as usize => None,
         Desired::Count(desired) => Some(format!(
-            "{answering} of {desired} wanted members answer, including {}: no cluster begins before \
-             more than half do",
+            "{answering} of {desired} desired members are reachable, including {}: no cluster is \
+             created until more than half are",
             this.founder.name
         )),
     }

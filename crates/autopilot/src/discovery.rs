@@ -1,4 +1,4 @@
-//! `--discovery-dns`: the places to look for other members.
+//! `--discovery-dns`: where to find other members.
 //!
 //! ```text
 //! etcd.kvd.svc.cluster.local        every address of the name, at the port of this member's peers
@@ -8,7 +8,7 @@
 
 use std::fmt;
 
-/// A place to look for members.
+/// A source of member addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
     /// All addresses of a host. The host may itself be an address.
@@ -32,12 +32,13 @@ impl fmt::Display for Source {
     }
 }
 
-/// Parses a list of places. Entries without a port get `port`.
+/// Parses a list of sources. Entries without a port get `port`.
 ///
-/// Errors: the invalid entry.
+/// Fails with the first invalid entry.
 pub fn parse(text: &str, port: u16) -> Result<Vec<Source>, String> {
-    let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
-    entries
+    text.split(',')
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty())
         .map(|entry| match entry.strip_prefix("file:") {
             Some(path) if !path.is_empty() => Ok(Source::File(path.to_owned())),
             Some(_) => Err(entry.to_owned()),
@@ -48,7 +49,7 @@ pub fn parse(text: &str, port: u16) -> Result<Vec<Source>, String> {
 
 /// Parses the lines of a file. Empty lines and lines that begin with `#` are skipped.
 ///
-/// Errors: the invalid line.
+/// Fails with the first invalid line.
 pub fn parse_lines(text: &str, port: u16) -> Result<Vec<Source>, String> {
     let lines =
         text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));

@@ -81,8 +81,7 @@ pub fn is_surplus(name: &str, desired: u32, first_ordinal: u32) -> Option<bool> 
 /// Returns true if no member's name ends in a number. Then names do not tell which members are
 /// wanted, so members are counted.
 fn is_counted(view: &View) -> bool {
-    let mut members = view.members.iter();
-    members.all(|member| name::ordinal(member.called()).is_none())
+    view.members.iter().all(|member| name::ordinal(member.called()).is_none())
 }
 
 fn answering(view: &View) -> usize {
@@ -100,7 +99,7 @@ pub fn goes_for_good(view: &View, name: &str, desired: u32, first_ordinal: u32) 
 /// Rules for removing dead members that may come back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cleanup {
-    /// Time without an answer after which a member counts as dead.
+    /// Time without a response after which a member counts as dead.
     pub threshold: Duration,
     /// Minimum number of voters that must remain.
     pub min_quorum: u32,
@@ -202,7 +201,8 @@ pub fn plan(view: &View, policy: &Policy) -> Plan {
         match (wish, refused) {
             (Ok(action), None) if plan.next.is_none() => plan.next = Some(action),
             (Ok(action), None) => {
-                let why = format!("{}; another change comes first", action.why);
+                let why =
+                    format!("{}; waiting for another membership change to finish", action.why);
                 plan.held.push((member.id, why));
             }
             (_, Some(why)) => plan.held.push((member.id, why)),
@@ -220,19 +220,20 @@ fn wish(view: &View, policy: &Policy, member: &Member) -> Option<Result<Action, 
     if member.is_surplus(view.desired, policy.first_ordinal) == Some(true) {
         let desired = view.desired.unwrap_or(0);
         if member.answers() {
-            let why =
-                format!("{desired} members are wanted: it leaves when its process is stopped");
+            let why = format!(
+                "the desired size is {desired}: it will be removed once its process is stopped"
+            );
             return Some(Err(why));
         }
         if silent < policy.leave_after {
             let why = format!(
-                "{desired} members are wanted and it does not answer: it is removed after {} s",
+                "the desired size is {desired} and it is unreachable: it will be removed after {} s",
                 policy.leave_after.as_secs()
             );
             return Some(Err(why));
         }
         let why = format!(
-            "{desired} members are wanted, and it has not answered for {} s",
+            "the desired size is {desired}, and it has not answered for {} s",
             silent.as_secs()
         );
         return Some(Ok(act_on(member, Kind::Leave, why)));
@@ -279,14 +280,15 @@ fn one_too_many(view: &View, policy: &Policy, member: &Member) -> Option<Result<
     let seconds = member.unreachable_for.as_secs();
     if longest.id != member.id {
         let why = format!(
-            "{desired} members are wanted of {all}, and {} has been silent for longer",
+            "the desired size is {desired}, not {all}, but {} has been unreachable for longer",
             longest.called()
         );
         return Some(Err(why));
     }
     if member.unreachable_for < policy.leave_after {
         let why = format!(
-            "{desired} members are wanted of {all}, and it does not answer: it is removed after {} s",
+            "the desired size is {desired}, not {all}, and it is unreachable: it will be removed \
+             after {} s",
             policy.leave_after.as_secs()
         );
         return Some(Err(why));
@@ -295,7 +297,7 @@ fn one_too_many(view: &View, policy: &Policy, member: &Member) -> Option<Result<
         kind: Kind::Leave,
         id: member.id,
         why: format!(
-            "{desired} members are wanted of {all}, and it has not answered for {seconds} s"
+            "the desired size is {desired}, not {all}, and it has not answered for {seconds} s"
         ),
     }))
 }
@@ -314,14 +316,14 @@ fn learner(policy: &Policy, member: &Member) -> Option<Result<Action, String>> {
     }
     if member.caught_up_for.is_none() {
         return Some(Err(match member.lag {
-            Some(lag) => format!("it lacks {lag} entries of the log"),
-            None => "it is unknown how much of the log it has".to_owned(),
+            Some(lag) => format!("it is {lag} log entries behind"),
+            None => "its replication progress is unknown".to_owned(),
         }));
     }
     let stable = member.stable_for();
     if stable < policy.stabilization {
         let why = format!(
-            "it has been healthy for {:.1} s; it is promoted after {:.1} s",
+            "it has been healthy for {:.1} s; it will be promoted after {:.1} s",
             stable.as_secs_f64(),
             policy.stabilization.as_secs_f64()
         );
@@ -336,7 +338,7 @@ fn learner(policy: &Policy, member: &Member) -> Option<Result<Action, String>> {
 fn change_under_way(view: &View, id: MemberId) -> Option<String> {
     let mut others = view.members.iter().filter(|member| member.id != id);
     let joining = others.find(|member| !member.learner && !member.votes)?;
-    Some(format!("{} must get its vote first", joining.called()))
+    Some(format!("{} must become a voter first", joining.called()))
 }
 
 fn quorum(voters: usize) -> usize {
@@ -345,7 +347,7 @@ fn quorum(voters: usize) -> usize {
 
 /// Checks that an action keeps the cluster safe.
 ///
-/// Errors: the reason why it does not.
+/// Fails with the reason if it does not.
 fn refusal(view: &View, policy: &Policy, member: &Member, kind: Kind) -> Result<(), String> {
     match kind {
         Kind::Promote | Kind::Abandoned | Kind::Join => Ok(()),
@@ -371,11 +373,14 @@ fn check_removal(view: &View, member: &Member, least: usize) -> Result<(), Strin
         healthy += usize::from(other.answers());
     }
     if voters < least.max(1) {
-        return Err(format!("{voters} voters would remain, but at least {} must", least.max(1)));
+        return Err(format!(
+            "{voters} voters would remain, but at least {} are required",
+            least.max(1)
+        ));
     }
     if healthy < quorum(voters) {
         return Err(format!(
-            "without it {healthy} of {voters} voters answer, but {} must",
+            "without it, {healthy} of {voters} voters would be reachable, but a quorum needs {}",
             quorum(voters)
         ));
     }
@@ -417,13 +422,12 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
         == Some(true)
     {
         return Admission::Wait(format!(
-            "{} members are wanted, and {} is not one of them",
+            "the desired size is {}, which does not include {}",
             view.desired.unwrap_or(0),
             who.name
         ));
     }
-    let old = view.members.iter().find(|member| shares_url_or_name(member, who));
-    if let Some(old) = old {
+    if let Some(old) = view.members.iter().find(|member| shares_url_or_name(member, who)) {
         return replace(view, policy, who, old);
     }
     if let Some(desired) = view.desired.filter(|desired| *desired > 0)
@@ -431,7 +435,9 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
         && is_counted(view)
         && answering(view) >= desired as usize
     {
-        return Admission::Wait(format!("{desired} members are wanted, and as many answer"));
+        return Admission::Wait(format!(
+            "the desired size is {desired}, and that many members are already reachable"
+        ));
     }
     if let Some(why) = change_under_way(view, who.id) {
         return Admission::Wait(why);
@@ -449,7 +455,7 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
     if healthy >= quorum(voters.len()) {
         Admission::Add
     } else {
-        Admission::Wait(format!("{healthy} of {} voters answer", voters.len()))
+        Admission::Wait(format!("no quorum: {healthy} of {} voters are reachable", voters.len()))
     }
 }
 
@@ -462,13 +468,13 @@ fn replace(view: &View, policy: &Policy, who: &Applicant, old: &Member) -> Admis
     let called = old.called();
     if old.local {
         return Admission::Refuse(format!(
-            "the leader itself is {called}: two members with one name"
+            "the leader is also named {called}: two members with one name"
         ));
     }
     if old.answers() {
         return Admission::Refuse(format!(
-            "{called} (member {:x}) answers with its own disk: two members with one name, or \
-             an old process that has just ended",
+            "{called} (member {:x}) is still running with its own disk: either there are two members \
+             with one name, or the old process has only just exited",
             old.id
         ));
     }
@@ -479,7 +485,7 @@ fn replace(view: &View, policy: &Policy, who: &Applicant, old: &Member) -> Admis
         Ok(()) => Admission::Replace(Action {
             kind: Kind::Replace,
             id: old.id,
-            why: format!("{} came back without the disk of {called} ({:x})", who.name, old.id),
+            why: format!("{} has restarted without the data of {called} ({:x})", who.name, old.id),
         }),
         Err(why) => Admission::Wait(format!("the old {called} cannot be removed: {why}")),
     }
@@ -487,8 +493,7 @@ fn replace(view: &View, policy: &Policy, who: &Applicant, old: &Member) -> Admis
 
 /// Returns the members that count for the quorum.
 fn voters(view: &View) -> Vec<&Member> {
-    let members = view.members.iter();
-    members.filter(|member| member.votes).collect()
+    view.members.iter().filter(|member| member.votes).collect()
 }
 
 /// Returns the number of voters that may fail before the quorum is lost.

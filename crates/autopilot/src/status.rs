@@ -138,7 +138,7 @@ pub struct MemberStatus {
 pub struct Seen {
     /// The address, or the name of a file that cannot be read.
     pub address: String,
-    /// The name in its answer. Empty if it did not answer.
+    /// The name in its response. Empty if it did not answer.
     pub name: String,
     /// The result: `empty`, `promised`, `started`, `stranger`, or the reason why there is no
     /// answer.

@@ -13,18 +13,22 @@ const BEHIND_MAX: u64 = 5_000;
 const CLOCKS_MAX: f64 = 1.0;
 
 pub(crate) fn of_members(members: &[MemberView]) -> impl Iterator<Item = Finding> {
+    let election_timeouts = if is_only_minority_slower(members) {
+        None
+    } else {
+        of_timer(members, "--election-timeout", |it| it.election_timeout_ms)
+    };
     let findings = [
         of_clocks(members),
         of_timer(members, "--heartbeat-interval", |it| it.heartbeat_interval_ms),
-        of_timer(members, "--election-timeout", |it| it.election_timeout_ms)
-            .filter(|_| !is_only_minority_slower(members)),
+        election_timeouts,
         of_versions(members, |it| Some(&it.inspection.kvd_version))
             .or_else(|| of_versions(members, |it| Some(&it.presence.status()?.version))),
     ];
     findings.into_iter().flatten().chain(of_logs(members))
 }
 
-/// Compares the clocks. Each was read at some time between its question and its answer.
+/// Compares the clocks. Each was read at some time between the request and the response.
 fn of_clocks(members: &[MemberView]) -> Option<Finding> {
     let offsets = members.iter().filter_map(|member| {
         let timing = member.inspection.timing.filter(|it| it.clock_ms > 0)?;

@@ -19,7 +19,7 @@ const FULL: f64 = 0.8;
 const UNUSED: (f64, i64) = (0.5, 256 << 20);
 /// The 99th percentile of a sync, in seconds, above which a disk is too slow for the default timeouts.
 const SYNC_MAX: f64 = 0.064;
-/// The same for a message to another member and its answer.
+/// The same for a message to another member and its response.
 const ROUND_TRIP_MAX: f64 = 0.256;
 /// Number of values that a percentile needs. Fewer would tell how busy the machine was at the start.
 pub const VALUES_MIN: f64 = 1000.0;

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-/// The answer of `/v1/busiest`.
+/// The response of `/v1/busiest`.
 #[derive(Deserialize)]
 struct Report {
     seconds: f64,
@@ -40,7 +40,7 @@ pub struct LoadRow {
     pub writes: f64,
     /// Number of watch events.
     pub events: f64,
-    /// Bytes of all requests, answers and events.
+    /// Bytes of all requests, responses and events.
     pub bytes: f64,
     /// Number of failed calls.
     pub errors: f64,
@@ -69,10 +69,10 @@ pub struct Load {
 }
 
 impl Load {
-    /// Adds up the members' answers to `/v1/busiest`. `show` makes a prefix printable.
-    pub fn sum(answers: impl Iterator<Item = String>, show: fn(&[u8]) -> String) -> Load {
+    /// Adds up the members' responses to `/v1/busiest`. `show` makes a prefix printable.
+    pub fn sum(responses: impl Iterator<Item = String>, show: fn(&[u8]) -> String) -> Load {
         let reports: Vec<Report> =
-            answers.filter_map(|text| serde_json::from_str(&text).ok()).collect();
+            responses.filter_map(|text| serde_json::from_str(&text).ok()).collect();
         Load {
             prefixes: rows(
                 &reports,

@@ -32,8 +32,7 @@ pub struct ClusterView {
 impl ClusterView {
     /// Returns true if any member has a leader.
     pub(crate) fn reports_leader(&self) -> bool {
-        let mut statuses = self.members.iter().filter_map(|it| it.presence.status());
-        statuses.any(|status| status.leader != 0)
+        self.members.iter().filter_map(|it| it.presence.status()).any(|status| status.leader != 0)
     }
 
     /// Returns the names of the members that refuse the one that answers, with their reasons.
@@ -53,9 +52,9 @@ pub struct MemberView {
     pub member: Member,
     /// Its status, or the reason why there is none.
     pub presence: Presence,
-    /// Its answer. For etcd and older versions, the caller fills in what their metrics tell.
+    /// Its response. For etcd and older versions, the caller fills in what their metrics tell.
     pub inspection: Inspection,
-    /// The times of the question and of the answer, since 1970.
+    /// The times of the request and of the response, since 1970.
     pub asked: Range<Duration>,
 }
 
@@ -127,7 +126,7 @@ impl MemberView {
     /// Returns its status, or `None` if it has not answered or receives the store. A member that receives
     /// the store does nothing else, and that is no problem.
     pub fn serving_status(&self) -> Option<&StatusResponse> {
-        self.presence.status().filter(|_| self.inspection.received_percent.is_none())
+        if self.inspection.received_percent.is_some() { None } else { self.presence.status() }
     }
 
     /// Returns its conditions, if it has a [`MemberView::serving_status`].

@@ -42,7 +42,7 @@ pub struct Load {
     pub writes: u64,
     /// Number of watch events.
     pub events: u64,
-    /// Bytes of all requests, answers and events.
+    /// Bytes of all requests, responses and events.
     pub bytes: u64,
     /// Number of calls that failed.
     pub errors: u64,
@@ -282,7 +282,7 @@ impl Visit {
         }
     }
 
-    /// Counts the call with an answer of `bytes`, or a further part of its answer.
+    /// Counts the call with a response of `bytes`, or a further part of its response.
     pub fn answered(&mut self, bytes: u64) {
         let mut load = std::mem::take(&mut self.load);
         load.bytes += bytes;

@@ -311,7 +311,7 @@ impl Metrics {
         }
     }
 
-    /// Counts one answer of `/health`.
+    /// Counts one response of `/health`.
     pub fn health(&self, healthy: bool) {
         if healthy { &self.table.health_success } else { &self.table.health_failures }.inc();
     }

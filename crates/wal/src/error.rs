@@ -26,7 +26,7 @@ pub enum Error {
     /// that was made while it ran.
     #[error("{finding}; {ADVICE_LOST}")]
     EndsEarly {
-        /// The place of the end.
+        /// Where the log ends.
         finding: Finding,
         /// The last entry in the log or the state machine.
         last_index: u64,
@@ -61,7 +61,7 @@ pub enum Error {
     },
     /// A newer version of kvd wrote the log.
     #[error(
-        "{}: written in log format {found}, this version reads up to {supported}; \
+        "{}: written in log format {found}, but this version of kvd supports only up to {supported}; \
          start the newer version that wrote it",
         file.display()
     )]
@@ -114,7 +114,7 @@ pub enum Error {
     #[error("the write-ahead log is closed")]
     Closed,
     /// The new entry would leave a hole in the log.
-    #[error("entry {index} does not follow the last one, {last}")]
+    #[error("entry {index} does not directly follow the last entry, {last}")]
     Hole {
         /// The index of the new entry.
         index: u64,

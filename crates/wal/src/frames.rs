@@ -73,7 +73,7 @@ impl Frame {
     }
 }
 
-/// The content of a file at a place where a frame is expected.
+/// The content of a file at an offset where a frame is expected.
 #[derive(Debug)]
 pub(crate) enum Next {
     /// The frame, or its repeat.
@@ -180,7 +180,7 @@ impl<'a> FrameReader<'a> {
         let length = header.length as usize;
         let end = offset + (FRAME_HEADER_BYTES + length + MARK_BYTES) as u64;
         let last = extent::decode(&head[FRAME_HEADER_BYTES..], Owner { seed, sequence, length });
-        Ok(last.filter(|_| self.size >= end.max(size_min)))
+        Ok(if self.size >= end.max(size_min) { last } else { None })
     }
 
     /// Searches the file from `from` on for a frame header whose sequence is above `bad`.
@@ -192,13 +192,15 @@ impl<'a> FrameReader<'a> {
             let Some(bytes) = self.get(at, length)? else {
                 break;
             };
-            for place in magics(&bytes) {
-                let offset = at + place as u64;
-                match FrameHeader::decode(&bytes[place..], seed) {
+            for position in magics(&bytes) {
+                let offset = at + position as u64;
+                match FrameHeader::decode(&bytes[position..], seed) {
                     Some(FrameHeader { sequence, .. }) if sequence > bad => {
                         return Ok(Next::Gap { offset, sequence });
                     }
-                    _ => marks.extend(Mark::decode(&bytes[place..], seed).map(|it| (offset, it))),
+                    _ => {
+                        marks.extend(Mark::decode(&bytes[position..], seed).map(|it| (offset, it)))
+                    }
                 }
             }
             if at + length == self.size {
@@ -220,6 +222,7 @@ fn magics(bytes: &[u8]) -> impl Iterator<Item = usize> + '_ {
         bytes.chunks(PIECE).enumerate().filter(|(_, piece)| **piece != ZEROS[..piece.len()]);
     pieces.flat_map(move |(number, piece)| {
         let start = number * PIECE;
-        (start..start + piece.len()).filter(|place| bytes[*place..].starts_with(&FRAME_MAGIC[..3]))
+        (start..start + piece.len())
+            .filter(|position| bytes[*position..].starts_with(&FRAME_MAGIC[..3]))
     })
 }

@@ -80,8 +80,8 @@ impl Wal {
     /// Opens the log in `options.dir`, reads and repairs it, and starts its writer. Everything that can be
     /// read is durable on return.
     ///
-    /// Errors: [`Error::Corrupt`] if it is the only copy and has lost entries, [`Error::Locked`], the
-    /// `Wrong…` variants, and errors of the disk.
+    /// Fails with [`Error::Corrupt`] if it is the only copy and has lost entries. Also fails if the log is in
+    /// use or belongs to another member or cluster, and on an I/O error.
     pub fn open(mut options: Options) -> Result<Wal> {
         options.disk = Arc::new(TimedDisk(options.disk));
         let disk = options.disk.clone();
@@ -118,7 +118,7 @@ impl Wal {
     /// Appends entries that follow the last one. They can be read when this returns. `done` is
     /// called when they are durable, but not if this returns an error.
     ///
-    /// Errors: [`Error::Hole`], [`Error::Failed`] and [`Error::Closed`].
+    /// Fails with [`Error::Hole`], [`Error::Failed`] or [`Error::Closed`].
     pub fn append(&self, entries: Vec<Entry>, done: Done) -> Result<()> {
         self.append_by(Thread::Writer, entries, done)
     }
@@ -132,7 +132,11 @@ impl Wal {
     fn append_by(&self, thread: Thread, entries: Vec<Entry>, done: Done) -> Result<()> {
         if entries.iter().map(|entry| entry.data.len() + 32).sum::<usize>() > APPEND_BYTES_MAX {
             let source = io::Error::from(io::ErrorKind::FileTooLarge);
-            return Err(Error::io("append that much at once", self.dir(), source));
+            return Err(Error::io(
+                "append a batch that exceeds the size limit",
+                self.dir(),
+                source,
+            ));
         }
         self.change_by(thread, |log| {
             let before = log.last();
@@ -304,12 +308,12 @@ impl Wal {
         }
     }
 
-    /// Reads all files back past the page cache and checks them. Calls `go_on` with the number of bytes after
-    /// each piece. Returns `false` if `go_on` has ended the check by returning `false`. Blocks.
+    /// Reads all files back, bypassing the page cache, and verifies them. Blocks. Calls `on_progress` with
+    /// the number of bytes after each chunk, and stops early and returns `false` if that returns `false`.
     ///
-    /// Errors: [`Error::Corrupt`] for the first damage, and errors of the disk.
-    pub fn scrub(&self, go_on: &mut dyn FnMut(u64) -> bool) -> Result<bool> {
-        scrub(&self.writer.context, go_on)
+    /// Fails with [`Error::Corrupt`] at the first damage, or on an I/O error.
+    pub fn scrub(&self, on_progress: &mut dyn FnMut(u64) -> bool) -> Result<bool> {
+        scrub(&self.writer.context, on_progress)
     }
 
     /// See [`Log::contradiction`].
@@ -363,7 +367,7 @@ impl Wal {
     /// `bytes_max` bytes of data. Returns at least one entry if there is any. Blocks if it has to
     /// read entries from files.
     ///
-    /// Errors: [`Error::Corrupt`] if a file does not return the written data.
+    /// Fails with [`Error::Corrupt`] if a file does not return the written data.
     pub fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>> {
         load(self.find(range, bytes_max)).inspect_err(|error| self.note_damage(error))
     }
@@ -380,10 +384,10 @@ impl Wal {
 }
 
 /// Reads the entries that were not in memory. Reads neighbours together and checks each record.
-pub fn load(places: Vec<EntryPlace>) -> Result<Vec<Entry>> {
-    let mut entries = Vec::with_capacity(places.len());
+pub fn load(locations: Vec<EntryPlace>) -> Result<Vec<Entry>> {
+    let mut entries = Vec::with_capacity(locations.len());
     let mut piece: Option<Piece> = None;
-    let mut left = places.into_iter().peekable();
+    let mut left = locations.into_iter().peekable();
     while let Some(next) = left.next() {
         let (id, at, segment) = match next {
             EntryPlace::Here(entry) => {
@@ -449,7 +453,7 @@ fn decode(record: Bytes, id: LogId, at: Location, segment: &Segment) -> Result<E
             Ok(entry)
         }
         _ => {
-            let what = format!("entry {} does not read back as it was written", id.index);
+            let what = format!("entry {} differs from what was written", id.index);
             Err(Error::corrupt(&segment.path, at.offset, what))
         }
     }

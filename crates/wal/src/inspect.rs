@@ -40,7 +40,7 @@ pub struct Inspection {
 
 /// Returns true if `dir` has at least one segment of a log.
 ///
-/// Errors: the directory cannot be read, as when it is missing.
+/// Fails if the directory cannot be read, as when it is missing.
 pub fn exists(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     let names = disk.list(dir)?;
     Ok(names.iter().any(|name| segment_number(name).is_some()))
@@ -49,7 +49,7 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
 /// Reads the log of a stopped member. Calls `visit` with each record, its file and its offset, in
 /// the order in which they were written. Verifies every checksum.
 ///
-/// Errors: those of [`examine`], and [`Error::Corrupt`] for the first damage in a segment.
+/// Fails if [`examine`] does, or with [`Error::Corrupt`] at the first damage in a segment.
 pub fn inspect(
     dir: &Path,
     cluster_id: u64,
@@ -66,7 +66,7 @@ pub fn inspect(
 /// Reads a log on the real disk like [`inspect`], and lists all that [`Wal::open`](super::Wal::open) would
 /// find with these `options`. Nothing is changed.
 ///
-/// Errors: [`Error::Locked`], the `Wrong…` variants, [`Error::NewerFormat`], and errors of the disk.
+/// Fails if the log is in use, belongs to another member or cluster or has a newer format, and on I/O errors.
 pub fn examine(
     mut options: Options,
     visit: &mut dyn FnMut(&Path, u64, &Record),

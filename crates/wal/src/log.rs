@@ -152,10 +152,11 @@ impl Log {
     /// Notes the location of a written entry. Does nothing if the entry has been replaced or
     /// removed since. The same position always has the same content.
     pub(crate) fn set_location(&mut self, id: LogId, location: Location) {
-        let Some(place) = id.index.checked_sub(self.first) else {
+        let Some(offset) = id.index.checked_sub(self.first) else {
             return;
         };
-        if let Some(slot) = self.slots.get_mut(place as usize).filter(|slot| slot.term == id.term) {
+        if let Some(slot) = self.slots.get_mut(offset as usize).filter(|slot| slot.term == id.term)
+        {
             slot.location = Some(location);
         }
     }
@@ -219,7 +220,7 @@ impl Log {
         let present = self.range();
         let start = range.start.max(present.start);
         let end = range.end.min(present.end);
-        let mut places = Vec::new();
+        let mut locations = Vec::new();
         let mut bytes = 0;
         for index in start..end {
             let slot = &self.slots[(index - self.first) as usize];
@@ -234,13 +235,13 @@ impl Log {
                 }
                 (None, None) => break,
             };
-            if bytes + length > bytes_max && !places.is_empty() {
+            if bytes + length > bytes_max && !locations.is_empty() {
                 break;
             }
             bytes += length;
-            places.push(next);
+            locations.push(next);
         }
-        places
+        locations
     }
 
     /// Returns the last entry of each term between two indexes, both included.
@@ -276,12 +277,12 @@ mod tests {
         Location { segment, offset: 0, length: 10, crc: 0 }
     }
 
-    fn indexes(places: &[EntryPlace]) -> Vec<u64> {
-        let index = |place: &EntryPlace| match place {
+    fn indexes(locations: &[EntryPlace]) -> Vec<u64> {
+        let index = |location: &EntryPlace| match location {
             EntryPlace::Here(entry) => entry.id.index,
             EntryPlace::In(id, ..) => id.index,
         };
-        places.iter().map(index).collect()
+        locations.iter().map(index).collect()
     }
 
     #[test]

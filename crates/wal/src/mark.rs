@@ -1,4 +1,4 @@
-//! Marks: the place where a log ends.
+//! Marks: the position at which a log ends.
 //!
 //! ```text
 //!  0      4          12          13      21       29    33
@@ -11,7 +11,7 @@
 //!
 //! - The *end mark* follows the newest frame, in the same write. The next frame overwrites it. A log that
 //!   ends without one has lost its end, or a frame was begun. Older versions ignore it.
-//! - The *sync mark* is written to the [vote file](super::votes) after each sync. It proves that the frames
+//! - The *sync mark* is written to the [vote file](super::votes) after each sync. It shows that the frames
 //!   before it were durable. A power cut may bring an older one back.
 
 use bytes::{Buf, Bytes};

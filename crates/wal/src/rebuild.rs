@@ -97,8 +97,10 @@ pub(crate) fn rebuild(
             let last = salvage.last;
             frame.extend_from_slice(&Mark { sequence, last }.encode(header.seed()));
         }
-        let written = spare.file.write_at(&frame, offset);
-        written.map_err(|error| Error::io("write a new log", &spare.path, error))?;
+        spare
+            .file
+            .write_at(&frame, offset)
+            .map_err(|error| Error::io("write a new log", &spare.path, error))?;
         if indexes.is_empty() {
             break;
         }

@@ -61,8 +61,7 @@ impl Vote {
 
     /// Returns the one of `votes` that was saved last. Of equal ones it returns the last.
     pub(crate) fn newest(votes: impl IntoIterator<Item = Option<Vote>>) -> Option<Vote> {
-        let votes = votes.into_iter().flatten();
-        votes.max_by_key(|vote| (vote.term, vote.committed))
+        votes.into_iter().flatten().max_by_key(|vote| (vote.term, vote.committed))
     }
 }
 

@@ -8,7 +8,7 @@
 //! A frame that can be read may still be missing on the disk. After a failed sync, Linux counts the
 //! written pages as clean: readers get them from the page cache, and no later sync writes them.
 //! Only the newest frame can be in that state, because nothing is written after a failed sync. So
-//! each start repeats the newest frame in another place and syncs it, before anything depends on
+//! each start repeats the newest frame at another offset and syncs it, before anything depends on
 //! it:
 //!
 //! ```text
@@ -16,7 +16,7 @@
 //!  … frame 7 │ frame 8 │ repeat 9(8)   the next start
 //!  … frame 7 │ 0000000 │ repeat 9(8) │ frame 10     after a power cut: nothing is missing
 //! ```
-//! If the newest frame is itself a repeat, it is written again in the same place. So a member that
+//! If the newest frame is itself a repeat, it is written again at the same offset. So a member that
 //! is restarted many times does not fill its log.
 
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use crate::scan::Scan;
 use crate::segment::{Segment, is_spare, segment_name};
 use crate::votes::{Doubt, SavedVotes, VoteFiles, VoteRecord};
 
-/// A log after recovery, and the place where writing continues.
+/// A log after recovery, and the position where writing continues.
 #[derive(Debug)]
 pub(crate) struct Recovered {
     pub(crate) log: Log,
@@ -150,8 +150,8 @@ fn check_vote(options: &Options, saved: &SavedVotes, scan: &mut Scan) {
         && saved.record.is_none()
     {
         let what = format!(
-            "the log is older than the store, which has entries of term {}: it has only votes up \
-             to term {}",
+            "the log is older than the store, which has entries of term {}: the log has only votes \
+             up to term {}",
             stored.term, vote.term
         );
         scan.damage.push(Finding::new(&options.dir, 0, what));
@@ -187,7 +187,7 @@ fn assess_loss(saved: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Option<Do
     if !is_damaged && !scan.has_lost_end {
         return None;
     }
-    let record = saved.record.filter(|_| !scan.has_outrun_votes);
+    let record = if scan.has_outrun_votes { None } else { saved.record };
     let synced_sequence = record.map_or(0, |record| record.mark.sequence);
     // The last entry that the log ever had, if a mark tells it.
     let exact_last = if !scan.has_lost_end {
@@ -201,7 +201,7 @@ fn assess_loss(saved: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Option<Do
         let newest = later.chain(closing).max_by_key(|mark| mark.sequence);
         // The sync mark would have shown that the frame was synced, and no frame follows an unsynced one.
         let is_torn = !is_damaged && record.is_some() && saved.findings.is_empty();
-        let extent = scan.next_extent.filter(|_| is_torn);
+        let extent = if is_torn { scan.next_extent } else { None };
         newest
             .filter(|mark| mark.sequence >= synced_sequence)
             .map(|mark| mark.last)
@@ -257,11 +257,12 @@ fn make_durable(options: &Options, scan: &mut Scan) -> Result<()> {
     write(&segment, &bytes, offset)?;
     // Older frames need a sync only if the member ran without syncs.
     for (segment, _) in &scan.segments {
-        let synced = segment.file.sync_data();
-        synced.map_err(|error| Error::io("sync", &segment.path, error))?;
+        segment.file.sync_data().map_err(|error| Error::io("sync", &segment.path, error))?;
     }
-    let synced = options.disk.sync_dir(&options.dir);
-    synced.map_err(|error| Error::io("sync the directory", &options.dir, error))
+    options
+        .disk
+        .sync_dir(&options.dir)
+        .map_err(|error| Error::io("sync the directory", &options.dir, error))
 }
 
 /// Returns a frame with the same effect as `newest`, and its offset after it. If there is no room, or
@@ -271,8 +272,7 @@ fn repeat(scan: &mut Scan, segment: &Segment, newest: &Frame) -> Result<(Vec<u8>
     let sequence = scan.sequence;
     let mut bytes = vec![0; FRAME_HEADER_BYTES];
     newest.encode_again(&scan.log, &mut bytes);
-    let size = segment.file.size();
-    let size = size.map_err(|error| Error::io("measure", &segment.path, error))?;
+    let size = segment.file.size().map_err(|error| Error::io("measure", &segment.path, error))?;
     if newest.repeats(newest.sequence - 1) || offset + (bytes.len() + MARK_BYTES) as u64 > size {
         return Ok(([&newest.header[..], &newest.payload].concat(), newest.offset));
     }
@@ -285,6 +285,8 @@ fn repeat(scan: &mut Scan, segment: &Segment, newest: &Frame) -> Result<(Vec<u8>
 }
 
 fn write(segment: &Segment, bytes: &[u8], offset: u64) -> Result<()> {
-    let written = segment.file.write_at(bytes, offset);
-    written.map_err(|error| Error::io("write the end of the log again", &segment.path, error))
+    segment
+        .file
+        .write_at(bytes, offset)
+        .map_err(|error| Error::io("rewrite the end of the log", &segment.path, error))
 }

@@ -195,7 +195,7 @@ impl Scan {
             let from = frame.payload.len() - rest.len();
             let offset = frame.offset + (FRAME_HEADER_BYTES + from) as u64;
             let record = Record::decode(&mut rest).ok_or_else(|| {
-                Error::corrupt(path, offset, "a record with an unknown format but a valid checksum")
+                Error::corrupt(path, offset, "a record has a valid checksum but an unknown format")
             })?;
             visit(path, offset, &record);
             match record {
@@ -212,8 +212,9 @@ impl Scan {
                         length: bytes.len() as u32,
                         crc: crc32c::crc32c(bytes),
                     };
-                    let pushed = self.log.push_written(entry.id, location);
-                    pushed.map_err(|error| Error::corrupt(path, offset, error.to_string()))?;
+                    self.log
+                        .push_written(entry.id, location)
+                        .map_err(|error| Error::corrupt(path, offset, error.to_string()))?;
                     if let Some((_, highest)) = self.segments.last_mut() {
                         *highest = (*highest).max(Some(entry.id.index));
                     }
@@ -280,7 +281,7 @@ impl Scan {
 
 /// Opens a segment by its name and checks its header.
 ///
-/// Errors: those of [`SegmentHeader::decode`] and of the disk.
+/// Fails on an I/O error, or if [`SegmentHeader::decode`] rejects the header.
 pub(crate) fn open_segment(options: &Options, number: u64) -> Result<Segment> {
     let path = options.dir.join(segment_name(number));
     let file = options.disk.open(&path).map_err(|error| Error::io("open", &path, error))?;

@@ -11,7 +11,10 @@ use crate::votes::SavedVotes;
 const PIECE_BYTES: u64 = 1 << 20;
 
 /// See [`Wal::scrub`](super::Wal::scrub).
-pub(crate) fn scrub(context: &LogContext, go_on: &mut dyn FnMut(u64) -> bool) -> Result<bool> {
+pub(crate) fn scrub(
+    context: &LogContext,
+    on_progress: &mut dyn FnMut(u64) -> bool,
+) -> Result<bool> {
     // A read during a write may see a part of it, so damage must show twice.
     check_votes(context).or_else(|_| check_votes(context))?;
     let (numbers, durable) = {
@@ -27,8 +30,8 @@ pub(crate) fn scrub(context: &LogContext, go_on: &mut dyn FnMut(u64) -> bool) ->
         };
         let Some(segment) = segment else { continue };
         let end = next.unwrap_or(durable);
-        let checked = check_segment(context, &segment, end, go_on);
-        match checked.or_else(|_| check_segment(context, &segment, end, go_on)) {
+        let checked = check_segment(context, &segment, end, on_progress);
+        match checked.or_else(|_| check_segment(context, &segment, end, on_progress)) {
             Ok(true) => {}
             Err(_) if !context.log.lock().segments.contains_key(&number) => {}
             other => return other,
@@ -51,7 +54,7 @@ fn check_segment(
     context: &LogContext,
     segment: &Segment,
     end: u64,
-    go_on: &mut dyn FnMut(u64) -> bool,
+    on_progress: &mut dyn FnMut(u64) -> bool,
 ) -> Result<bool> {
     let path = &segment.path;
     segment.file.drop_cache();
@@ -71,7 +74,7 @@ fn check_segment(
         };
         (offset, sequence) = (frame.end(), frame.sequence + 1);
         if offset - reported >= PIECE_BYTES || sequence >= end {
-            if !go_on(offset - reported) {
+            if !on_progress(offset - reported) {
                 return Ok(false);
             }
             reported = offset;

@@ -12,7 +12,7 @@
 //! and grows by one. `sequence` is that of the first frame. The segment ID is random. Together with
 //! the number it gives the seed of the frames' checksums.
 //!
-//! A later format must keep the place of the checksum. This version would otherwise take it for damage.
+//! A later format must keep the offset of the checksum. This version would otherwise take it for damage.
 //!
 //! A file gets its final name only after its header is durable, together with the frame that
 //! repeats the vote, commit and purge positions. So an invalid header is damage, never a torn
@@ -71,14 +71,15 @@ impl SegmentHeader {
     /// Reads the header of `file`. Refuses a damaged or newer header, and one of another cluster or
     /// member.
     pub(crate) fn decode(bytes: &[u8], file: &Path, ours: Identity) -> Result<SegmentHeader> {
-        let whole = bytes.get(..SEGMENT_HEADER_BYTES as usize);
-        let bytes = whole.ok_or_else(|| Error::corrupt(file, 0, "the header is cut short"))?;
+        let bytes = bytes
+            .get(..SEGMENT_HEADER_BYTES as usize)
+            .ok_or_else(|| Error::corrupt(file, 0, "the header is truncated"))?;
         let mut rest = bytes;
         if bytes[..8] != MAGIC {
             return Err(Error::corrupt(
                 file,
                 0,
-                "the header does not begin like that of a log segment",
+                "the file does not start with a log segment header",
             ));
         }
         rest.advance(8);
@@ -197,7 +198,7 @@ pub(crate) fn activate(
         .file
         .sync_data()
         .map_err(|error| Error::io("sync a segment's header", &spare.path, error))?;
-    disk.rename(&spare.path, &path).map_err(|error| Error::io("name a segment", &path, error))?;
+    disk.rename(&spare.path, &path).map_err(|error| Error::io("rename a segment", &path, error))?;
     disk.sync_dir(dir).map_err(|error| Error::io("sync the directory", dir, error))?;
     Ok(Segment {
         number: header.number,

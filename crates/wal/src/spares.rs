@@ -37,7 +37,7 @@ const SPARES_MAX: usize = 2;
 /// Removes the spare files of a log in `dir`, unless a process has the log open. The next start
 /// would remove them, too.
 ///
-/// Errors: [`Error::Io`].
+/// Fails on an I/O error.
 pub fn remove_spares(dir: &Path) -> Result<()> {
     let disk = RealDisk::default();
     let names = match disk.list(dir) {
@@ -72,7 +72,7 @@ pub struct Surplus {
 impl Surplus {
     /// Measures the log in `dir`, which may be open.
     ///
-    /// Errors: the directory cannot be listed.
+    /// Fails if the directory cannot be listed.
     pub fn of(dir: &Path) -> io::Result<Surplus> {
         let mut names = RealDisk::default().list(dir)?;
         names.sort();
@@ -226,8 +226,10 @@ impl Worker {
     /// Removes the ready spares.
     fn remove(&self) -> Result<()> {
         while let Some(spare) = self.pool.ready.lock().pop() {
-            let removed = self.pool.disk.remove(&spare.path);
-            removed.map_err(|error| Error::io("remove a spare segment", &spare.path, error))?;
+            self.pool
+                .disk
+                .remove(&spare.path)
+                .map_err(|error| Error::io("remove a spare segment", &spare.path, error))?;
         }
         Ok(())
     }
@@ -261,10 +263,14 @@ impl Worker {
         for at in (0..bytes).step_by(ZERO_BYTES as usize) {
             let started = Instant::now();
             let end = bytes.min(at + ZERO_BYTES);
-            let written = spare.file.write_at(&zeros[..(end - at) as usize], at);
-            written.map_err(|error| Error::io("zero a segment", &spare.path, error))?;
-            let synced = spare.file.sync_data();
-            synced.map_err(|error| Error::io("sync a segment", &spare.path, error))?;
+            spare
+                .file
+                .write_at(&zeros[..(end - at) as usize], at)
+                .map_err(|error| Error::io("zero a segment", &spare.path, error))?;
+            spare
+                .file
+                .sync_data()
+                .map_err(|error| Error::io("sync a segment", &spare.path, error))?;
             if end < bytes {
                 let pause = started.elapsed() * PAUSE_FACTOR;
                 self.next_request = self.inbox.recv_timeout(pause).ok();
@@ -306,14 +312,18 @@ impl Worker {
                 renamed.map_err(|error| Error::io("recycle a segment", &from, error))?;
                 Some(path)
             } else {
-                let removed = self.pool.disk.remove(&from);
-                removed.map_err(|error| Error::io("remove a segment", &from, error))?;
+                self.pool
+                    .disk
+                    .remove(&from)
+                    .map_err(|error| Error::io("remove a segment", &from, error))?;
                 None
             };
             let segment = self.retired.pop_front();
             let dir = &self.pool.dir;
-            let synced = self.pool.disk.sync_dir(dir);
-            synced.map_err(|error| Error::io("sync the directory", dir, error))?;
+            self.pool
+                .disk
+                .sync_dir(dir)
+                .map_err(|error| Error::io("sync the directory", dir, error))?;
             match (segment, spare) {
                 (Some(segment), Some(path)) => {
                     self.pool.ready.lock().push(Spare { path, file: segment.file.clone() })

@@ -181,8 +181,10 @@ impl SavedVotes {
             let stored = bytes.as_ref().and_then(|bytes| Stored::decode(bytes, options.identity()));
             files.push((path, bytes, stored));
         }
-        let valid = files.iter().filter_map(|(_, _, stored)| *stored);
-        let newest = valid.max_by_key(|stored| stored.generation);
+        let newest = files
+            .iter()
+            .filter_map(|(_, _, stored)| *stored)
+            .max_by_key(|stored| stored.generation);
         let mut saved = SavedVotes::default();
         for (path, bytes, stored) in &files {
             let what = match (bytes, stored) {
@@ -284,8 +286,10 @@ impl VoteFiles {
     pub(crate) fn save(&mut self, record: VoteRecord) -> Result<()> {
         let mut bytes = self.encode(record);
         for (path, file) in &mut self.files {
-            let written = write_file(self.disk.as_ref(), path, file.take(), &bytes);
-            *file = Some(written.map_err(|error| Error::io("write the vote", path, error))?);
+            *file = Some(
+                write_file(self.disk.as_ref(), path, file.take(), &bytes)
+                    .map_err(|error| Error::io("write the vote", path, error))?,
+            );
             bytes = encode_copy(&bytes[..RECORD_BYTES], &self.memberships);
         }
         self.has_copy = true;
@@ -298,10 +302,9 @@ impl VoteFiles {
         record: VoteRecord,
     ) -> Result<impl FnOnce() -> Result<()> + Send + use<>> {
         let mut bytes = self.encode(record);
-        for place in 0..self.files.len() {
-            let (path, file) = self.open_file(place);
-            let written = file.write_at(&bytes, 0);
-            written.map_err(|error| Error::io("write the vote", path, error))?;
+        for file_index in 0..self.files.len() {
+            let (path, file) = self.open_file(file_index);
+            file.write_at(&bytes, 0).map_err(|error| Error::io("write the vote", path, error))?;
             bytes = encode_copy(&bytes[..RECORD_BYTES], &self.memberships);
         }
         let (path, file) = self.open_file(self.files.len() - 1);
@@ -324,8 +327,8 @@ impl VoteFiles {
         bytes
     }
 
-    fn open_file(&self, place: usize) -> (&Path, &Arc<dyn DiskFile>) {
-        let (path, file) = &self.files[place];
+    fn open_file(&self, file_index: usize) -> (&Path, &Arc<dyn DiskFile>) {
+        let (path, file) = &self.files[file_index];
         (path, file.as_ref().expect("the start has saved a record"))
     }
 

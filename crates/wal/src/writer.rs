@@ -189,7 +189,7 @@ impl Writer {
             _lock: lock,
         };
         writer.save_votes(LogState::Open)?;
-        let vote = written.vote.filter(|_| lacks_vote);
+        let vote = if lacks_vote { written.vote } else { None };
         let batch = Vec::from_iter(vote.map(|vote| Op::Vote(vote, Box::new(drop))));
         writer.write(&batch, LogState::Open)?;
         Ok(writer)
@@ -339,9 +339,11 @@ impl Writer {
         // own, except at the end. It may be ahead of this frame if its entries are still in the
         // queue.
         let committed = self.context.log.lock().committed;
-        let news =
-            committed.filter(|id| Some(*id) > written.committed && Some(*id) <= written.last);
-        if let Some(id) = news.filter(|_| state == LogState::Closing || frame.len() > HEAD_BYTES) {
+        if let Some(id) = committed
+            && committed > written.committed
+            && committed <= written.last
+            && (state == LogState::Closing || frame.len() > HEAD_BYTES)
+        {
             Record::Committed(id).encode(frame);
             written.committed = Some(id);
         }
@@ -371,8 +373,8 @@ impl Writer {
         let path = &self.active.path;
         let events = &self.context.options.events;
         let start = Instant::now();
-        let written = file.write_at(&self.frame, self.offset);
-        written.map_err(|error| Error::io("append", path, error))?;
+        file.write_at(&self.frame, self.offset)
+            .map_err(|error| Error::io("append", path, error))?;
         events.wal_write(start.elapsed(), length as usize);
         let start = Instant::now();
         file.sync_data().map_err(|error| Error::io("sync", path, error))?;
@@ -423,7 +425,8 @@ impl Writer {
         log.evict(options.cache_entries_max, options.cache_bytes_max);
         let mut retired = Vec::new();
         // Uses the durable purge position, because the log in memory may have purged more.
-        let purged = self.written.purged.filter(|_| draft.purges).map(|purged| purged.index);
+        let purged =
+            if draft.purges { self.written.purged.map(|purged| purged.index) } else { None };
         while let (Some(purged), Some((oldest, highest))) = (purged, self.segments.front()) {
             if oldest.number == self.active.number || highest.is_some_and(|index| index > purged) {
                 break;
@@ -488,7 +491,7 @@ pub(crate) fn reserve(options: &Options, path: &Path, length: u64) -> Result<Spa
                 bytes = (bytes / 4).max(least);
                 tracing::warn!(
                     bytes,
-                    "the disk is nearly full: the log continues in a short segment"
+                    "the disk is nearly full: continuing the log in a smaller file"
                 );
             }
             other => return other,

@@ -20,7 +20,7 @@ pub struct JoinRequest {
     pub protocol_level: u32,
 }
 
-/// The answer to a [`JoinRequest`].
+/// The response to a [`JoinRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
 pub enum JoinReply {

@@ -156,7 +156,7 @@ fn fewer_founders_than_were_promised_are_refused() {
         };
         let step = decide(&this, &others(member, proposal.as_ref()));
         let Step::Refuse(why) = step else { panic!("{step:?}") };
-        assert!(why.contains("cannot begin without db-3, db-4"), "{why}");
+        assert!(why.contains("cannot form one without db-3, db-4"), "{why}");
     }
 }
 
@@ -316,7 +316,10 @@ impl Model {
     fn ask(&mut self, index: usize) {
         // The name server shows or hides each of the others. Often it shows all.
         let all = self.random.random_bool(0.5);
-        let to = (0..self.members.len()).filter(|_| all || self.random.random_bool(0.7)).collect();
+        let mut to = Vec::from_iter(0..self.members.len());
+        if !all {
+            to.retain(|_| self.random.random_bool(0.7));
+        }
         let desired = if self.scales { Desired::Count(self.desired) } else { Desired::Unasked };
         let round = Round { desired, ..Round::default() };
         self.members[index].asking = Some(Asking { to, round });

@@ -25,8 +25,7 @@ pub(super) const NAME_BYTES_MAX: usize = 256;
 
 /// Returns the start of a text that has `bytes_max` at most.
 pub(super) fn start_of(text: &str, bytes_max: usize) -> &str {
-    let mut ends = (0..=bytes_max.min(text.len())).rev();
-    ends.find_map(|end| text.get(..end)).unwrap_or_default()
+    (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
 /// Returns the start of a key. A text is cut between two characters.
@@ -81,8 +80,7 @@ impl About {
     /// Returns the first key of a request, and true if it may change one. Returns `None` if the request is
     /// not about keys.
     pub fn key(&self) -> Option<(&Bytes, bool)> {
-        let first = self.ops.first().filter(|_| self.names.is_empty())?;
-        Some((&first.key, self.writes))
+        if self.names.is_empty() { Some((&self.ops.first()?.key, self.writes)) } else { None }
     }
 
     fn op(mut self, op: &'static str, key: &Bytes, range_end: &Bytes) -> About {

@@ -19,7 +19,7 @@
 //! | `lease` | a lease ID in hexadecimal |
 //! | `truncated` | `true` if a key or a name is truncated |
 //! | `status` | the status of an HTTP request that is no RPC |
-//! | `code` | gRPC's code; absent if the client went away before the answer |
+//! | `code` | gRPC's code; absent if the client went away before the response |
 //!
 //! Refused calls have a line too. A stream of replies has one when it opens, and another if it ends
 //! with an error. A stream of requests has one for each watcher or renewal, and one at its end.
@@ -63,9 +63,7 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// Opens the file.
-    ///
-    /// Errors: those of the operating system.
+    /// Opens the file. Fails on an I/O error.
     pub fn open(path: &Path, has_room: HasRoom) -> std::io::Result<Audit> {
         let sink = Some(Arc::new(Sink::open(path, has_room)?));
         Ok(Audit { sink })

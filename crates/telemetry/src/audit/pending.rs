@@ -20,7 +20,7 @@ pub struct Pending {
     began: Instant,
     user: Option<Arc<str>>,
     about: About,
-    /// The status of an answer in HTTP.
+    /// The status of a response in HTTP.
     status: Option<u16>,
     code: Option<Code>,
     /// True if the line is written with this code.
@@ -73,13 +73,13 @@ impl Pending {
         self.is_written = true;
     }
 
-    /// Sets the code of the answer.
+    /// Sets the code of the response.
     pub fn answered(&mut self, code: Code) {
         self.is_written &= self.code == Some(code);
         self.code = Some(code);
     }
 
-    /// Sets the status of an answer in HTTP, and the code that stands for it.
+    /// Sets the status of a response in HTTP, and the code that stands for it.
     pub fn answered_by_http(&mut self, status: u16, code: Code) {
         self.status = Some(status);
         self.answered(code);

@@ -126,7 +126,7 @@ impl Writer {
             let stopping = lines.stopping;
             drop(lines);
             if lost > 0 {
-                self.lose(lost, "its file is too slow");
+                self.lose(lost, "writing to the file is too slow");
             }
             self.put(&batch);
             batch.clear();
@@ -153,7 +153,7 @@ impl Writer {
         let written = begun.and_then(|()| self.file.write_all(batch));
         self.is_cut = written.is_err();
         if let Err(error) = written {
-            self.lose(count_lines(batch), &format!("it cannot be written: {error}"));
+            self.lose(count_lines(batch), &format!("the file cannot be written: {error}"));
         }
     }
 

@@ -77,8 +77,9 @@ impl Metrics {
         self.health_condition.reset();
         for (name, current) in worst {
             for state in State::ALL {
-                let gauge = self.health_condition.with_label_values(&[name, state.name()]);
-                gauge.set((state == current).into());
+                self.health_condition
+                    .with_label_values(&[name, state.name()])
+                    .set((state == current).into());
             }
         }
     }

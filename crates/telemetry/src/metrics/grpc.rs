@@ -72,8 +72,7 @@ impl Method {
 
     /// Returns the number of calls that have failed. Those that their client cancelled are left out.
     pub(super) fn failed(&self) -> u64 {
-        let failures = &self.handled[Code::Unknown as usize..];
-        failures.iter().map(IntCounter::get).sum()
+        self.handled[Code::Unknown as usize..].iter().map(IntCounter::get).sum()
     }
 
     /// Counts the start of a call from `remote`. `None` stands for a Unix socket.
@@ -180,7 +179,7 @@ impl Families {
             ),
             handled: counter(
                 "grpc_server_handled_total",
-                "Total number of RPCs completed on the server, whatever their result.",
+                "Total number of RPCs completed on the server, regardless of their result.",
                 &with_code,
             ),
             handling,

@@ -117,13 +117,17 @@ impl History {
     fn sample_until(&self, reading: &MetricsSample) -> Option<Sample> {
         let before = self.last_reading.as_ref()?;
         let span = reading.taken.duration_since(before.taken);
-        let pairs = before.measures.iter().zip(&reading.measures);
-        let values = pairs.map(|((_, old), (_, new))| match (old, new) {
-            (Measure::Counter(old), Measure::Counter(new)) => (new - old) / span.as_secs_f64(),
-            (Measure::Histogram(old), Measure::Histogram(new)) => percentile(old, new),
-            (_, Measure::Gauge(value)) => *value,
-            _ => f64::NAN,
-        });
+        let values =
+            before.measures.iter().zip(&reading.measures).map(|((_, old), (_, new))| {
+                match (old, new) {
+                    (Measure::Counter(old), Measure::Counter(new)) => {
+                        (new - old) / span.as_secs_f64()
+                    }
+                    (Measure::Histogram(old), Measure::Histogram(new)) => percentile(old, new),
+                    (_, Measure::Gauge(value)) => *value,
+                    _ => f64::NAN,
+                }
+            });
         (span >= SPAN_MIN).then(|| Sample {
             taken: reading.taken,
             values: values.map(|value| value as f32).collect(),
@@ -136,9 +140,12 @@ impl History {
 fn percentile(old: &[(f64, f64)], new: &[(f64, f64)]) -> f64 {
     let added = |index: usize| new[index].1 - old.get(index).map_or(0.0, |(_, count)| *count);
     let rank = 0.99 * new.len().checked_sub(1).map_or(0.0, added);
+    if rank <= 0.0 {
+        return f64::NAN;
+    }
     let mut lower = 0.0;
     let mut below = 0.0;
-    for (index, (bound, _)) in new.iter().enumerate().filter(|_| rank > 0.0) {
+    for (index, (bound, _)) in new.iter().enumerate() {
         let count = added(index);
         match count >= rank {
             true if bound.is_infinite() => return lower,

@@ -119,8 +119,10 @@ impl kvd_raft::Events for Metrics {
             return;
         }
         self.table.snapshot_receive_success.with_label_values(&[&from]).inc();
-        let duration = self.table.snapshot_receive_duration.with_label_values(&[&from]);
-        duration.observe(took.as_secs_f64());
+        self.table
+            .snapshot_receive_duration
+            .with_label_values(&[&from])
+            .observe(took.as_secs_f64());
     }
 
     fn leader_changed(&self, leader: Option<MemberId>) {

@@ -160,15 +160,15 @@ metrics! {
     proposals_committed: IntGauge = "etcd_server_proposals_committed_total";
     /// The index of the last applied entry.
     proposals_applied: IntGauge = "etcd_server_proposals_applied_total";
-    /// The number of proposals that wait for their result.
+    /// The number of proposals waiting for their result.
     proposals_pending: IntGauge = "etcd_server_proposals_pending";
     /// The number of failed proposals seen.
     proposals_failed: IntCounter = "etcd_server_proposals_failed_total";
-    /// The number of messages to peers, heartbeats among them, that could not be sent.
+    /// The number of messages to peers, including heartbeats, that could not be sent.
     heartbeat_send_failures: IntCounter = "etcd_server_heartbeat_send_failures_total";
     /// The number of slow apply requests.
     slow_apply: IntCounter = "etcd_server_slow_apply_total";
-    /// The number of read indexes that took longer than a request may.
+    /// The number of read index requests that exceeded the request timeout.
     slow_read_indexes: IntCounter = "etcd_server_slow_read_indexes_total";
     /// The number of failed read indexes seen.
     read_indexes_failed: IntCounter = "etcd_server_read_indexes_failed_total";
@@ -182,7 +182,7 @@ metrics! {
     /// Duration of applying commands.
     apply_duration: HistogramVec = "etcd_server_apply_duration_seconds"
         ["version", "op", "success"], WORK;
-    /// Duration of ranges.
+    /// Duration of range requests.
     range_duration: HistogramVec = "etcd_server_range_duration_seconds" ["success"], WORK;
     /// The number of client requests by API version.
     client_requests: IntCounterVec = "etcd_server_client_requests_total"
@@ -217,9 +217,9 @@ metrics! {
     wal_write_bytes: IntGauge = "etcd_disk_wal_write_bytes_total";
     /// 1 while the write-ahead log may lack entries that this member has acknowledged, 0 otherwise.
     wal_in_doubt: IntGauge = "kvd_disk_wal_in_doubt";
-    /// The number of torn or damaged places that the last start found in the write-ahead log and the vote.
+    /// The number of torn or damaged sections found in the write-ahead log and vote files at startup.
     wal_findings: IntGauge = "kvd_disk_wal_findings";
-    /// How long the oldest pending write or sync of the log or the store has waited. The disk hangs at 20 s.
+    /// Age of the oldest pending write or sync of the log or the store. The disk counts as hung after 20 s.
     disk_pending_sync: IntGauge = "kvd_disk_pending_sync_seconds";
     /// Duration of making a batch durable in the storage engine.
     backend_commit: Histogram = "etcd_disk_backend_commit_duration_seconds", DISK;
@@ -239,7 +239,7 @@ metrics! {
 
     /// The size of the store on disk in bytes.
     mvcc_db_size: IntGauge = "etcd_mvcc_db_total_size_in_bytes";
-    /// The size of the store that holds data in bytes.
+    /// The size in bytes of the part of the store that is in use.
     mvcc_db_size_in_use: IntGauge = "etcd_mvcc_db_total_size_in_use_in_bytes";
     /// The number of open reads of the store.
     mvcc_db_open_reads: IntGauge = "etcd_mvcc_db_open_read_transactions";
@@ -267,7 +267,7 @@ metrics! {
     peer_sent_failures: IntCounterVec = "etcd_network_peer_sent_failures_total" ["To"];
     /// The number of failures to receive from a peer.
     peer_received_failures: IntCounterVec = "etcd_network_peer_received_failures_total" ["From"];
-    /// Duration of a message to a peer and its answer.
+    /// Round-trip time of messages to a peer.
     peer_round_trip: HistogramVec = "etcd_network_peer_round_trip_time_seconds" ["To"],
         (0.0001, 2.0, 16);
     /// The number of connected peers.
@@ -298,13 +298,13 @@ metrics! {
     /// Duration of receiving snapshots.
     snapshot_receive_duration: HistogramVec =
         "etcd_network_snapshot_receive_total_duration_seconds" ["From"], LONG;
-    /// The number of bytes sent of the current or last snapshot to a peer.
+    /// The number of bytes sent so far in the current or last snapshot transfer to a peer.
     snapshot_send_bytes: IntGaugeVec = "kvd_network_snapshot_send_bytes" ["To"];
-    /// The approximate size in bytes of that snapshot.
+    /// The approximate size in bytes of the current or last snapshot sent to a peer.
     snapshot_send_size: IntGaugeVec = "kvd_network_snapshot_send_size_bytes" ["To"];
-    /// The number of bytes received of the current or last snapshot from a peer.
+    /// The number of bytes received so far in the current or last snapshot transfer from a peer.
     snapshot_receive_bytes: IntGaugeVec = "kvd_network_snapshot_receive_bytes" ["From"];
-    /// The approximate size in bytes of that snapshot.
+    /// The approximate size in bytes of the current or last snapshot received from a peer.
     snapshot_receive_size: IntGaugeVec = "kvd_network_snapshot_receive_size_bytes" ["From"];
 
     /// The number of keys.
@@ -315,7 +315,7 @@ metrics! {
     setting_enabled: IntGaugeVec = "kvd_setting_enabled" ["setting"];
     /// 1 for each setting that this member ignores because its name is misspelled.
     setting_misspelled: IntGaugeVec = "kvd_setting_misspelled" ["name", "correct"];
-    /// 1 for each other member in --initial-cluster, while this member has only ever been alone.
+    /// 1 for each other member in --initial-cluster, if this member has never had any peers.
     setting_unknown_member: IntGaugeVec = "kvd_setting_unknown_member" ["name"];
     /// A random number that distinguishes this process from others with the same member ID.
     process_nonce: IntGauge = "kvd_process_nonce";
@@ -327,7 +327,7 @@ metrics! {
     quota_usage_max: IntGauge = "kvd_quota_max_usage_percent";
     /// Writes that a quota has refused.
     quota_refusals: IntCounter = "kvd_quota_refusals_total";
-    /// Writes that a quota would have refused, if it did not only warn.
+    /// Writes that exceeded a warn-only quota.
     quota_warnings: IntCounter = "kvd_quota_warnings_total";
     /// Requests that a rate limit has delayed.
     rate_limit_delays: IntCounter = "kvd_rate_limit_delays_total";
@@ -335,31 +335,31 @@ metrics! {
     rate_limit_refusals: IntCounter = "kvd_rate_limit_refusals_total";
     /// Always 0. Only a rate limit slows writes down.
     paced_writes: IntCounter = "kvd_paced_writes_total";
-    /// Restarts of a feature's task after it panicked or ended.
+    /// Restarts of a feature's task after it panicked or exited.
     task_restarts: IntCounterVec = "kvd_task_restarts_total" ["task"];
-    /// The end of the last scrub that found no damage, in seconds since 1970. 0 if there was none.
+    /// When the last scrub that found no damage finished, in seconds since 1970. 0 if there was none.
     last_scrub: IntGauge = "kvd_scrub_last_timestamp_seconds";
-    /// The number of times that this member has found damage to its data, also before its last start.
+    /// The number of times that this member has found damage to its data. Persists across restarts.
     damage_findings: IntCounter = "kvd_damage_findings_total";
     /// The time at which this member last found damage, in seconds since 1970. 0 if it never has.
     last_finding: IntGauge = "kvd_damage_last_finding_timestamp_seconds";
-    /// The number of times that this member has replaced a damaged store or segment, also before its start.
+    /// The number of times this member has replaced a damaged store or segment. Persists across restarts.
     repairs: IntCounter = "kvd_repairs_total";
-    /// 1 if this member has a continuous backup, 0 otherwise.
+    /// 1 if continuous backup is configured on this member, 0 otherwise.
     backup_enabled: IntGauge = "kvd_backup_enabled";
-    /// The age in seconds of the oldest change that may be missing in the backup. 0 if it has everything.
+    /// The age in seconds of the oldest change that may be missing from the backup. 0 if it is up to date.
     backup_age: IntGauge = "kvd_backup_age_seconds";
     /// 1 if the last audit of the destination found the newest upload restorable, 0 otherwise.
     backup_restorable: IntGauge = "kvd_backup_restorable";
     /// The number of gaps between the restorable ranges of the backup.
     backup_gaps: IntGauge = "kvd_backup_gaps";
-    /// The last revision of each history that may have this cluster's newest state, while there is no leader.
+    /// While there is no leader, the last revision of each backup history that may hold the newest state.
     backup_end_revision: IntGaugeVec = "kvd_backup_end_revision" ["history", "state"];
-    /// The log index of that revision in this cluster's own history. 0 if it is not known.
+    /// The log index of the last revision in this cluster's own backup history. 0 if it is not known.
     backup_end_index: IntGauge = "kvd_backup_end_index";
     /// The index of the last entry in the log, committed or not.
     log_last_index: IntGauge = "kvd_log_last_index";
-    /// The term of that entry.
+    /// The term of the last entry in the log.
     log_last_term: IntGauge = "kvd_log_last_term";
     /// The time of the last full backup in seconds since 1970. 0 if a new one is needed.
     backup_full: IntGauge = "kvd_backup_last_full_timestamp_seconds";
@@ -369,21 +369,21 @@ metrics! {
     backup_proved: IntGauge = "kvd_backup_last_proof_timestamp_seconds";
     /// 1 if the last verification of the backup succeeded, 0 if it failed or there was none.
     backup_proof_ok: IntGauge = "kvd_backup_last_proof_ok";
-    /// The number of uploads and verifications of the backup that failed on this member.
+    /// The number of backup uploads and verifications that failed on this member.
     backup_failures: IntCounter = "kvd_backup_failures_total";
     /// The number of bytes that this member has uploaded to the backup.
     backup_uploaded: IntCounter = "kvd_backup_uploaded_bytes_total";
-    /// 1 if this member cannot copy the cluster in --follow, or has found that the two differ; 0 otherwise.
+    /// 1 if this member cannot copy the source cluster (--follow) or its copy differs from it, 0 otherwise.
     follow_trouble: IntGauge = "kvd_follow_trouble";
-    /// The number of revisions that the copy of the cluster in --follow lacks. 0 on members that do not lead.
+    /// The number of revisions by which this cluster lags the source cluster (--follow). 0 on non-leaders.
     follow_behind: IntGauge = "kvd_follow_behind_revisions";
     /// The number of leases.
     leases: IntGauge = "kvd_leases";
-    /// 1 if this member leads and all members are healthy, 0 otherwise.
+    /// 1 if this member is the leader and all members are healthy, 0 otherwise.
     autopilot_healthy: IntGauge = "kvd_autopilot_healthy";
-    /// The number of voters that may fail before writes stop. 0 on members that do not lead.
+    /// The number of voters that may fail before writes stop. 0 on non-leaders.
     autopilot_failure_tolerance: IntGauge = "kvd_autopilot_failure_tolerance";
-    /// The number of changes of the members that autopilot made on this member, by action.
+    /// The number of membership changes that autopilot made on this member, by action.
     autopilot_actions: IntCounterVec = "kvd_autopilot_actions_total" ["action"];
     /// The number of watch streams.
     debugging_mvcc_watch_stream: IntGauge = "etcd_debugging_mvcc_watch_stream_total";
@@ -393,9 +393,9 @@ metrics! {
     debugging_mvcc_slow_watcher: IntGauge = "etcd_debugging_mvcc_slow_watcher_total";
     /// The number of revisions that the slowest watcher is behind.
     watch_lag_max: IntGauge = "kvd_watch_lag_revisions_max";
-    /// The number of watchers that are at least so many revisions behind.
+    /// The number of watchers that are behind by at least the value of the 'revisions' label.
     watch_lagging: IntGaugeVec = "kvd_watch_lagging_watchers" ["revisions"];
-    /// The number of events that wait to be sent to watchers.
+    /// The number of events waiting to be sent to watchers.
     debugging_mvcc_pending_events: IntGauge = "etcd_debugging_mvcc_pending_events_total";
     /// The number of events sent by this member.
     debugging_mvcc_events: IntCounter = "etcd_debugging_mvcc_events_total";
@@ -419,9 +419,9 @@ metrics! {
     debugging_mvcc_compaction_total: Histogram =
         "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", (100.0, 2.0, 14);
 
-    /// The CPU time of the longest piece of work that heartbeats have waited for, since the start.
+    /// The CPU time of the longest uninterrupted piece of work on the consensus thread since startup.
     longest_turn: IntGauge = "kvd_consensus_longest_turn_microseconds";
-    /// The memory that long requests and answers hold or were promised, in bytes.
+    /// The memory used or reserved by large requests and responses, in bytes.
     client_memory: IntGauge = "kvd_client_memory_bytes";
     /// The member's clock, in milliseconds since 1970.
     clock: IntGauge = "kvd_clock_milliseconds";
@@ -430,7 +430,7 @@ metrics! {
     /// The value of --election-timeout.
     election_timeout: IntGauge = "kvd_election_timeout_milliseconds";
 
-    /// Expiry of the first certificate in a TLS file to expire, in seconds since 1970.
+    /// The earliest expiry time of the certificates in a TLS file, in seconds since 1970.
     tls_certificate_expiry: IntGaugeVec = "kvd_tls_certificate_not_after_seconds" ["port", "file"];
     /// The number of times that changed TLS files were read, by result.
     tls_reloads: IntCounterVec = "kvd_tls_reloads_total" ["port", "result"];

@@ -136,7 +136,7 @@ impl Counters {
         self.sent.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records the round trip of a follower's answer.
+    /// Records the round trip of a follower's response.
     pub fn answered(&self, follower: MemberId, took: Duration) {
         let millis = took.as_secs_f64() * 1_000.0;
         let mut followers = self.followers.lock();
@@ -157,7 +157,7 @@ impl Counters {
         self.followers.lock().entry(follower).or_default().failed += 1;
     }
 
-    /// Returns the answer of `/v2/stats/store`.
+    /// Returns the response of `/v2/stats/store`.
     pub fn store_json(&self) -> String {
         let mut text = String::from("{");
         for (name, (succeeded, failed)) in NAMES.iter().zip(&self.operations) {
@@ -172,7 +172,7 @@ impl Counters {
         text
     }
 
-    /// Returns the answer of `/v2/stats/self`.
+    /// Returns the response of `/v2/stats/self`.
     pub fn self_json(&self, id: MemberId, name: &str, status: &Status) -> String {
         let state = match status.role {
             Role::Leader => "StateLeader",
@@ -195,7 +195,7 @@ impl Counters {
         )
     }
 
-    /// Returns the answer of `/v2/stats/leader`.
+    /// Returns the response of `/v2/stats/leader`.
     pub fn leader_json(&self, id: MemberId) -> String {
         let followers = self
             .followers

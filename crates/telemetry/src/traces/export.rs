@@ -21,7 +21,7 @@ use super::Settings;
 /// OpenTelemetry's own libraries.
 const BATCH_MAX: usize = 512;
 const BATCH_WAIT: Duration = Duration::from_secs(5);
-/// Time limit for an answer of the collector.
+/// Time limit for a response of the collector.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a message is repeated, as in OpenTelemetry's own libraries.
 const RETRY_FOR: Duration = Duration::from_secs(60);
@@ -130,7 +130,7 @@ pub(super) async fn run(settings: Settings, mut queue: Receiver<Span>) {
                 tracing::warn!(
                     address,
                     error,
-                    "the collector does not accept traces; they are lost"
+                    "cannot send traces to the collector: dropping them"
                 );
             }
             Err(_) => {}

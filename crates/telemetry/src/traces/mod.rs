@@ -8,7 +8,7 @@
 //!
 //! If the client sends a trace, that decides if the call is sampled. Otherwise the rate does.
 //! [`span`] finds the span of a call in a task-local value, so functions need not pass it on. For a
-//! call that is not sampled it costs one look at that value.
+//! call that is not sampled it costs one check of that value.
 //!
 //! While the collector restarts, finished spans wait in the queue. If it is full, further spans are
 //! dropped. Tracing never delays a request.
@@ -87,7 +87,7 @@ impl Tracer {
             }
         };
         is_sampled.then(|| {
-            let parent = parent.map(|(place, _)| place);
+            let parent = parent.map(|(ids, _)| ids);
             Span::begin(self, parent, path.trim_start_matches('/'), Kind::Server)
         })
     }
@@ -100,13 +100,13 @@ fn parse(value: &[u8]) -> Option<(SpanIds, bool)> {
     let trace = parts.next()?;
     let span = parts.next()?;
     let flags = parts.next()?;
-    let mut place = SpanIds { trace: [0; 16], span: [0; 8] };
+    let mut ids = SpanIds { trace: [0; 16], span: [0; 8] };
     let mut flag = [0];
-    hex::decode_to_slice(trace, &mut place.trace).ok()?;
-    hex::decode_to_slice(span, &mut place.span).ok()?;
+    hex::decode_to_slice(trace, &mut ids.trace).ok()?;
+    hex::decode_to_slice(span, &mut ids.span).ok()?;
     hex::decode_to_slice(flags, &mut flag).ok()?;
-    let is_valid = version != b"ff" && place.trace != [0; 16] && place.span != [0; 8];
-    is_valid.then_some((place, flag[0] & 1 == 1))
+    let is_valid = version != b"ff" && ids.trace != [0; 16] && ids.span != [0; 8];
+    is_valid.then_some((ids, flag[0] & 1 == 1))
 }
 
 fn random<const N: usize>() -> [u8; N] {
@@ -119,25 +119,25 @@ fn random<const N: usize>() -> [u8; N] {
 /// A span. It ends when it is dropped.
 pub struct Span {
     tracer: Tracer,
-    place: SpanIds,
+    ids: SpanIds,
     record: otlppb::Span,
 }
 
 /// Begins a span within the call of this task. Returns `None` if the call is not sampled.
 pub fn span(name: &'static str) -> Option<Span> {
-    CURRENT.try_with(|(tracer, place)| Span::begin(tracer, Some(*place), name, Kind::Internal)).ok()
+    CURRENT.try_with(|(tracer, ids)| Span::begin(tracer, Some(*ids), name, Kind::Internal)).ok()
 }
 
 impl Span {
     fn begin(tracer: &Tracer, parent: Option<SpanIds>, name: &str, kind: Kind) -> Span {
-        let place =
+        let ids =
             SpanIds { trace: parent.map_or_else(random, |parent| parent.trace), span: random() };
         Span {
             tracer: tracer.clone(),
-            place,
+            ids,
             record: otlppb::Span {
-                trace_id: Bytes::copy_from_slice(&place.trace),
-                span_id: Bytes::copy_from_slice(&place.span),
+                trace_id: Bytes::copy_from_slice(&ids.trace),
+                span_id: Bytes::copy_from_slice(&ids.span),
                 parent_span_id: parent
                     .map_or_else(Bytes::new, |parent| Bytes::copy_from_slice(&parent.span)),
                 name: name.to_owned(),
@@ -163,7 +163,7 @@ impl Span {
 
     /// Runs a part of the call. Spans that begin in it belong to this one.
     pub fn around<F: Future>(&self, part: F) -> impl Future<Output = F::Output> + use<F> {
-        CURRENT.scope((self.tracer.clone(), self.place), part)
+        CURRENT.scope((self.tracer.clone(), self.ids), part)
     }
 }
 

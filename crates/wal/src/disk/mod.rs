@@ -32,11 +32,11 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// Creates a directory and its parents. Succeeds if it exists.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
 
-    /// Creates an empty file. Errors: `AlreadyExists`. The name is durable after
+    /// Creates an empty file. Fails with `AlreadyExists` if there is one. The name is durable after
     /// [`Disk::sync_dir`].
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Opens an existing file for reading and writing. Errors: `NotFound`.
+    /// Opens an existing file for reading and writing. Fails with `NotFound` if it is missing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
 
     /// Moves a file to another name in the same directory, replacing any file there.
@@ -52,7 +52,7 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
     /// Takes an exclusive lock, which ends when the returned value is dropped or the process ends.
-    /// Errors: `WouldBlock` if another process holds it.
+    /// Fails with `WouldBlock` if another process holds it.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>>;
 }
 

@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 /// Size of the blocks in which an un-synced write is kept or lost.
 const BLOCK_BYTES: u64 = 4096;
 
-/// A change of the disk. Its number is its place in the order.
+/// A change of the disk. Its number is its position in the order.
 #[derive(Debug, Clone)]
 pub(super) enum Event {
     Create { path: PathBuf, file: u64 },
