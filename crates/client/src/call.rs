@@ -17,11 +17,11 @@ pub(crate) trait Repeat: Sync {
     /// Returns the length of the message in bytes.
     fn size(&self) -> usize;
 
-    /// Sends the message with the metadata of `head`, and keeps the answer.
+    /// Sends the message with the metadata of `head`, and keeps the response.
     fn attempt(&self, channel: Channel, head: Request<()>) -> Attempt<'_>;
 }
 
-/// A message, the function that sends it, and its answer.
+/// A message, the function that sends it, and its response.
 pub(crate) struct Call<M, T, S> {
     message: M,
     send: S,
@@ -33,11 +33,12 @@ impl<M, T, S> Call<M, T, S> {
         Call { message, send, answer: Mutex::new(None) }
     }
 
-    /// Returns the answer of the last attempt, which has succeeded.
+    /// Returns the response of the last attempt, which has succeeded.
     pub(crate) fn answer(self) -> T {
-        let answer = self.answer.into_inner();
-        let answer = answer.unwrap_or_else(PoisonError::into_inner);
-        answer.expect("an attempt that succeeds keeps the answer")
+        self.answer
+            .into_inner()
+            .unwrap_or_else(PoisonError::into_inner)
+            .expect("a successful attempt stores its response")
     }
 }
 

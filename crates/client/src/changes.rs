@@ -14,7 +14,7 @@ impl Client {
     /// Replaces the endpoints of this client and its clones. Requests and watches that have begun
     /// keep their connections.
     ///
-    /// Errors: [`crate::Error::NoEndpoints`], [`crate::Error::BadEndpoint`]. Nothing changes then.
+    /// Fails with [`crate::Error::NoEndpoints`], [`crate::Error::BadEndpoint`]. Nothing changes then.
     pub fn set_endpoints<I>(&self, endpoints: I) -> Result<()>
     where
         I: IntoIterator,
@@ -35,7 +35,7 @@ impl Client {
     /// Replaces the TLS options of this client and its clones. Renewed files need no call, because
     /// they are read for each connection.
     ///
-    /// Errors: [`crate::Error::Tls`]. Nothing changes then.
+    /// Fails with [`crate::Error::Tls`]. Nothing changes then.
     #[cfg(feature = "tls")]
     pub fn set_tls(&self, options: TlsOptions) -> Result<()> {
         self.shared().change(|current| {

@@ -1,7 +1,7 @@
 //! Connections to the endpoints, and the choice of one for each request.
 //!
 //! Each endpoint is a [`Slot`], connected or not. A request takes the next connected slot, round
-//! robin. If no slot is connected, all are dialled at once and the first answer wins. The other
+//! robin. If no slot is connected, all are dialled at once and the first response wins. The other
 //! dials go on in the background and join the rotation. A dead endpoint therefore costs no time.
 //!
 //! A slot that failed leaves the rotation. It is dialled again in the background after a growing
@@ -40,7 +40,7 @@ const REDIAL_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration
 const ROUND_PAUSE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(500));
 
 /// The reason given for an endpoint that neither refuses nor answers.
-const SILENCE: &str = "no answer to the connection attempt";
+const SILENCE: &str = "no response to the connection attempt";
 
 /// Options for making connections.
 #[derive(Clone, Debug)]
@@ -190,7 +190,7 @@ impl Balancer {
 
     /// Returns a connection, dialling until `deadline` or the connect timeout if there is none.
     ///
-    /// Errors: [`Error::NoConnection`] if no endpoint could be reached.
+    /// Fails with [`Error::NoConnection`] if no endpoint could be reached.
     pub(crate) async fn connect(&self, deadline: Instant) -> Result<Connection> {
         let started = Instant::now();
         let limit = self.connect_timeout.and_then(|timeout| started.checked_add(timeout));
@@ -228,7 +228,9 @@ impl Balancer {
         let check_others = || self.another_answers(&connection.slot);
         connection.liveness.silence(check, check_others).await;
         connection.failed();
-        connection.explain_loss("the member does not answer, but another one does".to_owned())
+        connection.explain_loss(
+            "the member stopped responding, while another member still responds".to_owned(),
+        )
     }
 
     /// Returns when an endpoint other than that of `silent` has answered a health check.
@@ -344,7 +346,10 @@ impl Slot {
     fn failed(&self, generation: u64) {
         let mut state = self.state();
         if state.generation == generation {
-            tracing::debug!(endpoint = self.route.endpoint.as_str(), "connection given up");
+            tracing::debug!(
+                endpoint = self.route.endpoint.as_str(),
+                "dropping a failed connection"
+            );
             state.channel = None;
             state.count_failure();
         }
@@ -422,13 +427,12 @@ impl Slot {
         Box::pin(self.dialer.connect_with_connector(connector))
     }
 
-    /// Connects and waits for a first answer, within twice the dial timeout.
+    /// Connects and waits for a first response, within twice the dial timeout.
     ///
     /// A connection alone proves little: the kernel accepts it for a process that is stopped or
     /// speaks another protocol. No request is sent before the server has answered.
     async fn open(&self, liveness: &Arc<Liveness>) -> std::result::Result<Channel, Unreachable> {
-        let connected = self.connect(Arc::clone(liveness)).await;
-        let channel = connected.map_err(|err| Unreachable {
+        let channel = self.connect(Arc::clone(liveness)).await.map_err(|err| Unreachable {
             reason: root_cause(&err),
             refused: is_refusal(&err),
             rejected: false,
@@ -441,7 +445,7 @@ impl Slot {
             }
             Ok(Err(status)) if self.route.tls.is_none() => {
                 let cause = root_cause(&status);
-                format!("{cause}; if it speaks TLS, write https://")
+                format!("{cause}; if the server uses TLS, use https://")
             }
             Ok(Err(status)) => root_cause(&status),
             Err(_) => SILENCE.to_owned(),
@@ -455,8 +459,8 @@ impl Slot {
             return Ok(channel);
         };
         let verifying = verify(&self.route.endpoint, channel.clone());
-        let verdict = timeout(self.dial_timeout, verifying).await;
-        match verdict.unwrap_or_else(|_| Err(io::Error::other(SILENCE))) {
+        let result = timeout(self.dial_timeout, verifying).await;
+        match result.unwrap_or_else(|_| Err(io::Error::other(SILENCE))) {
             Ok(()) => Ok(channel),
             Err(error) => Err(Unreachable {
                 reason: error.to_string(),

@@ -39,7 +39,7 @@ use crate::tls::TlsOptions;
 const SEND_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Default interval and answer timeout of pings.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(10));
-/// Default limit of an answer in bytes, as in clientv3.
+/// Default limit of a response in bytes, as in clientv3.
 const RECEIVE_BYTES_MAX: usize = i32::MAX as usize;
 
 /// Collects the options of a [`Client`].
@@ -89,7 +89,7 @@ impl Builder {
     }
 
     /// Pings a silent connection after `interval` (at least 10 s) while a request or a watch uses
-    /// it, and closes it if no answer comes within `timeout`. Default 10 s each. Without pings a
+    /// it, and closes it if no response comes within `timeout`. Default 10 s each. Without pings a
     /// watch would wait forever for a server that lost its power. A client with several endpoints leaves a
     /// silent member sooner, if another one answers.
     pub fn keep_alive(mut self, interval: Duration, timeout: Duration) -> Self {
@@ -177,7 +177,7 @@ impl Builder {
         self
     }
 
-    /// Limits the size of an answer in bytes. Default 2 GiB - 1.
+    /// Limits the size of a response in bytes. Default 2 GiB - 1.
     pub fn receive_bytes_max(mut self, bytes: usize) -> Self {
         self.receive_bytes_max = Some(bytes);
         self
@@ -194,7 +194,7 @@ impl Builder {
 
     /// Checks the options and returns the client, which connects with its first request.
     ///
-    /// Errors: [`Error::NoEndpoints`], [`Error::BadEndpoint`], [`Error::Tls`], [`Error::BadLimits`]
+    /// Fails with [`Error::NoEndpoints`], [`Error::BadEndpoint`], [`Error::Tls`], [`Error::BadLimits`]
     /// if the limit of answers is below that of requests.
     pub fn build(self) -> Result<Client> {
         let send_bytes_max = self.send_bytes_max.unwrap_or(SEND_BYTES_MAX);
@@ -265,21 +265,21 @@ impl Client {
     }
 
     /// Returns this client with another time limit for requests.
-    #[must_use = "this client stays as it is"]
+    #[must_use = "this returns a new client and leaves the original unchanged"]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Client { request_timeout: Some(timeout), ..self.clone() }
     }
 
     /// Returns this client with [`Builder::require_leader`] on. Its watches end with an error on a
     /// member that loses its leader.
-    #[must_use = "this client stays as it is"]
+    #[must_use = "this returns a new client and leaves the original unchanged"]
     pub fn with_required_leader(&self) -> Self {
         Client { require_leader: true, ..self.clone() }
     }
 
     /// Returns this client with `token` instead of its user, or with no token for `None`. It uses the same
     /// connections, so a program can act for many users.
-    #[must_use = "this client stays as it is"]
+    #[must_use = "this returns a new client and leaves the original unchanged"]
     pub fn with_token(&self, token: Option<&str>) -> Self {
         let credentials = token.map(|token| Credentials::Token(token.to_owned()));
         Client { authenticator: Some(Arc::new(Authenticator::new(credentials))), ..self.clone() }
@@ -296,7 +296,7 @@ impl Client {
 
     /// Returns a client with the same options for `endpoint` alone.
     ///
-    /// Errors: as [`Builder::build`].
+    /// Fails like [`Builder::build`].
     pub fn only(&self, endpoint: &str) -> Result<Self> {
         let options = Builder {
             endpoints: vec![endpoint.to_owned()],
@@ -318,7 +318,7 @@ impl Client {
     /// Returns this client for the part of the store below `prefix`. Its requests and answers leave
     /// the prefix out. Sessions, locks, elections and watches of this client are below the prefix,
     /// too. A second call adds its prefix to the first.
-    #[must_use = "this client stays as it is"]
+    #[must_use = "this returns a new client and leaves the original unchanged"]
     pub fn namespace(&self, prefix: impl AsRef<[u8]>) -> Self {
         Client { namespace: self.namespace.within(prefix.as_ref()), ..self.clone() }
     }
@@ -375,7 +375,7 @@ impl Client {
         .await
     }
 
-    /// Sends one message under `rule` and waits for its answer.
+    /// Sends one message under `rule` and waits for its response.
     pub(crate) async fn unary<M, T, F>(
         &self,
         rule: Rule,
@@ -515,13 +515,14 @@ impl Client {
             Ok(Err(status)) => {
                 let error = retry::from_status(&status);
                 if self.is_outdated(&error, token.as_ref()) {
-                    return Err(connection.explain_loss("the token is out of date".to_owned()));
+                    return Err(connection
+                        .explain_loss("the authentication token is out of date".to_owned()));
                 }
                 Err(error)
             }
             Err(_) => {
                 connection.failed();
-                Err(connection.explain_loss("no answer to the watch".to_owned()))
+                Err(connection.explain_loss("no response to the watch request".to_owned()))
             }
         }
     }

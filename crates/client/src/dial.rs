@@ -108,7 +108,7 @@ impl Route {
 /// Connects to an endpoint for HTTP/1.1, with TLS if its scheme says so. Reads the certificates
 /// again with each call and has no time limit.
 ///
-/// Errors: the endpoint cannot be reached, or the handshake fails.
+/// Fails if the endpoint cannot be reached, or the handshake fails.
 #[cfg(feature = "tls")]
 pub async fn connect_http1(
     endpoint: &Endpoint,

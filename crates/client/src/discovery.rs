@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 /// Asks the system's resolver for the endpoints of a domain. Returns those with TLS first. `name`
 /// distinguishes the clusters of one domain and may be empty.
 ///
-/// Errors: [`Error::Discovery`] if neither record can be read.
+/// Fails with [`Error::Discovery`] if neither record can be read.
 pub async fn discover(domain: &str, name: &str) -> Result<Vec<String>> {
     let suffix = match name {
         "" => String::new(),
@@ -36,7 +36,7 @@ pub async fn discover(domain: &str, name: &str) -> Result<Vec<String>> {
 
 /// Returns the host and port of each SRV record `name`, by priority and weight. The member uses this, too.
 ///
-/// Errors: the reason why there are none.
+/// Fails with the reason if there are none.
 #[doc(hidden)]
 pub async fn srv_records(name: &str) -> std::result::Result<Vec<(String, u16)>, String> {
     kvd_dns::srv_records(name).await

@@ -44,7 +44,7 @@ pub(crate) enum Security {
 impl Endpoint {
     /// Parses an endpoint.
     ///
-    /// Errors: [`Error::BadEndpoint`] for another scheme, a bad port, or a missing host or path.
+    /// Fails with [`Error::BadEndpoint`] for another scheme, a bad port, or a missing host or path.
     pub fn parse(text: &str) -> Result<Self> {
         let socket = [("unix:", Security::Never), ("unixs:", Security::Always)]
             .into_iter()
@@ -147,7 +147,7 @@ impl Endpoint {
         let scheme = if is_secured { "https" } else { "http" };
         let origin: Uri = format!("{scheme}://{}", self.authority())
             .parse()
-            .map_err(|_| self.refuse("no name of a server".to_owned()))?;
+            .map_err(|_| self.refuse("the host is not a valid server name".to_owned()))?;
         let mut dialer = tonic::transport::Endpoint::from_shared(self.uri())
             .map_err(|error| self.refuse(root_cause(&error)))?
             .origin(origin)

@@ -66,7 +66,7 @@ pub enum Error {
         "gRPC message recv limit ({receive} bytes) must be greater than send limit ({send} bytes)"
     )]
     BadLimits {
-        /// Limit of an answer in bytes.
+        /// Limit of a response in bytes.
         receive: usize,
         /// Limit of a request in bytes.
         send: usize,
@@ -131,8 +131,8 @@ pub enum Error {
     /// The caller stopped waiting.
     #[error("context canceled")]
     Canceled,
-    /// An answer could not be decoded.
-    #[error("the answer could not be decoded: {0}")]
+    /// A response could not be decoded.
+    #[error("the response could not be decoded: {0}")]
     Decode(#[from] prost::DecodeError),
 }
 
@@ -201,7 +201,7 @@ impl Error {
         self.wire() == Some(WireError::RequestedLeaseNotFound)
     }
 
-    /// Returns the gRPC code of the server's answer. Returns `None` if no server answered.
+    /// Returns the gRPC code of the server's response. Returns `None` if no server answered.
     pub fn code(&self) -> Option<Code> {
         match self {
             Error::Etcd { code, .. } => Some(*code),

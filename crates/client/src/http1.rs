@@ -13,23 +13,24 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::duplex::Duplex;
 
-/// The unread body of an answer. Dropping it closes the connection.
+/// The unread body of a response. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct Body {
     incoming: Incoming,
     _connection: AbortOnDropHandle<hyper::Result<()>>,
 }
 
-/// Sends `request`, and returns when the headers of the answer have arrived. Has no time limit.
+/// Sends `request`, and returns when the headers of the response have arrived. Has no time limit.
 ///
-/// Errors: the connection fails, or the answer is not HTTP.
+/// Fails if the connection fails, or the response is not HTTP.
 pub async fn send(
     connection: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: Request<Bytes>,
 ) -> io::Result<Response<Body>> {
     let connection: Box<dyn Duplex> = Box::new(connection);
-    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(connection)).await;
-    let (mut sender, driver) = handshake.map_err(|error| with_causes(&error))?;
+    let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(connection))
+        .await
+        .map_err(|error| with_causes(&error))?;
     let mut driver = AbortOnDropHandle::new(tokio::spawn(driver));
     match sender.send_request(request.map(Full::new)).await {
         Ok(response) => Ok(response.map(|incoming| Body { incoming, _connection: driver })),
@@ -46,10 +47,10 @@ pub async fn send(
 impl Body {
     /// Reads the whole body.
     ///
-    /// Errors: the connection fails, or the body is longer than `bytes_max`.
+    /// Fails if the connection fails, or the body is longer than `bytes_max`.
     pub async fn read(self, bytes_max: usize) -> io::Result<Bytes> {
-        let body = Limited::new(self.incoming, bytes_max).collect().await;
-        Ok(body.map_err(|error| with_causes(&*error))?.to_bytes())
+        let body = Limited::new(self.incoming, bytes_max);
+        Ok(body.collect().await.map_err(|error| with_causes(&*error))?.to_bytes())
     }
 }
 

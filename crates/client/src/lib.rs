@@ -36,7 +36,7 @@
 //!   while a client lives.
 //! - **Namespaces:** [`Client::namespace`] limits a client to the keys below a prefix.
 //! - **Cancellation:** any future of this crate can be dropped at any point. A dropped lock leaves no
-//!   place in the queue, and a dropped grant no lease.
+//!   position in the queue, and a dropped grant no lease.
 //! - **Errors:** [`Error::is_fate_unknown`], [`Error::is_temporary`], [`Error::is_permission_denied`]
 //!   and [`Error::is_compacted`] classify an error. [`Error::wire`] returns the error of etcd.
 //! - **Metrics and logs:** [`Builder::on_request`] reports each request. `tracing` events report

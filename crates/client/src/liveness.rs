@@ -1,7 +1,7 @@
 //! Notices a member that has fallen silent: it is paused, or its machine or network is gone.
 //!
 //! Such a member closes no connection, and servers forbid frequent HTTP/2 pings. So a request or a watch that
-//! has heard nothing for a second sends a health check. Any byte from the member counts as an answer.
+//! has heard nothing for a second sends a health check. Any byte from the member counts as a response.
 //!
 //! ```text
 //!   last byte ── 1 s ──▶ health check ── 0.2 s ──▶ another endpoint answers one ── 0.2 s ──▶ silent
@@ -33,7 +33,7 @@ pub(crate) struct Liveness {
     is_silent: tokio::sync::Mutex<bool>,
 }
 
-/// A request that waits for its answer.
+/// A request that waits for its response.
 pub(crate) struct Unanswered<'a> {
     liveness: &'a Liveness,
     bytes: usize,
@@ -58,7 +58,7 @@ impl Liveness {
         *self.last_read() = Instant::now();
     }
 
-    /// Notes the time that the connection's first answer took.
+    /// Notes the time that the connection's first response took.
     pub(crate) fn note_round_trip(&self, time: Duration) {
         self.round_trip.get_or_init(|| time);
     }
@@ -106,8 +106,7 @@ impl Liveness {
 
 impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
-        let unanswered = &self.liveness.unanswered_bytes;
-        unanswered.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.liveness.unanswered_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 

@@ -92,7 +92,7 @@ impl Authenticator {
     /// Returns the token to send. Logs in through `client` first if necessary. Returns `None` without a
     /// user, or if authentication is disabled.
     ///
-    /// Errors: [`Error::Login`], [`Error::BadToken`].
+    /// Fails with [`Error::Login`], [`Error::BadToken`].
     pub(crate) async fn token(self: Arc<Self>, client: &Client) -> Result<Option<Token>> {
         let (name, password) = match &self.credentials {
             None => return Ok(None),
@@ -120,8 +120,8 @@ impl Authenticator {
         if let Some(token) = self.state().token() {
             return token;
         }
-        let limit = client.request_timeout().min(LOGIN_TIMEOUT_MAX);
-        let limit = limit.max(client.options.request_timeout);
+        let limit =
+            client.request_timeout().min(LOGIN_TIMEOUT_MAX).max(client.options.request_timeout);
         let outlives_caller = limit > client.request_timeout();
         let client = client.with_timeout(limit);
         let login = tokio::spawn(async move {
@@ -193,7 +193,7 @@ impl TokenState {
         }
     }
 
-    /// Keeps the answer to a login, and returns the token to send. A refusal is kept for `pause`.
+    /// Keeps the response to a login, and returns the token to send. A refusal is kept for `pause`.
     fn update(
         &mut self,
         answer: Result<AuthenticateResponse>,

@@ -74,12 +74,12 @@ impl Namespace {
         }
     }
 
-    /// Removes the prefix from the encoded pairs of an answer.
-    pub(crate) fn leave_range(&self, answer: &mut RangeResponse) -> Result<()> {
+    /// Removes the prefix from the encoded pairs of a response.
+    pub(crate) fn leave_range(&self, response: &mut RangeResponse) -> Result<()> {
         if self.is_whole() {
             return Ok(());
         }
-        for encoded in &mut answer.kvs {
+        for encoded in &mut response.kvs {
             let mut pair = KeyValue::decode(encoded.clone())?;
             self.leave(&mut pair.key);
             *encoded = pair.encode_to_vec().into();
@@ -104,8 +104,8 @@ impl Namespace {
         }
     }
 
-    pub(crate) fn leave_txn(&self, answer: &mut TxnResponse) -> Result<()> {
-        for op in &mut answer.responses {
+    pub(crate) fn leave_txn(&self, response: &mut TxnResponse) -> Result<()> {
+        for op in &mut response.responses {
             match &mut op.response {
                 Some(Response::ResponseRange(range)) => self.leave_range(range)?,
                 Some(Response::ResponsePut(put)) => self.leave_pairs(&mut put.prev_kv),

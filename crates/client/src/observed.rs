@@ -12,7 +12,7 @@ use crate::error::Error;
 pub struct RequestReport<'r> {
     /// The kind of the request, as etcd names its message: `Put`, `Range`, `Txn`, `LeaseGrant`.
     pub kind: &'r str,
-    /// The duration from the first attempt to the answer.
+    /// The duration from the first attempt to the response.
     pub took: Duration,
     /// The error. `None` if the request succeeded.
     pub error: Option<&'r Error>,

@@ -73,7 +73,7 @@ fn may_retry(rule: Rule, fate: Fate) -> bool {
 fn fate_of(status: &Status) -> Fate {
     let mut source = status.source();
     if source.is_none() {
-        // An answer of a server has no source. The one local failure without a source is
+        // A response of a server has no source. The one local failure without a source is
         // tonic's, when its own queue is gone before the request was put there.
         return match status.code() {
             Code::Unknown if status.message().starts_with("Service was not ready") => Fate::NotSent,
@@ -96,7 +96,7 @@ pub(crate) fn never_answered(status: &Status) -> bool {
     matches!(fate_of(status), Fate::NotSent | Fate::Lost)
 }
 
-/// One attempt to send a request. It keeps the answer.
+/// One attempt to send a request. It keeps the response.
 pub(crate) type Attempt<'a> = BoxFuture<'a, std::result::Result<(), Status>>;
 
 /// Sends a request of `bytes` until it is answered, `rule` forbids another attempt, or `deadline` passes.
@@ -146,7 +146,7 @@ pub(crate) async fn run<'a>(
         tracing::debug!(
             endpoint = connection.endpoint(),
             code = code_name(status.code()),
-            "request is sent again"
+            "retrying the request"
         );
         if attempt % balancer.quorum() == 0 {
             let wake = Instant::now() + jittered(BACKOFF);
@@ -238,7 +238,7 @@ fn into_error(
     }
 }
 
-/// Converts a server's answer into an error.
+/// Converts a server's response into an error.
 pub(crate) fn from_status(status: &Status) -> Error {
     if let Some(text) = too_large(status) {
         return Error::Etcd { code: Code::ResourceExhausted, message: text };
@@ -246,7 +246,7 @@ pub(crate) fn from_status(status: &Status) -> Error {
     Error::Etcd { code: status.code(), message: status.message().to_owned() }
 }
 
-/// Returns the usual gRPC text for an answer above the client's limit, which tonic words
+/// Returns the usual gRPC text for a response above the client's limit, which tonic words
 /// differently. Returns `None` for any other error.
 fn too_large(status: &Status) -> Option<String> {
     let rest = status.message().strip_prefix("Error, decoded message length too large: found ")?;

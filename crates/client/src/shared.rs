@@ -41,8 +41,7 @@ impl Shared {
 
     pub(crate) fn current(&self) -> Current {
         // A value is whole whenever the lock is free.
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
-        current.clone()
+        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(crate) fn endpoints(&self) -> &[String] {

@@ -51,7 +51,7 @@ impl fmt::Display for Pem {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Pem::File(path) => path.display().fmt(to),
-            Pem::Text(_) => to.write_str("the PEM text given"),
+            Pem::Text(_) => to.write_str("the supplied PEM text"),
         }
     }
 }
@@ -103,7 +103,7 @@ impl TlsOptions {
 
     /// Checks that the files are usable.
     ///
-    /// Errors: [`Error::Tls`].
+    /// Fails with [`Error::Tls`].
     pub(crate) fn check(&self) -> Result<()> {
         self.config(H2).map(drop)
     }
@@ -122,8 +122,8 @@ impl TlsOptions {
             .await
             .map_err(io::Error::other)?
             .map_err(io::Error::other)?;
-        let connector = TlsConnector::from(Arc::new(config));
-        let secured = connector.connect(name, plain).await.map_err(explained)?;
+        let secured =
+            TlsConnector::from(Arc::new(config)).connect(name, plain).await.map_err(explained)?;
         Ok(Box::new(Explaining(secured)))
     }
 
@@ -141,7 +141,7 @@ impl TlsOptions {
 
     /// Reads the files and returns the settings of a connection for `protocol`.
     ///
-    /// Errors: [`Error::Tls`].
+    /// Fails with [`Error::Tls`].
     pub(crate) fn config(&self, protocol: &[u8]) -> Result<ClientConfig> {
         let provider = provider::shared();
         let trust = if self.skips_verification {
@@ -171,7 +171,7 @@ impl TlsOptions {
 
     /// Returns the trusted authorities.
     ///
-    /// Errors: [`Error::Tls`], also if there are none.
+    /// Fails with [`Error::Tls`], also if there are none.
     fn trust(&self, provider: &Arc<CryptoProvider>) -> Result<ServerTrust> {
         let roots = match &self.ca {
             None => Roots::of_system().map_err(|why| {
@@ -186,16 +186,17 @@ impl TlsOptions {
     }
 }
 
-/// Explains an answer that is not TLS.
+/// Explains a response that is not TLS.
 fn explained(err: io::Error) -> io::Error {
     let inner = err.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match inner {
         Some(rustls::Error::InvalidMessage(_)) => {
             io::Error::other("the server does not speak TLS on this port")
         }
-        _ if err.kind() == io::ErrorKind::UnexpectedEof => {
-            io::Error::other("the server ended the TLS handshake; does it speak TLS on this port?")
-        }
+        _ if err.kind() == io::ErrorKind::UnexpectedEof => io::Error::other(
+            "the server closed the connection during the TLS handshake; does it speak \
+                TLS on this port?",
+        ),
         _ => kvd_tls::explain_io(err),
     }
 }
@@ -260,8 +261,7 @@ fn read(pem: &Pem) -> Result<Cow<'_, [u8]>> {
 /// Returns the operating system's text without the error number.
 fn plain(err: &std::io::Error) -> String {
     let message = err.to_string();
-    let text = message.split(" (os error").next().unwrap_or(&message);
-    text.to_lowercase()
+    message.split(" (os error").next().unwrap_or(&message).to_lowercase()
 }
 
 fn certificates(file: &Pem) -> Result<Vec<CertificateDer<'static>>> {
@@ -270,7 +270,7 @@ fn certificates(file: &Pem) -> Result<Vec<CertificateDer<'static>>> {
         .collect::<std::result::Result<Vec<_>, _>>()
         .map_err(|err| failed(format!("{file}: {}", kvd_tls::explain_pem(&err))))?;
     if all.is_empty() {
-        return Err(failed(format!("{file} holds no certificate")));
+        return Err(failed(format!("{file} contains no certificate")));
     }
     Ok(all)
 }

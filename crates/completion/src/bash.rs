@@ -54,27 +54,29 @@ pub(crate) fn replacements(line: &str, replaced: &str, kind: &str, values: &[&st
 
 /// Escapes text that follows an open `quote`, or stands outside of quotes.
 pub(crate) fn escape(text: &str, quote: Option<char>) -> String {
-    let escaped = text.chars().map(|character| match (quote, character) {
-        (Some('\''), '\'') => r"'\''".to_owned(),
-        // Inside double quotes, `\!` stops history expansion but keeps its backslash.
-        (Some('"'), '!') => r#""\!""#.to_owned(),
-        (Some('"'), '"' | '\\' | '$' | '`') => format!("\\{character}"),
-        (None, _)
-            if character.is_ascii() && character != '=' && !is_literal_in_shells(character) =>
-        {
-            format!("\\{character}")
-        }
-        _ => character.to_string(),
-    });
-    escaped.collect()
+    text.chars()
+        .map(|character| match (quote, character) {
+            (Some('\''), '\'') => r"'\''".to_owned(),
+            // Inside double quotes, `\!` stops history expansion but keeps its backslash.
+            (Some('"'), '!') => r#""\!""#.to_owned(),
+            (Some('"'), '"' | '\\' | '$' | '`') => format!("\\{character}"),
+            (None, _)
+                if character.is_ascii() && character != '=' && !is_literal_in_shells(character) =>
+            {
+                format!("\\{character}")
+            }
+            _ => character.to_string(),
+        })
+        .collect()
 }
 
 fn common_prefix<'t>(texts: impl Iterator<Item = &'t str>) -> &'t str {
-    let prefix = texts.reduce(|prefix, text| {
-        let equal = prefix.chars().zip(text.chars()).take_while(|(a, b)| a == b);
-        &prefix[..equal.map(|(a, _)| a.len_utf8()).sum()]
-    });
-    prefix.unwrap_or_default()
+    texts
+        .reduce(|prefix, text| {
+            let equal = prefix.chars().zip(text.chars()).take_while(|(a, b)| a == b);
+            &prefix[..equal.map(|(a, _)| a.len_utf8()).sum()]
+        })
+        .unwrap_or_default()
 }
 
 #[cfg(test)]

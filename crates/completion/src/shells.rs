@@ -1,4 +1,4 @@
-//! The script of each shell, its question, and the answer in its format.
+//! The script of each shell, its question, and the response in its format.
 
 use std::env;
 use std::ffi::OsString;
@@ -46,12 +46,11 @@ pub fn answer_if_asked(
     command: impl FnOnce(&[OsString]) -> Command,
 ) -> Option<ExitCode> {
     let variable = variable(program);
-    let shell = env::var(&variable).ok();
-    let shell = shell.filter(|shell| !matches!(&shell[..], "" | "0"))?;
+    let shell = env::var(&variable).ok().filter(|shell| !matches!(&shell[..], "" | "0"))?;
     let arguments = env::args_os().skip_while(|word| word != "--").skip(1);
     let arguments: Vec<String> =
         arguments.map(|word| word.to_string_lossy().into_owned()).collect();
-    let answer = match (&arguments[..], env::var(format!("{variable}_TYPE"))) {
+    let response = match (&arguments[..], env::var(format!("{variable}_TYPE"))) {
         ([], _) => script(&shell, program),
         ([line, replaced], Ok(kind)) => {
             let mut words = split(line, Syntax::Posix);
@@ -77,7 +76,7 @@ pub fn answer_if_asked(
     };
     let mut out = io::stdout();
     // A shell has no place for an error.
-    match answer.map(|answer| out.write_all(&answer).and_then(|()| out.flush())) {
+    match response.map(|response| out.write_all(&response).and_then(|()| out.flush())) {
         Some(Ok(())) => Some(ExitCode::SUCCESS),
         _ => Some(ExitCode::FAILURE),
     }

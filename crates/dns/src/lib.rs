@@ -15,7 +15,7 @@ pub type Lookup<'a, T> = Pin<Box<dyn Future<Output = Result<Vec<T>, String>> + S
 /// Returns the host and port of each SRV record `name`, by priority and weight.
 pub fn srv_records(name: &str) -> Lookup<'_, (String, u16)> {
     Box::pin(async move {
-        let answer = resolver()?.srv_lookup(name).await.map_err(|err| {
+        let response = resolver()?.srv_lookup(name).await.map_err(|err| {
             let name = name.trim_end_matches('.');
             if err.is_no_records_found() {
                 format!("lookup {name}: no such host")
@@ -23,12 +23,12 @@ pub fn srv_records(name: &str) -> Lookup<'_, (String, u16)> {
                 format!("lookup {name}: {err}")
             }
         })?;
-        let mut records: Vec<_> = answer
+        let mut records: Vec<_> = response
             .answers()
             .iter()
             .filter_map(|record| match &record.data {
                 RData::SRV(record) => Some(record),
-                // The answer may also hold aliases on the way to the records.
+                // The response may also hold aliases on the way to the records.
                 _ => None,
             })
             .collect();
@@ -46,11 +46,11 @@ pub fn srv_records(name: &str) -> Lookup<'_, (String, u16)> {
 /// Returns all names of `address`.
 pub fn names_of(address: IpAddr) -> Lookup<'static, String> {
     Box::pin(async move {
-        let answer = match resolver()?.reverse_lookup(address).await {
+        let response = match resolver()?.reverse_lookup(address).await {
             Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
-            answer => answer.map_err(|error| error.to_string())?,
+            response => response.map_err(|error| error.to_string())?,
         };
-        Ok(answer
+        Ok(response
             .answers()
             .iter()
             .filter_map(|record| match &record.data {

@@ -42,7 +42,7 @@ pub struct Usable {
 impl Certificate {
     /// Parses a certificate in DER.
     ///
-    /// Errors: the malformed part.
+    /// The error names the malformed part.
     pub fn read(der: &[u8]) -> Result<Certificate, String> {
         let (_, parsed) = X509Certificate::from_der(der).map_err(|_| DAMAGED)?;
         let names = parsed.subject().iter_common_name();
@@ -106,7 +106,7 @@ fn without_zeros(serial: &[u8]) -> Vec<u8> {
 
 /// Adds the serial numbers of a revocation list in DER to `revoked`.
 ///
-/// Errors: the malformed part.
+/// The error names the malformed part.
 pub fn read_revoked(der: &[u8], revoked: &mut HashSet<Vec<u8>>) -> Result<(), String> {
     let (_, list) = CertificateRevocationList::from_der(der).map_err(|_| DAMAGED)?;
     for certificate in list.iter_revoked_certificates() {

@@ -38,7 +38,7 @@ pub enum Purpose {
 impl Roots {
     /// Checks that a valid path leads from `leaf` through any of `others` to a trusted certificate.
     ///
-    /// Errors: the fault of `leaf`, or of an issuer.
+    /// The error describes the fault of `leaf`, or of an issuer.
     pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -161,7 +161,7 @@ fn check_may_issue(
     } else if usage.is_some_and(|it| it.flags != 0 && !it.key_cert_sign()) {
         "it may not sign certificates: use an issuer with keyUsage=keyCertSign"
     } else if cas_max.is_some_and(|most| cas_below > most as usize) {
-        "the chain is longer than its pathlen allows: use fewer intermediate CAs"
+        "the chain is longer than this CA's pathlen allows: use fewer intermediate CAs"
     } else {
         return Ok(());
     };

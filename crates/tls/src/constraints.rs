@@ -37,7 +37,7 @@ const TAG_NUMBER_MASK: u8 = 0x1f;
 
 /// Returns true if the name constraints of the certificate `ca` allow `host`, a DNS name or an IP address.
 ///
-/// Errors: the certificate or its constraints are malformed.
+/// Fails if the certificate or its constraints are malformed.
 pub fn may_sign(ca: &[u8], host: &str) -> Result<bool, Error> {
     let (_, ca) = X509Certificate::from_der(ca).map_err(damaged)?;
     let (kind, bytes) = match host.parse() {

@@ -40,7 +40,7 @@ pub(crate) fn verify_signature(
         it.public_key_alg_id().as_ref() == key_algorithm
             && it.verify_signature(key, content, signature).is_ok()
     });
-    is_right.then_some(()).ok_or(CertificateError::BadSignature)
+    if is_right { Ok(()) } else { Err(CertificateError::BadSignature) }
 }
 
 /// Returns the algorithm and the bits of a certificate's signature.

@@ -8,29 +8,42 @@ use std::sync::Arc;
 use rustls::pki_types::pem;
 use rustls::{AlertDescription, CertificateError, Error, OtherError, PeerIncompatible};
 
-/// Returns the cause of an error and what to change.
+/// Returns the cause of an error and what to change, for the client of a connection.
 pub fn explain(error: &Error) -> String {
+    explain_between("client", "server", error)
+}
+
+/// As [`explain()`], for the server that accepts a connection.
+pub fn explain_accept(error: &Error) -> String {
+    explain_between("server", "client", error)
+}
+
+/// `local` and `remote` are the roles of the two ends: "client" and "server".
+fn explain_between(local: &str, remote: &str, error: &Error) -> String {
     let text = match error {
         Error::InvalidCertificate(error) => return of_certificate(error),
-        Error::AlertReceived(alert) => return of_alert(*alert),
+        Error::AlertReceived(alert) => return of_alert(local, remote, *alert),
         Error::NoCertificatesPresented => {
-            "peer sent no certificates: it needs one that a trusted CA has signed, as with --cert and --key"
+            "peer sent no certificates: the client must present a certificate from a trusted CA, such \
+             as with --cert and --key"
         }
         Error::InvalidMessage(_) | Error::InappropriateMessage { .. } => {
-            "the other side does not speak TLS on this port: compare http:// and https:// in the URLs"
+            return format!(
+                "the {remote} does not speak TLS on this port: check for http:// and https:// in the URLs"
+            );
         }
         Error::PeerIncompatible(
             PeerIncompatible::NoCipherSuitesInCommon | PeerIncompatible::NoKxGroupsInCommon,
-        ) => "the two sides have no TLS cipher suite in common: see --cipher-suites",
+        ) => "the client and the server have no TLS cipher suite in common: see --cipher-suites",
         Error::PeerIncompatible(_) => {
-            "the two sides have no TLS version or algorithm in common: see --tls-min-version and \
-             --tls-max-version"
+            "the client and the server have no TLS version or algorithm in common: see \
+             --tls-min-version and --tls-max-version"
         }
-        Error::InconsistentKeys(_) => "the private key does not belong to the certificate",
+        Error::InconsistentKeys(_) => "the private key does not match the certificate",
         Error::NoApplicationProtocol => "the TLS client offers neither HTTP/2 nor HTTP/1.1",
         Error::General(text) => return format!("TLS: {text}"),
         Error::DecryptError => "a TLS record was damaged in transit",
-        other => return format!("the other side broke the TLS protocol ({other})"),
+        other => return format!("the {remote} violated the TLS protocol ({other})"),
     };
     text.to_owned()
 }
@@ -64,9 +77,11 @@ pub fn explain_within(error: &(dyn std::error::Error + 'static)) -> Option<Strin
 /// Describes the damage of a PEM file. The error's own text may quote parts of a key.
 pub fn explain_pem(error: &pem::Error) -> &'static str {
     match error {
-        pem::Error::NoItemsFound => "it has no PEM section of the right kind",
-        pem::Error::MissingSectionEnd { .. } => "damaged PEM: a section has no end",
-        pem::Error::IllegalSectionStart { .. } => "damaged PEM: a section has an invalid beginning",
+        pem::Error::NoItemsFound => "it contains no PEM section of the expected type",
+        pem::Error::MissingSectionEnd { .. } => "damaged PEM: a section has no END line",
+        pem::Error::IllegalSectionStart { .. } => {
+            "damaged PEM: a section has an invalid BEGIN line"
+        }
         pem::Error::Base64Decode(_) => "damaged PEM: a section is not base64",
         _ => "damaged PEM: it cannot be read",
     }
@@ -86,31 +101,31 @@ fn of_certificate(error: &CertificateError) -> String {
     use CertificateError::*;
     let text = match error {
         UnknownIssuer => {
-            "certificate signed by unknown authority: name the CA that signed it with --cacert, or for kvd \
+            "certificate signed by unknown authority: specify the issuing CA with --cacert, or for kvd \
              with --trusted-ca-file or --peer-trusted-ca-file"
         }
         BadSignature => {
-            "the certificate's signature is wrong: another CA of the same name has signed it, so compare \
-             the CA files of both sides; or the chain has a weak key, such as RSA under 2048 bits, which \
-             must be replaced"
+            "the certificate's signature is invalid: either it was signed by another CA of the same \
+             name (compare the client's and the server's CA files), or the chain has a weak key, such \
+             as RSA under 2048 bits (replace that key)"
         }
         Expired | ExpiredContext { .. } => {
             "certificate expired: renew it, or correct this machine's clock"
         }
         NotValidYet | NotValidYetContext { .. } => {
-            "certificate not valid yet: compare the clocks of this machine and of the one that issued it"
+            "certificate not valid yet: check the clocks of this machine and of the machine that issued it"
         }
         NotValidForNameContext { expected, presented } => {
             let names: Vec<String> = presented.iter().map(|name| strip_name_type(name)).collect();
             let names = if names.is_empty() { "no name".to_owned() } else { names.join(", ") };
             return format!(
-                "certificate is valid for {names}, not for {}: use one of its names, or add this one to \
-                 its subjectAltName",
+                "certificate is valid for {names}, not for {}: use one of its names, or add this name \
+                 to its subjectAltName",
                 expected.to_str()
             );
         }
         NotValidForName => {
-            "the certificate lacks the name of this host: add it to its subjectAltName"
+            "the certificate is not valid for the requested host name: add the name to its subjectAltName"
         }
         InvalidPurpose | InvalidPurposeContext { .. } => {
             "the certificate's extended key usage does not allow this: a server needs serverAuth, a client \
@@ -135,7 +150,7 @@ fn strip_name_type(name: &str) -> String {
 }
 
 const UNKNOWN_EXTENSION: &str =
-    "the certificate has an unknown critical extension: issue it without that";
+    "the certificate has an unknown critical extension: reissue it without that extension";
 
 /// Explains the errors of webpki that rustls passes on, by their names. Other texts stay as they are.
 fn of_chain(name: &str) -> String {
@@ -147,32 +162,34 @@ fn of_chain(name: &str) -> String {
     text.to_owned()
 }
 
-fn of_alert(alert: AlertDescription) -> String {
+fn of_alert(local: &str, remote: &str, alert: AlertDescription) -> String {
     use AlertDescription::*;
-    let text = match alert {
+    match alert {
         CertificateRequired => {
-            "the server requires a client certificate: give one with --cert and --key"
+            "the server requires a client certificate: provide one with --cert and --key".to_owned()
         }
-        UnknownCA | DecryptError => {
-            "the other side does not trust the CA of this side's certificate: compare its CA file"
-        }
-        CertificateExpired => {
-            "this side's certificate has expired or is not valid yet, by the other side's clock: renew it"
-        }
-        CertificateRevoked => "this side's certificate is revoked: issue a new one",
-        BadCertificate | UnsupportedCertificate | CertificateUnknown | AccessDenied => {
-            "the other side refuses this side's certificate, or requires one: its log has the reason"
-        }
-        ProtocolVersion => {
-            "the two sides have no TLS version in common: see --tls-min-version and --tls-max-version"
-        }
-        HandshakeFailure | InsufficientSecurity => {
-            "the other side ended the TLS handshake: it may require a certificate or other cipher suites"
-        }
-        other => {
-            let number = u8::from(other);
-            return format!("the other side ended TLS with alert {number}: its log has the reason");
-        }
-    };
-    text.to_owned()
+        UnknownCA | DecryptError => format!(
+            "the {remote} does not trust the CA that issued the {local} certificate: check the \
+             {remote}'s CA file"
+        ),
+        CertificateExpired => format!(
+            "the {local} certificate has expired or is not yet valid, according to the {remote}'s \
+             clock: renew it"
+        ),
+        CertificateRevoked => format!("the {local} certificate is revoked: issue a new one"),
+        BadCertificate | UnsupportedCertificate | CertificateUnknown | AccessDenied => format!(
+            "the {remote} rejected the {local} certificate, or requires one: see the {remote}'s log"
+        ),
+        ProtocolVersion => "the client and the server have no TLS version in common: see \
+             --tls-min-version and --tls-max-version"
+            .to_owned(),
+        HandshakeFailure | InsufficientSecurity => format!(
+            "the {remote} aborted the TLS handshake: it may require a certificate or other cipher \
+             suites"
+        ),
+        other => format!(
+            "the {remote} closed the connection with TLS alert {}: see the {remote}'s log",
+            u8::from(other)
+        ),
+    }
 }

@@ -12,7 +12,7 @@ use crate::der;
 /// Combines a certificate, its chain, and its key. webpki need not be able to read the certificate,
 /// because only the other side has to judge it.
 ///
-/// Errors: those of rustls, for example [`InconsistentKeys::KeyMismatch`].
+/// Fails with a rustls error, for example [`InconsistentKeys::KeyMismatch`].
 pub fn identity(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,

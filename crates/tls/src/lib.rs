@@ -27,6 +27,6 @@ pub use certificate::{Certificate, Usable, read_revoked};
 pub use chain::Purpose;
 pub use constraints::may_sign;
 pub use der::has_issued;
-pub use explain::{explain, explain_io, explain_pem, explain_within};
+pub use explain::{explain, explain_accept, explain_io, explain_pem, explain_within};
 pub use identity::{identity, is_encrypted};
 pub use trust::{Roots, ServerTrust};

@@ -18,7 +18,7 @@ use crate::certificate::Certificate;
 
 /// Checks that `leaf` is valid for `name`.
 ///
-/// Errors: those of rustls, if it is not.
+/// Fails with a rustls error if it is not.
 pub fn verify(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
     let verified = match ParsedCertificate::try_from(leaf) {
         Ok(leaf) => verify_server_name(&leaf, name),
@@ -37,8 +37,7 @@ fn has_exactly(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
         ServerName::DnsName(host) => {
             let text = host.as_ref();
             let host = text.strip_suffix('.').unwrap_or(text);
-            let mut names = certificate.dns_names.iter();
-            names.any(|name| name.eq_ignore_ascii_case(host))
+            certificate.dns_names.iter().any(|name| name.eq_ignore_ascii_case(host))
         }
         ServerName::IpAddress(address) => certificate.addresses.contains(&IpAddr::from(*address)),
         _ => false,
@@ -51,8 +50,7 @@ fn has_wildcard(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
         return false;
     };
     Certificate::read(leaf).is_ok_and(|certificate| {
-        let mut names = certificate.dns_names.iter();
-        names.any(|name| covers(name, host.as_ref()))
+        certificate.dns_names.iter().any(|name| covers(name, host.as_ref()))
     })
 }
 

@@ -10,7 +10,7 @@ use crate::der;
 
 /// Checks that the key of `certificate` has signed `message`, by the rules of TLS 1.2.
 ///
-/// Errors: those of rustls.
+/// Fails with a rustls error.
 pub fn verify_tls12(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -24,9 +24,11 @@ pub fn verify_tls12(
     let info = der::key_of(certificate).ok_or(refused)?;
     let bad = Error::InvalidCertificate(CertificateError::BadSignature);
     let (algorithm, key) = der::public_key(&info).ok_or_else(|| bad.clone())?;
-    let schemes = algorithms.mapping.iter();
-    let of_scheme = schemes.filter(|(scheme, _)| *scheme == signed.scheme);
-    let mut verifiers = of_scheme.flat_map(|(_, verifiers)| verifiers.iter());
+    let mut verifiers = algorithms
+        .mapping
+        .iter()
+        .filter(|(scheme, _)| *scheme == signed.scheme)
+        .flat_map(|(_, verifiers)| verifiers.iter());
     let is_right = verifiers.any(|verifier| {
         verifier.public_key_alg_id().as_ref() == algorithm
             && verifier.verify_signature(key, message, signed.signature()).is_ok()
@@ -36,7 +38,7 @@ pub fn verify_tls12(
 
 /// Checks that the key of `certificate` has signed `message`, by the rules of TLS 1.3.
 ///
-/// Errors: those of rustls.
+/// Fails with a rustls error.
 pub fn verify_tls13(
     message: &[u8],
     certificate: &CertificateDer<'_>,

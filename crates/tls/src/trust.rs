@@ -22,19 +22,20 @@ pub struct Roots {
 impl Roots {
     /// Trusts `certificates`.
     ///
-    /// Errors: the number of the certificate that cannot be trusted, and the reason.
+    /// The error gives the number of the certificate that cannot be trusted, and the reason.
     pub fn new(certificates: Vec<CertificateDer<'static>>) -> Result<Roots, String> {
         let mut store = RootCertStore::empty();
         for (at, certificate) in certificates.iter().enumerate() {
-            let added = store.add(certificate.clone());
-            added.map_err(|error| format!("certificate {}: {}", at + 1, explain(&error)))?;
+            store
+                .add(certificate.clone())
+                .map_err(|error| format!("certificate {}: {}", at + 1, explain(&error)))?;
         }
         Ok(Roots { subjects: store.subjects(), certificates })
     }
 
     /// Trusts the system's certificates.
     ///
-    /// Errors: the reason why there are none.
+    /// Fails with the reason if there are none.
     pub fn of_system() -> Result<Roots, String> {
         let mut native = rustls_native_certs::load_native_certs();
         let mut store = RootCertStore::empty();
@@ -57,8 +58,10 @@ impl Roots {
 
     /// Returns the certificates with this subject.
     pub(crate) fn named(&self, name: &[u8]) -> impl Iterator<Item = &CertificateDer<'static>> {
-        let all = self.subjects.iter().zip(&self.certificates);
-        all.filter_map(move |(subject, root)| (subject.as_ref() == name).then_some(root))
+        self.subjects
+            .iter()
+            .zip(&self.certificates)
+            .filter_map(move |(subject, root)| (subject.as_ref() == name).then_some(root))
     }
 }
 
@@ -81,7 +84,7 @@ struct Trusted {
 impl ServerTrust {
     /// Trusts certificates for which `roots` vouch, if `rule` permits them.
     ///
-    /// Errors: `roots` is empty.
+    /// Fails if `roots` is empty.
     pub fn new(
         roots: Arc<Roots>,
         provider: &Arc<CryptoProvider>,
@@ -91,7 +94,7 @@ impl ServerTrust {
         + 'static,
     ) -> Result<ServerTrust, String> {
         if roots.certificates.is_empty() {
-            return Err("there is no certificate to trust".to_owned());
+            return Err("no trusted CA certificate was found".to_owned());
         }
         Ok(ServerTrust {
             trusted: Some(Trusted { roots, rule: Box::new(rule) }),

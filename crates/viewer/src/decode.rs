@@ -63,10 +63,10 @@ fn content(schema: &Schema, shape: Option<&Shape>, content: Content<'_>, depth: 
         None if bytes.iter().take(2).any(u8::is_ascii_control) || !is_text(bytes) => "",
         _ => return text(bytes),
     };
-    match Fields::read(bytes).filter(|_| depth < DEPTH_MAX) {
-        Some(fields) => scalar(name, &fields)
+    match Fields::read(bytes) {
+        Some(fields) if depth < DEPTH_MAX => scalar(name, &fields)
             .unwrap_or_else(|| message(schema, name, &fields, depth + 1).into()),
-        None => text(bytes),
+        _ => text(bytes),
     }
 }
 

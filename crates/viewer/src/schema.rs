@@ -134,7 +134,6 @@ impl Schema {
         let (group, version) = api_version.split_once('/').unwrap_or(("core", api_version));
         let package = group.split('.').next().unwrap_or(group);
         let end = format!(".{package}.{version}.{kind}");
-        let names = self.0.keys().filter(|name| name.ends_with(&end));
-        names.min().map(String::as_str)
+        self.0.keys().filter(|name| name.ends_with(&end)).min().map(String::as_str)
     }
 }

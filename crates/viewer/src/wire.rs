@@ -37,8 +37,7 @@ impl<'m> Fields<'m> {
     }
 
     pub(super) fn get(&self, number: u32) -> Option<Content<'m>> {
-        let field = self.0.iter().rfind(|(candidate, _)| *candidate == number);
-        field.map(|(_, content)| *content)
+        self.0.iter().rfind(|(candidate, _)| *candidate == number).map(|(_, content)| *content)
     }
 
     /// Returns the bytes of a field. They are empty if it is missing.

@@ -16,9 +16,9 @@ pub(crate) fn call<M: Message, T: Message + Default>(
     path: &'static str,
     request: Request<M>,
 ) -> impl Future<Output = Result<Response<T>, Status>> + use<M, T> {
-    let answer = send(grpc, path, request.map(|message| message.encode_to_vec()));
+    let response = send(grpc, path, request.map(|message| message.encode_to_vec()));
     async {
-        let message = T::decode(answer.await?).map_err(|error| internal(error.to_string()))?;
+        let message = T::decode(response.await?).map_err(|error| internal(error.to_string()))?;
         Ok(Response::new(message))
     }
 }
@@ -31,8 +31,7 @@ fn send(
     Box::pin(async move {
         // The text of the generated stubs, by which `retry.rs` knows that nothing was sent.
         grpc.ready().await.map_err(|error| unknown(format!("Service was not ready: {error}")))?;
-        let answer = grpc.unary(request, PathAndQuery::from_static(path), Unchanged);
-        Ok(answer.await?.into_inner())
+        Ok(grpc.unary(request, PathAndQuery::from_static(path), Unchanged).await?.into_inner())
     })
 }
 

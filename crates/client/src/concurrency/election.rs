@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 
 use super::observer::Observer;
-use super::place::{Leaving, QueuedKey, never};
+use super::queued_key::{Leaving, QueuedKey, never};
 use super::session::Session;
 use super::wait;
 use crate::error::{Error, Result};
@@ -24,8 +24,8 @@ use crate::services::txn::Compare;
 pub struct Election<'s> {
     session: Session,
     prefix: Bytes,
-    /// The place of a leader. `None` without a term.
-    place: Option<QueuedKey>,
+    /// The leader's key in the queue. `None` while this candidate does not lead.
+    queued_key: Option<QueuedKey>,
     /// The end of the last term, if [`Election::resign`] was dropped or failed.
     leaving: Option<Leaving>,
     /// Keeps the lifetime in the type: programs may name it.
@@ -38,7 +38,7 @@ impl Election<'_> {
         Election {
             session: session.clone(),
             prefix: prefix(name),
-            place: None,
+            queued_key: None,
             leaving: None,
             borrowed: PhantomData,
         }
@@ -52,42 +52,42 @@ impl Election<'_> {
 
     /// Campaigns as [`Election::campaign`] does, but withdraws when `stop` is ready.
     ///
-    /// Errors: [`Error::Canceled`] if `stop` was ready first, [`Error::SessionExpired`].
+    /// Fails with [`Error::Canceled`] if `stop` was ready first, [`Error::SessionExpired`].
     pub async fn campaign_unless(
         &mut self,
         value: impl AsRef<[u8]>,
         stop: impl Future<Output = ()>,
     ) -> Result<i64> {
         let value = copied(value);
-        if self.place.is_some() {
+        if self.queued_key.is_some() {
             match self.proclaim(value.clone()).await {
                 Err(Error::NotLeader) => {}
-                announced => return announced.map(|()| self.fencing_token().unwrap_or_default()),
+                result => return result.map(|()| self.fencing_token().unwrap_or_default()),
             }
         }
-        let mut place = QueuedKey::acquire(&self.session, &self.prefix, value, stop).await?;
-        place.stay();
+        let mut queued_key = QueuedKey::acquire(&self.session, &self.prefix, value, stop).await?;
+        queued_key.stay();
         self.leaving = None;
-        Ok(self.place.insert(place).revision())
+        Ok(self.queued_key.insert(queued_key).revision())
     }
 
     /// Announces another value.
     ///
-    /// Errors: [`Error::NotLeader`] if this candidate does not lead.
+    /// Fails with [`Error::NotLeader`] if this candidate does not lead.
     pub async fn proclaim(&mut self, value: impl AsRef<[u8]>) -> Result<()> {
-        let place = self.place.as_mut().ok_or(Error::NotLeader)?;
-        let announced = place.announce(copied(value)).await;
-        if let Err(Error::NotLeader) = announced {
-            self.place = None;
+        let queued_key = self.queued_key.as_mut().ok_or(Error::NotLeader)?;
+        let result = queued_key.announce(copied(value)).await;
+        if let Err(Error::NotLeader) = result {
+            self.queued_key = None;
         }
-        announced
+        result
     }
 
     /// Resigns. Does nothing without a term. Resigning goes on if this future is dropped or fails,
     /// and another call waits for the outcome.
     pub async fn resign(&mut self) -> Result<()> {
-        if let Some(place) = self.place.take() {
-            self.leaving = Some(place.leave());
+        if let Some(queued_key) = self.queued_key.take() {
+            self.leaving = Some(queued_key.leave());
         }
         if let Some(leaving) = &mut self.leaving {
             leaving.attempt().await?;
@@ -98,10 +98,9 @@ impl Election<'_> {
 
     /// Returns the leader's key and value.
     ///
-    /// Errors: [`Error::NoLeader`].
+    /// Fails with [`Error::NoLeader`].
     pub async fn leader(&self) -> Result<GetResponse> {
-        let client = self.session.client();
-        let response = client.get(self.prefix.clone(), wait::oldest()).await?;
+        let response = self.session.client().get(self.prefix.clone(), wait::oldest()).await?;
         if response.kvs.is_empty() {
             return Err(Error::NoLeader);
         }
@@ -116,32 +115,31 @@ impl Election<'_> {
     /// Waits until the term is over, because the session ended or the key was deleted. Returns at once
     /// without a term.
     pub async fn lost(&self) {
-        if let Some(place) = &self.place {
-            place.lost().await;
+        if let Some(queued_key) = &self.queued_key {
+            queued_key.lost().await;
         }
     }
 
     /// Returns the key of the term. Returns `None` without a term.
     pub fn key(&self) -> Option<&Bytes> {
-        self.place.as_ref().map(QueuedKey::key)
+        self.queued_key.as_ref().map(QueuedKey::key)
     }
 
     /// Returns the create revision of [`Election::key`], which grows from leader to leader.
     pub fn fencing_token(&self) -> Option<i64> {
-        self.place.as_ref().map(QueuedKey::revision)
+        self.queued_key.as_ref().map(QueuedKey::revision)
     }
 
     /// Returns a condition that is true while this candidate leads. Without a term it is always
     /// false. The result is never `None`. See [`super::Mutex::is_owner`].
     #[must_use = "a condition does nothing outside of a transaction"]
     pub fn is_leader(&self) -> Option<Compare> {
-        let leads = self.place.as_ref().map(QueuedKey::condition);
-        Some(leads.unwrap_or_else(|| never(&self.prefix)))
+        Some(self.queued_key.as_ref().map_or_else(|| never(&self.prefix), QueuedKey::condition))
     }
 
-    /// Returns the header of the last answer that changed the term.
+    /// Returns the header of the last response that changed the term.
     pub fn header(&self) -> Option<&ResponseHeader> {
-        self.place.as_ref().map(QueuedKey::header)
+        self.queued_key.as_ref().map(QueuedKey::header)
     }
 }
 
@@ -149,68 +147,68 @@ impl Election<'_> {
 /// of [`super::LockGuard`] apply here, too.
 #[must_use = "a leader resigns when its guard is dropped"]
 pub struct Leadership {
-    place: QueuedKey,
+    queued_key: QueuedKey,
 }
 
 impl Session {
     /// Waits until it leads the election with this name, and announces `value`. Dropping the future
     /// withdraws the candidacy.
     ///
-    /// Errors: [`Error::SessionExpired`] if the session ended before.
+    /// Fails with [`Error::SessionExpired`] if the session ended before.
     pub async fn campaign(
         &self,
         name: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
     ) -> Result<Leadership> {
         let never = std::future::pending();
-        let place = QueuedKey::acquire(self, &prefix(name), copied(value), never).await?;
-        Ok(Leadership { place })
+        let queued_key = QueuedKey::acquire(self, &prefix(name), copied(value), never).await?;
+        Ok(Leadership { queued_key })
     }
 }
 
 impl fmt::Debug for Leadership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.place.describe(f, "Leadership")
+        self.queued_key.describe(f, "Leadership")
     }
 }
 
 impl Leadership {
     /// Announces another value.
     ///
-    /// Errors: [`Error::NotLeader`] if the term is over.
+    /// Fails with [`Error::NotLeader`] if the term is over.
     pub async fn proclaim(&mut self, value: impl AsRef<[u8]>) -> Result<()> {
-        self.place.announce(copied(value)).await
+        self.queued_key.announce(copied(value)).await
     }
 
     /// Returns a condition that is true during the term.
     pub fn is_leader(&self) -> Compare {
-        self.place.condition()
+        self.queued_key.condition()
     }
 
     /// Returns a number that grows from leader to leader.
     pub fn fencing_token(&self) -> i64 {
-        self.place.revision()
+        self.queued_key.revision()
     }
 
     /// Returns the key of the term.
     pub fn key(&self) -> &Bytes {
-        self.place.key()
+        self.queued_key.key()
     }
 
     /// Waits until the term is over, because the session ended or the key was deleted.
     pub async fn lost(&self) {
-        self.place.lost().await;
+        self.queued_key.lost().await;
     }
 
     /// Returns true if the session is over, which ends the term. Sends no request: see
     /// [`Leadership::lost`].
     pub fn is_lost(&self) -> bool {
-        self.place.session().is_expired()
+        self.queued_key.session().is_expired()
     }
 
     /// Resigns and waits for the outcome. Resigning goes on if the future is dropped.
     pub async fn resign(self) -> Result<()> {
-        self.place.leave().attempt().await
+        self.queued_key.leave().attempt().await
     }
 }
 

@@ -8,7 +8,7 @@
 //! name.
 //!
 //! Every owner has a key of its own, even if several share a session. A future that is dropped
-//! while it waits leaves no key behind: see `place`.
+//! while it waits leaves no key behind: see `queued_key`.
 //!
 //! A process that was paused may believe that it holds a lock although its lease has expired. The
 //! protected resource should therefore check the *fencing token*, the create revision of the
@@ -20,7 +20,7 @@
 mod election;
 mod mutex;
 mod observer;
-mod place;
+mod queued_key;
 mod session;
 mod wait;
 

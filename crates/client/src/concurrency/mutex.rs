@@ -8,7 +8,7 @@ use std::marker::PhantomData;
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 
-use super::place::{Leaving, QueuedKey, never};
+use super::queued_key::{Leaving, QueuedKey, never};
 use super::session::Session;
 use crate::error::{Error, Result};
 use crate::services::txn::Compare;
@@ -44,60 +44,61 @@ impl Mutex<'_> {
         }
     }
 
-    /// Waits for the lock and returns the fencing token. Dropping the future gives up the place in
+    /// Waits for the lock and returns the fencing token. Dropping the future gives up the position in
     /// the queue.
     ///
-    /// Errors: [`Error::SessionExpired`] if the session ended before.
+    /// Fails with [`Error::SessionExpired`] if the session ended before.
     pub async fn lock(&mut self) -> Result<i64> {
         self.lock_unless(std::future::pending()).await
     }
 
     /// Locks as [`Mutex::lock`] does, but gives up when `stop` is ready.
     ///
-    /// Errors: [`Error::Canceled`] if `stop` was ready first, [`Error::SessionExpired`].
+    /// Fails with [`Error::Canceled`] if `stop` was ready first, [`Error::SessionExpired`].
     pub async fn lock_unless(&mut self, stop: impl Future<Output = ()>) -> Result<i64> {
         if let Some(revision) = self.still_held().await? {
             return Ok(revision);
         }
-        let place = QueuedKey::acquire(&self.session, &self.prefix, Bytes::new(), stop).await?;
-        Ok(self.hold(place))
+        let queued_key =
+            QueuedKey::acquire(&self.session, &self.prefix, Bytes::new(), stop).await?;
+        Ok(self.hold(queued_key))
     }
 
     /// Takes the lock if it is free, and returns the fencing token.
     ///
-    /// Errors: [`Error::Locked`] if another owner holds it.
+    /// Fails with [`Error::Locked`] if another owner holds it.
     pub async fn try_lock(&mut self) -> Result<i64> {
         if let Some(revision) = self.still_held().await? {
             return Ok(revision);
         }
-        let place = try_take(&self.session, &self.prefix).await?;
-        Ok(self.hold(place))
+        let queued_key = try_take(&self.session, &self.prefix).await?;
+        Ok(self.hold(queued_key))
     }
 
     /// Returns the token of a lock that is already held. Locking it again changes nothing.
     async fn still_held(&mut self) -> Result<Option<i64>> {
-        if let Some(place) = &self.held {
-            if place.is_there().await? {
-                return Ok(Some(place.revision()));
+        if let Some(queued_key) = &self.held {
+            if queued_key.is_there().await? {
+                return Ok(Some(queued_key.revision()));
             }
             self.held = None;
         }
         Ok(None)
     }
 
-    fn hold(&mut self, mut place: QueuedKey) -> i64 {
-        place.stay();
+    fn hold(&mut self, mut queued_key: QueuedKey) -> i64 {
+        queued_key.stay();
         self.leaving = None;
-        self.held.insert(place).revision()
+        self.held.insert(queued_key).revision()
     }
 
     /// Releases the lock. The lock counts as released from the first poll on. The release goes on
     /// if this future is dropped or fails, and another call waits for the outcome.
     ///
-    /// Errors: [`Error::NotLocked`] if the lock is not held.
+    /// Fails with [`Error::NotLocked`] if the lock is not held.
     pub async fn unlock(&mut self) -> Result<()> {
-        if let Some(place) = self.held.take() {
-            self.leaving = Some(place.leave());
+        if let Some(queued_key) = self.held.take() {
+            self.leaving = Some(queued_key.leave());
         }
         let leaving = self.leaving.as_mut().ok_or(Error::NotLocked)?;
         leaving.attempt().await?;
@@ -108,8 +109,8 @@ impl Mutex<'_> {
     /// Waits until the lock is lost, because the session ended or the key was deleted. Returns at once if the
     /// lock is not held.
     pub async fn lost(&self) {
-        if let Some(place) = &self.held {
-            place.lost().await;
+        if let Some(queued_key) = &self.held {
+            queued_key.lost().await;
         }
     }
 
@@ -129,11 +130,10 @@ impl Mutex<'_> {
     /// is always false. The result is never `None`.
     #[must_use = "a condition does nothing outside of a transaction"]
     pub fn is_owner(&self) -> Option<Compare> {
-        let held = self.held.as_ref().map(QueuedKey::condition);
-        Some(held.unwrap_or_else(|| never(&self.prefix)))
+        Some(self.held.as_ref().map_or_else(|| never(&self.prefix), QueuedKey::condition))
     }
 
-    /// Returns the header of the answer that granted the lock.
+    /// Returns the header of the response that granted the lock.
     pub fn header(&self) -> Option<&ResponseHeader> {
         self.held.as_ref().map(QueuedKey::header)
     }
@@ -149,34 +149,34 @@ impl Mutex<'_> {
 /// [`LockGuard::fencing_token`] to the protected system.
 #[must_use = "a lock is released when its guard is dropped"]
 pub struct LockGuard {
-    place: QueuedKey,
+    queued_key: QueuedKey,
 }
 
 impl Session {
     /// Waits for the lock with this name, as for a [`Mutex`]. Dropping the future gives up the
-    /// place in the queue.
+    /// position in the queue.
     ///
     /// Each guard is an owner of its own: two tasks with one session wait for each other.
     ///
-    /// Errors: [`Error::SessionExpired`] if the session ended before.
+    /// Fails with [`Error::SessionExpired`] if the session ended before.
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<LockGuard> {
         let never = std::future::pending();
-        let place = QueuedKey::acquire(self, &prefix(name), Bytes::new(), never).await?;
-        Ok(LockGuard { place })
+        let queued_key = QueuedKey::acquire(self, &prefix(name), Bytes::new(), never).await?;
+        Ok(LockGuard { queued_key })
     }
 
     /// Takes the lock with this name if it is free.
     ///
-    /// Errors: [`Error::Locked`] if another owner holds it.
+    /// Fails with [`Error::Locked`] if another owner holds it.
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<LockGuard> {
-        let place = try_take(self, &prefix(name)).await?;
-        Ok(LockGuard { place })
+        let queued_key = try_take(self, &prefix(name)).await?;
+        Ok(LockGuard { queued_key })
     }
 }
 
 impl fmt::Debug for LockGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.place.describe(f, "LockGuard")
+        self.queued_key.describe(f, "LockGuard")
     }
 }
 
@@ -184,49 +184,49 @@ impl LockGuard {
     /// Returns a condition that is true while the lock is held. A transaction with this condition
     /// writes nothing if it arrives after the lock was lost.
     pub fn is_owner(&self) -> Compare {
-        self.place.condition()
+        self.queued_key.condition()
     }
 
     /// Returns a number that grows from holder to holder. The protected resource can refuse a token
     /// that is lower than one it has seen.
     pub fn fencing_token(&self) -> i64 {
-        self.place.revision()
+        self.queued_key.revision()
     }
 
     /// Returns the key of the lock.
     pub fn key(&self) -> &Bytes {
-        self.place.key()
+        self.queued_key.key()
     }
 
     /// Returns the session that holds the lock.
     pub fn session(&self) -> &Session {
-        self.place.session()
+        self.queued_key.session()
     }
 
     /// Waits until the lock is lost, because the session ended or the key was deleted.
     pub async fn lost(&self) {
-        self.place.lost().await;
+        self.queued_key.lost().await;
     }
 
     /// Returns true if the session is over, which loses the lock. Sends no request: see
     /// [`LockGuard::lost`].
     pub fn is_lost(&self) -> bool {
-        self.place.session().is_expired()
+        self.queued_key.session().is_expired()
     }
 
     /// Releases the lock and waits for the outcome. The release goes on if the future is dropped.
     pub async fn unlock(self) -> Result<()> {
-        self.place.leave().attempt().await
+        self.queued_key.leave().attempt().await
     }
 }
 
 async fn try_take(session: &Session, prefix: &Bytes) -> Result<QueuedKey> {
-    let (place, owner) = QueuedKey::take(session, prefix, Bytes::new()).await?;
-    if owner == place.revision() {
-        return Ok(place);
+    let (queued_key, owner) = QueuedKey::take(session, prefix, Bytes::new()).await?;
+    if owner == queued_key.revision() {
+        return Ok(queued_key);
     }
     // A failure to withdraw is retried in the background; the caller learns that the lock is taken.
-    let _withdrawn = place.leave().attempt().await;
+    let _withdrawn = queued_key.leave().attempt().await;
     Err(Error::Locked)
 }
 

@@ -16,7 +16,7 @@ use crate::watch::{Watch, WatchOptions};
 /// Follows the values that the leaders of an election announce, in order. Values of earlier leaders
 /// may be skipped, but never the latest one.
 #[derive(Debug)]
-#[must_use = "an observer follows nothing until its next value is asked for"]
+#[must_use = "an observer does nothing until its next value is requested"]
 pub struct Observer {
     client: Client,
     prefix: Bytes,

@@ -105,8 +105,7 @@ impl Session {
             Duration::ZERO => self.client().clone(),
             ttl => self.client().with_timeout(ttl),
         };
-        let revoked = self.shared.runtime.spawn(async move { client.lease_revoke(lease).await });
-        match revoked.await {
+        match self.shared.runtime.spawn(async move { client.lease_revoke(lease).await }).await {
             Ok(Err(error)) if is_gone(&error) => Ok(()),
             Ok(other) => other.map(drop),
             // The runtime is shutting down. The lease expires.

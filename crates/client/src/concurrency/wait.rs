@@ -60,7 +60,7 @@ where
     loop {
         match ask().await {
             Err(error) if error.is_temporary() => sleep(jittered(PAUSE)).await,
-            answer => return answer,
+            response => return response,
         }
     }
 }

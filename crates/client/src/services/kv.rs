@@ -165,7 +165,7 @@ pub struct PutOptions {
 }
 
 impl PutOptions {
-    /// Puts without a lease and without the previous pair in the answer.
+    /// Puts without a lease and without the previous pair in the response.
     pub fn new() -> Self {
         Self::default()
     }
@@ -208,7 +208,7 @@ pub struct DeleteOptions {
 }
 
 impl DeleteOptions {
-    /// Deletes one key, without previous pairs in the answer.
+    /// Deletes one key, without previous pairs in the response.
     pub fn new() -> Self {
         Self::default()
     }
@@ -247,7 +247,7 @@ impl DeleteOptions {
     }
 }
 
-/// The answer to a get.
+/// The response to a get.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct GetResponse {
     /// The member that answered, and the current revision of the store.
@@ -291,14 +291,14 @@ impl Client {
     /// Reads pairs as [`Client::get`] does, but leaves them encoded.
     pub async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse> {
         self.space().enter(&mut request.key, &mut request.range_end);
-        let mut answer = self
+        let mut response = self
             .unary(Rule::Repeatable, request, |channel, request| {
                 let mut stub = self.kv_stub(channel);
                 async move { stub.range(request).await }
             })
             .await?;
-        self.space().leave_range(&mut answer)?;
-        Ok(answer)
+        self.space().leave_range(&mut response)?;
+        Ok(response)
     }
 
     /// Reads as [`Client::range`] does, but in pieces, for answers that are too large for one
@@ -364,14 +364,14 @@ impl Client {
     /// Stores a value as [`Client::put`] does.
     pub async fn put_request(&self, mut request: PutRequest) -> Result<PutResponse> {
         self.space().enter_key(&mut request.key);
-        let mut answer = self
+        let mut response = self
             .unary(Rule::AtMostOnce, request, |channel, request| {
                 let mut stub = self.kv_stub(channel);
                 async move { stub.put(request).await }
             })
             .await?;
-        self.space().leave_pairs(&mut answer.prev_kv);
-        Ok(answer)
+        self.space().leave_pairs(&mut response.prev_kv);
+        Ok(response)
     }
 
     /// Deletes keys. The deletion is on disk on a majority when this returns.
@@ -391,14 +391,14 @@ impl Client {
         mut request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse> {
         self.space().enter(&mut request.key, &mut request.range_end);
-        let mut answer = self
+        let mut response = self
             .unary(Rule::AtMostOnce, request, |channel, request| {
                 let mut stub = self.kv_stub(channel);
                 async move { stub.delete_range(request).await }
             })
             .await?;
-        self.space().leave_pairs(&mut answer.prev_kvs);
-        Ok(answer)
+        self.space().leave_pairs(&mut response.prev_kvs);
+        Ok(response)
     }
 
     /// Removes the history below `revision`. With `physical` it waits until the member that answers

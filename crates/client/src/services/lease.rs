@@ -1,7 +1,7 @@
 //! Leases, which delete their keys when they are not renewed.
 //!
 //! Each renewal is a stream with one message, so that it can be repeated at another endpoint if a
-//! member fails. The stream stays open until the answer, because etcd's gRPC proxy drops a renewal
+//! member fails. The stream stays open until the response, because etcd's gRPC proxy drops a renewal
 //! whose client has finished sending.
 //!
 //! Source: etcd `Lease` service; `client/v3/lease.go`.
@@ -33,7 +33,7 @@ const RENEW_RETRY: Duration = Duration::from_millis(500);
 const RENEW_RETRY_MIN: Duration = Duration::from_millis(50);
 /// Time for the server to end the stream of a renewal.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Assumed TTL in seconds until the first answer.
+/// Assumed TTL in seconds until the first response.
 const UNKNOWN_TTL: i64 = 60;
 
 impl Client {
@@ -89,7 +89,7 @@ impl Client {
         self.call(Rule::Repeatable, "/etcdserverpb.Lease/LeaseLeases", LeaseLeasesRequest {}).await
     }
 
-    /// Renews a lease once. The TTL in the answer is 0 if there is no such lease.
+    /// Renews a lease once. The TTL in the response is 0 if there is no such lease.
     pub async fn lease_renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let request = LeaseKeepAliveRequest { id };
         let reply = self
@@ -99,13 +99,13 @@ impl Client {
             .await?;
         reply.ok_or_else(|| Error::ConnectionLost {
             endpoint: self.endpoint_list(),
-            reason: "the stream ended without an answer".to_owned(),
+            reason: "the stream closed without a response".to_owned(),
         })
     }
 
     /// Renews a lease once, as etcd's `KeepAliveOnce` does.
     ///
-    /// Errors: `etcdserver: requested lease not found` if there is no such lease.
+    /// Fails with `etcdserver: requested lease not found` if there is no such lease.
     pub async fn lease_keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let answer = self.lease_renew(id).await?;
         if answer.ttl <= 0 {
@@ -126,16 +126,14 @@ impl Client {
     }
 }
 
-/// Opens a stream, sends one renewal and returns the answer, or `None` if the server ends the stream.
+/// Opens a stream, sends one renewal and returns the response, or `None` if the server ends the stream.
 async fn renew_on_stream(
     mut stub: LeaseClient<Channel>,
     request: Request<LeaseKeepAliveRequest>,
 ) -> std::result::Result<Response<Option<LeaseKeepAliveResponse>>, Status> {
     let (hold_open, closed) = oneshot::channel::<()>();
-    let request = request.map(|message| {
-        let messages = stream::iter([message]).chain(stream::pending());
-        messages.take_until(closed)
-    });
+    let request =
+        request.map(|message| stream::iter([message]).chain(stream::pending()).take_until(closed));
     let mut replies = stub.lease_keep_alive(request).await?.into_inner();
     let reply = replies.message().await?;
     drop(hold_open);
@@ -162,7 +160,7 @@ impl Drop for Unclaimed {
 
 type Renewal = Option<Result<LeaseKeepAliveResponse>>;
 
-/// Renews a lease in the background every third of its TTL, until this is dropped. The answers need
+/// Renews a lease in the background every third of its TTL, until this is dropped. The responses need
 /// not be read.
 #[derive(Debug)]
 #[must_use = "a lease is renewed until this is dropped"]
@@ -195,14 +193,13 @@ impl KeepAlive {
 
     /// Waits as [`KeepAlive::next`] does, but returns the reason for the end.
     ///
-    /// Errors: [`Error::is_lease_not_found`], or the reason why no server renewed the lease in
+    /// Fails if [`Error::is_lease_not_found`], or with the reason why no server renewed the lease in
     /// time.
     pub async fn try_next(&mut self) -> Result<LeaseKeepAliveResponse> {
         self.start();
-        // An error means that the renewal has ended; its last answer is repeated.
+        // An error means that the renewal has ended; its last response is repeated.
         let _is_last = self.latest.changed().await;
-        let renewal = self.latest.borrow_and_update().clone();
-        renewal.unwrap_or(Err(Error::Canceled))
+        self.latest.borrow_and_update().clone().unwrap_or(Err(Error::Canceled))
     }
 }
 

@@ -22,20 +22,19 @@ impl Client {
     /// Deletes the quota of a prefix. Returns false if it had none. Needs the role root.
     pub async fn quota_delete(&self, prefix: impl AsRef<[u8]>) -> Result<bool> {
         let prefix = Bytes::copy_from_slice(prefix.as_ref());
-        let reply = self.call::<Deletion>(
-            Rule::AtMostOnce,
-            "/kvdpb.Operations/DeleteQuota",
-            Prefix { prefix },
-        );
-        Ok(reply.await?.existed)
+        let response = self
+            .call::<Deletion>(Rule::AtMostOnce, "/kvdpb.Operations/DeleteQuota", Prefix { prefix })
+            .await?;
+        Ok(response.existed)
     }
 
     /// Returns the quotas of the prefixes that the user may read, with their usage. With `serializable` the
     /// member needs no quorum, but may be stale.
     pub async fn quota_list(&self, serializable: bool) -> Result<Vec<QuotaUsage>> {
         let request = ListLimitsRequest { serializable };
-        let reply = self.call::<Quotas>(Rule::Repeatable, "/kvdpb.Operations/ListQuotas", request);
-        Ok(reply.await?.quotas)
+        let response =
+            self.call::<Quotas>(Rule::Repeatable, "/kvdpb.Operations/ListQuotas", request).await?;
+        Ok(response.quotas)
     }
 
     /// Sets the rate limit of a user or an address, or replaces it. Returns it as it is stored. Needs the

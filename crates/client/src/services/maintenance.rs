@@ -31,8 +31,8 @@ impl Client {
     /// Returns the hash of the history up to `revision` at the member behind `endpoint`. 0 means
     /// the current revision. Members with the same history have the same hash.
     pub async fn hash_kv(&self, endpoint: &str, revision: i64) -> Result<HashKvResponse> {
-        let one = self.only(endpoint)?;
-        one.call(Rule::Repeatable, "/etcdserverpb.Maintenance/HashKV", HashKvRequest { revision })
+        self.only(endpoint)?
+            .call(Rule::Repeatable, "/etcdserverpb.Maintenance/HashKV", HashKvRequest { revision })
             .await
     }
 
@@ -62,7 +62,7 @@ impl Client {
         self.alarm(Rule::AtMostOnce, request).await
     }
 
-    /// Clears all alarms and returns them. As in etcd's client, the answer has no header.
+    /// Clears all alarms and returns them. As in etcd's client, the response has no header.
     pub async fn alarm_disarm_all(&self) -> Result<AlarmResponse> {
         let mut cleared = AlarmResponse::default();
         for alarm in self.alarm_list().await?.alarms {
@@ -77,8 +77,8 @@ impl Client {
 
     /// Makes the member behind `endpoint` return free space to its file system.
     pub async fn defragment(&self, endpoint: &str) -> Result<DefragmentResponse> {
-        let one = self.only(endpoint)?;
-        one.call(Rule::AtMostOnce, "/etcdserverpb.Maintenance/Defragment", DefragmentRequest {})
+        self.only(endpoint)?
+            .call(Rule::AtMostOnce, "/etcdserverpb.Maintenance/Defragment", DefragmentRequest {})
             .await
     }
 
@@ -130,7 +130,7 @@ fn size(response: &SnapshotResponse) -> u64 {
 
 /// A snapshot that is being fetched: a file of etcd, followed by its SHA-256.
 #[derive(Debug)]
-#[must_use = "a snapshot is fetched piece by piece"]
+#[must_use = "a snapshot is downloaded only as its chunks are read"]
 pub struct Snapshot {
     client: Client,
     stream: Streaming<SnapshotResponse>,

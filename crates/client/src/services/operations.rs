@@ -49,7 +49,7 @@ impl Client {
     /// Returns the text of a member's page. Unlike [`Client::user_page`], it works for a user of a
     /// certificate, and on a port without HTTP.
     ///
-    /// Errors: [`Code::Unimplemented`] from an etcd.
+    /// Fails with [`Code::Unimplemented`] from an etcd.
     pub async fn report(&self, subject: Subject) -> Result<String> {
         let rpc = match subject {
             Subject::Times => "/kvdpb.Operations/Times",
@@ -88,7 +88,7 @@ impl Client {
 
     /// Returns the state of any member, as the member that answers sees it over the peer port.
     ///
-    /// Errors: [`Code::Unimplemented`] from an etcd, and from earlier versions of kvd.
+    /// Fails with [`Code::Unimplemented`] from an etcd, and from earlier versions of kvd.
     pub async fn inspect(&self, member_id: u64) -> Result<Inspection> {
         let request = InspectRequest { member_id };
         self.call(Rule::Repeatable, "/kvdpb.Operations/Inspect", request).await
@@ -97,18 +97,17 @@ impl Client {
     /// Has any member do a task. The member that answers passes it on. Returns the task's report, which may
     /// be empty.
     ///
-    /// Errors: as [`Client::inspect`]; the member cannot be reached, or fails.
+    /// Fails like [`Client::inspect`], or if the member is unreachable or returns an error.
     pub async fn relay(&self, member_id: u64, task: Task) -> Result<String> {
         let task = Some(task);
         let request = RelayRequest { member_id, task };
-        let reply = self.call::<Report>(Rule::AtMostOnce, "/kvdpb.Operations/Relay", request);
-        Ok(reply.await?.text)
+        Ok(self.call::<Report>(Rule::AtMostOnce, "/kvdpb.Operations/Relay", request).await?.text)
     }
 
     /// Returns revisions with the time when they were written, in seconds since 1970. Both ascend, and the
     /// revisions in between are at most some seconds younger. Only kvd knows them.
     ///
-    /// Errors: [`Error::ConnectionLost`] from an etcd, which does not have this page.
+    /// Fails with [`Error::ConnectionLost`] from an etcd, which does not have this page.
     pub async fn revision_times(&self) -> Result<Vec<(i64, i64)>> {
         let lines = match self.report(Subject::Times).await {
             Err(error) if error.code() == Some(Code::Unimplemented) => {
@@ -132,47 +131,39 @@ impl Client {
 
     /// Makes a member verify the continuous backup. Returns the text of [`Subject::Backup`].
     ///
-    /// Errors: the backup is damaged, differs from the member's data, or cannot be read.
+    /// Fails if the backup is damaged, differs from the member's data, or cannot be read.
     pub async fn verify_backup(&self) -> Result<String> {
-        let reply = self.call::<Report>(
-            Rule::AtMostOnce,
-            "/kvdpb.Operations/VerifyBackup",
-            ReportRequest {},
-        );
-        Ok(reply.await?.text)
+        let response = self
+            .call::<Report>(Rule::AtMostOnce, "/kvdpb.Operations/VerifyBackup", ReportRequest {})
+            .await?;
+        Ok(response.text)
     }
 
     /// Tells if the last upgrade of the cluster can be rolled back.
     pub async fn upgrade_status(&self) -> Result<UpgradeStatus> {
-        let reply = self.call::<UpgradeStatus>(
-            Rule::Repeatable,
-            "/kvdpb.Operations/Upgrade",
-            ReportRequest {},
-        );
-        reply.await
+        self.call::<UpgradeStatus>(Rule::Repeatable, "/kvdpb.Operations/Upgrade", ReportRequest {})
+            .await
     }
 
     /// Finalizes the upgrade, which prevents a rollback to a release with a lower protocol level.
     ///
-    /// Errors: a member is not upgraded, or does not answer.
+    /// Fails if a member is not upgraded, or does not answer.
     pub async fn finalize_upgrade(&self) -> Result<UpgradeStatus> {
-        let reply = self.call::<UpgradeStatus>(
+        self.call::<UpgradeStatus>(
             Rule::Repeatable,
             "/kvdpb.Operations/FinalizeUpgrade",
             ReportRequest {},
-        );
-        reply.await
+        )
+        .await
     }
 
     /// Checks every precondition of [`Client::take_over_after`], and changes nothing. It takes as long.
     pub async fn check_follow(&self, quiet_for: Duration) -> Result<Vec<Condition>> {
         let request = CheckFollowRequest { quiet_for_ms: Some(millis(quiet_for)) };
-        let reply = self.call::<CheckFollowResponse>(
-            Rule::AtMostOnce,
-            "/kvdpb.Operations/CheckFollow",
-            request,
-        );
-        Ok(reply.await?.conditions)
+        let response = self
+            .call::<CheckFollowResponse>(Rule::AtMostOnce, "/kvdpb.Operations/CheckFollow", request)
+            .await?;
+        Ok(response.conditions)
     }
 
     /// Makes a cluster that follows another one take over from it. `force` leaves out the checks, and
@@ -183,8 +174,7 @@ impl Client {
     pub async fn take_over(&self, force: bool, is_old_lost: bool) -> Result<i64> {
         let request = TakeOverRequest { force, is_old_lost, quiet_for_ms: None };
         let wait = if force || is_old_lost { Duration::ZERO } else { QUIET_FOR };
-        let patient = self.with_timeout(self.request_timeout().saturating_add(wait));
-        patient.send_take_over(request).await
+        self.with_timeout(self.request_timeout().saturating_add(wait)).send_take_over(request).await
     }
 
     /// Takes over with all checks, once no client has used the other cluster directly for `quiet_for`. The
@@ -211,12 +201,9 @@ impl Client {
     /// Ends a migration after the take-over. The cluster no longer keeps the other one fenced, and cannot be
     /// given back.
     pub async fn finish_follow(&self) -> Result<()> {
-        let reply = self.call::<Report>(
-            Rule::Repeatable,
-            "/kvdpb.Operations/FinishFollow",
-            ReportRequest {},
-        );
-        reply.await.map(drop)
+        self.call::<Report>(Rule::Repeatable, "/kvdpb.Operations/FinishFollow", ReportRequest {})
+            .await
+            .map(drop)
     }
 }
 

@@ -17,16 +17,16 @@ use crate::error::{Error, Result, root_cause};
 use crate::http1;
 use crate::login::Token;
 
-/// Limit of an answer in bytes.
+/// Limit of a response in bytes.
 const BYTES_MAX: usize = 16 << 20;
-/// Limit of an answer to a plain HTTP request.
+/// Limit of a response to a plain HTTP request.
 const FETCHED_BYTES_MAX: usize = 64 << 20;
 
 impl Client {
     /// Fetches `path`, such as `/v1/autopilot`, from the member behind `endpoint`. Returns the
     /// status and the body. The request is sent over HTTP/2 and without a token.
     ///
-    /// Errors: [`Error::NoConnection`], [`Error::ConnectionLost`], [`Error::DeadlineExceeded`].
+    /// Fails with [`Error::NoConnection`], [`Error::ConnectionLost`], [`Error::DeadlineExceeded`].
     pub async fn page(&self, endpoint: &str, path: &str) -> Result<(StatusCode, Vec<u8>)> {
         self.only(endpoint)?.page_as(Method::GET, path, None).await
     }
@@ -34,7 +34,7 @@ impl Client {
     /// Fetches `path`, such as `/v1/folders`, from any endpoint as this client's user. Returns the status
     /// and the body.
     ///
-    /// Errors: those of [`Client::page`], and those of a login.
+    /// Fails like [`Client::page`], or if the login fails.
     pub async fn user_page(&self, path: &str) -> Result<(StatusCode, Vec<u8>)> {
         let token = self.who().await?;
         self.page_as(Method::GET, path, token.as_ref()).await
@@ -68,11 +68,11 @@ impl Client {
                 .ready()
                 .await
                 .map_err(|error| connection.explain_loss(root_cause(&error)))?;
-            let answer = ready
+            let response = ready
                 .call(request)
                 .await
                 .map_err(|error| connection.explain_loss(root_cause(&error)))?;
-            let (head, body) = answer.into_parts();
+            let (head, body) = response.into_parts();
             // A port for gRPC alone takes every request for a call, and refuses it with status 200.
             if head.headers.contains_key("grpc-status") {
                 return Ok((StatusCode::NOT_FOUND, Vec::new()));
@@ -84,7 +84,7 @@ impl Client {
             Ok((head.status, body.to_bytes().to_vec()))
         };
         match timeout_at(deadline, asking).await {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(_) => Err(Error::DeadlineExceeded),
         }
     }
@@ -104,10 +104,13 @@ impl Client {
 }
 
 async fn ask(route: &Route, path: &str, dial_timeout: Duration) -> io::Result<String> {
-    let opened = timeout(dial_timeout, route.open(HTTP1)).await;
-    let stream = opened.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-    let request = Request::get(path).header("host", route.endpoint.authority().to_string());
-    let request = request.body(Bytes::new()).map_err(io::Error::other)?;
+    let stream = timeout(dial_timeout, route.open(HTTP1))
+        .await
+        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    let request = Request::get(path)
+        .header("host", route.endpoint.authority().to_string())
+        .body(Bytes::new())
+        .map_err(io::Error::other)?;
     let (head, body) = http1::send(stream, request).await?.into_parts();
     if head.status != StatusCode::OK {
         return Err(io::Error::other(format!("{path}: {}", head.status)));

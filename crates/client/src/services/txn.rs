@@ -137,16 +137,16 @@ impl Op {
     }
 }
 
-/// The answer of [`Client::run`].
+/// The response of [`Client::run`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum OpResponse {
-    /// The answer to [`Op::get`].
+    /// The response to [`Op::get`].
     Get(GetResponse),
-    /// The answer to [`Op::put`].
+    /// The response to [`Op::put`].
     Put(PutResponse),
-    /// The answer to [`Op::delete`].
+    /// The response to [`Op::delete`].
     Delete(DeleteRangeResponse),
-    /// The answer to [`Op::txn`].
+    /// The response to [`Op::txn`].
     Txn(TxnResponse),
 }
 
@@ -225,8 +225,7 @@ impl From<TxnRequest> for Txn {
 }
 
 fn unwrap_ops(list: Vec<RequestOp>) -> Vec<Op> {
-    let requests = list.into_iter().filter_map(|op| op.request);
-    requests.map(|request| Op { request }).collect()
+    list.into_iter().filter_map(|op| op.request).map(|request| Op { request }).collect()
 }
 
 impl Client {
@@ -248,16 +247,16 @@ impl Client {
         if !self.space().is_whole() {
             self.space().enter_txn(&mut request);
         }
-        let mut answer = self
+        let mut response = self
             .unary(rule, request, |channel, request| {
                 let mut stub = self.kv_stub(channel);
                 async move { stub.txn(request).await }
             })
             .await?;
         if !self.space().is_whole() {
-            self.space().leave_txn(&mut answer)?;
+            self.space().leave_txn(&mut response)?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Runs one operation as a transaction of its own.
@@ -286,7 +285,7 @@ impl Client {
             None => {
                 return Err(Error::Etcd {
                     code: Code::Internal,
-                    message: "the server answered no operation".to_owned(),
+                    message: "the server's transaction response contains no result".to_owned(),
                 });
             }
         })

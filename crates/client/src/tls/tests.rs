@@ -159,5 +159,5 @@ async fn certificates_may_come_from_memory() {
     }
     let none = TlsOptions::new().ca_pem("nothing");
     let why = none.config(b"h2").expect_err("nothing").to_string();
-    assert_eq!(why, "the PEM text given holds no certificate");
+    assert_eq!(why, "the supplied PEM text contains no certificate");
 }

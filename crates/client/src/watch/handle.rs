@@ -16,7 +16,7 @@ impl Client {
     /// Watches keys over a stream of its own. Returns when the server has begun to watch. All later
     /// changes are delivered, even if the connection is lost in between.
     ///
-    /// Errors: [`Error::WatchCanceled`]; any permanent error; and the last temporary one if no
+    /// Fails with [`Error::WatchCanceled`]; any permanent error; and the last temporary one if no
     /// server answered within [`Client::request_timeout`].
     pub async fn watch(&self, key: impl AsRef<[u8]>, options: WatchOptions) -> Result<Watch> {
         self.watch_stream().watch(key, options).await
@@ -54,7 +54,7 @@ pub struct WatchStream {
 impl WatchStream {
     /// Watches keys as [`Client::watch`] does, over this stream.
     pub async fn watch(&self, key: impl AsRef<[u8]>, options: WatchOptions) -> Result<Watch> {
-        // The last place is for the error that ends the watch.
+        // The last slot is for the error that ends the watch.
         let (sender, responses) = mpsc::channel(UNREAD_MAX + 1);
         let (created, creation) = oneshot::channel();
         let mut request = options.into_request(key);
@@ -62,8 +62,7 @@ impl WatchStream {
             // The server would replace an empty key by this one, outside of the namespace.
             request.key = Bytes::from_static(&[0]);
         }
-        let space = self.client.space();
-        space.enter(&mut request.key, &mut request.range_end);
+        self.client.space().enter(&mut request.key, &mut request.range_end);
         let entry = Entry::new(request, sender, created, self.client.request_timeout());
         // Made first, so that the watch is dropped with this future.
         let mut watch = Watch {
@@ -73,8 +72,7 @@ impl WatchStream {
             created: ResponseHeader::default(),
         };
         let entry = entry.ok_or(Error::WatchClosed)?;
-        let sent = self.commands.send(Command::Watch(entry)).await;
-        sent.map_err(|_| Error::WatchClosed)?;
+        self.commands.send(Command::Watch(entry)).await.map_err(|_| Error::WatchClosed)?;
         watch.created = creation.await.map_err(|_| Error::WatchClosed)??;
         // Earlier interruptions do not concern this watch.
         watch.interruption.mark_unchanged();
@@ -85,8 +83,7 @@ impl WatchStream {
     /// all of them have received everything up to its revision. The request is lost with the
     /// connection.
     pub async fn request_progress(&self) -> Result<()> {
-        let sent = self.commands.send(Command::Progress).await;
-        sent.map_err(|_| Error::WatchClosed)
+        self.commands.send(Command::Progress).await.map_err(|_| Error::WatchClosed)
     }
 }
 
@@ -103,7 +100,7 @@ pub struct Watch {
 impl Watch {
     /// Returns the next response. Safe to cancel. An error ends the watch.
     ///
-    /// Errors: [`Error::WatchCanceled`] if the server ended the watch, [`Error::WatchClosed`] if it
+    /// Fails with [`Error::WatchCanceled`] if the server ended the watch, [`Error::WatchClosed`] if it
     /// had already ended, or any permanent error.
     pub async fn next(&mut self) -> Result<WatchResponse> {
         self.responses.recv().await.unwrap_or(Err(Error::WatchClosed))
@@ -112,7 +109,7 @@ impl Watch {
     /// Returns the next response, or reports that the connection was lost or is back. No event is
     /// missed in between. Safe to cancel.
     ///
-    /// Errors: as [`Watch::next`].
+    /// Fails like [`Watch::next`].
     pub async fn next_update(&mut self) -> Result<WatchUpdate> {
         tokio::select! {
             biased;
@@ -131,13 +128,13 @@ impl Watch {
         self.interruption.borrow().clone()
     }
 
-    /// Returns the header of the server's first answer.
+    /// Returns the header of the server's first response.
     pub fn created(&self) -> &ResponseHeader {
         &self.created
     }
 }
 
-/// The answer of [`Watch::next_update`].
+/// The response of [`Watch::next_update`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum WatchUpdate {

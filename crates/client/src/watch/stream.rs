@@ -47,9 +47,9 @@ pub(super) struct Entry {
     /// The request for the watch. Its start revision follows the delivered responses.
     request: WatchCreateRequest,
     responses: mpsc::Sender<Result<WatchResponse>>,
-    /// The place for the error that ends the watch, kept free in a full buffer.
+    /// The slot for the error that ends the watch, kept free in a full buffer.
     last: mpsc::OwnedPermit<Result<WatchResponse>>,
-    /// The receiver of the first answer, and the deadline for it. `None` after the answer.
+    /// The receiver of the first response, and the deadline for it. `None` after the response.
     created: Option<(oneshot::Sender<Result<ResponseHeader>>, Instant)>,
 }
 
@@ -83,7 +83,7 @@ impl Entry {
         }
     }
 
-    /// Returns true if the deadline of the first answer has passed.
+    /// Returns true if the deadline of the first response has passed.
     fn is_overdue(&self, now: Instant) -> bool {
         self.created.as_ref().is_some_and(|(_, until)| *until <= now)
     }
@@ -188,7 +188,7 @@ impl Task {
                 self.fail_all(&error);
                 continue;
             }
-            tracing::info!(%error, "watches are interrupted");
+            tracing::info!(%error, "the watch stream was interrupted; reconnecting");
             self.requeue(&error);
             self.interruption.send_replace(Some(error));
             sleep(jittered(pause)).await;
@@ -281,7 +281,7 @@ impl Task {
                 Some(entry) = self.behind.next() => self.waiting.extend(entry),
                 room = async { room?.reserve_owned().await.ok() }, if self.full.is_some() => {
                     if let (Some(room), Some((id, response))) = (room, self.full.take()) {
-                        // The place is free again, because only this task fills it.
+                        // The slot is free again, because only this task fills it.
                         drop(room);
                         self.deliver(wire, id, response);
                     }
@@ -321,8 +321,10 @@ impl Task {
         } else if id != NO_WATCH && !self.active.contains_key(&id) {
             // The server sent this before it received the cancellation.
         } else if let Some(mut response) = wire.joiner.join(&message)? {
-            let events = response.events.iter_mut();
-            let pairs = events.flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv));
+            let pairs = response
+                .events
+                .iter_mut()
+                .flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv));
             self.client.space().leave_pairs(pairs);
             if id == NO_WATCH {
                 let ids: Vec<i64> = self.active.keys().copied().collect();
@@ -336,7 +338,7 @@ impl Task {
         Ok(())
     }
 
-    /// Handles the server's answer to the request for a watch.
+    /// Handles the server's response to the request for a watch.
     async fn created(
         &mut self,
         wire: &mut Wire,
@@ -415,7 +417,7 @@ impl Task {
         }
     }
 
-    /// Prepares all watches for the next stream. Those that have waited too long for a first answer
+    /// Prepares all watches for the next stream. Those that have waited too long for a first response
     /// fail.
     fn requeue(&mut self, error: &Error) {
         self.full = None;
@@ -450,7 +452,7 @@ fn ends_watches(error: &Error) -> bool {
 fn stream_ended(client: &Client) -> Error {
     Error::ConnectionLost {
         endpoint: client.endpoint_list(),
-        reason: "the stream ended".to_owned(),
+        reason: "the server closed the watch stream".to_owned(),
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{Client, Event, EventType, KeyValue};
 
 type Sent = std::result::Result<wire::WatchResponse, Status>;
 
-/// The server's reaction to the request for a watch: its answers, after which the stream ends or
+/// The server's reaction to the request for a watch: its responses, after which the stream ends or
 /// stays open.
 #[derive(Clone)]
 struct Act {

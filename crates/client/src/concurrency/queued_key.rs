@@ -1,13 +1,13 @@
-//! An owner's place in the queue for a lock or for leadership.
+//! An owner's position in the queue for a lock or for leadership.
 //!
 //! ```text
-//! take ──▶ QueuedKey ──▶ turn ──▶ owned ──▶ leave
+//! take ──▶ QueuedKey ──▶ wait ──▶ owned ──▶ leave
 //!   │        │         │                  │
 //!   └────────┴─ dropped ┴──▶ the key is deleted in the background
 //! ```
 //!
 //! Futures may be dropped at any point. Requests that change the queue therefore run in tasks of
-//! their own, which delete the key if the caller is gone. A request without an answer may create
+//! their own, which delete the key if the caller is gone. A request without a response may create
 //! its key later. While the session lives, such a key is deleted, too.
 
 use std::fmt;
@@ -38,7 +38,7 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct QueuedKey {
     session: Session,
-    /// `None` after the place was given up.
+    /// `None` after the position was given up.
     claim: Option<Claim>,
     key: Bytes,
     /// Returns the create revision of the key.
@@ -48,14 +48,14 @@ pub(super) struct QueuedKey {
 }
 
 impl QueuedKey {
-    /// Prints the part of a place that its owner uses, under the name of the owner's type.
+    /// Prints the part of a position that its owner uses, under the name of the owner's type.
     pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>, name: &str) -> fmt::Result {
         f.debug_struct(name).field("key", &self.key).field("fencing_token", &self.revision).finish()
     }
 
-    /// Queues below `prefix` and returns the place when it is the first.
+    /// Queues below `prefix` and returns the position when it is the first.
     ///
-    /// Errors: [`Error::Canceled`] if `stop` was ready first, [`Error::SessionExpired`].
+    /// Fails with [`Error::Canceled`] if `stop` was ready first, [`Error::SessionExpired`].
     pub(super) async fn acquire(
         session: &Session,
         prefix: &Bytes,
@@ -63,23 +63,23 @@ impl QueuedKey {
         stop: impl Future<Output = ()>,
     ) -> Result<QueuedKey> {
         let mut stop = std::pin::pin!(stop);
-        let (mut place, owner) = tokio::select! {
+        let (mut queued_key, owner) = tokio::select! {
             taken = QueuedKey::take(session, prefix, value) => taken?,
             () = &mut stop => return Err(Error::Canceled),
         };
-        if owner == place.revision {
-            return Ok(place);
+        if owner == queued_key.revision {
+            return Ok(queued_key);
         }
-        let waited = tokio::select! {
-            waited = place.turn(prefix) => waited,
+        let result = tokio::select! {
+            result = queued_key.wait_until_first(prefix) => result,
             () = &mut stop => Err(Error::Canceled),
         };
-        match waited {
-            Ok(()) => Ok(place),
+        match result {
+            Ok(()) => Ok(queued_key),
             Err(error) => {
                 // A failure to withdraw is retried in the background; the caller learns the first
                 // error.
-                let _withdrawn = place.leave().attempt().await;
+                let _withdrawn = queued_key.leave().attempt().await;
                 Err(error)
             }
         }
@@ -117,7 +117,7 @@ impl QueuedKey {
                     Err(error)
                 }
             };
-            // If the caller is gone, the place is dropped here, which gives it up.
+            // If the caller is gone, the position is dropped here, which gives it up.
             drop(sender.send(taken));
         });
         tokio::select! {
@@ -128,7 +128,7 @@ impl QueuedKey {
     }
 
     /// Waits until there is no earlier key in the queue, then checks that its own still exists.
-    async fn turn(&mut self, prefix: &Bytes) -> Result<()> {
+    async fn wait_until_first(&mut self, prefix: &Bytes) -> Result<()> {
         let client = self.session.watcher();
         let response = tokio::select! {
             response = async {
@@ -175,8 +175,7 @@ impl QueuedKey {
 
     /// Returns true if the key exists.
     pub(super) async fn is_there(&self) -> Result<bool> {
-        let client = self.session.client();
-        let response = client.get(self.key.clone(), GetOptions::new()).await?;
+        let response = self.session.client().get(self.key.clone(), GetOptions::new()).await?;
         let there = response.kvs.first().map(|kv| kv.create_revision);
         Ok(there == Some(self.revision))
     }
@@ -215,20 +214,20 @@ impl QueuedKey {
 
     /// Changes the value of the key.
     ///
-    /// Errors: [`Error::NotLeader`] if the key is deleted.
+    /// Fails with [`Error::NotLeader`] if the key is deleted.
     pub(super) async fn announce(&mut self, value: Bytes) -> Result<()> {
         let lease = PutOptions::new().lease(self.session.lease());
         let txn =
             Txn::new().when([self.condition()]).and_then([Op::put(self.key.clone(), value, lease)]);
-        let answer = self.session.client().txn(txn).await?;
-        if !answer.succeeded {
+        let response = self.session.client().txn(txn).await?;
+        if !response.succeeded {
             return Err(Error::NotLeader);
         }
-        self.header = answer.header.unwrap_or_default();
+        self.header = response.header.unwrap_or_default();
         Ok(())
     }
 
-    /// Gives up the place in the background.
+    /// Gives up the position in the background.
     pub(super) fn leave(mut self) -> Leaving {
         self.withdraw().unwrap_or_else(Leaving::done)
     }
@@ -268,7 +267,7 @@ impl Drop for QueuedKey {
     }
 }
 
-/// The outcome of giving up a place, which goes on if this is dropped.
+/// The outcome of giving up a position, which goes on if this is dropped.
 #[derive(Debug)]
 pub(super) struct Leaving {
     receiver: watch::Receiver<Option<Result<()>>>,
@@ -281,7 +280,7 @@ impl Leaving {
 
     /// Waits for the outcome of the next attempt. Safe to cancel.
     ///
-    /// Errors: those of the request, and [`Error::SessionExpired`] if there are no more attempts
+    /// Fails if the request fails, and with [`Error::SessionExpired`] if there are no more attempts
     /// because the lease deletes the key.
     pub(super) async fn attempt(&mut self) -> Result<()> {
         if self.receiver.changed().await.is_err() {
@@ -291,8 +290,7 @@ impl Leaving {
                 _ => Err(Error::SessionExpired),
             };
         }
-        let outcome = self.receiver.borrow_and_update().clone();
-        outcome.unwrap_or(Ok(()))
+        self.receiver.borrow_and_update().clone().unwrap_or(Ok(()))
     }
 }
 
@@ -301,8 +299,8 @@ impl Leaving {
 async fn delete(client: &Client, key: &Bytes, created: Option<i64>) -> Result<i64> {
     let is_mine = created.map(|at| Compare::create_revision(key.clone()).equal(at));
     let txn = Txn::new().when(is_mine).and_then([Op::delete(key.clone(), DeleteOptions::new())]);
-    let answer = client.txn_repeatably(txn).await?;
-    Ok(answer.header.map_or(0, |header| header.revision))
+    let response = client.txn_repeatably(txn).await?;
+    Ok(response.header.map_or(0, |header| header.revision))
 }
 
 /// Deletes a key that a request may have created or may still create, until the session is over.
@@ -334,8 +332,8 @@ async fn sweep(session: Session, claim: Claim) {
     }
 }
 
-/// Puts `key`. An existing key keeps its place and gets the value. Returns the key's create
-/// revision, the answer's header, and the create revision of the first key in the queue.
+/// Puts `key`. An existing key keeps its position and gets the value. Returns the key's create
+/// revision, the response's header, and the create revision of the first key in the queue.
 async fn enqueue(
     session: &Session,
     prefix: &Bytes,
@@ -344,16 +342,16 @@ async fn enqueue(
 ) -> Result<(i64, ResponseHeader, i64)> {
     let lease = PutOptions::new().lease(session.lease());
     let put = Op::put(key.clone(), value, lease);
-    // Without values: an answer above the client's limit would hide that the key is there.
+    // Without values: a response above the client's limit would hide that the key is there.
     let first = Op::get(prefix.clone(), wait::oldest().keys_only());
     let txn = Txn::new()
         .when([Compare::create_revision(key.clone()).equal(0)])
         .and_then([put.clone(), first.clone()])
         .or_else([put, Op::get(key.clone(), GetOptions::new().keys_only()), first]);
-    let answer = session.client().txn(txn).await?;
-    let header = answer.header.unwrap_or_default();
+    let response = session.client().txn(txn).await?;
+    let header = response.header.unwrap_or_default();
     let mut pairs = Vec::new();
-    for op in answer.responses {
+    for op in response.responses {
         pairs.push(first_pair(op.response)?);
     }
     let first = pairs.pop().flatten().map(|kv| kv.create_revision);
@@ -361,7 +359,7 @@ async fn enqueue(
     Ok((mine, header, first.unwrap_or(mine)))
 }
 
-/// Returns the first pair of a get's answer. Returns `None` for another answer.
+/// Returns the first pair of a get's response. Returns `None` for any other response.
 fn first_pair(response: Option<Response>) -> Result<Option<KeyValue>> {
     match response {
         Some(Response::ResponseRange(range)) => Ok(range.decode_kvs()?.into_iter().next()),
