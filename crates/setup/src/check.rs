@@ -17,7 +17,7 @@ use crate::{misspelled, recovery};
 /// Checks the settings and the files that they name. Returns a sentence that says which kind of start they
 /// are valid for.
 ///
-/// Errors: those that the start would have.
+/// Fails if the start would fail.
 pub fn run(settings: &Settings) -> Result<String> {
     let config = &settings.member;
     for output in &settings.log.outputs {
@@ -45,8 +45,8 @@ pub fn run(settings: &Settings) -> Result<String> {
         return Ok(format!("The settings are valid for a restart with the data in {data_dir}."));
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.context("starting threads")?.block_on(check_first_start(settings))?;
-    Ok(format!("The settings are valid for a first start: {data_dir} has no member's data."))
+    runtime.context("cannot start the async runtime")?.block_on(check_first_start(settings))?;
+    Ok(format!("The settings are valid for a first start: {data_dir} contains no member data."))
 }
 
 /// Checks a member without data. Only its peers could tell that their cluster is already running, so this

@@ -47,8 +47,7 @@ const TRANSPORT: [&str; 2] = ["client-transport-security", "peer-transport-secur
 
 /// Reads the file at `path` and checks the value of each key.
 pub fn read(path: &Path) -> Result<Assignments> {
-    let read = read_short(path).and_then(decode);
-    let text = read.map_err(|error| {
+    let text = read_short(path).and_then(decode).map_err(|error| {
         unusable(format!("open {}: {error}; check --config-file", path.display()))
     })?;
     let mut assignments = parse(path, &text)?;
@@ -67,7 +66,7 @@ pub fn read(path: &Path) -> Result<Assignments> {
 fn read_short(path: &Path) -> io::Result<Vec<u8>> {
     let bytes = kvd_base::settings_file::load_at_most(path, BYTES_MAX + 1)?;
     if bytes.len() as u64 > BYTES_MAX {
-        return Err(io::Error::other("it is longer than 1 MiB"));
+        return Err(io::Error::other("the file is larger than 1 MiB"));
     }
     Ok(bytes)
 }
@@ -83,7 +82,7 @@ fn check_depth(text: &str) -> io::Result<()> {
             _ => {}
         }
         if open > DEPTH_MAX {
-            let what = format!("more than {DEPTH_MAX} brackets are open at the same time");
+            let what = format!("brackets are nested more than {DEPTH_MAX} levels deep");
             return Err(io::Error::other(what));
         }
     }
@@ -231,38 +230,33 @@ fn is_key(flag: &Flag) -> bool {
 /// Turns a value into the text of a flag. Returns `None` if it is empty and etcd then uses the
 /// default.
 fn text_of(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>> {
-    let shape = |wanted| bad_shape(key, describe(value), wanted);
+    let mismatch = || wrong_type(key, value::expected(flag), value);
     let text = match (flag.kind, value) {
         (_, Value::Null) => return Ok(None),
-        (Kind::Bool | Kind::Bare, value) => {
-            let on = truth(value).ok_or_else(|| shape("true or false"))?;
-            on.to_string()
-        }
+        (Kind::Bool | Kind::Bare, value) => truth(value).ok_or_else(mismatch)?.to_string(),
         (Kind::SizeOrAuto, Value::String(text)) if text == value::AUTO => text.clone(),
         (Kind::Size | Kind::SizeOrAuto, Value::String(text))
             if value::without_unit(flag.kind, text) != *text =>
         {
             text.clone()
         }
-        (Kind::SizeOrAuto, value) => {
-            whole(value).ok_or_else(|| shape("a whole number, a size such as 8GiB, or auto"))?
-        }
-        (Kind::Size, value) => {
-            whole(value).ok_or_else(|| shape("a whole number, or a size such as 8GiB"))?
-        }
-        (Kind::Int | Kind::Uint | Kind::Uint32, value) => {
-            whole(value).ok_or_else(|| shape("a whole number"))?
+        (Kind::SizeOrAuto | Kind::Size | Kind::Int | Kind::Uint | Kind::Uint32, value) => {
+            whole(value).ok_or_else(mismatch)?
         }
         (Kind::Duration, value) => match (whole(value), value) {
             (Some(nanoseconds), _) => format!("{nanoseconds}ns"),
-            (None, Value::String(text)) if value::duration(text).is_some() => text.clone(),
-            _ => return Err(shape("a duration in nanoseconds")),
+            (None, Value::String(text)) => text.clone(),
+            _ => return Err(mismatch()),
         },
         (Kind::List, Value::Sequence(items)) => {
             let items: Option<Vec<String>> = items.iter().map(scalar).collect();
-            items.ok_or_else(|| shape("a list of texts"))?.join(",")
+            items
+                .ok_or_else(|| {
+                    unusable(format!("config file: each item of {key} must be a string"))
+                })?
+                .join(",")
         }
-        (_, value) => scalar(value).ok_or_else(|| shape("a text"))?,
+        (_, value) => scalar(value).ok_or_else(mismatch)?,
     };
     let empty_is_default =
         matches!(flag.kind, Kind::Urls | Kind::List | Kind::Origins | Kind::Choice(_));
@@ -302,7 +296,7 @@ fn describe(value: &Value) -> &'static str {
         Value::Null => "nothing",
         Value::Bool(_) => "a boolean",
         Value::Number(_) => "a number",
-        Value::String(_) => "a text",
+        Value::String(_) => "a string",
         Value::Sequence(_) => "a list",
         Value::Mapping(_) | Value::Tagged(_) => "a map",
     }
@@ -324,12 +318,12 @@ fn as_map<'a>(key: &str, value: &'a Value) -> Result<&'a Mapping> {
     match value {
         Value::Mapping(map) => Ok(map),
         Value::Null => Ok(EMPTY.get_or_init(Mapping::new)),
-        other => Err(bad_shape(key, describe(other), "a map")),
+        other => Err(wrong_type(key, "a map", other)),
     }
 }
 
-fn bad_shape(key: &str, shape: &str, wanted: &str) -> Error {
-    unusable(format!("config file: {key} cannot be {shape}: want {wanted}"))
+fn wrong_type(key: &str, expected: &str, value: &Value) -> Error {
+    unusable(format!("config file: {key} must be {expected}, not {}", describe(value)))
 }
 
 #[cfg(test)]
@@ -353,9 +347,9 @@ mod tests {
             refusal
         };
         let long = refusal(format!("name: {}", "x".repeat(100 << 20)));
-        assert!(long.contains("longer than 1 MiB"), "{long}");
+        assert!(long.contains("larger than 1 MiB"), "{long}");
         let deep = refusal("[".repeat(20_000));
-        assert!(deep.contains("100 brackets"), "{deep}");
+        assert!(deep.contains("100 levels deep"), "{deep}");
         let value = refusal(format!("heartbeat-interval: {}", "x".repeat(500_000)));
         assert!(value.contains("heartbeat-interval cannot be"), "{value}");
         let value = refusal(format!("initial-cluster-state: {}", "x".repeat(500_000)));
@@ -642,20 +636,20 @@ mod tests {
 
     #[test]
     fn complains_about_shapes() {
-        for text in [
-            "heartbeat-interval: x",
-            "pre-vote: 1",
-            "name: [a]",
-            "socket-options: 4",
-            "[a]",
-            "grpc-keepalive-interval: soon",
-        ] {
+        for text in
+            ["heartbeat-interval: x", "pre-vote: 1", "name: [a]", "socket-options: 4", "[a]"]
+        {
             let complaint = parsed(text).expect_err(text).to_string();
-            assert!(complaint.contains(": want "), "{complaint}");
+            assert!(complaint.contains(" must be "), "{complaint}");
         }
         for (text, reason) in [
             ("data-dir: [", "error converting YAML to JSON: kvd.yml: "),
             ("name: 123456789012345678901234", "must be quoted"),
+            ("grpc-keepalive-interval: soon", "expected a duration with a unit"),
+            (
+                "listen-client-urls: [a]",
+                "listen-client-urls must be a comma-separated string, not a list",
+            ),
             ("heartbeat-interval: -1", "invalid value \"-1\""),
             ("heartbeat-interval: 100.5", "invalid value \"100.5\""),
             ("listen-peer-urls: x", "invalid value \"x\""),

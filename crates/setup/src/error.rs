@@ -17,7 +17,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub(crate) fn excerpt(text: &str) -> Cow<'_, str> {
     const CHARACTERS: usize = 200;
     let line = text.lines().next().unwrap_or_default();
-    let end = line.char_indices().nth(CHARACTERS).map_or(line.len(), |(place, _)| place);
+    let end = line.char_indices().nth(CHARACTERS).map_or(line.len(), |(position, _)| position);
     if end == text.len() { Cow::Borrowed(text) } else { Cow::Owned(format!("{}…", &text[..end])) }
 }
 

@@ -94,11 +94,12 @@ impl FeatureGates {
 
     /// Returns the gates without effect that differ from their default, and unknown ones.
     pub fn changed(&self) -> Vec<String> {
-        let changed = KNOWN
+        KNOWN
             .iter()
             .filter(|gate| self.is_enabled(gate.0) != gate.1 && !BUILT.contains(&gate.0))
-            .map(|gate| gate.0.to_owned());
-        changed.chain(self.unknown.iter().cloned()).collect()
+            .map(|gate| gate.0.to_owned())
+            .chain(self.unknown.iter().cloned())
+            .collect()
     }
 }
 

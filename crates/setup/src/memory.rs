@@ -39,8 +39,7 @@ pub fn usual_limit() -> u64 {
 pub fn available() -> u64 {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let machine = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let of_group = group_limit(&groups, Path::new("/sys/fs/cgroup"));
-    of_group.min(total(&machine).unwrap_or(u64::MAX))
+    group_limit(&groups, Path::new("/sys/fs/cgroup")).min(total(&machine).unwrap_or(u64::MAX))
 }
 
 /// Returns how many bytes of applied writes may wait for the disk, in a process with `limit` bytes. After
@@ -59,8 +58,8 @@ pub fn check_quota(quota: u64) {
             "quota-size-bytes" = quota,
             "memory-bytes" = available,
             "needed-memory-bytes" = needed,
-            "the store may outgrow the memory before it reaches its quota, because its index is in \
-             memory: raise the memory limit or lower --quota-backend-bytes"
+            "the member may run out of memory before the store reaches its quota, because the key \
+             index is kept in memory: raise the memory limit or lower --quota-backend-bytes"
         );
     }
 }
@@ -93,23 +92,24 @@ fn group_limit(groups: &str, root: &Path) -> u64 {
         let paths = Path::new(&group)
             .ancestors()
             .flat_map(|group| files.iter().map(|file| group.join(file)));
-        let limits = paths.filter_map(|path| {
-            let limit = fs::read_to_string(folder.join(path)).ok()?;
-            limit.trim().parse::<u64>().ok()
-        });
-        limits.min()
+        paths
+            .filter_map(|path| {
+                let limit = fs::read_to_string(folder.join(path)).ok()?;
+                limit.trim().parse::<u64>().ok()
+            })
+            .min()
     });
     limits.min().unwrap_or(u64::MAX)
 }
 
 /// Keeps all pages of the process in memory, also later ones.
 ///
-/// Errors: the limit is below the memory that the process needs, or the kernel refuses.
+/// Fails if the limit is below the memory that the process needs, or the kernel refuses.
 pub fn lock() -> Result<()> {
     let is_capable =
         capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK));
     let limit = getrlimit(Resource::Memlock);
-    if let Some(bytes) = limit.maximum.filter(|_| !is_capable) {
+    if !is_capable && let Some(bytes) = limit.maximum {
         bail!(
             "--memory-mlock: the process may lock only {bytes} bytes of memory: lift the limit \
              (ulimit -l unlimited, LimitMEMLOCK=infinity) or grant CAP_IPC_LOCK"

@@ -66,7 +66,7 @@ fn digits(text: &str) -> impl Iterator<Item = char> {
 
 /// Checks that a member may bootstrap a new, empty cluster.
 ///
-/// Errors: there are misspelled settings.
+/// Fails if there are misspelled settings.
 pub(crate) fn check_bootstrap(settings: &[Misspelled]) -> anyhow::Result<()> {
     let problems = Vec::from_iter(settings.iter().map(Misspelled::to_string));
     anyhow::ensure!(

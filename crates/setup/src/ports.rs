@@ -30,7 +30,7 @@ impl Listeners {
     /// Binds all sockets. A port in use thus stops the start before any data is touched. Two URLs
     /// of one flag that differ only in TLS share a socket.
     ///
-    /// Errors: name the URL, its flag and what to do.
+    /// The error names the URL, its flag and what to do.
     pub fn bind(settings: &Settings) -> anyhow::Result<Listeners> {
         let all_urls: Vec<&Url> = (settings.listen_peer_urls.iter())
             .chain(&settings.listen_client_urls)
@@ -49,7 +49,7 @@ impl Listeners {
     /// Duplicates the TCP sockets, so that something else can be served on them until the member
     /// starts.
     ///
-    /// Errors: the process has no free file descriptors.
+    /// Fails if the process has no free file descriptors.
     pub fn try_clone(&self) -> io::Result<Listeners> {
         Ok(Listeners {
             peer: try_clone(&self.peer)?,
@@ -77,8 +77,7 @@ fn bind(
 }
 
 fn try_clone(listeners: &[Listener]) -> io::Result<Vec<Listener>> {
-    let clones = listeners.iter().map(Listener::try_clone);
-    clones.filter_map(Result::transpose).collect()
+    listeners.iter().map(Listener::try_clone).filter_map(Result::transpose).collect()
 }
 
 /// TLS of both ports. Certificates are reloaded for as long as this exists.
@@ -92,7 +91,7 @@ pub struct Security {
 impl Security {
     /// Reads or generates the certificates, and watches the files.
     ///
-    /// Errors: name the flag or file that cannot be used.
+    /// The error names the flag or file that cannot be used.
     pub fn open(settings: &Settings, metrics: &Arc<Metrics>) -> anyhow::Result<Security> {
         let client_urls = [
             &settings.listen_client_urls,
@@ -117,7 +116,7 @@ impl Security {
 
     /// Reads the certificates as [`Security::open`] does, but generates none.
     ///
-    /// Errors: those of [`Security::open`].
+    /// Fails like [`Security::open`].
     pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
         let metrics = Arc::new(Metrics::new(Level::Basic, kvd_api::ETCD_VERSION));
         for (port, flags) in

@@ -24,13 +24,18 @@ pub fn choose(config: &mut Config) {
         Ok(bytes) => bytes,
         Err(error) => {
             let dir = config.data_dir.display();
-            tracing::warn!(%error, %dir, "cannot measure the disk: using the default quota");
+            tracing::warn!(%error, %dir, "cannot determine the disk size: using the default quota");
             return;
         }
     };
     let quota = quota(disk_bytes, config.index_bytes_max());
     let memory_limit = config.memory_limit;
-    tracing::info!(quota, disk_bytes, memory_limit, "chose the quota");
+    tracing::info!(
+        quota,
+        disk_bytes,
+        memory_limit,
+        "derived the quota from the disk size and the memory limit"
+    );
     config.quota_backend_bytes = i64::try_from(quota).unwrap_or(i64::MAX);
 }
 

@@ -18,7 +18,7 @@ const CONNECT: Duration = Duration::from_secs(1);
 
 /// Restores a member without autopilot, unless a running cluster counts it as a member.
 ///
-/// Errors: the cluster has several members, or the restore has failed.
+/// Fails if the cluster has several members, or the restore has failed.
 pub async fn restore_alone(
     recovery: &Recovery,
     ports: &Ports<'_>,
@@ -50,10 +50,9 @@ pub(crate) fn check_alone(members: usize) -> anyhow::Result<()> {
 
 /// Runs `--restore-dry-run`. Blocks.
 ///
-/// Errors: those that the restore would have.
+/// Fails if the restore would fail.
 pub fn rehearse(recovery: Option<&Recovery>) -> anyhow::Result<()> {
-    let recovery = recovery.context("--restore-dry-run needs --restore-from")?;
-    recovery.rehearse().context("--restore-from")
+    recovery.context("--restore-dry-run needs --restore-from")?.rehearse().context("--restore-from")
 }
 
 /// Serves the peer port for `time`. Returns true as soon as a member of a cluster calls.
@@ -70,8 +69,8 @@ async fn is_called(ports: &Ports<'_>, time: Duration) -> anyhow::Result<bool> {
         options.for_peers(),
         ports.workers,
         &limits::peer_connections(),
-    );
-    let serving = serving.context("listening for peers")?;
+    )
+    .context("cannot listen for peers")?;
     let call = tokio::time::timeout(time, calls.recv()).await;
     serving.stop(Duration::ZERO).await;
     Ok(matches!(call, Ok(Some(()))))
@@ -90,7 +89,7 @@ async fn refuse(calls: State<mpsc::Sender<()>>, headers: HeaderMap) -> Response<
 
 /// Restores the data of the only member in `config.initial_cluster`.
 ///
-/// Errors: the restore has failed.
+/// Fails if the restore has failed.
 pub async fn restore(recovery: &Recovery, config: &Config) -> anyhow::Result<()> {
     let recovery = recovery.clone();
     let config = config.clone();
@@ -98,6 +97,8 @@ pub async fn restore(recovery: &Recovery, config: &Config) -> anyhow::Result<()>
     // A thread of its own, so that a signal does not wait for it.
     let thread = std::thread::Builder::new().name("restore".to_owned());
     thread.spawn(move || sender.send(recovery.run(&config)).is_ok())?;
-    let restored = restored.await.context("--restore-from has panicked")?;
-    restored.map_err(|error| anyhow::anyhow!("--restore-from: {error}"))
+    restored
+        .await
+        .context("--restore-from: the restore panicked")?
+        .map_err(|error| anyhow::anyhow!("--restore-from: {error}"))
 }

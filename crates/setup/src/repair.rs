@@ -54,7 +54,7 @@ impl Waiting for Repairing {
 
 /// Repairs the store if it is marked as damaged. The process is alive and not ready until then.
 ///
-/// Errors: the member cannot be repaired.
+/// Fails if the member cannot be repaired.
 pub(crate) async fn run(
     config: &mut Config,
     metrics: &Arc<Metrics>,
@@ -100,7 +100,7 @@ fn export_settings() -> io::Result<File> {
 
 /// Takes over the name and the settings of the process before a [`restart`], if there was one.
 ///
-/// Errors: they cannot be read.
+/// Fails if they cannot be read.
 pub fn import_settings() -> io::Result<()> {
     if std::env::var_os(RESTARTED).is_none() {
         return Ok(());

@@ -1,5 +1,5 @@
 //! Sends one HTTP request to another member, or to a service that members depend on, and reads the
-//! whole answer.
+//! whole response.
 
 use std::io;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub struct Request<'a> {
     json: Option<String>,
 }
 
-/// An answer of any status.
+/// A response of any status.
 #[derive(Clone, Debug)]
 pub struct HttpResponse {
     /// Of the response line.
@@ -58,11 +58,11 @@ impl<'a> Request<'a> {
 
     /// Sends the request over the connection that `dialing` makes.
     ///
-    /// Errors: the connection failed, or the answer was not complete within `limit`.
+    /// Fails if the connection failed, or the response was not complete within `limit`.
     pub async fn send(self, dialing: Dialing, limit: Duration) -> Result<HttpResponse, String> {
         match timeout(limit, self.exchange(dialing)).await {
-            Ok(answer) => answer.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("no answer within {limit:?}")),
+            Ok(response) => response.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("no response within {limit:?}")),
         }
     }
 

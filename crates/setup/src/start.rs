@@ -20,7 +20,7 @@ use crate::{auto, join, memory, misspelled, quota, recovery, repair};
 
 /// Makes the data directory and `config` ready for a start. Returns the settings of autopilot.
 ///
-/// Errors: the member does not fit its cluster, or cannot be restored or repaired.
+/// Fails if the member does not fit its cluster, or cannot be restored or repaired.
 pub fn prepare<'a>(
     settings: &'a Settings,
     config: &'a mut Config,
@@ -34,7 +34,7 @@ pub fn prepare<'a>(
     })
 }
 
-/// Completes `config` with the facts in the data directory and the answers of other members. Returns the
+/// Completes `config` with the facts in the data directory and the responses of other members. Returns the
 /// settings of autopilot.
 async fn complete(
     settings: &Settings,
@@ -52,7 +52,10 @@ async fn complete(
         config.join = join;
         config.initial_cluster = members(&cluster);
     }
-    if let Some(recovery) = settings.recovery.as_ref().filter(|_| is_new && config.join.is_none()) {
+    if is_new
+        && config.join.is_none()
+        && let Some(recovery) = &settings.recovery
+    {
         recovery::restore_alone(recovery, ports, config).await?;
     }
     Ok(auto::start::watching(settings))
@@ -71,8 +74,8 @@ async fn first_start(given: &Settings, security: &Security) -> anyhow::Result<Fi
     let shared = security.dialer();
     let dialer = shared.as_ref();
     if let Discovery::Srv(domain) = &given.discovery {
-        let members = srv::members(&settings, domain, &SystemRecords, &SystemResolver);
-        settings.initial_cluster = members.await?;
+        settings.initial_cluster =
+            srv::members(&settings, domain, &SystemRecords, &SystemResolver).await?;
     }
     let join = match settings.initial_cluster_state {
         // `auto::start` handles this mode.

@@ -118,7 +118,7 @@ fn the_table_has_every_flag_of_etcd_once() {
 fn defaults_and_aliases_are_well_formed() {
     for flag in all() {
         if flag.kind != Kind::Bare {
-            assert_eq!(value::check(flag.kind, flag.default), Ok(()), "{}", flag.name);
+            assert_eq!(value::check(flag, flag.default), Ok(()), "{}", flag.name);
         }
         if let Status::Alias(target) = flag.status {
             let target = find(target).unwrap_or_else(|| panic!("{} leads nowhere", flag.name));
@@ -172,7 +172,7 @@ fn every_flag_that_works_changes_the_settings() {
     let mut unread = Vec::new();
     for flag in all().filter(|flag| flag.status == Status::Works) {
         let value = other_value(flag.kind, flag.default);
-        assert_eq!(value::check(flag.kind, &value), Ok(()), "{}", flag.name);
+        assert_eq!(value::check(flag, &value), Ok(()), "{}", flag.name);
         let acts =
             |scene: &&str| outcome(scene) != outcome(&format!("{scene} --{}={value}", flag.name));
         if !SCENES.iter().any(acts) {
@@ -213,14 +213,26 @@ fn mistakes_have_etcds_texts_and_exit_codes() {
         (
             "--heartbeat-interval=x",
             2,
-            "invalid value \"x\" for flag -heartbeat-interval: parse error",
+            "invalid value \"x\" for flag -heartbeat-interval: parse error: expected \
+             milliseconds, such as 100",
         ),
         (
             "--heartbeat-interval=-1",
             2,
-            "invalid value \"-1\" for flag -heartbeat-interval: parse error",
+            "invalid value \"-1\" for flag -heartbeat-interval: parse error: expected \
+             milliseconds, such as 100",
         ),
-        ("--pre-vote=maybe", 2, "invalid boolean value \"maybe\" for -pre-vote: parse error"),
+        (
+            "--election-timeout=2s",
+            2,
+            "invalid value \"2s\" for flag -election-timeout: parse error: expected \
+             milliseconds, such as 2000",
+        ),
+        (
+            "--pre-vote=maybe",
+            2,
+            "invalid boolean value \"maybe\" for -pre-vote: parse error: expected true or false",
+        ),
         ("--pre-vote false", 1, "\"false\" is not a valid flag"),
         ("foo", 1, "\"foo\" is not a valid flag"),
         ("-- foo", 1, "\"foo\" is not a valid flag"),
@@ -233,7 +245,8 @@ fn mistakes_have_etcds_texts_and_exit_codes() {
         (
             "--initial-cluster-state=foo",
             2,
-            "invalid value \"foo\" for flag -initial-cluster-state: invalid value",
+            "invalid value \"foo\" for flag -initial-cluster-state: invalid value: expected one of \
+             new, existing, auto",
         ),
         (
             "--feature-gates=Foo=true",
@@ -266,8 +279,9 @@ fn mistakes_have_etcds_texts_and_exit_codes() {
         (
             "--follow https://old:2379 --follow-cert c --follow-key k",
             1,
-            "--follow-cert: a cluster that asks its clients for certificates can only be followed by one \
-             that does, too: set --client-cert-auth and --trusted-ca-file, and https in --listen-client-urls",
+            "--follow-cert: the source cluster requires client certificates, so this cluster must \
+             require them too: set --client-cert-auth and --trusted-ca-file, and use https in \
+             --listen-client-urls",
         ),
         ("--heartbeat-interval 0", 1, "--heartbeat-interval must be >0 (set to 0ms)"),
         (
@@ -526,7 +540,11 @@ fn kvd_variables_win_over_etcds_and_flags_exclude_both() {
     let old = [("ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT", "3")];
     assert!(run_with("--compaction-batch-limit 4", &old).is_err(), "an old name is the same flag");
     let error = run_with("", &[("ETCD_HEARTBEAT_INTERVAL", "zz")]).expect_err("not a number");
-    assert_eq!(error.to_string(), "invalid value \"zz\" for ETCD_HEARTBEAT_INTERVAL: parse error");
+    assert_eq!(
+        error.to_string(),
+        "invalid value \"zz\" for ETCD_HEARTBEAT_INTERVAL: parse error: expected \
+             milliseconds, such as 100"
+    );
     assert_eq!(error.exit_code(), 1);
     let (_, log) = run_with("", &[("ETCD_VERSION", "3.5.0")]).expect("a base image's variable");
     assert!(log.contains("special environment variable key=\"ETCD_VERSION\""), "{log}");

@@ -26,7 +26,7 @@ use super::lookup;
 use crate::request::Request;
 use crate::settings::{Autopilot, Settings};
 
-/// Most time for an answer. An election timeout applies if it is longer.
+/// Most time for a response. An election timeout applies if it is longer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// Most time for the leader to add this member, which may need two changes of the membership.
 const JOIN_LIMIT: Duration = Duration::from_secs(10);
@@ -46,9 +46,9 @@ pub enum Bootstrapped {
     Restorer(Promise),
     /// As a learner, in a running cluster.
     Joined {
-        /// From the leader's answer.
+        /// From the leader's response.
         cluster_id: u64,
-        /// From the leader's answer.
+        /// From the leader's response.
         member_id: MemberId,
         /// Without this member's own.
         peers: Vec<String>,
@@ -83,7 +83,7 @@ impl<'a> Bootstrapper<'a> {
             settings.advertise_peer_urls.iter().map(Url::to_string).collect();
         peer_urls.sort();
         let (port, scheme) = find::own_port_and_scheme(settings);
-        let answer = PeerIdentity {
+        let response = PeerIdentity {
             token: settings.member.initial_cluster_token.clone(),
             name: settings.member.name.clone(),
             peer_urls: peer_urls.clone(),
@@ -104,10 +104,10 @@ impl<'a> Bootstrapper<'a> {
             enabled: true,
             auth_enabled: settings.root_password.is_some(),
             name: settings.member.name.clone(),
-            cluster_id: answer.started.clone().unwrap_or_default().cluster_id,
-            member_id: answer.started.clone().unwrap_or_default().member_id,
+            cluster_id: response.started.clone().unwrap_or_default().cluster_id,
+            member_id: response.started.clone().unwrap_or_default().member_id,
             desired_source: desired.source(),
-            reason: "looks for other members".to_owned(),
+            reason: "looking for other members".to_owned(),
             ..Status::default()
         };
         Bootstrapper {
@@ -116,7 +116,7 @@ impl<'a> Bootstrapper<'a> {
             dialer,
             disk,
             desired,
-            board: StatusBoard::new(answer, status),
+            board: StatusBoard::new(response, status),
             peer_urls,
             port,
             scheme,
@@ -130,7 +130,7 @@ impl<'a> Bootstrapper<'a> {
 
     /// Asks the other members until this one, whose disk is empty, knows how it begins.
     ///
-    /// Errors: the promise cannot be written to the disk, or a new cluster would ignore a setting.
+    /// Fails if the promise cannot be written to the disk, or a new cluster would ignore a setting.
     pub async fn begin(&self) -> anyhow::Result<Bootstrapped> {
         // Joining needs no wanted number of members, so a slow source must not delay the rounds.
         let reading = async {
@@ -158,10 +158,10 @@ impl<'a> Bootstrapper<'a> {
                     tracing::info!(
                         epoch = promise.epoch,
                         founders = ?names(&promise),
-                        "promised to start a cluster with these members"
+                        "agreed to bootstrap a cluster with these members"
                     );
                     self.disk.set_promise(&promise)?;
-                    self.board.set_answer(|answer| answer.promise = Some(promise));
+                    self.board.set_answer(|response| response.promise = Some(promise));
                     continue;
                 }
                 Step::Start(promise) => {
@@ -196,13 +196,17 @@ impl<'a> Bootstrapper<'a> {
             }
             match recovery.is_needed().await {
                 Ok(true) => {
-                    let why = "all founders are empty: restoring the backup";
+                    let why = "no founding member has data: restoring the backup";
                     self.board.set_phase(Phase::Waiting, why);
                     return Ok(Some(Bootstrapped::Restorer(promise)));
                 }
-                Ok(false) => tracing::info!("the backup has no history of this --backup-owner"),
+                Ok(false) => tracing::info!(
+                    "the backup has no history for this --backup-owner: starting an empty cluster"
+                ),
                 Err(error) => {
-                    let why = format!("the backup may have this cluster's data: {error}");
+                    let why = format!(
+                        "cannot check whether the backup contains this cluster's data: {error}"
+                    );
                     self.board.set_phase(Phase::Refused, &why);
                     tokio::time::sleep(BACKUP_PAUSE).await;
                     return Ok(None);
@@ -218,14 +222,17 @@ impl<'a> Bootstrapper<'a> {
         tracing::info!(
             epoch = promise.epoch,
             founders = ?names(&promise),
-            "all founders have promised: starting the cluster"
+            "all founding members have agreed: starting the cluster"
         );
         Ok(Some(Bootstrapped::Founders(promise)))
     }
 
     fn has_any_started(&self, round: &Round) -> bool {
         let token = &self.settings.member.initial_cluster_token;
-        round.answers.iter().any(|(_, answer)| answer.token == *token && answer.started.is_some())
+        round
+            .answers
+            .iter()
+            .any(|(_, response)| response.token == *token && response.started.is_some())
     }
 
     /// Waits while the data seems to belong to another cluster: members of the same set answer, all
@@ -239,19 +246,19 @@ impl<'a> Bootstrapper<'a> {
             self.board.set_seen(bootstrap::seen(&this_disk, &round), &self.desired.last());
             let mut foreign = Vec::new();
             let mut ours = 0;
-            for (_, answer) in &round.answers {
-                let Some(started) = &answer.started else {
+            for (_, response) in &round.answers {
+                let Some(started) = &response.started else {
                     continue;
                 };
-                if answer.nonce == this_disk.founder.nonce
-                    || !is_sibling(&answer.name, &this_disk.founder.name)
+                if response.nonce == this_disk.founder.nonce
+                    || !is_sibling(&response.name, &this_disk.founder.name)
                 {
                     continue;
                 }
                 if started.cluster_id == own_cluster {
                     ours += 1;
                 } else {
-                    foreign.push(format!("{} ({})", answer.name, started.cluster_id))
+                    foreign.push(format!("{} ({})", response.name, started.cluster_id))
                 }
             }
             if foreign.is_empty() || ours > 0 {
@@ -259,8 +266,9 @@ impl<'a> Bootstrapper<'a> {
             }
             let why = format!(
                 "the data directory {} belongs to member {:x} of the cluster {own_cluster}, but {} \
-                 belong to another cluster: give this member its own disk, or move the data away for \
-                 it to join them. Keep that data: if they started empty, it may be the only copy",
+                 belong to another cluster: give this member its own disk, or move the data aside so \
+                 that it can join them. Keep that data: if the other members started empty, it may be \
+                 the only copy",
                 self.settings.member.data_dir.display(),
                 identity.member_id,
                 foreign.join(", ")
@@ -275,8 +283,8 @@ impl<'a> Bootstrapper<'a> {
         self.board.note_auth(&self.ask().await);
         let why = format!(
             "the data directory {} belongs to the cluster with the token {:?} (ID {:x}), but \
-             --initial-cluster-token is {:?}: give this member its own disk, or move the data away for \
-             it to join. Keep that data, because it may be the only copy",
+             --initial-cluster-token is {:?}: give this member its own disk, or move the data aside so \
+             that it can join. Keep that data, because it may be the only copy",
             self.settings.member.data_dir.display(),
             identity.token,
             identity.cluster_id,
@@ -308,11 +316,11 @@ impl<'a> Bootstrapper<'a> {
     /// Looks up every address and asks it once.
     async fn ask(&self) -> Round {
         let addresses = lookup::lookup(&self.auto.discovery, self.port).await;
-        let asking = addresses.places.into_iter().map(|(address, host)| async move {
-            let place = find::place(address, &host, self.scheme);
+        let asking = addresses.hosts.into_iter().map(|(address, host)| async move {
+            let peer = find::peer_address(address, &host, self.scheme);
             let limit = ANSWER_LIMIT.max(self.settings.member.election_timeout);
-            let answer = find::who(&self.dialer, &place, limit).await;
-            (address.to_string(), answer)
+            let response = find::who(&self.dialer, &peer, limit).await;
+            (address.to_string(), response)
         });
         let mut round = Round {
             silent: addresses.failures,
@@ -323,9 +331,9 @@ impl<'a> Bootstrapper<'a> {
             },
             ..Round::default()
         };
-        for (address, answer) in tasks::join_all(asking).await {
-            match answer {
-                Ok(answer) => round.answers.push((address, answer)),
+        for (address, response) in tasks::join_all(asking).await {
+            match response {
+                Ok(response) => round.answers.push((address, response)),
                 Err(why) => round.silent.push((address, why)),
             }
         }
@@ -350,7 +358,7 @@ impl<'a> Bootstrapper<'a> {
         let url = leader.first().cloned().unwrap_or_default();
         let request = Request::post(&url, "/autopilot/join", serde_json::to_string(&request)?);
         let dialing = self.dialer.dial(MemberId::NONE, leader);
-        let to = format!("asks the leader of the cluster {cluster} at {url} to be added");
+        let to = format!("asking the leader of cluster {cluster} at {url} to add this member");
         match exchange::json::<JoinReply>(dialing, request, JOIN_LIMIT).await {
             Ok(JoinReply::Member { cluster_id, member_id }) => {
                 if let (Some(cluster_id), Some(member_id)) =
@@ -367,13 +375,17 @@ impl<'a> Bootstrapper<'a> {
                         peers: self.without_own(peers),
                     }));
                 }
-                self.board.set_phase(Phase::Joining, &format!("{to}: the answer has no IDs"));
+                self.board.set_phase(
+                    Phase::Joining,
+                    &format!("{to}: the response lacks the cluster ID or member ID"),
+                );
             }
             Ok(JoinReply::Wait { reason }) => {
                 self.board.set_phase(Phase::Joining, &format!("{to}: {reason}"))
             }
             Ok(JoinReply::Refused { reason }) => {
-                self.board.set_phase(Phase::Refused, &format!("{to}, which refuses: {reason}"));
+                self.board
+                    .set_phase(Phase::Refused, &format!("{to}, but the leader refuses: {reason}"));
             }
             Ok(JoinReply::Renew) => {
                 tracing::info!(
@@ -381,9 +393,9 @@ impl<'a> Bootstrapper<'a> {
                 );
                 self.disk.renew()?;
                 let nonce = self.disk.nonce();
-                self.board.set_answer(|answer| {
-                    answer.nonce = nonce;
-                    answer.promise = None;
+                self.board.set_answer(|response| {
+                    response.nonce = nonce;
+                    response.promise = None;
                 });
             }
             Err(why) => self.board.set_phase(Phase::Joining, &format!("{to}: {why}")),
@@ -404,10 +416,9 @@ pub fn begun_with(disk: &Disk, identity: &Identity, token: &str) -> Option<Promi
     began.then_some(promise)
 }
 
-/// Returns the peer URLs of all members that the answers from `cluster` name, each once.
+/// Returns the peer URLs of all members that the responses from `cluster` name, each once.
 fn peers(round: &Round, cluster: &str) -> Vec<String> {
-    let answers = round.answers.iter().map(|(_, answer)| answer);
-    let started = answers.filter_map(|answer| answer.started.as_ref());
+    let started = round.answers.iter().filter_map(|(_, response)| response.started.as_ref());
     let members = started
         .filter(|started| started.cluster_id == cluster)
         .flat_map(|started| &started.members);

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::early::{BootstrapServer, Ports};
 
-/// The answers for the ports, written by the search for a cluster.
+/// The responses for the ports, written by the search for a cluster.
 #[derive(Debug, Default)]
 pub struct StatusBoard {
     answers: Mutex<Answers>,
@@ -30,9 +30,9 @@ impl StatusBoard {
         Arc::new(StatusBoard { answers: Mutex::new(Answers { identity, status }) })
     }
 
-    /// Serves the answers on all ports.
+    /// Serves the responses on all ports.
     ///
-    /// Errors: those of [`BootstrapServer::start`].
+    /// Fails like [`BootstrapServer::start`].
     pub fn serve(self: &Arc<Self>, ports: &Ports<'_>) -> anyhow::Result<BootstrapServer> {
         let peers = kvd_gateway::waiting_peer_router(self.clone());
         BootstrapServer::start(peers, kvd_gateway::waiting_router(self.clone()), ports)
@@ -55,7 +55,7 @@ impl StatusBoard {
         drop(answers);
         match phase {
             Phase::Refused => tracing::warn!(reason, "autopilot cannot continue"),
-            _ => tracing::info!(?phase, reason, "autopilot waits"),
+            _ => tracing::info!(?phase, reason, "autopilot is waiting"),
         }
     }
 
@@ -90,7 +90,8 @@ impl Waiting for StatusBoard {
 
     fn reason(&self) -> String {
         let status = &self.answers.lock().status;
-        let reason = if status.auth_enabled { "its log has the reason" } else { &status.reason };
+        let reason =
+            if status.auth_enabled { "see its log for the reason" } else { &status.reason };
         format!("this process is not a member yet: {reason}")
     }
 }

@@ -45,7 +45,7 @@ impl DesiredSource for NumberFile {
         Box::pin(async {
             let text = files::read(&self.path).await.map_err(|error| Refused(error.to_string()))?;
             let number = text.trim();
-            number.parse().map_err(|_| Refused(format!("{number:?} is not a number of members")))
+            number.parse().map_err(|_| Refused(format!("{number:?} is not a valid member count")))
         })
     }
 }
@@ -67,19 +67,19 @@ impl DesiredSource for NumberAt {
             let dialing =
                 PlainDialer.dial(MemberId::NONE, vec![format!("http://{}", self.authority)]);
             let request = Request::get(&self.authority, self.path.expose());
-            let answer =
+            let response =
                 request.exchange(dialing).await.map_err(|error| Unavailable(error.to_string()))?;
-            match answer.status {
-                StatusCode::OK => count_in(&answer.body).map_err(Refused),
+            match response.status {
+                StatusCode::OK => count_in(&response.body).map_err(Refused),
                 status => Err(status_error(&self.name(), status)),
             }
         })
     }
 }
 
-/// Returns the error for an answer of `source` that is not a success.
+/// Returns the error for a response of `source` that is not a success.
 pub(super) fn status_error(source: &str, status: StatusCode) -> DesiredError {
-    let text = format!("{source} answered {status}");
+    let text = format!("{source} returned {status}");
     let is_overloaded =
         matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
     if is_overloaded || status.is_server_error() { Unavailable(text) } else { Refused(text) }
@@ -87,16 +87,19 @@ pub(super) fn status_error(source: &str, status: StatusCode) -> DesiredError {
 
 fn count_in(body: &[u8]) -> Result<u32, String> {
     let value: Value = serde_json::from_slice(body)
-        .map_err(|_| "the answer is neither a number nor a Swarm service".to_owned())?;
+        .map_err(|_| "the response is neither a number nor a Swarm service".to_owned())?;
     let number = match &value {
         Value::Number(number) => number.as_u64(),
         service if service["Spec"]["Mode"]["Global"].is_object() => {
-            return Err("a global service has no number of tasks: use a replicated one".to_owned());
+            return Err(
+                "a global Swarm service has no replica count: use a replicated service".to_owned()
+            );
         }
         service => service["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64(),
     };
-    let count = number.and_then(|number| u32::try_from(number).ok());
-    count.ok_or_else(|| "the answer is neither a number nor a Swarm service".to_owned())
+    number
+        .and_then(|number| u32::try_from(number).ok())
+        .ok_or_else(|| "the response is neither a number nor a Swarm service".to_owned())
 }
 
 #[cfg(test)]

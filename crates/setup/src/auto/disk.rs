@@ -36,7 +36,7 @@ struct DiskRecord {
 impl Disk {
     /// Reads the state, or creates it with a new nonce.
     ///
-    /// Errors: a directory or file cannot be created, read or decoded.
+    /// Fails if a directory or file cannot be created, read or decoded.
     pub fn open(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<Disk> {
         let folder = data_dir.join("autopilot");
         if folder.exists() {
@@ -50,7 +50,7 @@ impl Disk {
             Ok(Some(state)) => state,
             // The promise counts only until the disk has a member.
             Ok(None) if data_dir.join("member").join("identity").exists() => {
-                tracing::warn!(path = %path.display(), "replacing a damaged file");
+                tracing::warn!(path = %path.display(), "replacing a damaged autopilot state file");
                 new
             }
             Ok(None) => anyhow::bail!(
@@ -87,7 +87,7 @@ impl Disk {
 
     /// Stores a promise.
     ///
-    /// Errors: it could not be made durable. After that, either promise may be on the disk.
+    /// Fails if it could not be made durable. After that, either promise may be on the disk.
     pub fn set_promise(&self, promise: &Promise) -> anyhow::Result<()> {
         let mut state = self.state.lock();
         let next = DiskRecord { promise: Some(promise.clone()), ..state.clone() };
@@ -98,7 +98,7 @@ impl Disk {
 
     /// Gives the disk a new nonce and no promise, so that it counts as another disk.
     ///
-    /// Errors: it could not be made durable.
+    /// Fails if it could not be made durable.
     pub fn renew(&self) -> anyhow::Result<()> {
         let next = DiskRecord {
             nonce: format!("{:032x}", u128::from_be_bytes(kvd_state::datadir::identity::random()?)),
@@ -111,7 +111,7 @@ impl Disk {
 
     /// Sets the data of a removed member aside, in place of an older copy, and renews the disk.
     ///
-    /// Errors: a directory cannot be moved.
+    /// Fails if a directory cannot be moved.
     pub fn set_aside(&self) -> anyhow::Result<()> {
         // A separate log moves first. If the process ends in between, the data is still there and
         // all of this is repeated.
@@ -159,7 +159,8 @@ fn move_aside(path: &Path) -> anyhow::Result<Option<PathBuf>> {
         return Ok(Some(aside));
     };
     // Renaming fails for a mount point, and in a directory of another user.
-    move_content_aside(path).with_context(|| format!("setting {} aside ({error})", path.display()))
+    move_content_aside(path)
+        .with_context(|| format!("cannot move {} aside ({error})", path.display()))
 }
 
 /// Moves the content of a directory into a subdirectory.

@@ -31,17 +31,18 @@ impl BootstrapServer {
     /// Serves `peers` and `clients` on all TCP sockets. These share their queues with the
     /// listeners in `ports`, which the member serves after [`BootstrapServer::stop`].
     ///
-    /// Errors: the process has no free file descriptors.
+    /// Fails if the process has no free file descriptors.
     pub fn start(
         peers: Router,
         clients: Router,
         ports: &Ports<'_>,
     ) -> anyhow::Result<BootstrapServer> {
         let Ports { listeners, security, workers, connections } = *ports;
-        let cloned = listeners.try_clone().context("serving early")?;
+        let cloned =
+            listeners.try_clone().context("cannot start the listeners for bootstrapping")?;
         let start = |listeners: Vec<Listener>, router, options, limit: &limits::Connections| {
             serve::start_routers(listeners, &Services::alike(router), options, workers, limit)
-                .context("serving early")
+                .context("cannot start the listeners for bootstrapping")
         };
         let of_peers = make_options(security.of_peers()).for_peers();
         let of_clients = make_options(security.of_clients());

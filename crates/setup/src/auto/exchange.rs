@@ -8,25 +8,25 @@ use serde::de::DeserializeOwned;
 
 use crate::request::Request;
 
-/// Sends `request` over the connection that `dialing` makes, and reads the JSON of the answer.
+/// Sends `request` over the connection that `dialing` makes, and reads the JSON of the response.
 ///
-/// Errors: there was no answer within `limit`, or it cannot be used.
+/// Fails if there was no response within `limit`, or it cannot be used.
 pub async fn json<T: DeserializeOwned>(
     dialing: Dialing,
     request: Request<'_>,
     limit: Duration,
 ) -> Result<T, String> {
-    let answer = request.send(dialing, limit).await?;
-    match answer.status {
+    let response = request.send(dialing, limit).await?;
+    match response.status {
         StatusCode::OK => {}
         StatusCode::NOT_FOUND => {
             return Err("the peer does not support autopilot (HTTP 404)".to_owned());
         }
         status => {
-            let text = String::from_utf8_lossy(&answer.body);
-            return Err(format!("the peer answered {status}: {}", text.trim()));
+            let text = String::from_utf8_lossy(&response.body);
+            return Err(format!("the peer returned {status}: {}", text.trim()));
         }
     }
-    serde_json::from_slice(&answer.body)
-        .map_err(|error| format!("the peer's answer cannot be read: {error}"))
+    serde_json::from_slice(&response.body)
+        .map_err(|error| format!("cannot parse the peer's response: {error}"))
 }

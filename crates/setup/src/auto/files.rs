@@ -14,9 +14,9 @@ static READS: Semaphore = Semaphore::const_new(8);
 pub(super) async fn read(path: &Path) -> io::Result<String> {
     let permit = READS.acquire().await.map_err(io::Error::other)?;
     let path = path.to_owned();
-    let reading = tasks::spawn_blocking(move || {
+    tasks::spawn_blocking(move || {
         let _permit = permit;
         std::fs::read(path).and_then(text_file::decode)
-    });
-    reading.await?
+    })
+    .await?
 }

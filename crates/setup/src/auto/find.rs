@@ -4,7 +4,7 @@
 //! no name of its own, such as a task of a swarm's service. The host of a peer URL is then only a
 //! label.
 //!
-//! An answer counts for [`FRESH`], so a member that moves is found at its new address. If another
+//! A response counts for [`FRESH`], so a member that moves is found at its new address. If another
 //! process took over the old address in the meantime, the transport notices the wrong member. The
 //! last known address is asked as well, because DNS no longer lists a member that is stopping.
 
@@ -29,11 +29,11 @@ use super::lookup;
 use crate::request::Request;
 use crate::settings::Settings;
 
-/// Time for which an answer counts.
+/// Time for which a response counts.
 const FRESH: Duration = Duration::from_secs(1);
 /// Time after which a missing member is searched for again.
 const MISSED: Duration = Duration::from_millis(500);
-/// Most time for an answer. An election timeout applies if it is longer.
+/// Most time for a response. An election timeout applies if it is longer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 
 /// Returns the port and the scheme of this member's own peer URLs. The other members use the same.
@@ -45,8 +45,8 @@ pub fn own_port_and_scheme(settings: &Settings) -> (u16, &'static str) {
     (port.unwrap_or_default(), if is_tls { "https" } else { "http" })
 }
 
-/// Makes a place from an address and the name that led to it.
-pub fn place(address: SocketAddr, host: &str, scheme: &str) -> PeerAddress {
+/// Builds a peer address from a socket address and the name that led to it.
+pub fn peer_address(address: SocketAddr, host: &str, scheme: &str) -> PeerAddress {
     let port = address.port();
     // The dot at the end of an absolute name is for the resolver alone.
     let host = host.strip_suffix('.').unwrap_or(host);
@@ -58,16 +58,16 @@ pub fn place(address: SocketAddr, host: &str, scheme: &str) -> PeerAddress {
     PeerAddress { address, url }
 }
 
-/// Asks the process at a place for its identity.
+/// Asks the process at an address for its identity.
 ///
-/// Errors: there is no answer that can be used.
+/// Fails if there is no response that can be used.
 pub async fn who(
     dialer: &PeerDialer,
-    place: &PeerAddress,
+    peer: &PeerAddress,
     limit: Duration,
 ) -> Result<PeerIdentity, String> {
-    let request = Request::get(&place.url, "/autopilot/identity");
-    exchange::json(dialer.dial_at(place), request, limit).await
+    let request = Request::get(&peer.url, "/autopilot/identity");
+    exchange::json(dialer.dial_at(peer), request, limit).await
 }
 
 /// Finds members by asking.
@@ -80,7 +80,7 @@ pub struct Finder {
     answer_limit: Duration,
     /// The results of searches by peer URL. `None` means that the member was missing.
     recent: Mutex<HashMap<String, (Instant, Option<PeerAddress>)>>,
-    /// The last place of each peer URL. DNS no longer lists a member that was told to stop, but it
+    /// The last address of each peer URL. DNS no longer lists a member that was told to stop, but it
     /// has a vote until it has left.
     last: Mutex<HashMap<String, PeerAddress>>,
     /// Only one search runs at a time. Others wait and use its results.
@@ -115,40 +115,40 @@ impl Finder {
     /// Returns the result for `url` if it still counts.
     fn fresh(&self, url: &str) -> Option<Option<PeerAddress>> {
         let recent = self.recent.lock();
-        let (at, place) = recent.get(url)?;
-        let counts_for = if place.is_some() { FRESH } else { MISSED };
-        (at.elapsed() < counts_for).then(|| place.clone())
+        let (at, peer) = recent.get(url)?;
+        let counts_for = if peer.is_some() { FRESH } else { MISSED };
+        (at.elapsed() < counts_for).then(|| peer.clone())
     }
 
-    /// Asks all places until one has the peer URL `url`. Stores all answers.
+    /// Asks all addresses until one has the peer URL `url`. Stores all responses.
     async fn ask(&self, url: &str) -> Option<PeerAddress> {
         let addresses = lookup::lookup(&self.sources, self.port).await;
-        let mut places: Vec<PeerAddress> = addresses
-            .places
+        let mut peers: Vec<PeerAddress> = addresses
+            .hosts
             .iter()
-            .map(|(address, host)| place(*address, host, self.scheme))
+            .map(|(address, host)| peer_address(*address, host, self.scheme))
             .collect();
         let last = self.last.lock().get(url).cloned();
-        let unlisted = last.filter(|last| places.iter().all(|it| it.address != last.address));
-        places.extend(unlisted);
-        let mut asking: FuturesUnordered<_> = places
+        let unlisted = last.filter(|last| peers.iter().all(|it| it.address != last.address));
+        peers.extend(unlisted);
+        let mut asking: FuturesUnordered<_> = peers
             .into_iter()
-            .map(|place| async move { (who(&self.dialer, &place, self.answer_limit).await, place) })
+            .map(|peer| async move { (who(&self.dialer, &peer, self.answer_limit).await, peer) })
             .collect();
-        while let Some((answer, place)) = asking.next().await {
-            let Ok(answer) = answer else { continue };
-            if answer.token != self.token {
+        while let Some((response, peer)) = asking.next().await {
+            let Ok(response) = response else { continue };
+            if response.token != self.token {
                 continue;
             }
-            let is_it = answer.peer_urls.iter().any(|its| its == url);
+            let is_it = response.peer_urls.iter().any(|its| its == url);
             let mut recent = self.recent.lock();
             let mut last = self.last.lock();
-            for its in answer.peer_urls {
-                last.insert(its.clone(), place.clone());
-                recent.insert(its, (Instant::now(), Some(place.clone())));
+            for its in response.peer_urls {
+                last.insert(its.clone(), peer.clone());
+                recent.insert(its, (Instant::now(), Some(peer.clone())));
             }
             if is_it {
-                return Some(place);
+                return Some(peer);
             }
         }
         let mut recent = self.recent.lock();
@@ -161,17 +161,17 @@ impl Finder {
 impl Find for Finder {
     fn find(&self, url: String) -> BoxFuture<'_, io::Result<PeerAddress>> {
         Box::pin(async move {
-            let place = match self.fresh(&url) {
-                Some(place) => place,
+            let peer = match self.fresh(&url) {
+                Some(peer) => peer,
                 None => {
                     let _asking = self.asking.lock().await;
                     match self.fresh(&url) {
-                        Some(place) => place,
+                        Some(peer) => peer,
                         None => self.ask(&url).await,
                     }
                 }
             };
-            place.ok_or_else(|| {
+            peer.ok_or_else(|| {
                 let sources: Vec<String> = self.sources.iter().map(Source::to_string).collect();
                 let why = format!("no member at {} has this peer URL", sources.join(", "));
                 io::Error::new(io::ErrorKind::NotFound, why)

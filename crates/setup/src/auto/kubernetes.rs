@@ -52,15 +52,15 @@ impl StatefulSet {
         let host =
             if server.0.contains(':') { format!("[{}]", server.0) } else { server.0.clone() };
         let request = Request::get(&host, &path).header(AUTHORIZATION, format!("Bearer {token}"));
-        let answer = request
+        let response = request
             .exchange(dial(server.clone(), authority))
             .await
-            .map_err(|why| Unavailable(format!("the Kubernetes API does not answer: {why}")))?;
-        match answer.status {
-            StatusCode::OK => replicas(&answer.body).map_err(Refused),
+            .map_err(|why| Unavailable(format!("the Kubernetes API is unreachable: {why}")))?;
+        match response.status {
+            StatusCode::OK => replicas(&response.body).map_err(Refused),
             status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Err(Refused(format!(
-                "the Kubernetes API refuses to show the StatefulSet ({status}): the service account \
-                 needs a Role with get on statefulsets, {}",
+                "the Kubernetes API denies access to the StatefulSet ({status}): the service account \
+                 needs a Role with get on statefulsets for {}",
                 self.name
             ))),
             StatusCode::NOT_FOUND => Err(Refused(format!(
@@ -87,7 +87,7 @@ impl DesiredSource for StatefulSet {
 
 /// Returns host and port of the API from the variables that each pod has.
 fn server() -> Result<(String, u16), String> {
-    const OUTSIDE: &str = "this process does not run in a Kubernetes pod";
+    const OUTSIDE: &str = "this process is not running in a Kubernetes pod";
     let host = std::env::var("KUBERNETES_SERVICE_HOST").map_err(|_| OUTSIDE)?;
     let port = std::env::var("KUBERNETES_SERVICE_PORT")
         .map_err(|_| OUTSIDE)?
@@ -108,11 +108,18 @@ fn dial((host, port): (String, u16), authority: String) -> Dialing {
         let other = std::io::Error::other::<String>;
         let certificates = CertificateDer::pem_slice_iter(authority.as_bytes())
             .collect::<Result<_, _>>()
-            .map_err(|error| other(format!("its CA: {}", kvd_tls::explain_pem(&error))))?;
+            .map_err(|error| {
+                other(format!(
+                    "cannot load the Kubernetes API's CA certificate: {}",
+                    kvd_tls::explain_pem(&error)
+                ))
+            })?;
         let provider = kvd_tls::provider::shared();
         let trust = Roots::new(certificates)
             .and_then(|roots| ServerTrust::new(Arc::new(roots), &provider, |_, _| Ok(())))
-            .map_err(|why| other(format!("its CA: {why}")))?;
+            .map_err(|why| {
+                other(format!("cannot load the Kubernetes API's CA certificate: {why}"))
+            })?;
         let config = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| other(error.to_string()))?
@@ -133,14 +140,14 @@ fn dial((host, port): (String, u16), authority: String) -> Dialing {
 fn replicas(body: &[u8]) -> Result<u32, String> {
     let set: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     if set["metadata"]["deletionTimestamp"].is_string() {
-        return Err("the StatefulSet is being deleted: no member leaves".to_owned());
+        return Err("the StatefulSet is being deleted, so no member will be removed".to_owned());
     }
     match &set["spec"]["replicas"] {
         Value::Null if set["spec"].is_object() => Ok(1),
-        count => {
-            let count = count.as_u64().and_then(|count| u32::try_from(count).ok());
-            count.ok_or_else(|| "the answer of the Kubernetes API is not a StatefulSet".to_owned())
-        }
+        count => count
+            .as_u64()
+            .and_then(|count| u32::try_from(count).ok())
+            .ok_or_else(|| "the response from the Kubernetes API is not a StatefulSet".to_owned()),
     }
 }
 

@@ -13,7 +13,7 @@ const PLACES_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub struct Addresses {
     /// The addresses, each with the name that led to it.
-    pub places: BTreeMap<SocketAddr, String>,
+    pub hosts: BTreeMap<SocketAddr, String>,
     /// The failures: name or file, and reason.
     pub failures: Vec<(String, String)>,
 }
@@ -38,11 +38,11 @@ pub async fn lookup(sources: &[Source], port: u16) -> Addresses {
     for (host, resolved) in tasks::join_all(resolving).await {
         match resolved {
             Ok(addresses) if addresses.is_empty() => {
-                all.failures.push((host, "the name has no address".to_owned()));
+                all.failures.push((host, "the name resolves to no address".to_owned()));
             }
             Ok(addresses) => {
                 for address in addresses.into_iter().take(PLACES_MAX) {
-                    all.places.entry(address).or_insert_with(|| host.clone());
+                    all.hosts.entry(address).or_insert_with(|| host.clone());
                 }
             }
             Err(error) => all.failures.push((host, error.to_string())),

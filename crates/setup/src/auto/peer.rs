@@ -35,7 +35,7 @@ impl AutopilotPeer for MemberPeer {
     fn join(&self, request: Bytes) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(async move {
             let request: JoinRequest = serde_json::from_slice(&request)
-                .map_err(|error| format!("the request cannot be read: {error}"))?;
+                .map_err(|error| format!("cannot parse the request: {error}"))?;
             Ok(json(&autopilot::join(&self.autopilot, &request).await))
         })
     }

@@ -10,10 +10,10 @@ use kvd_server::features::autopilot::{self, Autopilot};
 use super::exchange;
 use crate::request::Request;
 
-/// Most time for the leader's answer.
+/// Most time for the leader's response.
 const PATIENCE: Duration = Duration::from_millis(1_500);
 
-/// Returns the answer of `GET /v1/autopilot`.
+/// Returns the response of `GET /v1/autopilot`.
 pub async fn status(autopilot: &Autopilot) -> Status {
     let member = autopilot.member();
     let here = autopilot::report(autopilot);

@@ -22,7 +22,7 @@ const LEAVE_AFTER_LEAST: Duration = Duration::from_secs(2);
 
 /// Finds out who this member is, and serves the ports until then. Returns the settings of its autopilot.
 ///
-/// Errors: its data cannot be read, or its promise cannot be written.
+/// Fails if its data cannot be read, or its promise cannot be written.
 pub async fn resolve_identity(
     settings: &Settings,
     auto: &Autopilot,

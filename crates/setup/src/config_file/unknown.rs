@@ -40,7 +40,7 @@ const EDITS_MAX: usize = 2;
 
 /// Logs that the key is ignored. `assignments` must contain all known keys of the file.
 ///
-/// Errors: ignoring the key could leave the member less secure than intended, or move its data.
+/// Fails if ignoring the key could leave the member less secure than intended, or move its data.
 pub(super) fn ignore(assignments: &mut Assignments, entry: &Entry<'_>) -> Result<()> {
     let key = entry.key.clone();
     let is_setting_of_etcd = find(&entry.flag).is_some();
@@ -52,8 +52,10 @@ pub(super) fn ignore(assignments: &mut Assignments, entry: &Entry<'_>) -> Result
             assignments.note_misspelled(&key, &correct);
         }
     }
-    let correct = key.rsplit_once('.').filter(|(map, _)| TRANSPORT.contains(map));
-    let correct = correct.and_then(|(_, inner)| tls_key_for(inner));
+    let correct = key
+        .rsplit_once('.')
+        .filter(|(map, _)| TRANSPORT.contains(map))
+        .and_then(|(_, inner)| tls_key_for(inner));
     assignments.note(move || {
         warn!(key, "use-instead" = correct, "ignoring an unknown key in the config file");
     });
@@ -205,8 +207,8 @@ fn concerns_security(flag: &Flag) -> bool {
 
 fn refuse(entry: &Entry<'_>, hint: &str) -> Error {
     unusable(format!(
-        "config file: unknown key {}, which may concern security or the location of the data, so the member \
-         does not start: {hint}",
+        "config file: unknown key {}, which may affect security or the data location, so the member \
+         refuses to start: {hint}",
         entry.key
     ))
 }

@@ -27,7 +27,7 @@ const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 /// Registers this member and waits for the others, without a time limit, also if the registry
 /// cannot be reached.
 ///
-/// Errors: another attempt would not help. Texts are etcd's where etcd has one.
+/// Fails if another attempt would not help. Texts are etcd's where etcd has one.
 pub async fn join(settings: &Settings, registry: &Registry) -> anyhow::Result<Members> {
     let urls: Vec<String> = settings.advertise_peer_urls.iter().map(Url::to_string).collect();
     let id = kvd_state::datadir::identity::member_id(&urls, registry.token.expose());
@@ -223,7 +223,12 @@ impl Listing {
         let urls = decode_trimmed(&pair.value);
         let is_known = self.members.iter().any(|member| member.key == key);
         if is_known || !urls.contains('=') {
-            warn!(memberKey = key, memberInfo = urls, is_known, "ignoring a registration");
+            warn!(
+                memberKey = key,
+                memberInfo = urls,
+                is_known,
+                "ignoring a duplicate or malformed registration in the discovery service"
+            );
             return;
         }
         info!(memberKey = key, memberInfo = urls, "found peer from discovery service");

@@ -51,7 +51,7 @@ impl Records for SystemRecords {
 
 /// Returns the members in the records of `domain`, including this one.
 ///
-/// Errors: DNS has no usable records, they form no cluster, or none leads to this member. Texts are etcd's
+/// Fails if DNS has no usable records, they form no cluster, or none leads to this member. Texts are etcd's
 /// where etcd has one.
 pub async fn members(
     settings: &Settings,
@@ -59,8 +59,8 @@ pub async fn members(
     records: &impl Records,
     resolver: &impl Resolve,
 ) -> anyhow::Result<Members> {
-    let own_places =
-        own_places(&settings.advertise_peer_urls, resolver).await.map_err(explain_failure)?;
+    let own_urls =
+        own_urls(&settings.advertise_peer_urls, resolver).await.map_err(explain_failure)?;
     let suffix = match domain.name.as_str() {
         "" => String::new(),
         name => format!("-{name}"),
@@ -70,7 +70,7 @@ pub async fn members(
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let service = format!("{service}{suffix}");
         let name = format!("_{service}._tcp.{}", domain.domain);
-        let search = Search { scheme, own_name: &settings.member.name, own_places: &own_places };
+        let search = Search { scheme, own_name: &settings.member.name, own_urls: &own_urls };
         match search.entries(&name, records, resolver).await {
             Ok(members) => {
                 info!(service, found = ?members, "got bootstrap from DNS for etcd-server");
@@ -78,13 +78,13 @@ pub async fn members(
             }
             Err(Failure::Unanswered(error)) => {
                 return Err(explain_failure(format!(
-                    "{error}: a cluster without this member of {name} could become a second one; start \
-                     again when DNS answers"
+                    "{error}: bootstrapping without this member of {name} could create a second \
+                     cluster; start again when DNS responds"
                 )));
             }
             Err(Failure::NoEntries(error)) => {
                 let error = format!("error querying DNS SRV records for _{service} {error}");
-                warn!(service, error, "found no records for the initial members");
+                warn!(service, error, "found no SRV records for the initial members");
                 failures.push(error);
             }
         }
@@ -98,8 +98,8 @@ pub async fn members(
     if !members.contains_key(&settings.member.name) {
         bail!(
             "error setting up initial cluster: cannot find local etcd member {:?} in SRV records: no \
-             record leads to a host and port of --initial-advertise-peer-urls={} with its scheme; the \
-             records are {cluster}",
+             record matches the scheme, host and port of --initial-advertise-peer-urls={}; the records \
+             are {cluster}",
             settings.member.name,
             urls::join(&settings.advertise_peer_urls),
         );
@@ -126,20 +126,17 @@ struct OwnUrl<'a> {
     port: &'a str,
 }
 
-async fn own_places<'a>(
-    urls: &'a [Url],
-    resolver: &impl Resolve,
-) -> Result<Vec<OwnUrl<'a>>, String> {
-    let mut places = Vec::new();
+async fn own_urls<'a>(urls: &'a [Url], resolver: &impl Resolve) -> Result<Vec<OwnUrl<'a>>, String> {
+    let mut own_urls = Vec::new();
     for url in urls {
         let Some((host, port)) = url.host_and_port() else {
             continue;
         };
         let addresses =
             resolver.resolve(host).await.map_err(|error| format!("lookup {host}: {error}"))?;
-        places.push(OwnUrl { url, addresses, port });
+        own_urls.push(OwnUrl { url, addresses, port });
     }
-    Ok(places)
+    Ok(own_urls)
 }
 
 /// The reason why a search has failed.
@@ -154,7 +151,7 @@ enum Failure {
 struct Search<'a> {
     scheme: &'static str,
     own_name: &'a str,
-    own_places: &'a [OwnUrl<'a>],
+    own_urls: &'a [OwnUrl<'a>],
 }
 
 impl Search<'_> {
@@ -178,15 +175,15 @@ impl Search<'_> {
                 }
                 Err(error) => {
                     last = format!("lookup {host}: {error}");
-                    warn!(record = name, host, %error, "the host of a record cannot be resolved");
+                    warn!(record = name, host, %error, "cannot resolve the host of an SRV record");
                     continue;
                 }
             };
             let port = port.to_string();
             let own_place = self
-                .own_places
+                .own_urls
                 .iter()
-                .find(|place| place.port == port && !place.addresses.is_disjoint(&addresses));
+                .find(|own_url| own_url.port == port && !own_url.addresses.is_disjoint(&addresses));
             let url = if host.contains(':') {
                 format!("{}://[{host}]:{port}", self.scheme)
             } else {
@@ -201,13 +198,13 @@ impl Search<'_> {
                 }
             };
             match own_place {
-                Some(place) if place.url.scheme().is_tls() != (self.scheme == "https") => {
+                Some(own_url) if own_url.url.scheme().is_tls() != (self.scheme == "https") => {
                     last = format!(
                         "bootstrap at {url} from DNS for {name} has scheme mismatch with expected \
                          peer {}",
-                        place.url
+                        own_url.url
                     );
-                    warn!(record = name, error = last, "ignoring a record");
+                    warn!(record = name, error = last, "ignoring an SRV record");
                 }
                 _ => entries.push(format!("{entry}={url}")),
             }
@@ -243,9 +240,12 @@ mod tests {
     impl Resolve for Zone {
         async fn resolve(&self, host: &str) -> io::Result<BTreeSet<IpAddr>> {
             // Names from records must be absolute. Names from URLs stay as they are.
-            let is_known = |name: &&str| host.ends_with('.') == name.contains('.');
             let name = host.strip_suffix('.').unwrap_or(host);
-            let text = self.hosts.get(name).copied().filter(|_| is_known(&name)).unwrap_or(host);
+            let is_known = host.ends_with('.') == name.contains('.');
+            let text = match self.hosts.get(name) {
+                Some(address) if is_known => address,
+                _ => host,
+            };
             let address = text.parse().map_err(io::Error::other)?;
             Ok(BTreeSet::from([address]))
         }

@@ -41,8 +41,7 @@ fn rows(flags: impl Iterator<Item = &'static Flag>) -> String {
             _ => rows.push((name, rest)),
         }
     }
-    let lines = rows.iter().map(|(names, rest)| format!("| {names} | {rest} |\n"));
-    lines.collect()
+    rows.iter().map(|(names, rest)| format!("| {names} | {rest} |\n")).collect()
 }
 
 /// Returns the columns after the name.

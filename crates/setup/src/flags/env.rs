@@ -99,9 +99,10 @@ fn correct_spelling(
 ) -> Option<String> {
     let (prefix, typed) = variable.split_once('_')?;
     let is_shared = prefix == "ETCD";
-    let names = table::all().map(|flag| flag.name);
-    let names = names.chain(["root-password", "root-password-file"]);
-    let names = names.filter(|name| !is_shared || name.contains('-'));
+    let names = table::all()
+        .map(|flag| flag.name)
+        .chain(["root-password", "root-password-file"])
+        .filter(|name| !is_shared || name.contains('-'));
     let name = misspelled::nearest(typed, names, if is_shared { 1 } else { 2 })?;
     let is_missed = match table::find(name) {
         Some(flag) => flag.has_effect() && !assignments.is_set(name),
@@ -121,10 +122,15 @@ fn set(
     text: &str,
 ) -> Result<()> {
     let is_dropped = flag.group == Group::Legacy || flag.name == "enable-v2";
-    let text = match value::yes_or_no(text).filter(|_| is_dropped && flag.kind == Kind::Bool) {
-        Some(true) => "true",
-        Some(false) => "false",
-        None => text,
+    let text = match value::yes_or_no(text) {
+        Some(on) if is_dropped && flag.kind == Kind::Bool => {
+            if on {
+                "true"
+            } else {
+                "false"
+            }
+        }
+        _ => text,
     };
     let shown = secrets::shown(flag.kind, text);
     let Err(complaint) = assignments.set(flag, text, Source::Environment) else {

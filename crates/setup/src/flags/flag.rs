@@ -114,9 +114,9 @@ impl Group {
             Group::Logging => "Logging",
             Group::Tracing => "Distributed tracing",
             Group::Features => "Features",
-            Group::Unsafe => "Unsafe feature",
-            Group::Own => "kvd's own",
-            Group::Legacy => "Names of etcd 3.4 and 3.5",
+            Group::Unsafe => "Unsafe features",
+            Group::Own => "Specific to kvd",
+            Group::Legacy => "Flags from etcd 3.4 and 3.5",
         }
     }
 }

@@ -10,14 +10,32 @@ Usage:
     Start a kvd server.
 
   kvd --version
-    Show the version of kvd and of the etcd API that it speaks.
+    Show the kvd version, and the etcd API version that it serves.
 
   kvd -h | --help
-    Show the help information about kvd.
+    Show the most common flags (-h) or all flags (--help).
 
-  kvd --config-file
-    Path to the server configuration file. Note that if a configuration file is provided, other \
-command line flags and environment variables will be ignored.
+  kvd --config-file FILE
+    Read all settings from a YAML file. Other flags and environment variables are then ignored.
+";
+
+/// The opening of `--help`. The packages take each line that begins with two spaces and `--` for a flag,
+/// so continued lines are indented further.
+const EXAMPLES: &str = r"Examples:
+
+  # Start a single member that serves clients on localhost:2379.
+  kvd --data-dir=data
+
+  # Start m0 of a three-member cluster. Start m1 and m2 in the same way.
+  kvd --name=m0 --data-dir=/var/lib/kvd \
+    --listen-client-urls=http://0.0.0.0:2379 \
+    --advertise-client-urls=http://m0:2379 \
+    --listen-peer-urls=http://0.0.0.0:2380 \
+    --initial-advertise-peer-urls=http://m0:2380 \
+    --initial-cluster=m0=http://m0:2380,m1=http://m1:2380,m2=http://m2:2380
+
+  # Check a config file without starting the member.
+  kvd --config-file=/etc/kvd/kvd.yaml --check-config
 ";
 
 /// The text of `-h`. It fits a screen of 80 by 24.
@@ -47,22 +65,19 @@ Every flag has an environment variable, such as KVD_DATA_DIR for --data-dir.
 
 /// Returns the text of `--help`.
 pub fn help() -> String {
-    let mut text = String::from(USAGE);
-    text.push_str(
-        "\nEvery flag has an environment variable, such as KVD_DATA_DIR or ETCD_DATA_DIR for ",
+    let mut text = format!(
+        "{EXAMPLES}\n{USAGE}\n\
+         Every flag has an environment variable, such as KVD_DATA_DIR or ETCD_DATA_DIR for \
+         --data-dir. KVD_ takes precedence.\n\
+         Lists are separated by commas. Flags marked (not built) are unsupported and rejected.\n"
     );
-    text.push_str(
-        "--data-dir. KVD_ takes precedence.\nLists are separated by commas. Flags marked (not built) ",
-    );
-    text.push_str("are refused.\n");
     for group in Group::SHOWN {
         text.push_str(&format!("\n{}:\n", group.title()));
         for flag in all().filter(|flag| flag.group == group) {
             entry(&mut text, flag);
         }
     }
-    text.push_str("\nCAUTIOUS with unsafe flag! It may break the guarantees given by the ");
-    text.push_str("consensus protocol!\n");
+    text.push_str("\nThe unsafe flags can break the guarantees of the consensus protocol.\n");
     text
 }
 

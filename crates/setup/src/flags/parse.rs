@@ -48,7 +48,7 @@ impl Assignments {
     ) -> std::result::Result<(), value::Complaint> {
         let text = &*value::without_unit(flag.kind, text);
         secrets::check(flag, text)?;
-        value::check(flag.kind, text)?;
+        value::check(flag, text)?;
         match flag.status {
             Status::Alias(name) => {
                 self.note_old_name(flag, name);
@@ -138,8 +138,7 @@ impl Assignments {
         if self.refused.is_empty() {
             return Ok(());
         }
-        let sentences = self.refused.iter();
-        let sentences = sentences.map(|(name, sentence)| format!("--{name}: {sentence}"));
+        let sentences = self.refused.iter().map(|(name, sentence)| format!("--{name}: {sentence}"));
         Err(unusable(sentences.collect::<Vec<_>>().join(" ")))
     }
 
@@ -164,7 +163,7 @@ impl Assignments {
             warn!(
                 "flag-name" = flag.name,
                 "use-instead" = new,
-                "flag is no longer supported by etcd under this name; please use the new one"
+                "flag has been renamed in etcd; use the new name"
             );
         });
     }
@@ -193,7 +192,7 @@ pub enum Parsed {
 
 /// Reads the arguments after the program's name.
 ///
-/// Errors: see [`Error::exit_code`]; a word that is not a flag is an error too. Source: Go's
+/// For the errors, see [`Error::exit_code`]; a word that is not a flag is an error too. Source: Go's
 /// `flag.FlagSet.parseOne`; etcd's `etcdmain/config.go`.
 pub fn command_line(arguments: &[String]) -> Result<Parsed> {
     if let Some(name) =

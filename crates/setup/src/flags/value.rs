@@ -6,7 +6,7 @@ use kvd_base::amounts::{SIZE_ADVICE, parse_size};
 use kvd_base::go;
 use kvd_base::urls;
 
-use super::table::Kind;
+use super::table::{Flag, Kind};
 use crate::gates::FeatureGates;
 
 /// The word of [`Kind::SizeOrAuto`].
@@ -15,30 +15,46 @@ pub const AUTO: &str = "auto";
 /// The end of etcd's message about a bad value.
 pub type Complaint = String;
 
-/// Checks `text` as a value of type `kind`.
-pub fn check(kind: Kind, text: &str) -> Result<(), Complaint> {
-    match kind {
-        Kind::Bool => bool(text).map(drop).ok_or_else(parse_error),
+/// Checks `text` as a value of `flag`. A complaint begins with etcd's text, and adds what is expected.
+pub fn check(flag: &Flag, text: &str) -> Result<(), Complaint> {
+    let expecting = |complaint| format!("{complaint}: expected {}", expected(flag));
+    match flag.kind {
+        Kind::Bool => bool(text).map(drop).ok_or_else(|| expecting(parse_error())),
         Kind::Bare | Kind::Text | Kind::List => Ok(()),
         Kind::Secret | Kind::Login | Kind::SecretUrl => Ok(()),
         Kind::SizeOrAuto if text == AUTO => Ok(()),
-        Kind::Int => int(text).map(drop),
+        Kind::Int => int(text).map(drop).map_err(expecting),
         Kind::SizeOrAuto => int(text).map(drop).map_err(with_size_advice),
         Kind::Size => uint(text).map(drop).map_err(with_size_advice),
-        Kind::Uint => uint(text).map(drop),
+        Kind::Uint => uint(text).map(drop).map_err(expecting),
         Kind::Uint32 => uint32(text).map(drop),
-        Kind::Duration => duration(text).map(drop).ok_or_else(parse_error),
+        Kind::Duration => duration(text).map(drop).ok_or_else(|| expecting(parse_error())),
         Kind::Origins if text == "*" || text.is_empty() => Ok(()),
         Kind::Origins => check_origins(text),
         Kind::Urls => urls::parse_list(text).map(drop).map_err(|e| e.to_string()),
-        Kind::Choice(words) => {
-            if words.contains(&text) {
-                Ok(())
-            } else {
-                Err("invalid value".into())
-            }
-        }
+        Kind::Choice(words) if words.contains(&text) => Ok(()),
+        Kind::Choice(words) => Err(format!("invalid value: expected one of {}", words.join(", "))),
         Kind::Gates => FeatureGates::default().set(text),
+    }
+}
+
+/// Describes the values that `flag` accepts, with the unit of a plain number.
+pub(crate) fn expected(flag: &Flag) -> &'static str {
+    match (flag.kind, flag.name) {
+        (_, "heartbeat-interval") => "milliseconds, such as 100",
+        (_, "election-timeout") => "milliseconds, such as 2000",
+        (_, "auth-token-ttl") => "seconds, such as 300",
+        (_, "self-signed-cert-validity") => "years, such as 1",
+        (Kind::Uint, name) if name.starts_with("proxy-") => "milliseconds, such as 5000",
+        (Kind::Uint, name) if name.ends_with("-megabytes") => "megabytes, such as 100",
+        (Kind::Int | Kind::Uint | Kind::Uint32, _) => "a whole number",
+        (Kind::Size, _) => "a number of bytes or a size such as 8GiB",
+        (Kind::SizeOrAuto, _) => "a number of bytes, a size such as 8GiB, or auto",
+        (Kind::Duration, _) => "a duration with a unit, such as 500ms, 10s or 1h",
+        (Kind::Bool | Kind::Bare, _) => "true or false",
+        (Kind::Urls | Kind::Origins | Kind::Gates, _) => "a comma-separated string",
+        (Kind::List, _) => "a list of strings",
+        _ => "a string",
     }
 }
 
@@ -187,9 +203,9 @@ mod tests {
         assert_eq!(int("-5"), Ok(-5));
         assert_eq!(int("-9223372036854775808"), Ok(i64::MIN));
         assert_eq!(int("9223372036854775808"), Err("value out of range".into()));
-        assert!(check(Kind::Uint32, "4294967295").is_ok());
+        assert!(uint32("4294967295").is_ok());
         assert_eq!(
-            check(Kind::Uint32, "99999999999"),
+            uint32("99999999999"),
             Err("strconv.ParseUint: parsing \"99999999999\": value out of range".into())
         );
     }

@@ -18,9 +18,9 @@ use super::remote::{self, Cluster, Member};
 use super::version::{self, VersionMatch};
 use crate::settings::{ClusterState, Discovery, Resolve, Settings, same_places};
 
-/// Most time for an answer when a member joins. etcd: 10 s.
+/// Most time for a response when a member joins. etcd: 10 s.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-/// Most time for an answer when a member starts a new cluster. An election timeout applies if it is
+/// Most time for a response when a member starts a new cluster. An election timeout applies if it is
 /// longer. etcd: 1 s.
 const BOOTSTRAPPED_LIMIT: Duration = Duration::from_secs(1);
 /// Time for which silent members are asked again. In Kubernetes, DNS learns names late.
@@ -30,7 +30,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// Finds this member in the running cluster that `--initial-cluster` names.
 ///
-/// Errors: each entry that differs. The flags must be corrected, or `member add` is missing.
+/// The error lists each entry that differs. The flags must be corrected, or `member add` is missing.
 pub async fn verify(
     settings: &Settings,
     dialer: &dyn Dialer,
@@ -53,9 +53,9 @@ pub async fn verify(
     };
     ensure!(
         this_member.client_urls.is_empty(),
-        "member {id:x} ({name:?}) has been started before, with data that is not in this \
-         --data-dir: give the data directory that it was started with; if that is lost, run \
-         {}, and start the member with the flags that it prints",
+        "member {id:x} ({name:?}) has been started before, with data that is not in this --data-dir: \
+         use the data directory that it was started with; if that is lost, run {}, and start the \
+         member with the flags that it prints",
         replace_command(&this_member.name, this_member.id.0),
         id = this_member.id,
         name = this_member.name,
@@ -71,7 +71,7 @@ pub async fn verify(
 
 /// Refuses to join a cluster of an unsupported version.
 ///
-/// Errors: also if no member knows the version in time.
+/// Also fails if no member knows the version in time.
 async fn check_version(dialer: &dyn Dialer, cluster: &Cluster, own_id: MemberId) -> Result<()> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -94,7 +94,7 @@ async fn check_version(dialer: &dyn Dialer, cluster: &Cluster, own_id: MemberId)
 ///
 /// Returns [`ClusterState::Existing`] if the other initial members already run the cluster.
 ///
-/// Errors: name the member that answered, and the remedy.
+/// The error names the member that answered, and the remedy.
 pub async fn has_been_bootstrapped(
     settings: &Settings,
     dialer: &dyn Dialer,
@@ -120,8 +120,8 @@ pub async fn has_been_bootstrapped(
     let asking = urls.iter().map(|url| remote::cluster(dialer, url, limit));
     let mut state = ClusterState::New;
     let mut failures = Vec::new();
-    for (url, answer) in urls.iter().zip(tasks::join_all(asking).await) {
-        let cluster = match answer {
+    for (url, response) in urls.iter().zip(tasks::join_all(asking).await) {
+        let cluster = match response {
             Ok(cluster) => cluster,
             Err(why) => {
                 failures.push(format!("{url}: {why}"));
@@ -138,19 +138,19 @@ pub async fn has_been_bootstrapped(
         ensure!(
             started.iter().all(|member| member.id != id),
             "member {id:x} has already been bootstrapped: the cluster at {url} knows it, but this \
-             --data-dir is empty; give the data directory that it was started with, or run \
-             {}, and start the member with the flags that it prints. That needs a quorum: without \
-             one, run `kvctl doctor`",
+             --data-dir is empty; use the data directory that it was started with, or run {}, and \
+             start the member with the flags that it prints. That needs a quorum: without one, run \
+             `kvctl doctor`",
             replace_command("", id.0)
         );
         if let Some(own_id) =
             own_cluster.filter(|own_id| !started.is_empty() && *own_id != cluster.id)
         {
             bail!(
-                "the member at {url} belongs to a running cluster with the cluster id {:x}, not to the new \
-                 one of --initial-cluster, {own_id:x}: to join it, run `member add` and start with \
-                 --initial-cluster-state=existing; to begin a new cluster without any of its keys, stop that \
-                 member and move its data away",
+                "the member at {url} belongs to a running cluster with the cluster id {:x}, not to the \
+                 new cluster {own_id:x} that --initial-cluster defines: to join it, run `member add` \
+                 and start with --initial-cluster-state=existing; to start a new, empty cluster, stop \
+                 that member and move its data away",
                 cluster.id
             );
         }
@@ -158,8 +158,8 @@ pub async fn has_been_bootstrapped(
     if !failures.is_empty() {
         info!(
             failures = failures.join("; "),
-            "some members did not say whether this member was started before; this is normal while \
-             a new cluster starts"
+            "cannot confirm with all members that this member has never been started; this is normal \
+             while a new cluster starts"
         );
     }
     Ok(state)
@@ -173,14 +173,14 @@ fn others(settings: &Settings) -> Vec<String> {
     urls
 }
 
-/// Returns the first answer of any member.
+/// Returns the first response of any member.
 async fn ask(dialer: &dyn Dialer, urls: &[String]) -> Result<Cluster> {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let asking = remote::first_answer(urls, |url| remote::cluster(dialer, url, ANSWER_LIMIT));
         let failures = match asking.await {
             Ok(cluster) => return Ok(cluster),
-            Err(_) if urls.is_empty() => "--initial-cluster names no other member".to_owned(),
+            Err(_) if urls.is_empty() => "--initial-cluster lists no other member".to_owned(),
             Err(failures) => failures,
         };
         if urls.is_empty() || Instant::now() >= deadline {
@@ -209,11 +209,12 @@ async fn matched<'a>(
     let mut pairs = Vec::new();
     // Most entries match by their texts, which needs no DNS.
     entries.retain(|(name, urls)| {
-        let Some(place) = members.iter().position(|member| is_same_text(urls, &member.peer_urls))
+        let Some(position) =
+            members.iter().position(|member| is_same_text(urls, &member.peer_urls))
         else {
             return true;
         };
-        pairs.push((*name, members.swap_remove(place)));
+        pairs.push((*name, members.swap_remove(position)));
         false
     });
     let listed = settings.initial_cluster.len();
@@ -228,7 +229,7 @@ async fn matched<'a>(
     let mut unmatched = Vec::new();
     for (name, urls) in entries {
         match place_of(urls, &members, resolver).await {
-            Some(place) => pairs.push((name, members.swap_remove(place))),
+            Some(position) => pairs.push((name, members.swap_remove(position))),
             None => unmatched.push((name, urls)),
         }
     }
@@ -249,14 +250,14 @@ fn is_same_text(urls: &[Url], texts: &[String]) -> bool {
     ours == theirs
 }
 
-/// Returns the place of the member whose URLs lead to the same addresses.
+/// Returns the position of the member whose URLs lead to the same addresses.
 async fn place_of(urls: &[Url], members: &[&Member], resolver: &impl Resolve) -> Option<usize> {
-    for (place, member) in members.iter().enumerate() {
+    for (position, member) in members.iter().enumerate() {
         let theirs: std::result::Result<Vec<Url>, _> =
             member.peer_urls.iter().map(|u| Url::parse(u)).collect();
         let Ok(theirs) = theirs else { continue };
         if same_places(urls, &theirs, resolver).await.is_ok() {
-            return Some(place);
+            return Some(position);
         }
     }
     None
@@ -308,12 +309,12 @@ mod tests {
         let body = format!(
             r#"[{{"id":{id},"name":"a","peerURLs":["http://127.0.0.1:1"],"clientURLs":["http://a"]}}]"#
         );
-        let answer = format!(
+        let response = format!(
             "HTTP/1.1 200 OK\r\nX-Etcd-Cluster-ID: 1\r\nConnection: close\r\nContent-Length: {}\r\n\
              \r\n{body}",
             body.len()
         );
-        stream.write_all(answer.as_bytes()).await.expect("sent");
+        stream.write_all(response.as_bytes()).await.expect("sent");
     }
 
     /// With a third founder the two would be a majority, beside the cluster of the one that answers.

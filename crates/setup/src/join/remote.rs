@@ -23,7 +23,7 @@ const SILENCE: Duration = Duration::from_secs(1);
 pub struct Cluster {
     /// The peer URL that answered.
     pub url: String,
-    /// From the header of the answer.
+    /// From the header of the response.
     pub id: u64,
     /// True if the member that answered runs kvd, and not etcd.
     pub is_kvd: bool,
@@ -44,10 +44,10 @@ pub struct Member {
     pub client_urls: Vec<String>,
 }
 
-/// Asks one URL after the other, and returns the first answer. A host that is down and does not refuse
+/// Asks one URL after the other, and returns the first response. A host that is down and does not refuse
 /// connections delays the next question by [`SILENCE`].
 ///
-/// Errors: each URL with its failure.
+/// The error lists each URL with its failure.
 pub async fn first_answer<'a, T, F>(
     urls: &'a [String],
     ask: impl Fn(&'a str) -> F,
@@ -60,11 +60,11 @@ where
     let mut failures = Vec::new();
     loop {
         if let Some(url) = urls.next() {
-            let answer = ask(url);
-            asking.push(async move { answer.await.map_err(|why| format!("{url}: {why}")) });
+            let response = ask(url);
+            asking.push(async move { response.await.map_err(|why| format!("{url}: {why}")) });
         }
         match timeout(SILENCE, asking.next()).await {
-            Ok(Some(Ok(answer))) => return Ok(answer),
+            Ok(Some(Ok(response))) => return Ok(response),
             Ok(Some(Err(failure))) => failures.push(failure),
             Ok(None) => return Err(failures.join("; ")),
             Err(_silent) => {}
@@ -74,24 +74,24 @@ where
 
 /// Asks the member at `url` for its cluster, for at most `limit`.
 ///
-/// Errors: there is no answer, or it cannot be used.
+/// Fails if there is no response, or it cannot be used.
 pub async fn cluster(dialer: &dyn Dialer, url: &str, limit: Duration) -> Result<Cluster, String> {
     let HttpResponse { status, headers, body } =
         ask(dialer, url, Request::get(url, "/members"), limit).await?;
     if status != StatusCode::OK {
-        return Err(format!("the peer answered {status}"));
+        return Err(format!("the peer returned {status}"));
     }
-    let id = cluster_id(&headers).ok_or("the peer's answer does not name the cluster")?;
-    let members = parse(&body).ok_or("the peer's answer is not a list of members")?;
+    let id = cluster_id(&headers).ok_or("the peer's response has no cluster ID")?;
+    let members = parse(&body).ok_or("the peer's response is not a list of members")?;
     if members.is_empty() {
-        return Err("the peer knows no members yet".to_owned());
+        return Err("the peer's member list is still empty".to_owned());
     }
     Ok(Cluster { url: url.to_owned(), id, is_kvd: headers.contains_key(KVD_VERSION), members })
 }
 
 /// Asks the member at `url` if `member` was removed from `cluster`.
 ///
-/// Errors: as [`cluster`].
+/// Fails like [`cluster`].
 pub async fn has_removed(
     dialer: &dyn Dialer,
     url: &str,
@@ -102,43 +102,43 @@ pub async fn has_removed(
     let request = Request::get(url, "/members")
         .header(CLUSTER_ID, format!("{cluster:x}"))
         .header(FROM_MEMBER, format!("{member:x}"));
-    let answer = ask(dialer, url, request, limit).await?;
-    let is_own = cluster_id(&answer.headers) == Some(cluster);
-    match answer.status {
+    let response = ask(dialer, url, request, limit).await?;
+    let is_own = cluster_id(&response.headers) == Some(cluster);
+    match response.status {
         _ if !is_own => Err("the peer belongs to another cluster".to_owned()),
         StatusCode::GONE => Ok(true),
         StatusCode::OK => Ok(false),
-        status => Err(format!("the peer answered {status}")),
+        status => Err(format!("the peer returned {status}")),
     }
 }
 
 /// Asks the member at `url` for the cluster's version, which is `not_decided` at first.
 ///
-/// Errors: as [`cluster`].
+/// Fails like [`cluster`].
 pub async fn cluster_version(
     dialer: &dyn Dialer,
     url: &str,
     limit: Duration,
 ) -> Result<String, String> {
-    let answer = ask(dialer, url, Request::get(url, "/version"), limit).await?;
-    let versions: Option<Value> = serde_json::from_slice(&answer.body).ok();
+    let response = ask(dialer, url, Request::get(url, "/version"), limit).await?;
+    let versions: Option<Value> = serde_json::from_slice(&response.body).ok();
     let version = versions.and_then(|versions| Some(versions["etcdcluster"].as_str()?.to_owned()));
-    version.ok_or_else(|| format!("the peer answered {} without a version", answer.status))
+    version.ok_or_else(|| format!("the peer returned {} without a version", response.status))
 }
 
 /// Asks the member at `url` if a downgrade of the cluster is enabled.
 ///
-/// Errors: as [`cluster`].
+/// Fails like [`cluster`].
 pub async fn is_downgrading(
     dialer: &dyn Dialer,
     url: &str,
     limit: Duration,
 ) -> Result<bool, String> {
-    let answer = ask(dialer, url, Request::get(url, "/downgrade/enabled"), limit).await?;
-    match (answer.status, &*answer.body) {
+    let response = ask(dialer, url, Request::get(url, "/downgrade/enabled"), limit).await?;
+    match (response.status, &*response.body) {
         (StatusCode::OK, b"true") => Ok(true),
         (StatusCode::OK, b"false") => Ok(false),
-        (status, _) => Err(format!("the peer answered {status}")),
+        (status, _) => Err(format!("the peer returned {status}")),
     }
 }
 
@@ -154,8 +154,10 @@ async fn ask(
     limit: Duration,
 ) -> Result<HttpResponse, String> {
     let dialing = dialer.dial(MemberId::NONE, vec![url.to_owned()]);
-    let answer = request.send(dialing, limit).await;
-    answer.map_err(|why| why.trim_start_matches(&format!("{url}: ")).to_owned())
+    request
+        .send(dialing, limit)
+        .await
+        .map_err(|why| why.trim_start_matches(&format!("{url}: ")).to_owned())
 }
 
 fn parse(body: &[u8]) -> Option<Vec<Member>> {
@@ -176,8 +178,7 @@ fn parse_texts(value: &Value) -> Option<Vec<String>> {
     if value.is_null() {
         return Some(Vec::new());
     }
-    let texts = value.as_array()?.iter().map(Value::as_str);
-    texts.map(|text| text.map(str::to_owned)).collect()
+    value.as_array()?.iter().map(|item| item.as_str().map(str::to_owned)).collect()
 }
 
 #[cfg(test)]

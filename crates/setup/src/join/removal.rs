@@ -40,7 +40,10 @@ pub async fn learned(
         for url in urls {
             match remote::has_removed(dialer, url, cluster_id, member_id, ANSWER_LIMIT).await {
                 Ok(true) => {
-                    info!(url, "another member reports that this one was removed");
+                    info!(
+                        url,
+                        "another member reports that this member was removed from the cluster"
+                    );
                     return;
                 }
                 Ok(false) => {}

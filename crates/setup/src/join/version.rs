@@ -44,7 +44,8 @@ pub(super) async fn compare(
         remote::first_answer(&urls, |url| remote::is_downgrading(dialer, url, limit)),
         remote::first_answer(&urls, |url| async move {
             let version = remote::cluster_version(dialer, url, limit).await?;
-            parse(&version).ok_or_else(|| format!("the cluster's version is {version:?}"))
+            parse(&version)
+                .ok_or_else(|| format!("the peer reports an invalid cluster version {version:?}"))
         })
     );
     let (lowest, highest) = window(ETCD_VERSION, downgrading.unwrap_or(false));

@@ -19,7 +19,7 @@ impl Addresses {
     /// Reads the flags. `from_file`: they come from a config file, which may leave out
     /// `advertise-client-urls`.
     ///
-    /// Errors: a URL that cannot be bound or advertised, in etcd's words.
+    /// Fails if a URL cannot be bound or advertised, in etcd's words.
     pub(super) fn read(read: &Reader<'_>, from_file: bool) -> Result<Addresses> {
         let addresses = Addresses {
             listen_peer: read_listen_urls(read, "listen-peer-urls")?,

@@ -16,7 +16,7 @@ const JWT_LIFETIME: Duration = Duration::from_secs(300);
 
 /// Reads a kind of token and, after commas, its options.
 ///
-/// Errors: name the part that is wrong. The key files are read when the member starts.
+/// The error names the part that is wrong. The key files are read when the member starts.
 pub(super) fn tokens(text: &str) -> Result<TokenKind> {
     let complain = |what: String| -> Error {
         unusable(format!("auth: invalid auth options: {what} in --auth-token={text:?}"))

@@ -58,7 +58,7 @@ pub enum DesiredFrom {
 
 /// Reads the flags if the mode is auto.
 ///
-/// Errors: flags that do not fit together.
+/// Fails if the flags conflict.
 pub(super) fn read(read: &Reader<'_>, advertise_peer: &[Url]) -> Result<Option<Autopilot>> {
     if read.text("initial-cluster-state") != "auto" {
         return Ok(None);

@@ -12,7 +12,7 @@ use crate::flags::value;
 
 /// Reads the flags. Returns `None` without `--backup-to`.
 ///
-/// Errors: the URL, the key or a time cannot be used.
+/// Fails if the URL, the key or a time cannot be used.
 pub(super) fn read(read: &Reader<'_>) -> Result<Option<Settings>> {
     let Some(url) = read.non_empty("backup-to") else {
         return Ok(None);
@@ -69,7 +69,7 @@ fn own_backup(read: &Reader<'_>) -> Result<Option<(String, String)>> {
 
 /// Reads the flags of a restore at the first start. Returns `None` if they ask for none.
 ///
-/// Errors: the URL or the point cannot be used, or a member without data has a choice and no URL.
+/// Fails if the URL or the point cannot be used, or a member without data has a choice and no URL.
 pub(super) fn recovery(read: &Reader<'_>, member: &Config) -> Result<Option<Recovery>> {
     let revision = Some(read.uint("restore-revision")).filter(|revision| *revision > 0);
     let choices = [
@@ -79,7 +79,10 @@ pub(super) fn recovery(read: &Reader<'_>, member: &Config) -> Result<Option<Reco
         ("revision", revision.map(|revision| revision.to_string())),
     ];
     let has_choice = choices.iter().any(|(_, value)| value.is_some());
-    let (own_url, owner) = own_backup(read)?.filter(|_| !has_choice).unzip();
+    let (own_url, owner) = match own_backup(read)? {
+        Some((url, owner)) if !has_choice => (Some(url), Some(owner)),
+        _ => (None, None),
+    };
     let Some(url) = read.non_empty("restore-from").or(own_url) else {
         return match choices.iter().find(|(_, value)| value.is_some()) {
             Some((name, _)) if !member.member_dir().join("identity").exists() => {

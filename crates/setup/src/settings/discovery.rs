@@ -67,7 +67,7 @@ pub struct Registry {
 impl Discovery {
     /// Reads the flags.
     ///
-    /// Errors: those of etcd about flags that exclude or need each other.
+    /// Fails with etcd's errors if flags exclude or require each other.
     pub(super) fn read(read: &Reader<'_>) -> Result<Discovery> {
         let given = read.given;
         let domain = read.text("discovery-srv");

@@ -9,7 +9,7 @@ use crate::flags::value;
 
 /// Reads the flags. Returns `None` without `--follow`.
 ///
-/// Errors: an endpoint or a file cannot be used, or a flag lacks the one that it belongs to.
+/// Fails if an endpoint or a file cannot be used, or a flag lacks the one that it belongs to.
 pub(super) fn source_cluster(read: &Reader<'_>) -> Result<Option<SourceCluster>> {
     let endpoints = value::list(read.given.get("follow"));
     let is_read_only = read.bool("follow-read-only");
@@ -35,8 +35,8 @@ fn with_tls(read: &Reader<'_>, builder: Builder) -> Result<Builder> {
     match (certificate, key) {
         (Some(_), Some(_)) if !asks_for_certificates(read) => {
             return Err(unusable(
-                "--follow-cert: a cluster that asks its clients for certificates can only be followed by one \
-                 that does, too: set --client-cert-auth and --trusted-ca-file, and https in \
+                "--follow-cert: the source cluster requires client certificates, so this cluster must \
+                 require them too: set --client-cert-auth and --trusted-ca-file, and use https in \
                  --listen-client-urls",
             ));
         }

@@ -13,7 +13,7 @@ use crate::flags::value;
 
 /// Reads the flags.
 ///
-/// Errors: name the flag that cannot be used.
+/// The error names the flag that cannot be used.
 pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
     let logger = given.get("logger");
     if logger != "zap" {
@@ -82,8 +82,7 @@ fn rotation(json: &str, outputs: &[LogOutput]) -> Result<Rotation> {
             "--log-outputs requires a single file path when --log-rotate-config-json is defined",
         ));
     }
-    let read = serde_json::from_str(json);
-    read.map_err(|error| {
+    serde_json::from_str(json).map_err(|error| {
         unusable(format!("invalid log rotation config: {error}; see --log-rotation-config-json"))
     })
 }

@@ -11,8 +11,7 @@ impl Settings {
     /// Sets the metrics that describe these settings.
     pub fn export(&self, metrics: &Metrics) {
         for (name, stage, on) in self.feature_gates.all() {
-            let gate = metrics.feature_enabled.with_label_values(&[name, stage]);
-            gate.set(i64::from(on));
+            metrics.feature_enabled.with_label_values(&[name, stage]).set(i64::from(on));
         }
         let client_urls = [&self.listen_client_urls[..], &self.listen_client_http_urls].concat();
         for (setting, on) in [

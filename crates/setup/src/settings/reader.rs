@@ -63,7 +63,7 @@ impl Reader<'_> {
         value::list(self.given.get(name)).into_iter().collect()
     }
 
-    /// Errors: the time is negative.
+    /// Fails if the time is negative.
     pub(super) fn duration(&self, name: &'static str) -> Result<Duration> {
         let nanos = value::duration(self.given.get(name)).unwrap_or(0);
         if nanos < 0 {
@@ -78,10 +78,9 @@ impl Reader<'_> {
         Ok(Some(self.duration(name)?).filter(|duration| !duration.is_zero()))
     }
 
-    /// Errors: the time is 0 or negative.
+    /// Fails if the time is 0 or negative.
     pub(super) fn duration_above_zero(&self, name: &'static str) -> Result<Duration> {
-        let duration = self.positive_duration(name)?;
-        duration.ok_or_else(|| not_positive(name, self.given.get(name)))
+        self.positive_duration(name)?.ok_or_else(|| not_positive(name, self.given.get(name)))
     }
 
     /// Reads URLs. Empty text means the default, as with etcd's `UniqueURLs`.

@@ -27,7 +27,7 @@ use crate::gates::FeatureGates;
 /// Resolves the flags in `given`. `from_file`: they come from a config file, where etcd does not ask
 /// for `--advertise-client-urls`.
 ///
-/// Errors: the first flag that cannot be used.
+/// Fails at the first flag that cannot be used.
 pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
     given.check_built()?;
     let log = logs::read(given)?;
@@ -81,7 +81,7 @@ pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
 fn keepalive(read: &Reader<'_>) -> Result<(Option<Duration>, Duration)> {
     let interval = read.positive_duration("grpc-keepalive-interval")?;
     let timeout = read.duration("grpc-keepalive-timeout")?;
-    Ok((interval.filter(|_| !timeout.is_zero()), timeout))
+    Ok((if timeout.is_zero() { None } else { interval }, timeout))
 }
 
 fn monitoring(read: &Reader<'_>) -> Result<Monitoring> {
@@ -146,7 +146,7 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
     let name = settings.member.name.clone();
     if name.is_empty() || name.contains([',', '=']) {
         return Err(unusable(format!(
-            "--name {name:?} cannot be used: it is empty or holds '/', ',' or '='"
+            "--name {name:?} cannot be used: it is empty or contains '/', ',' or '='"
         )));
     }
     if name == "default" && given.get("initial-cluster").contains(',') {
@@ -168,8 +168,9 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
     if settings.monitoring.pprof {
         given.note(|| {
             warn!(
-                "pprof is enabled: /debug/pprof shows the memory in use to everyone who reaches the client \
-                 port, and without auth the command line; there are no Go profiles"
+                "pprof is enabled: /debug/pprof shows memory usage to anyone who can reach the client \
+                 port, and also the command line if authentication is off; Go profiles are not \
+                 available"
             );
         });
     }
@@ -205,7 +206,7 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
 
 /// Sets the first members. With discovery, it sets a placeholder until they are found.
 ///
-/// Errors: `--initial-cluster` cannot be read, or a registry is named for a cluster that exists.
+/// Fails if `--initial-cluster` cannot be read, or a registry is named for a cluster that exists.
 fn find_members(settings: &mut Settings, given: &Assignments) -> Result<()> {
     let urls = settings.advertise_peer_urls.clone();
     let only_this_member = Members::from([(settings.member.name.clone(), urls)]);
@@ -234,11 +235,16 @@ fn find_members(settings: &mut Settings, given: &Assignments) -> Result<()> {
 
 /// Replaces `localhost` in default advertised URLs if the member listens on all addresses.
 fn advertise_default_host(settings: &mut Settings, given: &mut Assignments) {
-    let peer = find_wildcard_port(&settings.listen_peer_urls).filter(|_| {
-        !given.is_set("initial-advertise-peer-urls") && !given.is_set("initial-cluster")
-    });
-    let client = find_wildcard_port(&settings.listen_client_urls)
-        .filter(|_| !given.is_set("advertise-client-urls"));
+    let peer = if given.is_set("initial-advertise-peer-urls") || given.is_set("initial-cluster") {
+        None
+    } else {
+        find_wildcard_port(&settings.listen_peer_urls)
+    };
+    let client = if given.is_set("advertise-client-urls") {
+        None
+    } else {
+        find_wildcard_port(&settings.listen_client_urls)
+    };
     if peer.is_none() && client.is_none() {
         return;
     }

@@ -20,7 +20,7 @@ pub(crate) const VARIABLES: [&str; 4] = [
 
 /// Returns the password, or `None` if no variable has a value.
 ///
-/// Errors: the file cannot be read, or the password cannot be used.
+/// Fails if the file cannot be read, or the password cannot be used.
 pub(crate) fn read(environment: &Environment) -> Result<Option<Secret>> {
     let given = VARIABLES.into_iter().find_map(|name| {
         let value = environment.get(name).filter(|value| !value.is_empty());
@@ -40,7 +40,7 @@ pub(crate) fn read(environment: &Environment) -> Result<Option<Secret>> {
     if !(1..=BYTES_MAX).contains(&password.len()) || password.contains(char::REPLACEMENT_CHARACTER)
     {
         return Err(unusable(format!(
-            "{name}: the password must have 1 to {BYTES_MAX} bytes of UTF-8"
+            "{name}: the password must be 1 to {BYTES_MAX} bytes of UTF-8"
         )));
     }
     Ok(Some(Secret::new(password)))

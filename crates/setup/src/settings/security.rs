@@ -26,7 +26,7 @@ pub(super) struct Security {
 impl Security {
     /// Reads the flags. The notes name flags without effect.
     ///
-    /// Errors: those of etcd, in its words.
+    /// Fails with etcd's error messages.
     pub(super) fn read(
         read: &Reader<'_>,
         addresses: &Addresses,
@@ -99,10 +99,10 @@ impl Security {
             && options.is_empty()
             && !options.auto
         {
-            let place =
+            let address =
                 if url.scheme().is_unix() { url.socket_path() } else { url.authority().to_owned() };
             return Err(unusable(format!(
-                "cannot listen on TLS for {place}: KeyFile and CertFile are not presented"
+                "cannot listen on TLS for {address}: KeyFile and CertFile are not presented"
             )));
         }
         if !options.is_empty() {

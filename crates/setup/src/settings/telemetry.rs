@@ -34,28 +34,30 @@ pub(crate) fn apply(
     if let Some(list) = read_variable(environment, ATTRIBUTES) {
         match pairs(list) {
             Some(attributes) => traces.attributes = attributes,
-            None => ignore(given, ATTRIBUTES, "it is not a list such as a=1,b=2"),
+            None => ignore(given, ATTRIBUTES, "expected a list such as a=1,b=2"),
         }
     }
     if let Some((name, list)) = read_first(environment, HEADERS) {
         match pairs(list).and_then(headers) {
             Some(headers) => traces.headers = headers,
-            None => ignore(given, name, "it is not a list of headers such as a=1,b=2"),
+            None => ignore(given, name, "expected a list of headers such as a=1,b=2"),
         }
     }
     let is_grpc = read_first(environment, PROTOCOL).is_none_or(|(_, protocol)| protocol == "grpc");
     let endpoint = read_first(environment, ENDPOINT)
-        .map(|(name, url)| (name, address(url).filter(|_| is_grpc)));
+        .map(|(name, url)| (name, if is_grpc { address(url) } else { None }));
     let service = read_variable(environment, SERVICE_NAME).cloned().or_else(|| {
-        let attributes = traces.attributes.iter().rev();
-        let mut names = attributes.filter(|(name, _)| name == "service.name");
-        names.next().map(|(_, value)| value.clone())
+        traces
+            .attributes
+            .iter()
+            .rfind(|(name, _)| name == "service.name")
+            .map(|(_, value)| value.clone())
     });
     if !given.is_set("distributed-tracing-address") {
         match endpoint {
             Some((_, Some(address))) => traces.address = address,
             Some((name, None)) => {
-                let reason = "kvd sends traces by gRPC without TLS, to http://HOST:PORT";
+                let reason = "kvd exports traces only over gRPC without TLS: use http://HOST:PORT";
                 ignore(given, name, reason);
             }
             None => {}
@@ -88,8 +90,7 @@ fn ignore(given: &mut Assignments, variable: &'static str, reason: &'static str)
 
 /// Reads a list of names and values. Returns `None` if it is malformed.
 fn pairs(list: &str) -> Option<Vec<(String, String)>> {
-    let parts = list.split(',').filter(|part| !part.trim().is_empty());
-    parts.map(parse_pair).collect()
+    list.split(',').filter(|part| !part.trim().is_empty()).map(parse_pair).collect()
 }
 
 fn parse_pair(part: &str) -> Option<(String, String)> {
@@ -112,8 +113,10 @@ fn headers(pairs: Vec<(String, String)>) -> Option<HeaderMap> {
 /// Returns the host and port of an endpoint.
 fn address(url: &str) -> Option<String> {
     let url: Uri = url.parse().ok()?;
-    let host = url.host().filter(|_| url.scheme_str() == Some("http"))?;
-    Some(format!("{host}:{}", url.port_u16().unwrap_or(PORT)))
+    if url.scheme_str() != Some("http") {
+        return None;
+    }
+    Some(format!("{}:{}", url.host()?, url.port_u16().unwrap_or(PORT)))
 }
 
 #[cfg(test)]

@@ -94,8 +94,7 @@ impl Settings {
     pub fn serves_clients_with_tls(&self) -> bool {
         let clients = self.listen_client_urls.iter();
         let others = self.listen_client_http_urls.iter();
-        let mut urls = clients.chain(others).chain(&self.listen_metrics_urls);
-        urls.any(|url| url.scheme().is_tls())
+        clients.chain(others).chain(&self.listen_metrics_urls).any(|url| url.scheme().is_tls())
     }
 }
 
