@@ -7,7 +7,7 @@ use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
 
 const DEFAULT_URL: &str = "http://localhost:2380";
 
-/// An administrative command line tool for kvd's data and etcd's snapshots.
+/// An offline administration tool for kvd data directories, snapshots and backups.
 #[derive(Debug, Parser)]
 #[command(
     name = "kvutl",
@@ -74,7 +74,7 @@ pub(crate) enum Command {
         data_dir: PathBuf,
     },
     /// Checks a stopped member's data directory for damage
-    Check(Place),
+    Check(Directories),
     /// Shows a stopped member's on-disk records
     #[command(subcommand)]
     Dump(DumpCommand),
@@ -85,7 +85,7 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Place {
+pub(crate) struct Directories {
     /// The data directory of a stopped member
     pub(crate) data_dir: PathBuf,
     /// Path to the WAL directory, if it is not in the data directory
@@ -96,7 +96,7 @@ pub(crate) struct Place {
 #[derive(Debug, Subcommand)]
 pub(crate) enum DumpCommand {
     /// Shows each record of the write-ahead log, with its file and offset
-    Wal(Place),
+    Wal(Directories),
     /// Shows each record in the store in revision order, followed by the metadata tables
     Store {
         /// The data directory of a stopped member
@@ -191,7 +191,7 @@ pub(crate) struct Restore {
     pub(crate) filename: Vec<PathBuf>,
     #[command(flatten)]
     pub(crate) member: NewMember,
-    /// Ignore snapshot integrity hash value (required if copied from a data directory of etcd)
+    /// Skip the snapshot's integrity check (required if the file was copied from an etcd data directory)
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     #[arg(value_name = "BOOL", value_parser = boolean)]
@@ -235,7 +235,7 @@ pub(crate) struct NewMember {
     /// Path to the output data directory
     #[arg(long)]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Path to the WAL directory (use --data-dir if none given)
+    /// Path to the WAL directory (default: inside --data-dir)
     #[arg(long)]
     pub(crate) wal_dir: Option<PathBuf>,
     /// Initial cluster configuration for restore bootstrap

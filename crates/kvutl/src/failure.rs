@@ -6,7 +6,7 @@ use std::io;
 pub(crate) const SUCCESS: u8 = 0;
 /// Any failure without a code of its own.
 pub(crate) const ERROR: u8 = 1;
-/// The answer does not exist in this format.
+/// The response does not exist in this format.
 pub(crate) const BAD_FEATURE: u8 = 4;
 /// The arguments are wrong in number or contradict each other.
 pub(crate) const BAD_ARGS: u8 = 128;
@@ -32,8 +32,9 @@ impl Failure {
     }
 
     pub(crate) fn is_broken_pipe(&self) -> bool {
-        let io = self.error.downcast_ref::<io::Error>();
-        io.is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
+        self.error
+            .downcast_ref::<io::Error>()
+            .is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
     }
 }
 

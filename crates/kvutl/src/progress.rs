@@ -27,7 +27,7 @@ pub(crate) fn of(command: &Command) -> ProgressBar {
         }
         Command::Snapshot(SnapshotCommand::Save(_)) => ("saving the store", None),
         Command::Restore(restore) => ("restoring the backup", Some(data_dir(&restore.member))),
-        Command::Backup(_) => ("asking the destination", None),
+        Command::Backup(_) => ("contacting the backup destination", None),
         Command::Migrate(migrate) => ("migrating", Some(data_dir(&migrate.member))),
         Command::Hashkv { .. } => ("hashing", None),
         Command::Defrag { .. } => ("defragmenting", None),
@@ -71,12 +71,13 @@ fn style(target: Option<PathBuf>) -> ProgressStyle {
 /// Returns the room that the files below a folder take, without holes. Files may come and go meanwhile.
 fn size(folder: &Path) -> u64 {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => size(&entry.path()),
-        Ok(metadata) => metadata.blocks() * 512,
-        Err(_) => 0,
-    });
-    sizes.sum()
+    entries
+        .map(|entry| match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => size(&entry.path()),
+            Ok(metadata) => metadata.blocks() * 512,
+            Err(_) => 0,
+        })
+        .sum()
 }
 
 /// Writes log lines above the bar.

@@ -153,9 +153,9 @@ fn execute(cli: &Cli, out: &mut dyn Write) -> Outcome {
             print::hashkv(&hash, format, out)
         }
         Command::Defrag { data_dir } => commands::defrag::run(data_dir, cli.timeout),
-        Command::Check(place) => commands::check::run(&place.data_dir, place.wal_dir.as_ref(), out),
-        Command::Dump(DumpCommand::Wal(place)) => {
-            commands::dump::wal(&place.data_dir, place.wal_dir.as_ref(), out)
+        Command::Check(dirs) => commands::check::run(&dirs.data_dir, dirs.wal_dir.as_ref(), out),
+        Command::Dump(DumpCommand::Wal(dirs)) => {
+            commands::dump::wal(&dirs.data_dir, dirs.wal_dir.as_ref(), out)
         }
         Command::Dump(DumpCommand::Store { data_dir }) => commands::dump::store(data_dir, out),
         Command::Completion { shell } => commands::completion(*shell, out),

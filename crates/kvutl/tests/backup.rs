@@ -207,8 +207,8 @@ fn ten_thousand_operations_come_back_with_the_same_hashes() {
         assert_eq!(restored.table_scan(table), source.store.table_scan(table));
     }
     assert_eq!(restored.leased_keys(), source.store.leased_keys());
-    let place = kvd_raft::read_position(restored.applied().unwrap().bytes).unwrap();
-    assert_eq!((place.index, place.members.len()), (LogIndex(2), 2));
+    let log_position = kvd_raft::read_position(restored.applied().unwrap().bytes).unwrap();
+    assert_eq!((log_position.index, log_position.members.len()), (LogIndex(2), 2));
 }
 
 /// `hashkv` comes last, because etcdutl changes the file.

@@ -1,5 +1,5 @@
 //! check: reports whether a stopped member's data directory is undamaged, and otherwise each fault
-//! with its place.
+//! with its location.
 //!
 //! It checks in this order: the identity; the vote files; each frame and record of the log; the checksums
 //! and the digests of the store; whether log and store belong together; the hash of the history.
@@ -28,12 +28,16 @@ pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
     let wal_dir = wal_dir.unwrap_or(&own_wal);
     let member_dir = data_dir.join("member");
     for (path, _) in spare::damaged_files(&member_dir) {
-        let problem =
-            format!("{} differs from its copy, from which a start restores it", path.display());
+        let problem = format!(
+            "{} differs from its spare copy; the member restores it from that copy at the next \
+                start",
+            path.display()
+        );
         report.wrong("files", &problem)?;
     }
     if let Some(path) = spare::unreadable(&member_dir) {
-        let problem = format!("{} cannot be read; a start writes it again", path.display());
+        let problem =
+            format!("{} cannot be read; the member rewrites it at the next start", path.display());
         report.wrong("files", &problem)?;
     }
     if let Some(damage) = damage::unrepaired(&member_dir) {
@@ -133,7 +137,9 @@ fn check_log(
         report.wrong("log", finding)?;
     }
     if let Some(doubt) = log.doubt {
-        let text = format!("it may have lost {doubt}, and waits for the other members");
+        let text = format!(
+            "it may have lost {doubt}, and the member is waiting to recover from the other members"
+        );
         report.wrong("log", &text)?;
     }
     if !log.damage.is_empty() {
@@ -153,7 +159,10 @@ fn check_log(
         log.segments.len()
     );
     if let Some(torn) = &log.torn {
-        text = format!("{text}; the next start cuts a torn write, as after a power cut: {torn}");
+        text = format!(
+            "{text}; the next start truncates a torn write, which is normal after a power \
+            cut: {torn}"
+        );
     }
     report.good("log", &text)?;
     Ok(Some(log))
@@ -213,13 +222,12 @@ fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_
         access: kvd_mvcc::Access::Read,
         ..kvd_mvcc::Options::default()
     };
-    let opened = kvd_mvcc::open(dir, options);
-    let hashed = opened.and_then(|(store, _writer)| {
+    let hash = kvd_mvcc::open(dir, options).and_then(|(store, _writer)| {
         let hash = store.hash_kv(0);
         store.close();
         hash
     });
-    match hashed {
+    match hash {
         Ok(hash) => report.good(
             "hash",
             &format!(
@@ -241,11 +249,12 @@ fn check_position(
     let applied = match position {
         None => None,
         Some(position) => match kvd_raft::read_position(position.bytes.clone()) {
-            Ok(place) => Some(place),
+            Ok(log_position) => Some(log_position),
             Err(error) => return report.wrong("applied index", &error),
         },
     };
-    let (index, term) = applied.map_or((0, 0), |place| (place.index.0, place.term.0));
+    let (index, term) =
+        applied.map_or((0, 0), |log_position| (log_position.index.0, log_position.term.0));
     let Some(log) = log else {
         return report.good("applied index", &format!("{index}, term {term}"));
     };
@@ -269,7 +278,7 @@ fn check_position(
     let more = match last.checked_sub(index) {
         Some(0) => "all of the log".to_owned(),
         Some(left) => format!("{left} entries of the log follow"),
-        None => "the log ends earlier and will continue after it".to_owned(),
+        None => "the log ends before this index and will continue from it".to_owned(),
     };
     report.good("applied index", &format!("{index}, term {term}: {more}"))
 }

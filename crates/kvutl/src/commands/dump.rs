@@ -97,8 +97,8 @@ fn format_log_id(id: &wal::LogId) -> String {
 pub(crate) fn store(data_dir: &Path, out: &mut dyn Write) -> Outcome {
     let store = ReadStore::open(data_dir, Access::Read, NO_WAIT)?;
     let mut content = store.content()?;
-    if let Ok(place) = kvd_raft::read_position(content.position().bytes.clone()) {
-        writeln!(out, "applied term {} index {}", place.term, place.index)?;
+    if let Ok(log_position) = kvd_raft::read_position(content.position().bytes.clone()) {
+        writeln!(out, "applied term {} index {}", log_position.term, log_position.index)?;
     }
     writeln!(out, "compacted revision {}", store.compacted_revision())?;
     loop {

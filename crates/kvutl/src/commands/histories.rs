@@ -25,7 +25,8 @@ pub(crate) fn run(command: &BackupCommand, out: &mut dyn Write) -> Outcome {
                 delete(&repository, history, *force, out).await
             }
             BackupCommand::Delete { history, .. } => Err(Failure::new(format!(
-                "there is no history {history:?} in this destination: kvutl backup list prints their names"
+                "there is no history {history:?} in this destination: `kvutl backup list` lists the \
+                 histories"
             ))),
         }
     })

@@ -27,7 +27,7 @@ pub(crate) fn run(args: &Migrate, timeout: Duration, out: &mut dyn Write) -> Out
     let target = data_dir(&args.member);
     if fs::read_dir(&target).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failure::new(format!(
-            "{} is not empty: name a new directory with --data-dir",
+            "{} is not empty: specify a new directory with --data-dir",
             target.display()
         )));
     }
@@ -114,7 +114,7 @@ fn tell_notes(source: &Directory, cluster: &Cluster, out: &mut dyn Write) -> Out
     if let Some(file) = &log.torn {
         writeln!(
             out,
-            "note: {} ends with a write that a crash interrupted. It is left out; etcd had not \
+            "note: {} ends with a write that a crash interrupted. The write is skipped; etcd had not \
              acknowledged it",
             file.display()
         )?;
@@ -130,18 +130,17 @@ fn tell_notes(source: &Directory, cluster: &Cluster, out: &mut dyn Write) -> Out
         }
         writeln!(
             out,
-            "note: another member of this etcd cluster may have newer writes. Run migrate for \
-             each member and compare the lines that begin with \"log:\". The newest log has the \
-             highest term, and the highest index in that term. Make all members of kvd from its \
-             data"
+            "note: another member of this etcd cluster may have newer writes. Run migrate for each \
+             member and compare the lines that begin with \"log:\". The newest log has the highest \
+             term, and the highest index in that term. Create all kvd members from that member's data"
         )?;
     }
     let v2 = &source.v2;
     if v2.keys > 0 || v2.writes > 0 {
         writeln!(
             out,
-            "note: API version 2 has {}, and {} in the log. They are not migrated. To keep them, \
-             copy them to kvd with a client of API version 2",
+            "note: API version 2 has {}, and {} in the log. They are not migrated. To keep them, copy \
+             them to kvd with a v2 client",
             counted(v2.keys as u64, "key"),
             counted(v2.writes as u64, "later write")
         )?;

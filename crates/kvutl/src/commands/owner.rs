@@ -25,7 +25,11 @@ pub(crate) fn keep(command: &Command, run: impl FnOnce() -> Outcome) -> Outcome 
     let outcome = run();
     for (owner, dir) in owners.iter().filter(|(owner, dir)| owner.uid() != 0 && dir.exists()) {
         hand_over(dir, owner).with_context(|| {
-            format!("cannot give {} to user {}: use chown -R", dir.display(), owner.uid())
+            format!(
+                "cannot change the owner of {} to user {}: use chown -R",
+                dir.display(),
+                owner.uid()
+            )
         })?;
     }
     outcome

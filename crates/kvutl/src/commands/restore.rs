@@ -41,14 +41,13 @@ pub(crate) fn data_dir(member: &NewMember) -> PathBuf {
 
 /// Returns the restore of `database` to the data directory of `member`.
 ///
-/// Errors: the member's name, URLs and cluster contradict one another.
+/// Fails if the member's name, URLs and cluster contradict one another.
 pub(super) fn new_member(database: &Path, member: &NewMember) -> Outcome<snapshot::Restore> {
     let advertised_urls = peer_urls(&member.initial_advertise_peer_urls)?;
     let initial_cluster = cluster(&member.initial_cluster)?;
     verify(&member.name, &advertised_urls, &initial_cluster)?;
     let data_dir = data_dir(member);
-    let wal_dir = member.wal_dir.clone();
-    let wal_dir = wal_dir.unwrap_or_else(|| data_dir.join("member").join("wal"));
+    let wal_dir = member.wal_dir.clone().unwrap_or_else(|| data_dir.join("member").join("wal"));
     tracing::info!(
         path = %database.display(),
         wal_dir = %wal_dir.display(),
@@ -117,10 +116,10 @@ fn verify(name: &str, urls: &[String], cluster: &Cluster) -> Outcome {
     let mut all: Vec<&String> = cluster.values().flatten().collect();
     all.sort();
     if all.windows(2).any(|pair| pair[0] == pair[1]) {
-        let entries = cluster
+        let entries: Vec<String> = cluster
             .iter()
-            .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
-        let entries: Vec<String> = entries.collect();
+            .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")))
+            .collect();
         return Err(Failure::new(format!(
             "initial cluster {} has duplicate url",
             entries.join(",")

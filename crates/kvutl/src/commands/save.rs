@@ -71,20 +71,20 @@ fn save_into(store: &kvd_mvcc::Store, path: &Path) -> Outcome {
     if target.metadata().with_context(named)?.is_file() {
         target.set_len(0).with_context(named)?;
     }
-    let mut made = tempfile::tempfile()?;
-    write(store, &mut made).context("the temporary file")?;
-    made.rewind()?;
+    let mut spool = tempfile::tempfile()?;
+    write(store, &mut spool).context("cannot write the temporary file")?;
+    spool.rewind()?;
     // A reader that left has no snapshot, so that a broken pipe is a failure here.
-    let copied = io::copy(&mut made, &mut target);
-    copied.map_err(|error| Failure::new(format!("{}: {error}", path.display())))?;
+    io::copy(&mut spool, &mut target)
+        .map_err(|error| Failure::new(format!("{}: {error}", path.display())))?;
     Ok(())
 }
 
 /// Writes the database and its hash under a temporary name, so that an incomplete file never has
 /// the final name.
 fn save(store: &kvd_mvcc::Store, path: &Path) -> Outcome {
-    let saved = replace_with(path, PART, 0o600, NameSync::IfPossible, |file| write(store, file));
-    Ok(saved.with_context(|| format!("cannot save {}", path.display()))?)
+    Ok(replace_with(path, PART, 0o600, NameSync::IfPossible, |file| write(store, file))
+        .with_context(|| format!("cannot save {}", path.display()))?)
 }
 
 /// Writes the database and its hash to `file`.
@@ -104,9 +104,14 @@ fn warn_of_log(args: &Save, applied: u64) {
     let identity = match identity::load(&args.data_dir) {
         Ok(Some(identity)) => identity,
         Ok(None) => {
-            return tracing::warn!("the data directory has no identity: the log was not checked");
+            return tracing::warn!(
+                "the data directory has no identity: the write-ahead log was not \
+                checked for newer entries"
+            );
         }
-        Err(error) => return tracing::warn!(%error, "the log was not checked"),
+        Err(error) => {
+            return tracing::warn!(%error, "the write-ahead log was not checked for newer entries");
+        }
     };
     let cluster = identity.cluster_id;
     let member = identity.member_id;
@@ -116,15 +121,18 @@ fn warn_of_log(args: &Save, applied: u64) {
             if last > applied {
                 tracing::warn!(
                     entries = last - applied,
-                    "the log has entries that the store and this file lack, because the member was \
-                     killed; if the member can still be started, start it and use kvctl snapshot \
-                     save. If it was removed, start a copy of its directory with --force-new-cluster, \
-                     on other ports and without --backup-to"
+                    "the log has entries that the store and this snapshot lack, because the member was \
+                     killed; if the member can still be started, start it and use kvctl snapshot save. \
+                     If it was removed, start a copy of its directory with --force-new-cluster, on \
+                     other ports and without --backup-to"
                 );
             }
         }
         Err(error) => {
-            tracing::warn!(%error, "the log cannot be read: it may have entries that this file lacks")
+            tracing::warn!(
+                %error,
+                "the write-ahead log cannot be read: it may have entries that this snapshot lacks"
+            )
         }
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct Scratch {
 impl Scratch {
     /// Copies the store of `data_dir` into the system's temporary directory, if it needs a conversion.
     ///
-    /// Errors: there is no store, or a member uses it.
+    /// Fails if there is no store, or a member uses it.
     pub(super) fn of(data_dir: &Path) -> Outcome<Option<Scratch>> {
         let source = store_dir(data_dir);
         if !kvd_mvcc::needs_conversion(&source)? {
@@ -41,7 +41,8 @@ impl Scratch {
 
     /// Builds a store from the remains of that in `data_dir`. Returns it with all that it lacks.
     pub(super) fn of_remains(data_dir: &Path) -> Outcome<(Scratch, Vec<String>)> {
-        let folder = tempfile::tempdir().context("rebuilding the store needs room in TMPDIR")?;
+        let folder =
+            tempfile::tempdir().context("rebuilding the store requires free space in TMPDIR")?;
         let store = folder.path().join("store");
         let left_out = kvd_mvcc::rebuild(&store_dir(data_dir), &store)?;
         Ok((Scratch { _folder: folder, store }, left_out))

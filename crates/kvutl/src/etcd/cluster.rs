@@ -141,6 +141,7 @@ fn decode_text(value: Bytes) -> String {
 }
 
 fn read<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Outcome<T> {
-    serde_json::from_slice(json)
-        .map_err(|error| Failure::new(format!("cannot read a member or version of etcd: {error}")))
+    serde_json::from_slice(json).map_err(|error| {
+        Failure::new(format!("cannot parse etcd's member or version record: {error}"))
+    })
 }

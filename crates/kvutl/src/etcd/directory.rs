@@ -56,7 +56,7 @@ impl Directory {
     /// Opens the data directory `dir`. Reads the log from `wal_dir` if that is given. Waits up to
     /// `timeout` for a running etcd to stop; 0 waits without a limit.
     ///
-    /// Errors: `dir` is not a data directory of etcd, etcd is running, or a file is damaged or
+    /// Fails if `dir` is not a data directory of etcd, etcd is running, or a file is damaged or
     /// missing.
     pub(crate) fn open(
         dir: &Path,
@@ -79,14 +79,13 @@ impl Directory {
                 database = Database::open(received)?;
             }
         }
-        let written = log.range(v2.index);
-        v2.writes = written.filter(|entry| changes_v2(entry)).count();
+        v2.writes = log.range(v2.index).filter(|entry| changes_v2(entry)).count();
         Ok(Directory { database, log, v2, _lock: lock })
     }
 
     /// Returns the log entries that the database lacks.
     ///
-    /// Errors: some of them are missing from the log.
+    /// Fails if some of them are missing from the log.
     pub(crate) fn entries(&self) -> Outcome<Vec<&Entry>> {
         self.log.after(self.database.index)
     }
@@ -94,20 +93,20 @@ impl Directory {
 
 /// Returns the directory `member` in the data directory `dir`.
 ///
-/// Errors: `dir` is not a data directory of etcd.
+/// Fails if `dir` is not a data directory of etcd.
 fn member_dir(dir: &Path) -> Outcome<PathBuf> {
     let member = dir.join("member");
     let path = dir.display();
     let problem = if !dir.exists() {
         format!("{path} does not exist: specify etcd's data directory with --from")
     } else if member.join("store").exists() || member.join("identity").exists() {
-        format!("{path} is a data directory of kvd, not of etcd: kvd can use it without migration")
+        format!("{path} is a kvd data directory, not an etcd one: kvd can use it without migration")
     } else if dir.join("snap").exists() {
         format!("{path} is a subdirectory of a data directory: specify its parent directory")
     } else if !member.exists() {
         format!(
-            "{path} is not a data directory of etcd, because it has no subdirectory \"member\": \
-             specify the directory that etcd uses as --data-dir"
+            "{path} is not an etcd data directory, because it has no subdirectory \"member\": specify \
+             the directory that etcd uses as --data-dir"
         )
     } else if !member.join("snap").join("db").exists() {
         format!("{path} has no database (member/snap/db): specify a directory that etcd has used")
@@ -215,7 +214,7 @@ impl V2 {
                 Err(error) => tracing::warn!(
                     file = %path.display(),
                     %error,
-                    "skipped an unreadable Raft snapshot; keys of API version 3 are unaffected"
+                    "skipped an unreadable Raft snapshot; v3 keys are unaffected"
                 ),
             }
         }

@@ -33,23 +33,22 @@ impl Answers for Unanswered {
 }
 
 /// Applies `entries` to the store in `dir`. The store's position in kvd's own log stays `position`.
-/// Updates the members and versions in `cluster`. Calls `look` with the final store and returns its
+/// Updates the members and versions in `cluster`. Calls `inspect` with the final store and returns its
 /// result.
 ///
-/// Errors: an entry cannot be read, or the store fails.
+/// Fails if an entry cannot be read, or the store fails.
 pub(crate) fn replay<T>(
     dir: &Path,
     engine: EngineKind,
     position: &Position,
     entries: &[&Entry],
     cluster: &mut Cluster,
-    look: impl FnOnce(&Store) -> T,
+    inspect: impl FnOnce(&Store) -> T,
 ) -> Outcome<T> {
     let options = kvd_mvcc::Options { engine, ..kvd_mvcc::Options::default() };
     let (store, mut writer) = kvd_mvcc::open(dir, options)?;
     drop_limits(&store, &mut writer, position);
-    let applied = apply(&store, writer, position, entries, cluster);
-    let result = applied.map(|()| look(&store));
+    let result = apply(&store, writer, position, entries, cluster).map(|()| inspect(&store));
     store.close();
     result
 }
@@ -108,5 +107,6 @@ fn framed(command: &[u8]) -> Outcome<Commands> {
     framed.put_u64_le(0);
     framed.put_u32_le(u32::try_from(command.len())?);
     framed.put_slice(command);
-    Commands::decode(framed.freeze()).ok_or_else(|| Failure::new("cannot frame a command"))
+    Commands::decode(framed.freeze())
+        .ok_or_else(|| Failure::new("cannot encode a log entry as a kvd command"))
 }

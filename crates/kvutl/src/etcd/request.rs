@@ -25,14 +25,14 @@ pub(super) const TERM: u64 = 1;
 /// Translates an entry to a command. Returns `None` if the entry does not change the store. Updates
 /// `cluster` if the entry changes members or versions.
 ///
-/// Errors: the entry cannot be read, or is of a kind that etcd 3.4 to 3.7 do not write.
+/// Fails if the entry cannot be read, or is of a kind that etcd 3.4 to 3.7 do not write.
 pub(super) fn command(entry: &Entry, cluster: &mut Cluster) -> Outcome<Option<Command>> {
     match entry.kind {
         // A new leader begins its term with an empty entry.
         NORMAL if entry.data.is_empty() => return Ok(None),
         NORMAL => {}
         CONF_CHANGE => return cluster.change(entry.data.clone()).map(|()| None),
-        kind => return Err(unknown(entry, &format!("is of kind {kind}"))),
+        kind => return Err(unknown(entry, &format!("has the unknown type {kind}"))),
     }
     let (header, request) = match RaftRequest::decode(entry.data.clone()) {
         Ok(request) => (request.header.unwrap_or_default(), request.request),
@@ -42,7 +42,7 @@ pub(super) fn command(entry: &Entry, cluster: &mut Cluster) -> Outcome<Option<Co
             Err(error) => return Err(unknown(entry, &format!("cannot be read: {error}"))),
         },
     };
-    let request = request.ok_or_else(|| unknown(entry, "holds an unknown request"))?;
+    let request = request.ok_or_else(|| unknown(entry, "contains an unknown request"))?;
     // etcd checks the caller of a compaction or alarm before it writes the entry, and not again.
     let is_checked = !matches!(request, Request::Compaction(_) | Request::Alarm(_));
     let caller = (is_checked && !header.username.is_empty())

@@ -65,7 +65,7 @@ pub(crate) struct Log {
 impl Log {
     /// Reads the log in `dir`. Skips files that only hold entries up to `after`.
     ///
-    /// Errors: `dir` has no log, or a file is missing or damaged.
+    /// Fails if `dir` has no log, or a file is missing or damaged.
     pub(crate) fn read(dir: &Path, after: u64) -> Outcome<Log> {
         let files = files(dir)?;
         let first = files.iter().rposition(|file| file.first <= after.saturating_add(1));
@@ -80,10 +80,10 @@ impl Log {
             }
         }
         let mut reader = Reader::default();
-        for (place, file) in files.iter().enumerate() {
+        for (position, file) in files.iter().enumerate() {
             let bytes = fs::read(&file.path).with_context(|| file.path.display().to_string())?;
             reader.log.last = reader.log.last.max(file.first.saturating_sub(1));
-            reader.file(&file.path, bytes.into(), place + 1 == files.len())?;
+            reader.file(&file.path, bytes.into(), position + 1 == files.len())?;
         }
         Ok(reader.log)
     }
@@ -96,13 +96,13 @@ impl Log {
 
     /// Returns all entries after `index`, in order.
     ///
-    /// Errors: an entry is missing, or the log ends before `index`.
+    /// Fails if an entry is missing, or the log ends before `index`.
     pub(crate) fn after(&self, index: u64) -> Outcome<Vec<&Entry>> {
         if self.last < index {
             return Err(Failure::new(format!(
-                "the log ends with entry {}, but the database has entry {index}, so they do not \
-                 belong together. If etcd ran with --wal-dir, name that directory with \
-                 --from-wal-dir. Otherwise, {REMEDY}",
+                "the log ends with entry {}, but the database has entry {index}, so they do not belong \
+                 together. If etcd ran with --wal-dir, specify that directory with --from-wal-dir. \
+                 Otherwise, {REMEDY}",
                 self.last
             )));
         }
@@ -161,8 +161,7 @@ fn parse_hex(text: &str) -> Option<u64> {
 
 fn describe_missing_log(dir: &Path) -> String {
     format!(
-        "{} contains no etcd log. If etcd ran with --wal-dir, name that directory with \
-             --from-wal-dir",
+        "{} contains no etcd log. If etcd ran with --wal-dir, specify that directory with --from-wal-dir",
         dir.display()
     )
 }
@@ -214,7 +213,7 @@ impl Reader {
         if record.kind == CRC {
             // The first file that is read begins with the checksum of the files before it.
             if self.crc != 0 && self.crc != record.crc {
-                return Err("the end of the file before it is missing".to_owned());
+                return Err("the end of the previous log file is missing".to_owned());
             }
             self.crc = record.crc;
             return Ok(());
@@ -264,7 +263,7 @@ impl Reader {
             CRC => {}
             kind => {
                 return Err(format!(
-                    "the record is of kind {kind}, which etcd 3.4 to 3.7 do not write"
+                    "the record has type {kind}, which etcd 3.4 to 3.7 do not write"
                 ));
             }
         }
@@ -275,7 +274,7 @@ impl Reader {
 /// Returns an index that another one can follow.
 fn possible(index: u64) -> Result<u64, String> {
     match index {
-        u64::MAX => Err("no entry has this index".to_owned()),
+        u64::MAX => Err("the entry index is out of range".to_owned()),
         index => Ok(index),
     }
 }
@@ -439,7 +438,7 @@ mod tests {
     }
 
     /// Returns the offset of the frame that holds the entry `index`.
-    fn place(bytes: &[u8], index: u64) -> usize {
+    fn offset_of(bytes: &[u8], index: u64) -> usize {
         let bytes = Bytes::copy_from_slice(bytes);
         let mut at = 0;
         while let Ok(Some((record, end))) = frame(&bytes, at) {
@@ -467,17 +466,17 @@ mod tests {
         let damaged: [(u64, &[u8]); 2] = [(0, b"\x01"), (6, &second.bytes)];
         assert_eq!(entries_after(&read(&damaged, 5).unwrap(), 5), [(2, 6)]);
         // The end of the first file is gone, at the border of a frame.
-        let end = place(&first.bytes, 5);
+        let end = offset_of(&first.bytes, 5);
         let cut: [(u64, &[u8]); 2] = [(0, &first.bytes[..end]), (6, &second.bytes)];
         let error = read(&cut, 0).unwrap_err().to_string();
-        assert!(error.contains("the end of the file before it"), "{error}");
+        assert!(error.contains("the end of the previous log file"), "{error}");
     }
 
     #[test]
     fn a_torn_end_was_never_acknowledged() {
         let whole = nine();
         assert!(read(&[(0, &whole)], 0).unwrap().torn.is_none());
-        let at = place(&whole, 9);
+        let at = offset_of(&whole, 9);
         // The disk has written only some sectors of the last write, or the file is cut.
         let mut cut = whole.clone();
         cut[at + 600..].fill(0);
@@ -493,7 +492,7 @@ mod tests {
     #[test]
     fn damage_before_later_writes_is_refused() {
         let whole = nine();
-        let at = place(&whole, 4);
+        let at = offset_of(&whole, 4);
         let mut flipped = whole.clone();
         flipped[at + 500] ^= 1;
         let mut hole = whole.clone();
