@@ -229,14 +229,14 @@ fn is_about_tls(reason: &str) -> bool {
 }
 
 /// The error of a full store, a full disk and a full memory is the same.
-const WHICH_LIMIT: &str = "If a member's disk or memory is what is full, adding more is enough. `kvctl doctor` \
-    shows which limit was reached.";
+const WHICH_LIMIT: &str = "If a member has run out of disk space or memory, adding more is enough. \
+    `kvctl doctor` shows which limit was reached.";
 
-/// Advice for an answer that ends in the middle.
+/// Advice for a response that ends in the middle.
 const CUT_OFF: &str = "The member aborted the response; its log has the reason. A member drops slow \
     readers when it is low on memory or space. Try again, or list in pages with --limit.\n";
 
-/// Returns what to do about an answer that does not say so itself.
+/// Returns what to do about a response that does not say so itself.
 fn remedy(error: WireError) -> Option<&'static str> {
     Some(match error {
         WireError::UserNameIsEmpty => {

@@ -1,7 +1,7 @@
 //! `kvctl`, the command line of kvd and etcd: commands, flags, output and exit codes of etcdctl.
 //!
 //! `args` reads the words and the environment, `commands` makes the request with `kvd_client`,
-//! `print` writes the answer in the chosen format, and this file turns the outcome into an exit
+//! `print` writes the response in the chosen format, and this file turns the outcome into an exit
 //! code. Data goes to stdout, messages go to stderr. A reader that closes the pipe early is no
 //! error.
 #![cfg_attr(test, allow(clippy::unwrap_used))]

@@ -47,7 +47,7 @@ impl Profiles {
         let mode = fs::metadata(path)?.permissions().mode();
         if mode & 0o077 != 0 {
             let file = shell_word(path.as_os_str().as_encoded_bytes());
-            return Err(wrong(&format!("other users can read it; chmod 600 {file}")));
+            return Err(wrong(&format!("other users can read it: run chmod 600 {file}")));
         }
         serde_json::from_str(&text).map_err(|error| wrong(&error.to_string()))
     }
@@ -55,7 +55,7 @@ impl Profiles {
     /// Replaces the user's file.
     pub(crate) fn save(&self) -> Result<(), Failure> {
         let path = path().ok_or_else(|| {
-            Failure::error("there is no folder for settings: set HOME or XDG_CONFIG_HOME")
+            Failure::error("cannot find the configuration directory: set HOME or XDG_CONFIG_HOME")
         })?;
         self.write(&path)
     }
@@ -69,7 +69,7 @@ impl Profiles {
 
     /// Returns the profile with this name, or without one the current profile.
     ///
-    /// Errors: there is no such profile.
+    /// Fails if there is no such profile.
     pub(crate) fn find(&self, name: Option<&str>) -> Result<Option<&Profile>, Failure> {
         let Some(name) = name.or(self.current.as_deref()) else {
             return Ok(None);
@@ -78,7 +78,7 @@ impl Profiles {
         profile.ok_or_else(|| {
             let names: Vec<&str> = self.profiles.keys().map(String::as_str).collect();
             let list = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-            Failure::error(format!("there is no profile {name:?}; there are: {list}"))
+            Failure::error(format!("there is no profile {name:?}; available profiles: {list}"))
         })
     }
 }
@@ -87,7 +87,7 @@ impl Profiles {
 pub(crate) fn check_flags(name: &str, profile: &Profile, flags: &[&str]) -> Result<(), Failure> {
     let why = match profile.keys().find(|key| !flags.contains(&key.as_str())) {
         Some(key) => format!("has the unknown key {key:?}: use one of {}", flags.join(", ")),
-        None if profile.is_empty() => "is empty: give it \"endpoints\"".to_owned(),
+        None if profile.is_empty() => "is empty: add \"endpoints\"".to_owned(),
         None => return Ok(()),
     };
     let file = path().unwrap_or_default();

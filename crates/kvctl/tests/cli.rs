@@ -365,7 +365,7 @@ fn a_command_without_a_time_limit_gives_up_connecting() {
         let output = child.wait_with_output().expect("wait");
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success(), "{line}");
-        assert!(error.contains("no answer to the connection"), "{line}: {error}");
+        assert!(error.contains("no response to the connection"), "{line}: {error}");
     }
 }
 

@@ -14,18 +14,18 @@ pub(super) fn decimal(text: &str) -> Result<i64, String> {
 /// Differs from etcd: etcdctl takes a negative number for 0.
 pub(crate) fn revision(text: &str) -> Result<i64, String> {
     match decimal(text)? {
-        ..0 => Err("revisions begin at 1, and 0 is the current one".to_owned()),
+        ..0 => Err("revisions start at 1; use 0 for the current revision".to_owned()),
         revision => Ok(revision),
     }
 }
 
 /// Reads seconds, or a duration such as `10m` or `3d`.
 pub(crate) fn time_to_live(text: &str) -> Result<i64, String> {
-    let seconds = decimal(text)
+    decimal(text)
         .ok()
         .or_else(|| i64::try_from(humantime::parse_duration(text).ok()?.as_secs()).ok())
-        .filter(|seconds| *seconds > 0);
-    seconds.ok_or_else(|| "give one second or more, such as 10, 10m or 3d".to_owned())
+        .filter(|seconds| *seconds > 0)
+        .ok_or_else(|| "expected at least one second, such as 10, 10m or 3d".to_owned())
 }
 
 /// A command without flags. The words after it are counted by the command, or by [`super::surplus`].

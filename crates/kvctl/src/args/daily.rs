@@ -53,7 +53,7 @@ impl ViewArgs {
                 .map_err(|error| Failure::bad_args(format!("{name}: {error}")))?;
             schema = Schema::from_descriptors(&encoded).ok_or_else(|| {
                 Failure::bad_args(format!(
-                    "{name}: this is not a descriptor set: create one with protoc --descriptor_set_out"
+                    "{name} is not a protobuf descriptor set: create one with protoc --descriptor_set_out"
                 ))
             })?;
         }
@@ -89,7 +89,7 @@ pub(crate) struct DiffArgs {
     /// The older revision, or its time: 10m for ten minutes ago, or 2026-05-04T12:00:00 in UTC
     #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) from: String,
-    /// The newer revision, or its time; 0 for the current one
+    /// The newer revision, or its time; 0 for the current revision
     #[arg(long, value_name = "string", default_value = "0")]
     pub(crate) to: String,
     /// Show only the keys, without their values
@@ -210,7 +210,7 @@ pub(crate) struct EditArgs {
 pub(crate) struct ExportArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// The revision to export; 0 for the current one
+    /// The revision to export; 0 for the current revision
     #[arg(long, value_name = "int", default_value = "0", value_parser = revision)]
     pub(crate) rev: i64,
 }

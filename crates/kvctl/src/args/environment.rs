@@ -47,8 +47,11 @@ impl Environment {
     }
 
     fn first(&self, name: &str) -> Option<OsString> {
-        let values = PREFIXES.iter().map(|prefix| self.variables.get(&format!("{prefix}{name}")));
-        values.flatten().find(|value| !value.is_empty()).cloned()
+        PREFIXES
+            .iter()
+            .filter_map(|prefix| self.variables.get(&format!("{prefix}{name}")))
+            .find(|value| !value.is_empty())
+            .cloned()
     }
 
     /// Returns the flags that the environment adds to the command line, as `--flag=value`.
@@ -72,14 +75,15 @@ impl Environment {
         for arg in root.get_arguments().filter(|arg| arg.is_global_set()) {
             let Some(name) = arg.get_long() else { continue };
             let variables = PREFIXES.map(|prefix| variable(prefix, name));
-            let mut set = variables
+            recognized.extend(variables.iter().cloned());
+            if is_set(matches, arg.get_id().as_str()) {
+                continue;
+            }
+            let Some((variable, value)) = variables
                 .iter()
                 .filter_map(|variable| self.variables.get_key_value(variable))
-                .filter(|(_, value)| !value.is_empty());
-            let first = set.next();
-            recognized.extend(variables.iter().cloned());
-            let is_on_line = is_set(matches, arg.get_id().as_str());
-            let Some((variable, value)) = first.filter(|_| !is_on_line) else {
+                .find(|(_, value)| !value.is_empty())
+            else {
                 continue;
             };
             let mut flag = OsString::from(format!("--{name}="));

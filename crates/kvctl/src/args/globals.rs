@@ -94,7 +94,7 @@ pub(crate) struct Globals {
     /// password)
     #[arg(long, global = true, hide = true, value_name = "string")]
     password: Option<String>,
-    /// profile to read global flags from, see `kvctl profile`
+    /// profile to read global flags from (see `kvctl profile`)
     #[arg(long, global = true, hide = true, value_name = "string")]
     profile: Option<String>,
     /// The name of the profile whose flags are used, given or not.
@@ -124,9 +124,13 @@ impl Globals {
 
     /// Returns the endpoints. The flag may be repeated or hold a list.
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        let split = self.endpoints.iter().flat_map(|list| list.split(','));
-        let trimmed = split.map(str::trim).map(str::to_owned);
-        trimmed.filter(|endpoint| !endpoint.is_empty()).collect()
+        self.endpoints
+            .iter()
+            .flat_map(|list| list.split(','))
+            .map(str::trim)
+            .map(str::to_owned)
+            .filter(|endpoint| !endpoint.is_empty())
+            .collect()
     }
 
     /// Returns `name` or `name:password`, or `None` if the flag is empty.
@@ -173,8 +177,7 @@ impl Globals {
         // Certificates must name the domain, because its records are trusted.
         let domain = self.discovery().filter(|discovery| !discovery.is_insecure);
         if let Some(discovery) = domain {
-            let options = tls.unwrap_or_default();
-            tls = Some(options.server_name(discovery.domain));
+            tls = Some(tls.unwrap_or_default().server_name(discovery.domain));
         }
         if self.insecure_skip_tls_verify {
             tls = Some(tls.unwrap_or_default().skip_verification());

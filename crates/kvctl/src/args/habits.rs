@@ -49,8 +49,7 @@ pub(super) fn command(word: &str) -> Option<String> {
 /// Returns a pointer to kvutl if a refused command line asks for `snapshot restore`, which etcdctl had up to
 /// 3.5. Its flags are unknown here, and may stand anywhere.
 pub(super) fn moved_to_kvutl(words: &[OsString]) -> Option<String> {
-    let mut rest = words.iter().skip_while(|word| *word != "snapshot");
-    rest.any(|word| word == "restore").then(|| {
+    words.iter().skip_while(|word| *word != "snapshot").any(|word| word == "restore").then(|| {
         "\nSnapshots are restored offline, with kvutl:\n\tkvutl snapshot restore FILE --data-dir=DIR\n\n".to_owned()
     })
 }
@@ -59,8 +58,7 @@ pub(super) fn moved_to_kvutl(words: &[OsString]) -> Option<String> {
 pub(super) fn flag(word: &str) -> Option<String> {
     let name = word.split('=').next().unwrap_or(word);
     // A letter may be followed by its value.
-    let is_long = name.starts_with("--");
-    let letter = name.get(..2).filter(|_| !is_long);
+    let letter = if name.starts_with("--") { None } else { name.get(..2) };
     let ours = find(&FLAGS, name).or_else(|| find(&FLAGS, letter?))?;
     Some(format!("Did you mean {ours}?\n\n"))
 }

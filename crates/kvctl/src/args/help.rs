@@ -67,7 +67,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "upgrade",
         ],
     ),
-    ("Commands for daily work", DAILY),
+    ("Everyday commands", DAILY),
     ("Concurrency commands", &["elect", "lock"]),
     ("Authentication commands", &["auth", "role", "user"]),
     ("Utility commands", &["check", "completion", "help", "make-mirror", "options", "version"]),
@@ -101,7 +101,7 @@ pub(super) fn move_commands_first<'c>(
     (path, names)
 }
 
-/// Returns the place of the first word that is neither a flag nor the value of one.
+/// Returns the position of the first word that is neither a flag nor the value of one.
 fn first_plain(path: &[&Command], words: &[OsString]) -> Option<usize> {
     let mut at = 0;
     while let Some(word) = words.get(at) {
@@ -188,8 +188,8 @@ pub(super) fn usage(path: &[&Command]) -> String {
         text.push_str("\nAvailable Commands:\n");
         let mut below: Vec<&Command> = command.get_subcommands().collect();
         below.sort_by_key(|one| one.get_name());
-        let longest = below.iter().map(|one| one.get_name().len()).max();
-        let width = longest.unwrap_or(0).max(NAMES_WIDTH);
+        let width =
+            below.iter().map(|one| one.get_name().len()).max().unwrap_or(0).max(NAMES_WIDTH);
         for one in below {
             text.push_str(&listed(Some(one), width));
         }
@@ -245,8 +245,8 @@ fn is_near(word: &str, name: &str) -> bool {
 /// Suggests a flag for a mistyped one of the command at the end of `path`.
 pub(super) fn similar_flag(path: &[&Command], flag: &str) -> Option<String> {
     let word = flag.strip_prefix("--")?.split('=').next()?;
-    let arguments = path.iter().flat_map(|command| command.get_arguments());
-    let names = arguments.filter_map(|arg| arg.get_long());
+    let names =
+        path.iter().flat_map(|command| command.get_arguments()).filter_map(|arg| arg.get_long());
     let (name, _) = names
         .map(|name| (name, levenshtein(name, word)))
         .filter(|(name, distance)| *distance <= 2 && *distance < name.len() / 2)
@@ -257,7 +257,8 @@ pub(super) fn similar_flag(path: &[&Command], flag: &str) -> Option<String> {
 /// Says how to write a value that begins with a minus sign, if the command takes values.
 pub(super) fn as_value(path: &[&Command], word: &str) -> Option<String> {
     let command = path.last()?.get_name();
-    (command == "put").then(|| format!("For a value, write -- before it: put KEY -- {word}\n\n"))
+    (command == "put")
+        .then(|| format!("To use it as a value, put -- before it: put KEY -- {word}\n\n"))
 }
 
 /// Returns the text of `kvctl options`.

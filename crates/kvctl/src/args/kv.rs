@@ -40,7 +40,7 @@ pub(crate) struct GetArgs {
         value_name = "string",
         default_value = "",
         hide_default_value = true,
-        help = "Specify the time instead of the revision: 10m, 3d, 07:00, or 2026-05-04T12:00:00 in UTC"
+        help = "Read at this time instead of a revision: 10m, 3d, 07:00, or 2026-05-04T12:00:00 in UTC"
     )]
     pub(crate) at: String,
     /// Get only the keys
@@ -162,7 +162,7 @@ pub(crate) struct WatchArgs {
     /// get the previous key-value pair before the event happens
     #[arg(long = "prev-kv")]
     pub(crate) prev_kv: bool,
-    /// print one line for each event, with the time, the old value and the new one
+    /// print one line for each event, with the time and the old and new values
     #[arg(long)]
     pub(crate) diff: bool,
     #[command(flatten)]

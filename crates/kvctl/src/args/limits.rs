@@ -92,7 +92,7 @@ pub(crate) struct LimitSetArgs {
 }
 
 fn count(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| "give a whole number, 0 or more".to_owned())
+    text.parse().map_err(|_| "expected a whole number, 0 or more".to_owned())
 }
 
 /// Reads bytes, or a number with a unit.

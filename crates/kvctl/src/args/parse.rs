@@ -89,17 +89,18 @@ pub(crate) fn parse(
 
 /// Returns the global flags of the command line, for a profile.
 fn given_globals(root: &clap::Command, matches: &ArgMatches) -> Profile {
-    let globals = root.get_arguments().filter(|arg| arg.is_global_set());
-    let values = globals.filter_map(|arg| {
-        let name = arg.get_long()?;
-        let id = arg.get_id().as_str();
-        if name == "profile" || !is_set(matches, id) {
-            return None;
-        }
-        let values = matches.get_raw(id)?.map(|value| value.to_string_lossy());
-        Some((name.to_owned(), values.collect::<Vec<_>>().join(",")))
-    });
-    values.collect()
+    root.get_arguments()
+        .filter(|arg| arg.is_global_set())
+        .filter_map(|arg| {
+            let name = arg.get_long()?;
+            let id = arg.get_id().as_str();
+            if name == "profile" || !is_set(matches, id) {
+                return None;
+            }
+            let values = matches.get_raw(id)?.map(|value| value.to_string_lossy());
+            Some((name.to_owned(), values.collect::<Vec<_>>().join(",")))
+        })
+        .collect()
 }
 
 /// Returns the name of the chosen profile, and its flags that neither the command line nor the
@@ -170,19 +171,19 @@ fn failure(err: &clap::Error, root: &clap::Command, words: &[OsString]) -> Failu
         let parents = help::names(&path);
         let word = context(err, ContextKind::InvalidSubcommand).unwrap_or_default();
         let similar = help::similar(path[path.len() - 1], &word);
-        let habit = habits::command(&word).filter(|_| path.len() == 1 && similar.is_empty());
+        let habit =
+            if path.len() == 1 && similar.is_empty() { habits::command(&word) } else { None };
         let similar = habits::moved_to_kvutl(words).or(habit).unwrap_or(similar);
         let details = format!("{similar}Run '{parents} --help' for usage.\n");
         return Failure::error(format!("{text} for \"{parents}\"")).with_details(details);
     }
-    let hint = context(err, ContextKind::InvalidArg)
-        .filter(|_| err.kind() == ErrorKind::UnknownArgument)
-        .and_then(|flag| {
-            habits::moved_to_kvutl(words)
-                .or_else(|| habits::flag(&flag))
-                .or_else(|| help::similar_flag(&path, &flag))
-                .or_else(|| help::as_value(&path, &flag))
-        });
+    let hint = match context(err, ContextKind::InvalidArg) {
+        Some(flag) if err.kind() == ErrorKind::UnknownArgument => habits::moved_to_kvutl(words)
+            .or_else(|| habits::flag(&flag))
+            .or_else(|| help::similar_flag(&path, &flag))
+            .or_else(|| help::as_value(&path, &flag)),
+        _ => None,
+    };
     let usage = help::usage(&path);
     Failure::error(text).with_details(format!("{}{usage}\n", hint.unwrap_or_default()))
 }

@@ -17,8 +17,8 @@ use super::tools::CheckCommand;
 use super::{Command, LimitCommand, QuotaCommand, RoleCommand};
 use crate::failure::{Failure, Outcome};
 
-const CLIENT: &str = "name the client with --user or --address";
-const ENDPOINTS: &str = "name servers with --endpoints";
+const CLIENT: &str = "specify the client with --user or --address";
+const ENDPOINTS: &str = "specify servers with --endpoints";
 const NOTHING: &str = "this command takes no arguments";
 const RANGE: &str = "expected only a key and a range end; quote a key with spaces";
 const VALUE: &str = "quote a value with spaces";
@@ -88,7 +88,7 @@ fn put(args: &PutArgs) -> Outcome {
 
 /// Refuses surplus words of a watch.
 pub(super) fn watch(args: &WatchArgs) -> Outcome {
-    after(2, &args.keys, "a command needs -- before it")
+    after(2, &args.keys, "to run a command, put -- before it")
 }
 
 /// Refuses the first word after `taken` words.

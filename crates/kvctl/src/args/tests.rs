@@ -196,7 +196,7 @@ fn a_mistyped_flag_and_a_negative_value_are_understood() {
         (&["get", "a", "--perfix"][..], "Did you mean --prefix?\n"),
         (&["get", "a", "--endpoint=b:1"], "Did you mean --endpoints=HOST:PORT?\n"),
         (&["get", "a", "--comand-timeout=1s"], "Did you mean --command-timeout?\n"),
-        (&["put", "a", "-1"], "For a value, write -- before it: put KEY -- -1\n"),
+        (&["put", "a", "-1"], "To use it as a value, put -- before it: put KEY -- -1\n"),
     ] {
         let details = refused(words).details;
         assert!(details.starts_with(hint), "{words:?}: {details}");
@@ -214,7 +214,10 @@ fn negative_revisions_are_refused() {
         &["export", "--rev=-1"],
     ] {
         let message = refused(words).message;
-        assert!(message.ends_with("revisions begin at 1, and 0 is the current one"), "{message}");
+        assert!(
+            message.ends_with("revisions start at 1; use 0 for the current revision"),
+            "{message}"
+        );
     }
 }
 

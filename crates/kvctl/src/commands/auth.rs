@@ -41,8 +41,8 @@ pub(crate) async fn auth(
             let otherwise = "auth status command does not accept any arguments";
             none(&args.words, otherwise)?;
             let session = Session::open(globals, to).await?;
-            let answer = session.client.auth_status().await?;
-            session.printer.auth_status(to, &answer)
+            let response = session.client.auth_status().await?;
+            session.printer.auth_status(to, &response)
         }
     }
 }
@@ -74,31 +74,31 @@ pub(crate) async fn user(
             let otherwise = "user delete command requires user name as its argument";
             let [name] = count(&args.words, otherwise)?;
             let session = Session::open(globals, to).await?;
-            let answer = session.client.user_delete(&name).await?;
+            let response = session.client.user_delete(&name).await?;
             let line = format!("User {name} deleted");
-            session.printer.done(to, &Done::new(line, answer.header))
+            session.printer.done(to, &Done::new(line, response.header))
         }
         UserCommand::List(args) => {
             none(&args.words, "user list command requires no arguments")?;
             let session = Session::open(globals, to).await?;
-            let answer = session.client.user_list().await?;
-            session.printer.user_list(to, &answer)
+            let response = session.client.user_list().await?;
+            session.printer.user_list(to, &response)
         }
         UserCommand::GrantRole(args) => {
             let otherwise = "user grant command requires user name and role name as its argument";
             let [name, role] = count(&args.words, otherwise)?;
             let session = Session::open(globals, to).await?;
-            let answer = session.client.user_grant_role(&name, &role).await?;
+            let response = session.client.user_grant_role(&name, &role).await?;
             let line = format!("Role {role} is granted to user {name}");
-            session.printer.done(to, &Done::new(line, answer.header))
+            session.printer.done(to, &Done::new(line, response.header))
         }
         UserCommand::RevokeRole(args) => {
             let otherwise = "user revoke-role requires user name and role name as its argument";
             let [name, role] = count(&args.words, otherwise)?;
             let session = Session::open(globals, to).await?;
-            let answer = session.client.user_revoke_role(&name, &role).await?;
+            let response = session.client.user_revoke_role(&name, &role).await?;
             let line = format!("Role {role} is revoked from user {name}");
-            session.printer.done(to, &Done::new(line, answer.header))
+            session.printer.done(to, &Done::new(line, response.header))
         }
     }
 }
@@ -131,12 +131,12 @@ async fn user_get(globals: &Globals, args: &UserGetArgs, to: &mut Streams<'_>) -
     let otherwise = "user get command requires user name as its argument";
     let [name] = count(&args.words, otherwise)?;
     let session = Session::open(globals, to).await?;
-    let answer = session.client.user_get(&name).await?;
+    let response = session.client.user_get(&name).await?;
     if !args.detail {
-        return session.printer.user_get(to, &name, &answer);
+        return session.printer.user_get(to, &name, &response);
     }
     writeln!(to.out, "User: {name}")?;
-    for role in &answer.roles {
+    for role in &response.roles {
         writeln!(to.out)?;
         let permissions = session.client.role_get(role).await?;
         session.printer.role_get(to, role, &permissions)?;
@@ -167,30 +167,30 @@ pub(crate) async fn role(
             let otherwise = "role add command requires role name as its argument";
             let [name] = count(&args.words, otherwise)?;
             let session = Session::open(globals, to).await?;
-            let answer = session.client.role_add(&name).await?;
+            let response = session.client.role_add(&name).await?;
             let line = format!("Role {name} created");
-            session.printer.done(to, &Done::new(line, answer.header))
+            session.printer.done(to, &Done::new(line, response.header))
         }
         RoleCommand::Delete(args) => {
             let otherwise = "role delete command requires role name as its argument";
             let [name] = count(&args.words, otherwise)?;
             let session = Session::open(globals, to).await?;
-            let answer = session.client.role_delete(&name).await?;
+            let response = session.client.role_delete(&name).await?;
             let line = format!("Role {name} deleted");
-            session.printer.done(to, &Done::new(line, answer.header))
+            session.printer.done(to, &Done::new(line, response.header))
         }
         RoleCommand::Get(args) => {
             let otherwise = "role get command requires role name as its argument";
             let [name] = count(&args.words, otherwise)?;
             let session = Session::open(globals, to).await?;
-            let answer = session.client.role_get(&name).await?;
-            session.printer.role_get(to, &name, &answer)
+            let response = session.client.role_get(&name).await?;
+            session.printer.role_get(to, &name, &response)
         }
         RoleCommand::List(args) => {
             none(&args.words, "role list command requires no arguments")?;
             let session = Session::open(globals, to).await?;
-            let answer = session.client.role_list().await?;
-            session.printer.role_list(to, &answer)
+            let response = session.client.role_list().await?;
+            session.printer.role_list(to, &response)
         }
         RoleCommand::GrantPermission(args) => grant(globals, args, to).await,
         RoleCommand::RevokePermission(args) => revoke(globals, args, to).await,
@@ -216,10 +216,9 @@ async fn grant(globals: &Globals, args: &GrantPermissionArgs, to: &mut Streams<'
     let (key, end) = span(keys, args.prefix, args.from_key)?;
     let name = name.to_string_lossy();
     let session = Session::open(globals, to).await?;
-    let client = &session.client;
-    let answer = client.role_grant_permission(&name, kind, key, end).await?;
+    let response = session.client.role_grant_permission(&name, kind, key, end).await?;
     let line = format!("Role {name} updated");
-    session.printer.done(to, &Done::new(line, answer.header))
+    session.printer.done(to, &Done::new(line, response.header))
 }
 
 fn too_few_to_grant() -> Failure {
@@ -237,8 +236,7 @@ async fn revoke(globals: &Globals, args: &RevokePermissionArgs, to: &mut Streams
     let (key, end) = span(keys, args.prefix, args.from_key)?;
     let name = name.to_string_lossy();
     let session = Session::open(globals, to).await?;
-    let client = &session.client;
-    let answer = client.role_revoke_permission(&name, key, end.clone()).await?;
+    let response = session.client.role_revoke_permission(&name, key, end.clone()).await?;
     let key = keys[0].to_string_lossy();
     let what = match &end[..] {
         b"" => format!("key {key}"),
@@ -246,7 +244,7 @@ async fn revoke(globals: &Globals, args: &RevokePermissionArgs, to: &mut Streams
         end => format!("range [{key}, {})", String::from_utf8_lossy(end)),
     };
     let line = format!("Permission of {what} is revoked from role {name}");
-    session.printer.done(to, &Done::new(line, answer.header))
+    session.printer.done(to, &Done::new(line, response.header))
 }
 
 /// Returns the key and the end of a permission's range. The first possible key stands for an empty

@@ -35,7 +35,8 @@ fn member(args: &CertsArgs, common_name: &str, to: &mut Streams<'_>) -> Outcome 
     let words = words(args);
     let Some((name, hosts @ [_, ..])) = words.split_first() else {
         return Err(Failure::bad_args(
-            "certs member needs a name, and the hosts in the member's URLs: m0 10.0.0.1 m0.example.com",
+            "certs member requires a name and the hosts in the member's URLs, such as: m0 10.0.0.1 \
+             m0.example.com",
         ));
     };
     let hosts = hosts.iter().flat_map(|hosts| hosts.split(','));
@@ -60,11 +61,11 @@ fn member(args: &CertsArgs, common_name: &str, to: &mut Streams<'_>) -> Outcome 
 
 fn user(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
     let [name] = &words(args)[..] else {
-        return Err(Failure::bad_args("certs user needs one name, such as root"));
+        return Err(Failure::bad_args("certs user requires one name, such as root"));
     };
     if name == MEMBER_COMMON_NAME {
         return Err(Failure::bad_args(format!(
-            "{name} is the common name of members: choose another name"
+            "{name} is reserved as the common name of member certificates: choose another name"
         )));
     }
     let subject = Subject { common_name: name.clone(), hosts: BTreeSet::new() };
@@ -92,7 +93,7 @@ fn renew(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
         authority.renew(name, validity)?;
         writeln!(to.err, "Renewed {} for {} days.", authority.file(name, "crt"), args.days)?;
     }
-    writeln!(to.err, "Copy the files over the old ones. Members read them without a restart.")?;
+    writeln!(to.err, "Copy the files over the old ones. Members reload them without a restart.")?;
     warn_of_expiry(args, &authority, to)
 }
 
@@ -118,7 +119,7 @@ fn issue(
         [(name, "crt"), (name, "key"), (CA, "crt")].map(|(name, kind)| authority.file(name, kind));
     if authority.subject(name)?.is_some_and(|old| old.is_member() != subject.is_member()) {
         return Err(Failure::error(format!(
-            "{} is of another kind: choose another name",
+            "{} already exists, and a member and a user cannot share a name: choose another name",
             files[0]
         )));
     }
@@ -164,7 +165,8 @@ fn warn_of_expiry(args: &CertsArgs, authority: &Authority, to: &mut Streams<'_>)
         let dir = shell_word(args.dir.as_os_str().as_encoded_bytes());
         writeln!(
             to.err,
-            "The CA expires before that. `kvctl certs renew {CA} --dir={dir}` renews it, with the same key."
+            "The CA expires before this certificate does. To renew the CA with the same key, run \
+             `kvctl certs renew {CA} --dir={dir}`."
         )?;
     }
     Ok(())
@@ -189,7 +191,8 @@ fn check_name(name: &str) -> Outcome {
         || !name.chars().all(is_allowed_in_name)
     {
         return Err(Failure::bad_args(format!(
-            "{name:?} cannot name a certificate: use letters, digits and -_.@:, and not {CA}"
+            "{name:?} is not a valid certificate name: use letters, digits and -_.@: (the name {CA} is \
+             reserved)"
         )));
     }
     Ok(())

@@ -213,8 +213,7 @@ async fn clean_up(client: &Client, args: &PerfArgs, to: &mut Streams<'_>) -> Out
 /// Compacts the history up to `revision`, and waits until it is gone from the disk.
 pub(crate) async fn compact(client: &Client, revision: i64, to: &mut Streams<'_>) -> Outcome {
     writeln!(to.out, "Compacting with revision {revision}")?;
-    let client = client.with_timeout(CLEANUP_TIMEOUT);
-    client.compact(revision, true).await?;
+    client.with_timeout(CLEANUP_TIMEOUT).compact(revision, true).await?;
     writeln!(to.out, "Compacted with revision {revision}")?;
     Ok(())
 }

@@ -134,6 +134,6 @@ fn ignored_signals() -> Option<u128> {
 
 fn listen(signal: Signal) -> Result<(Signal, unix::Signal), Failure> {
     let listener = unix::signal(SignalKind::from_raw(signal.as_raw()))
-        .map_err(|err| Failure::error(format!("cannot listen to signals: {err}")))?;
+        .map_err(|err| Failure::error(format!("cannot install signal handlers: {err}")))?;
     Ok((signal, listener))
 }

@@ -58,9 +58,9 @@ where
     let (Some(client), Ok(runtime)) = (client, runtime(1)) else {
         return Vec::new();
     };
-    let answer = runtime.block_on(async { tokio::time::timeout(PATIENCE, names(client)).await });
+    let response = runtime.block_on(async { tokio::time::timeout(PATIENCE, names(client)).await });
     // A shell has no place for an error.
-    answer.ok().and_then(Result::ok).unwrap_or_default()
+    response.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Returns the keys that begin with `begun`, up to the next slash as files are.
@@ -74,9 +74,10 @@ fn keys(globals: &Globals, begun: &str) -> Names {
                 continue;
             };
             // The command would read a key such as `--prefix` as a flag.
-            let Some(rest) = key.strip_prefix(begun).filter(|_| !key.starts_with('-')) else {
+            if key.starts_with('-') {
                 continue;
-            };
+            }
+            let Some(rest) = key.strip_prefix(begun) else { continue };
             let end = rest.find('/').map_or(key.len(), |at| begun.len() + at + 1);
             names.insert(key[..end].to_owned(), String::new());
         }
@@ -103,8 +104,7 @@ fn matching(names: Vec<String>, begun: &str) -> Names {
 
 async fn members(client: Client) -> Result<Names> {
     let members = client.member_list(false).await?.members;
-    let named = members.into_iter().map(|member| (format!("{:x}", member.id), member.name));
-    Ok(named.collect())
+    Ok(members.into_iter().map(|member| (format!("{:x}", member.id), member.name)).collect())
 }
 
 async fn leases(client: Client) -> Result<Names> {

@@ -19,7 +19,7 @@ use crate::failure::{Diagnosis, Failure, Outcome};
 
 /// Time for the question to which cluster an endpoint belongs.
 const BEFORE: Duration = Duration::from_millis(300);
-/// Time that slower endpoints have after the first answer. A member that is switched off must not delay
+/// Time that slower endpoints have after the first response. A member that is switched off must not delay
 /// every command.
 const GRACE: Duration = Duration::from_millis(100);
 /// Time for each question after a failure.
@@ -153,8 +153,9 @@ async fn of_login(client: &Client, endpoint: &str) -> String {
     }
     let connected = metrics.sum(roster::ACTIVE_PEERS);
     format!(
-        "{endpoint} has no leader, so it accepts no logins or writes. It reaches {connected} of {others} \
-         other members.\n  {START_MISSING} If they are lost for good, `kvctl doctor` names the newest copy.\n"
+        "{endpoint} has no leader, so it accepts no logins or writes. It reaches {connected} of \
+         {others} other members.\n  {START_MISSING} If they are permanently lost, `kvctl doctor` \
+         identifies the newest copy of the data.\n"
     )
 }
 
@@ -168,24 +169,23 @@ async fn each(
     grace: Duration,
 ) -> Vec<(String, StatusResult)> {
     let mut questions = JoinSet::new();
-    for (place, endpoint) in endpoints.into_iter().enumerate() {
+    for (position, endpoint) in endpoints.into_iter().enumerate() {
         let client = client.clone();
         questions.spawn(async move {
-            let answer = client.status(&endpoint).await;
-            (place, endpoint, answer)
+            let response = client.status(&endpoint).await;
+            (position, endpoint, response)
         });
     }
     let mut answers = Vec::new();
     answers.extend(questions.join_next().await);
     let others = async {
-        while let Some(answer) = questions.join_next().await {
-            answers.push(answer);
+        while let Some(response) = questions.join_next().await {
+            answers.push(response);
         }
     };
     // What is missing after that is not waited for.
     drop(tokio::time::timeout(grace, others).await);
     let mut answers: Vec<_> = answers.into_iter().filter_map(Result::ok).collect();
-    answers.sort_by_key(|(place, ..)| *place);
-    let answers = answers.into_iter();
-    answers.map(|(_, endpoint, answer)| (endpoint, answer)).collect()
+    answers.sort_by_key(|(position, ..)| *position);
+    answers.into_iter().map(|(_, endpoint, response)| (endpoint, response)).collect()
 }

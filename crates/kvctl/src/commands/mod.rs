@@ -145,7 +145,10 @@ fn runtime(threads: usize) -> Result<Runtime, Failure> {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
-    builder.enable_all().build().map_err(|err| Failure::error(format!("cannot start: {err}")))
+    builder
+        .enable_all()
+        .build()
+        .map_err(|err| Failure::error(format!("cannot start the async runtime: {err}")))
 }
 
 /// Reads `--consistency`: `l` is false, `s` is true.

@@ -14,7 +14,7 @@ pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome
             let name = only(&args.words)?;
             if args.flags.is_empty() {
                 let message = "profile add saves the global flags on its command line, such as \
-                               --endpoints, --cacert and --user: give at least one";
+                    --endpoints, --cacert and --user: specify at least one";
                 return Err(Failure::bad_args(message));
             }
             profiles.profiles.insert(name.clone(), args.flags.clone());

@@ -38,7 +38,7 @@ pub(crate) async fn password(prompt: &str, to: &mut Streams<'_>) -> Result<Strin
     let line = match read {
         Ok(Ok(line)) => line,
         Ok(Err(err)) => return Err(failed(&err)),
-        Err(_) => return Err(Failure::error("the terminal cannot be read")),
+        Err(_) => return Err(Failure::error("cannot read from the terminal")),
     };
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
@@ -75,7 +75,7 @@ pub(crate) fn password_from_stdin() -> String {
 }
 
 fn failed(err: &io::Error) -> Failure {
-    Failure::error(format!("the terminal cannot be read: {err}"))
+    Failure::error(format!("cannot read from the terminal: {err}"))
 }
 
 /// Hides what is typed for as long as it lives. Does nothing without a terminal.

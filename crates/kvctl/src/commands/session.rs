@@ -207,7 +207,7 @@ pub(crate) async fn destination(
 /// Reads the JSON of a member's report.
 pub(crate) fn read_report<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
     serde_json::from_str(text)
-        .map_err(|error| Failure::error(format!("the answer cannot be read: {error}")))
+        .map_err(|error| Failure::error(format!("cannot parse the server's response: {error}")))
 }
 
 /// Returns `None`, the default, for 0 and less.

@@ -35,7 +35,7 @@ impl Outage {
         let mut request = pin!(request);
         loop {
             tokio::select! {
-                answer = &mut request => return answer,
+                response = &mut request => return response,
                 () = self.tell() => {}
             }
         }

@@ -19,12 +19,12 @@ use crate::failure::{Failure, Outcome};
 use crate::go_text::json::{Object, array, base64, string};
 
 pub(super) struct Json {
-    /// Print IDs as hexadecimal strings. As in etcdctl, only the answers of member commands do.
+    /// Print IDs as hexadecimal strings. As in etcdctl, only the responses of member commands do.
     pub(super) hex: bool,
 }
 
 impl Json {
-    /// Formats the answer of a member command, the only kind with hexadecimal IDs.
+    /// Formats the response of a member command, the only kind with hexadecimal IDs.
     fn members(
         &self,
         of: Option<&ResponseHeader>,
@@ -206,8 +206,9 @@ impl Printer for Json {
     }
 
     fn autopilot(&self, to: &mut Streams<'_>, status: &Status) -> Outcome {
-        let text = serde_json::to_string(status)
-            .map_err(|error| Failure::error(format!("cannot print: {error}")))?;
+        let text = serde_json::to_string(status).map_err(|error| {
+            Failure::error(format!("cannot encode the output as JSON: {error}"))
+        })?;
         line(to, &text)
     }
 
@@ -277,7 +278,7 @@ fn header(header: Option<&ResponseHeader>) -> Option<String> {
     })
 }
 
-/// Adds the header's fields to the answer itself, as Go does for an embedded message.
+/// Adds the header's fields to the response itself, as Go does for an embedded message.
 fn flat(header: Option<&ResponseHeader>) -> Object {
     let header = header.copied().unwrap_or_default();
     Object::new()

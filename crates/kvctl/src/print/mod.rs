@@ -1,6 +1,6 @@
 //! Prints answers: one trait, with one implementation for each format.
 //!
-//! The output equals etcdctl's, byte for byte. As in etcdctl, a format that an answer does not have
+//! The output equals etcdctl's, byte for byte. As in etcdctl, a format that a response does not have
 //! is refused after the request was made, with its own exit code.
 
 use std::io::Write;
@@ -69,13 +69,13 @@ pub(crate) struct Watched {
     pub(crate) cancel_reason: String,
 }
 
-/// An answer without data: the request was carried out.
+/// A response without data: the request was carried out.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Done {
     /// The line of the simple format.
     line: String,
     header: Option<ResponseHeader>,
-    /// The cluster's version in the answer to a downgrade.
+    /// The cluster's version in the response to a downgrade.
     pub(crate) version: String,
     /// True if etcdctl has the fields format for this answer.
     has_fields: bool,
@@ -234,18 +234,18 @@ pub(crate) fn printer(format: &str, hex: bool) -> Result<Box<dyn Printer>, Failu
     })
 }
 
-/// Turns the client's answer to a get back into the server's, for printing.
-pub(crate) fn ranged(answer: GetResponse) -> RangeResponse {
+/// Turns the client's response to a get back into the server's, for printing.
+pub(crate) fn ranged(response: GetResponse) -> RangeResponse {
     RangeResponse {
-        header: answer.header,
-        kvs: answer.kvs.iter().map(|kv| kv.encode_to_vec().into()).collect(),
-        more: answer.more,
-        count: answer.count,
+        header: response.header,
+        kvs: response.kvs.iter().map(|kv| kv.encode_to_vec().into()).collect(),
+        more: response.more,
+        count: response.count,
     }
 }
 
-fn decode(answer: &RangeResponse) -> Result<Vec<KeyValue>, Failure> {
-    answer
+fn decode(response: &RangeResponse) -> Result<Vec<KeyValue>, Failure> {
+    response
         .decode_kvs()
-        .map_err(|err| Failure::error(format!("the answer could not be decoded: {err}")))
+        .map_err(|err| Failure::error(format!("the response could not be decoded: {err}")))
 }

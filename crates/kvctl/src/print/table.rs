@@ -15,9 +15,9 @@ impl Printer for Table {
         "table"
     }
 
-    fn member_list(&self, to: &mut Streams<'_>, answer: &MemberListResponse) -> Outcome {
+    fn member_list(&self, to: &mut Streams<'_>, response: &MemberListResponse) -> Outcome {
         let header = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
-        boxed(to, &header, &member_rows(answer))
+        boxed(to, &header, &member_rows(response))
     }
 
     fn endpoint_health(&self, to: &mut Streams<'_>, all: &[EndpointHealth]) -> Outcome {
@@ -86,8 +86,8 @@ pub(super) fn snapshot_row(status: &SnapshotStatus) -> Vec<String> {
     ]
 }
 
-pub(super) fn member_rows(answer: &MemberListResponse) -> Vec<Vec<String>> {
-    answer
+pub(super) fn member_rows(response: &MemberListResponse) -> Vec<Vec<String>> {
+    response
         .members
         .iter()
         .map(|member| {

@@ -38,7 +38,7 @@ pub(super) struct Words {
 
 /// Reads `words`, and `environment` for global flags that are not among them.
 ///
-/// Errors: the command is unknown.
+/// Fails if the command is unknown.
 pub(super) fn parse(words: &[String], environment: &BTreeMap<String, String>) -> Outcome<Parsed> {
     let mut reading = ArgsParser::default();
     let mut rest = words.iter();
@@ -117,7 +117,7 @@ impl ArgsParser {
             }
             Some(_) => Ok(true),
             None if UNBUILT.contains(&word) => Err(Failure::bad_args(format!(
-                "kvctl has no '{word}' for API 2; see kvctl's API 3 (KVCTL_API=3)"
+                "'{word}' is not supported with API 2; use API 3 (KVCTL_API=3)"
             ))),
             None => Err(Failure::new(NO_TOPIC, format!("No help topic for '{word}'\n"))),
         }
@@ -138,8 +138,7 @@ impl ArgsParser {
             "version" | "v" if self.command.is_none() => return Err(Parsed::Version),
             _ => {}
         }
-        let of_command = self.command.map_or(&[][..], |command| command.flags);
-        let mut flags = of_command.iter().chain(GLOBALS);
+        let mut flags = self.command.map_or(&[][..], |command| command.flags).iter().chain(GLOBALS);
         let Some(flag) = flags.find(|flag| flag.name == name || flag.short == name) else {
             return Err(self.misused(format!("flag provided but not defined: -{name}")));
         };
@@ -218,15 +217,14 @@ impl Words {
 
     /// Returns the first argument.
     ///
-    /// Errors: there is none.
+    /// Fails if there is none.
     pub(super) fn key(&self) -> Outcome<&str> {
-        let key = self.args.first();
-        key.map(String::as_str).ok_or_else(|| Failure::bad_args("key required"))
+        self.args.first().map(String::as_str).ok_or_else(|| Failure::bad_args("key required"))
     }
 
     /// Returns the second argument, or else the text of standard input.
     ///
-    /// Errors: both are missing, or there is a third argument, which etcdctl ignores.
+    /// Fails if both are missing, or there is a third argument, which etcdctl ignores.
     pub(super) fn value(&self) -> Outcome<String> {
         if let Some(word) = self.args.get(2) {
             let message = format!("unexpected argument {word:?}: quote a value with spaces");

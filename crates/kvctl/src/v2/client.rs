@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// etcdctl's default of `--total-timeout`.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A member in the answer of `/v2/members`.
+/// A member in the response of `/v2/members`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Member {
@@ -39,7 +39,7 @@ pub(super) struct Member {
 /// The reason why a request failed.
 #[derive(Clone, Debug)]
 pub(super) enum Error {
-    /// The error of one endpoint, or an error about its answer.
+    /// The error of one endpoint, or an error about its response.
     One(NoAnswer),
     /// The error of each endpoint.
     All(Vec<NoAnswer>),
@@ -99,7 +99,7 @@ impl Client {
     /// Makes a client of the endpoints in the flags or in the domain's records, and does not ask
     /// them for others.
     ///
-    /// Errors: the domain has no endpoints, the TLS files do not fit together, or the password is
+    /// Fails if the domain has no endpoints, the TLS files do not fit together, or the password is
     /// missing.
     pub(super) async fn without_sync(words: &Words, to: &mut Streams<'_>) -> Outcome<Client> {
         let mut endpoints = discovered(words, to).await?;
@@ -130,7 +130,7 @@ impl Client {
 
     /// Makes a client of all members' endpoints, or with `--no-sync` of the given ones.
     ///
-    /// Errors: no endpoint can be reached, or the members publish none.
+    /// Fails if no endpoint can be reached, or the members publish none.
     pub(super) async fn new(words: &Words, to: &mut Streams<'_>) -> Outcome<Client> {
         let mut client = Client::without_sync(words, to).await?;
         if !words.is("no-sync") {
@@ -183,39 +183,40 @@ impl Client {
         once: bool,
         to: &mut Streams<'_>,
     ) -> Result<HttpResponse, Error> {
-        let deadline = self.total.filter(|_| !action.waits).map(|total| Instant::now() + total);
+        let deadline =
+            if action.waits { None } else { self.total.map(|total| Instant::now() + total) };
         let mut errors = Vec::new();
-        for turn in 0..self.endpoints.len() {
-            let place = (self.pinned + turn) % self.endpoints.len();
-            let endpoint = self.endpoints[place].clone();
+        for attempt in 0..self.endpoints.len() {
+            let position = (self.pinned + attempt) % self.endpoints.len();
+            let endpoint = self.endpoints[position].clone();
             if self.debug {
                 // A message that cannot be printed does not stop the command.
                 let _ = writeln!(to.err, "cURL Command: {}", curl(&endpoint, action));
             }
             let sent = exchange::send(&endpoint, action, &self.access, self.limit);
-            let answer = match deadline {
+            let response = match deadline {
                 Some(deadline) => match tokio::time::timeout_at(deadline, sent).await {
-                    Ok(answer) => answer,
+                    Ok(response) => response,
                     Err(_) => return Err(Error::other("context deadline exceeded")),
                 },
                 None => sent.await,
             };
-            let error = match answer {
-                Ok(answer) if !answer.status.is_server_error() => {
-                    self.pinned = place;
-                    return Ok(answer);
+            let error = match response {
+                Ok(response) if !response.status.is_server_error() => {
+                    self.pinned = position;
+                    return Ok(response);
                 }
-                Ok(answer) => NoAnswer::other(match answer.status.as_u16() {
+                Ok(response) => NoAnswer::other(match response.status.as_u16() {
                     500 | 503 => format!("client: etcd member {endpoint} has no leader"),
                     _ => format!(
                         "client: etcd member {endpoint} returns server error [{}]",
-                        answer.status.canonical_reason().unwrap_or_default()
+                        response.status.canonical_reason().unwrap_or_default()
                     ),
                 }),
                 Err(error) => error,
             };
             if once {
-                self.pinned = (place + 1) % self.endpoints.len();
+                self.pinned = (position + 1) % self.endpoints.len();
                 return Err(Error::One(error));
             }
             errors.push(error);
@@ -230,9 +231,9 @@ impl Client {
             members: Vec<Member>,
         }
         let action = Action::new(Method::GET, "/v2/members");
-        let answer = self.send(&action, false, to).await?;
-        expect(&answer, &[200])?;
-        let members: Members = serde_json::from_slice(&answer.body)
+        let response = self.send(&action, false, to).await?;
+        expect(&response, &[200])?;
+        let members: Members = serde_json::from_slice(&response.body)
             .map_err(|error| Error::other(error.to_string()))?;
         Ok(members.members)
     }
@@ -245,8 +246,7 @@ async fn discovered(words: &Words, to: &mut Streams<'_>) -> Outcome<Vec<String>>
         return Ok(Vec::new());
     }
     let discovery = Discovery { domain, name: "", is_insecure: words.is("insecure-discovery") };
-    let endpoints = discovery::endpoints(discovery, to).await;
-    endpoints.map_err(|failure| Failure::bad_args(failure.message))
+    discovery::endpoints(discovery, to).await.map_err(|failure| Failure::bad_args(failure.message))
 }
 
 /// Returns the endpoints of `--endpoints` and its old names, or etcdctl's default.
@@ -302,8 +302,8 @@ async fn authorization(words: &Words, to: &mut Streams<'_>) -> Outcome<Option<St
 }
 
 /// Refuses an answer with any other status.
-pub(super) fn expect(answer: &HttpResponse, statuses: &[u16]) -> Result<(), Error> {
-    let status = answer.status.as_u16();
+pub(super) fn expect(response: &HttpResponse, statuses: &[u16]) -> Result<(), Error> {
+    let status = response.status.as_u16();
     if statuses.contains(&status) {
         Ok(())
     } else {

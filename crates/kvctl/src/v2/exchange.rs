@@ -7,7 +7,7 @@ use http::{Method, StatusCode, Uri, header};
 use kvd_client::{Endpoint, TlsOptions, connect_http1, http1};
 use tokio::time::timeout;
 
-/// The reason why there is no answer.
+/// The reason why there is no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NoAnswer {
     /// The text in Go's words.
@@ -42,7 +42,7 @@ pub(super) struct Action {
     pub(super) target: String,
     /// The content type and the body.
     pub(super) body: Option<(&'static str, String)>,
-    /// The answer comes when a key changes, so it has no time limit.
+    /// The response comes when a key changes, so it has no time limit.
     pub(super) waits: bool,
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Access {
     pub(super) authorization: Option<String>,
 }
 
-/// Sends a request to an endpoint, `http://host:port`, and reads the answer.
+/// Sends a request to an endpoint, `http://host:port`, and reads the response.
 ///
 /// `limit`: most time until the headers arrive.
 pub(super) async fn send(
@@ -71,8 +71,8 @@ pub(super) async fn send(
     limit: Option<Duration>,
 ) -> Result<HttpResponse, NoAnswer> {
     let headers = exchange(endpoint, action, access);
-    let response = match limit.filter(|_| !action.waits) {
-        Some(limit) => match timeout(limit, headers).await {
+    let response = match limit {
+        Some(limit) if !action.waits => match timeout(limit, headers).await {
             Ok(response) => response?,
             Err(_) => {
                 return Err(NoAnswer::other(format!(
@@ -80,7 +80,7 @@ pub(super) async fn send(
                 )));
             }
         },
-        None => headers.await?,
+        _ => headers.await?,
     };
     let status = response.status();
     let index =
@@ -112,8 +112,8 @@ async fn exchange(
         }
     };
     let address = format!("{}:{port}", uri.host().unwrap_or_default());
-    let place = Endpoint::parse(endpoint).map_err(|error| NoAnswer::other(error.to_string()))?;
-    let stream = connect_http1(&place, &access.tls).await.map_err(|error| {
+    let server = Endpoint::parse(endpoint).map_err(|error| NoAnswer::other(error.to_string()))?;
+    let stream = connect_http1(&server, &access.tls).await.map_err(|error| {
         NoAnswer::connection(if is_unknown_name(&error) {
             format!("dial tcp: lookup {}: no such host", uri.host().unwrap_or_default())
         } else {
@@ -134,8 +134,7 @@ async fn exchange(
         body = Bytes::from(content.clone());
     }
     let request = request.body(body).map_err(|error| NoAnswer::other(error.to_string()))?;
-    let response = http1::send(stream, request).await;
-    response.map_err(|error| NoAnswer::connection(error.to_string()))
+    http1::send(stream, request).await.map_err(|error| NoAnswer::connection(error.to_string()))
 }
 
 /// Reports whether the host's name is unknown. The system's resolver tells that by its text alone.

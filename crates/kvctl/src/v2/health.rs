@@ -13,10 +13,10 @@ use crate::print::Streams;
 
 /// Time between checks with `--forever`.
 const PAUSE: Duration = Duration::from_secs(10);
-/// Most time for one member's answer. Once connected, etcdctl waits without a limit.
+/// Most time for one member's response. Once connected, etcdctl waits without a limit.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The answer of `/health`: a text, or a boolean before etcd 3.0.
+/// The response of `/health`: a text, or a boolean before etcd 3.0.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Health {
@@ -93,10 +93,10 @@ async fn is_healthy(member: &Member, access: &Access, to: &mut Streams<'_>) -> O
 
 async fn health(url: &str, access: &Access) -> Result<bool, String> {
     let action = Action::new(Method::GET, "/health");
-    let answer = exchange::send(url, &action, access, Some(ANSWER_DEADLINE))
+    let response = exchange::send(url, &action, access, Some(ANSWER_DEADLINE))
         .await
         .map_err(|error| format!("Get \"{url}/health\": {}", error.text))?;
-    match serde_json::from_slice(&answer.body) {
+    match serde_json::from_slice(&response.body) {
         Ok(Health::Text { health }) => Ok(health == "true"),
         Ok(Health::Flag { health }) => Ok(health),
         Err(error) => Err(error.to_string()),

@@ -34,8 +34,8 @@ pub(super) fn target(key: &str, query: Vec<(&str, String)>) -> String {
 
 async fn send(words: &Words, action: Action, once: bool, to: &mut Streams<'_>) -> Outcome<Reply> {
     let mut client = Client::new(words, to).await?;
-    let answer = client.send(&action, once, to).await;
-    let reply = answer.and_then(|answer| print::read(&answer));
+    let response = client.send(&action, once, to).await;
+    let reply = response.and_then(|response| print::read(&response));
     match reply {
         Ok(Some(reply)) => Ok(reply),
         Ok(None) => Err(Failure::error(SERVER_ERROR, "client: response body is empty")),

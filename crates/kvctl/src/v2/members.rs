@@ -55,9 +55,9 @@ pub(super) async fn list(words: &Words, to: &mut Streams<'_>) -> Outcome {
 
 async fn leader(client: &mut Client, to: &mut Streams<'_>) -> Result<Member, Error> {
     let action = Action::new(Method::GET, "/v2/members/leader");
-    let answer = client.send(&action, false, to).await?;
-    expect(&answer, &[200])?;
-    serde_json::from_slice(&answer.body).map_err(|error| Error::other(error.to_string()))
+    let response = client.send(&action, false, to).await?;
+    expect(&response, &[200])?;
+    serde_json::from_slice(&response.body).map_err(|error| Error::other(error.to_string()))
 }
 
 /// `member add NAME URL`.
@@ -69,13 +69,13 @@ pub(super) async fn add(words: &Words, to: &mut Streams<'_>) -> Outcome {
     check_url(url)?;
     let mut action = Action::new(Method::POST, "/v2/members");
     action.body = Some(("application/json", urls([url.as_str()])));
-    let answer = client.send(&action, false, to).await.map_err(bare)?;
-    expect(&answer, &[201, 409]).map_err(bare)?;
-    if answer.status.as_u16() != 201 {
-        return Err(refused(&answer.body));
+    let response = client.send(&action, false, to).await.map_err(bare)?;
+    expect(&response, &[201, 409]).map_err(bare)?;
+    if response.status.as_u16() != 201 {
+        return Err(refused(&response.body));
     }
     let added: Member =
-        serde_json::from_slice(&answer.body).map_err(|error| failure(error.to_string()))?;
+        serde_json::from_slice(&response.body).map_err(|error| failure(error.to_string()))?;
     writeln!(to.out, "Added member named {name} with ID {} to cluster", added.id)?;
     let mut initial = Vec::new();
     for member in client.members(to).await.map_err(bare)? {
@@ -113,13 +113,17 @@ pub(super) async fn remove(words: &Words, to: &mut Streams<'_>) -> Outcome {
         return Err(failure(format!("Couldn't find a member in the cluster with an ID of {id}.")));
     }
     let action = Action::new(Method::DELETE, format!("/v2/members/{}", path(id)));
-    let removed = client.send(&action, false, to).await;
-    removed.and_then(|answer| expect(&answer, &[204, 410])).map_err(|error| {
-        Failure::new(
-            BAD_ARGS,
-            format!("Received an error trying to remove member {id}: {}", error.text()),
-        )
-    })?;
+    client
+        .send(&action, false, to)
+        .await
+        .and_then(|response| expect(&response, &[204, 410]))
+        .map_err(|error| {
+            let reason = error.text();
+            Failure::new(
+                BAD_ARGS,
+                format!("Received an error trying to remove member {id}: {reason}"),
+            )
+        })?;
     writeln!(to.out, "Removed member {id} from cluster")?;
     Ok(())
 }
@@ -138,18 +142,17 @@ pub(super) async fn update(words: &Words, to: &mut Streams<'_>) -> Outcome {
     }
     let mut action = Action::new(Method::PUT, format!("/v2/members/{}", path(id)));
     action.body = Some(("application/json", urls(peer_urls.split(','))));
-    let answer = client.send(&action, false, to).await.map_err(bare)?;
-    expect(&answer, &[204, 404, 409]).map_err(bare)?;
-    if answer.status.as_u16() != 204 {
-        return Err(refused(&answer.body));
+    let response = client.send(&action, false, to).await.map_err(bare)?;
+    expect(&response, &[204, 404, 409]).map_err(bare)?;
+    if response.status.as_u16() != 204 {
+        return Err(refused(&response.body));
     }
     writeln!(to.out, "Updated member with ID {id} in cluster")?;
     Ok(())
 }
 
 fn check_url(url: &str) -> Outcome {
-    let url = Url::parse(url).map_err(|error| failure(error.to_string()));
-    url.map(drop)
+    Url::parse(url).map_err(|error| failure(error.to_string())).map(drop)
 }
 
 fn refused(body: &[u8]) -> Failure {

@@ -99,7 +99,7 @@ async fn command(words: &Words, to: &mut Streams<'_>) -> Outcome {
         "updatedir" => keys::set_directory(words, Some(true), to).await,
         "rm" | "rmdir" => keys::rm(words, to).await,
         other => Err(Failure::bad_args(format!(
-            "kvctl has no '{other}' for API 2; its API 3 (KVCTL_API=3) has users, roles, auth and \
+            "'{other}' is not supported with API 2; use API 3 (KVCTL_API=3) for users, roles, auth and \
              snapshots"
         ))),
     }

@@ -42,18 +42,18 @@ struct Refusal {
     index: u64,
 }
 
-/// Reads an answer of `/v2/keys`. Returns `None` if its body is empty.
-pub(super) fn read(answer: &HttpResponse) -> Result<Option<Reply>, Error> {
-    if answer.status.is_success() {
-        if answer.body.is_empty() {
+/// Reads a response of `/v2/keys`. Returns `None` if its body is empty.
+pub(super) fn read(response: &HttpResponse) -> Result<Option<Reply>, Error> {
+    if response.status.is_success() {
+        if response.body.is_empty() {
             return Ok(None);
         }
-        let mut reply: Reply = serde_json::from_slice(&answer.body).map_err(refuse_reply)?;
-        reply.index = answer.index;
+        let mut reply: Reply = serde_json::from_slice(&response.body).map_err(refuse_reply)?;
+        reply.index = response.index;
         return Ok(Some(reply));
     }
     let Refusal { error_code, message, cause, index } =
-        serde_json::from_slice(&answer.body).map_err(refuse_reply)?;
+        serde_json::from_slice(&response.body).map_err(refuse_reply)?;
     Err(Error::other(format!("{error_code}: {message} ({cause}) [{index}]")))
 }
 

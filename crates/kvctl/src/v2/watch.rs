@@ -42,9 +42,9 @@ impl<'a> Watcher<'a> {
             ];
             let mut action = Action::new(Method::GET, target(self.key, query));
             action.waits = true;
-            let answer = self.client.send(&action, false, to).await;
-            let reply = answer
-                .and_then(|answer| print::read(&answer))
+            let response = self.client.send(&action, false, to).await;
+            let reply = response
+                .and_then(|response| print::read(&response))
                 .map_err(|error| error.into_failure(SERVER_ERROR))?;
             // No reply means that the server has closed the watch, so it begins again.
             if let Some(reply) = reply {

@@ -138,7 +138,9 @@ impl Authority {
         }
         let (der, certificate) = read_certificate(&file, 0)?;
         if !kvd_tls::has_issued(&self.der, &der) {
-            return Err(failed(&file)("another CA has signed it: move it out of this directory"));
+            return Err(failed(&file)(
+                "it was signed by another CA: move it out of this directory",
+            ));
         }
         let addresses = certificate.addresses.iter().map(ToString::to_string);
         Ok(Some(Subject {
@@ -205,7 +207,7 @@ impl Authority {
         let file = path(&self.dir, CA, "crt");
         if !kvd_tls::has_issued(&self.der, &self.der) {
             return Err(failed(&file)(
-                "it is not self-signed: renew it with the CA that has signed it",
+                "it is not self-signed: renew it with the CA that issued it",
             ));
         }
         self.renew(CA, DAY * CA_DAYS)?;
@@ -239,7 +241,7 @@ impl Authority {
     fn sign(&self, content: Content) -> Result<String, Failure> {
         let der = CertificateDer::from(content.sign(&self.key).map_err(failed(&self.dir))?);
         if !kvd_tls::has_issued(&self.der, &der) {
-            return Err(failed(&self.dir)("ca.key does not belong to ca.crt: use another --dir"));
+            return Err(failed(&self.dir)("ca.key does not match ca.crt: use another --dir"));
         }
         let lines: String =
             der.chunks(PEM_LINE_BYTES).map(|line| STANDARD.encode(line) + "\n").collect();

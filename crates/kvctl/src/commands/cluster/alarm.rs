@@ -12,8 +12,8 @@ pub(crate) async fn list(globals: &Globals, words: &[OsString], to: &mut Streams
         return Err(Failure::bad_args("alarm list command accepts no arguments"));
     }
     let session = Session::open(globals, to).await?;
-    let answer = session.client.alarm_list().await?;
-    session.printer.alarm(to, &answer)
+    let response = session.client.alarm_list().await?;
+    session.printer.alarm(to, &response)
 }
 
 pub(crate) async fn disarm(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
@@ -21,6 +21,6 @@ pub(crate) async fn disarm(globals: &Globals, words: &[OsString], to: &mut Strea
         return Err(Failure::bad_args("alarm disarm command accepts no arguments"));
     }
     let session = Session::open(globals, to).await?;
-    let answer = session.client.alarm_disarm_all().await?;
-    session.printer.alarm(to, &answer)
+    let response = session.client.alarm_disarm_all().await?;
+    session.printer.alarm(to, &response)
 }

@@ -11,7 +11,7 @@ use crate::print::Streams;
 
 const PATH: &str = "/v1/autopilot";
 
-/// Prints the answer of the first endpoint that gives one.
+/// Prints the response of the first endpoint that gives one.
 pub(crate) async fn status(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
     let mut refusals = Vec::new();
@@ -23,17 +23,17 @@ pub(crate) async fn status(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
                         "json" => writeln!(to.out, "{{\"healthy\":{is_healthy}}}")?,
                         _ => writeln!(to.out, "healthy: {is_healthy}")?,
                     }
-                    writeln!(to.err, "Authentication is on: for details, ask a member with --user.")?;
+                    writeln!(to.err, "Authentication is on: pass --user to see the details.")?;
                     return Ok(());
                 }
                 let status: Status = serde_json::from_slice(&body).map_err(|error| {
-                    Failure::error(format!("the answer of {endpoint} cannot be read: {error}"))
+                    Failure::error(format!("cannot parse the response from {endpoint}: {error}"))
                 })?;
                 return session.printer.autopilot(to, &status);
             }
             Ok((code, _)) => refusals.push(format!(
-                "{endpoint} answered HTTP {code}: it does not support autopilot, or serves HTTP on another \
-                 port (--listen-client-http-urls)"
+                "{endpoint} returned HTTP {code}: it does not support autopilot, or serves HTTP on \
+                 another port (--listen-client-http-urls)"
             )),
             Err(error) => refusals.push(format!("{endpoint}: {}", failure::text(&error))),
         }
@@ -50,8 +50,8 @@ async fn fetch(client: &Client, endpoint: &str) -> kvd_client::Result<(u16, Vec<
     Ok((code.as_u16(), body))
 }
 
-/// Returns the health if the answer has nothing else, as for a caller without a login.
+/// Returns the health if the response has nothing else, as for a caller without a login.
 fn health_alone(body: &[u8]) -> Option<bool> {
-    let answer: Value = serde_json::from_slice(body).ok()?;
-    answer["healthy"].as_bool().filter(|_| answer["phase"].is_null())
+    let response: Value = serde_json::from_slice(body).ok()?;
+    if response["phase"].is_null() { response["healthy"].as_bool() } else { None }
 }

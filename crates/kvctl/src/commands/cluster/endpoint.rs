@@ -19,14 +19,13 @@ pub(crate) async fn run(globals: &Globals, args: &EndpointArgs, to: &mut Streams
         Some(EndpointCommand::Health(_)) => health(globals, args.cluster, to).await,
         Some(EndpointCommand::Status(_)) => status(globals, args.cluster, to).await,
         Some(EndpointCommand::Hashkv(hash)) => hashkv(globals, args.cluster, hash, to).await,
-        None => Err(Failure::error("a subcommand is needed")),
+        None => Err(Failure::error("a subcommand is required")),
     }
 }
 
 async fn members(session: &Session, needs_quorum: bool) -> Result<MemberListResponse, Failure> {
     let what = "failed to fetch endpoints from etcd cluster member list";
-    let listed = session.client.member_list(needs_quorum).await;
-    listed.map_err(|err| Failure::because(what, &err))
+    session.client.member_list(needs_quorum).await.map_err(|err| Failure::because(what, &err))
 }
 
 /// Returns the given endpoints, or with `cluster` the client URLs of all members.
@@ -47,15 +46,17 @@ pub(crate) async fn targets(
     needs_quorum: bool,
 ) -> Result<Vec<(String, Option<Contact>)>, Failure> {
     if !cluster {
-        let endpoints = session.endpoints().into_iter();
-        return Ok(endpoints.map(|url| (url, None)).collect());
+        return Ok(session.endpoints().into_iter().map(|url| (url, None)).collect());
     }
     let listed = members(session, needs_quorum).await?;
     let contacts = roster::contacts_of(&session.client, listed).await;
-    let targets = contacts.iter().flat_map(|contact| {
-        (contact.member.client_ur_ls.iter()).map(move |url| (url.clone(), Some(contact.clone())))
-    });
-    Ok(targets.collect())
+    Ok(contacts
+        .iter()
+        .flat_map(|contact| {
+            (contact.member.client_ur_ls.iter())
+                .map(move |url| (url.clone(), Some(contact.clone())))
+        })
+        .collect())
 }
 
 /// Names the members that run behind URLs that kvctl cannot reach. Returns nothing if there are none.
@@ -70,8 +71,8 @@ async fn forwarding_hint(session: &Session, cluster: bool) -> String {
     match &hidden.map(Contact::name).collect::<Vec<_>>().join(", ")[..] {
         "" => String::new(),
         names => format!(
-            "These members run, but their URLs are not reachable from here: {names}. `kvctl doctor` checks \
-             health and data of all members through one.\n"
+            "These members are running, but their URLs are not reachable from here: {names}. `kvctl \
+             doctor` can check the health and data of all members through any reachable member.\n"
         ),
     }
 }
@@ -88,8 +89,8 @@ async fn health(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outco
     let mut advice = String::new();
     let mut is_unreached = false;
     while let Some(probed) = probes.join_next().await {
-        let (health, error) =
-            probed.map_err(|err| Failure::error(format!("a probe ended early: {err}")))?;
+        let (health, error) = probed
+            .map_err(|err| Failure::error(format!("a health check was interrupted: {err}")))?;
         is_unhealthy |= !health.error.is_empty();
         if let Some(failure) = error.map(Failure::from) {
             advice.push_str(&failure.details);
@@ -114,9 +115,9 @@ async fn health(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outco
 /// works. Also returns the error of the read.
 async fn probe(client: Client, endpoint: String) -> (EndpointHealth, Option<Error>) {
     let started = Instant::now();
-    let answer = client.get("health", GetOptions::new()).await;
+    let response = client.get("health", GetOptions::new()).await;
     let took = format_duration(started.elapsed());
-    let (error, cause) = match answer {
+    let (error, cause) = match response {
         Err(err) if err.wire() != Some(WireError::PermissionDenied) => {
             (failure::text(&err), Some(err))
         }
@@ -126,14 +127,14 @@ async fn probe(client: Client, endpoint: String) -> (EndpointHealth, Option<Erro
 }
 
 async fn alarms(client: &Client) -> String {
-    let Ok(answer) = client.alarm_list().await else {
+    let Ok(response) = client.alarm_list().await else {
         return "Unable to fetch the alarm list".to_owned();
     };
-    if answer.alarms.is_empty() {
+    if response.alarms.is_empty() {
         return String::new();
     }
     let mut text = "Active Alarm(s): ".to_owned();
-    for alarm in &answer.alarms {
+    for alarm in &response.alarms {
         text.push_str(match alarm.alarm() {
             AlarmType::Nospace => "NOSPACE ",
             AlarmType::Corrupt => "CORRUPT ",
@@ -151,7 +152,8 @@ async fn status(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outco
         let indirect = contact.as_ref().filter(|it| !it.answers_as_advertised());
         if let Some((contact, status)) = indirect.and_then(|it| Some((it, it.status()?.clone()))) {
             if contact.url.is_none() {
-                let note = "is not reachable from here: it was asked through another member";
+                let note =
+                    "is not reachable from here: its status was fetched through another member";
                 writeln!(to.err, "{} at {endpoint} {note}", contact.name())?;
             }
             all.push(EndpointStatus { endpoint, status });
@@ -198,7 +200,7 @@ async fn hashkv(
     }
 }
 
-/// Reports an endpoint without an answer. The caller then asks the next one. Returns the error,
+/// Reports an endpoint without a response. The caller then asks the next one. Returns the error,
 /// unless the login was refused: that ends the command.
 fn missed(
     to: &mut Streams<'_>,

@@ -26,13 +26,13 @@ pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
     for (endpoint, contact) in targets(&session, args.cluster, true).await? {
         let started = Instant::now();
         let bar = progress::busy(format!("defragmenting {endpoint}"));
-        let answer = match contact.as_ref().filter(|it| it.status().is_some()) {
+        let response = match contact.as_ref().filter(|it| it.status().is_some()) {
             Some(contact) => contact.defragment(&without_default_timeout).await,
             None => without_default_timeout.defragment(&endpoint).await.map(drop),
         };
         drop(bar);
         let took = format_duration(started.elapsed());
-        match answer {
+        match response {
             Ok(()) => {
                 let text = format!("Finished defragmenting etcd member[{endpoint}]. took {took}");
                 writeln!(to.out, "{text}")?;
@@ -44,8 +44,10 @@ pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
                 let why = failure::text(&err);
                 let text = format!("Failed to defragment etcd member[{endpoint}]. took {took}.");
                 writeln!(to.err, "{text} ({why})")?;
-                let advice = contact.as_ref().and_then(Contact::absence);
-                let advice = advice.unwrap_or_else(|| failure::advice(&err));
+                let advice = contact
+                    .as_ref()
+                    .and_then(Contact::absence)
+                    .unwrap_or_else(|| failure::advice(&err));
                 to.err.write_all(advice.as_bytes())?;
             }
         }
@@ -83,8 +85,8 @@ pub(crate) async fn move_leader(
             continue;
         }
         let leader = session.client.only(endpoint)?;
-        let answer = leader.move_leader(target).await?;
-        return session.printer.done(to, &report_move(member, target, answer.header));
+        let response = leader.move_leader(target).await?;
+        return session.printer.done(to, &report_move(member, target, response.header));
     }
     let endpoints = endpoints.join(" ");
     Err(Failure::bad_args(format!("no leader endpoint given at [{endpoints}]")))
@@ -110,11 +112,11 @@ pub(crate) async fn downgrade(
         DowngradeCommand::Cancel(_) => (DowngradeAction::Cancel, "cancel", String::new()),
     };
     let session = Session::open(globals, to).await?;
-    let answer = session.client.downgrade(action, &version).await?;
-    let now = &answer.version;
+    let response = session.client.downgrade(action, &version).await?;
+    let now = &response.version;
     let line = format!("Downgrade {name} success, cluster version {now}");
-    let mut done = Done::without_fields(line, answer.header);
-    done.version = answer.version;
+    let mut done = Done::without_fields(line, response.header);
+    done.version = response.version;
     session.printer.done(to, &done)
 }
 

@@ -35,9 +35,9 @@ pub(crate) async fn run(
 async fn list(globals: &Globals, args: &MemberListArgs, to: &mut Streams<'_>) -> Outcome {
     let linearizable = !is_serializable(&args.consistency)?;
     let session = Session::open(globals, to).await?;
-    let answer = session.client.member_list(linearizable).await?;
-    session.printer.member_list(to, &answer)?;
-    if answer.members.iter().any(|member| member.name.is_empty() || member.is_learner) {
+    let response = session.client.member_list(linearizable).await?;
+    session.printer.member_list(to, &response)?;
+    if response.members.iter().any(|member| member.name.is_empty() || member.is_learner) {
         to.out.flush()?;
         for one in receiving::receiving(&session.client).await {
             writeln!(to.err, "{one}")?;
@@ -60,13 +60,13 @@ async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> O
     };
     let urls = urls(&args.peer_urls)?;
     let session = Session::open(globals, to).await?;
-    let answer = session.client.member_add(urls, args.learner).await?;
-    session.printer.member_add(to, &answer)?;
+    let response = session.client.member_add(urls, args.learner).await?;
+    session.printer.member_add(to, &response)?;
     if session.printer.name() != "simple" {
         return Ok(());
     }
-    let added = answer.member.map_or(0, |member| member.id);
-    let cluster = initial_cluster(&answer.members, added, name);
+    let added = response.member.map_or(0, |member| member.id);
+    let cluster = initial_cluster(&response.members, added, name);
     writeln!(to.out)?;
     writeln!(to.out, "ETCD_NAME={}", quote_variable(name))?;
     writeln!(to.out, "ETCD_INITIAL_CLUSTER={}", quote_variable(&cluster))?;
@@ -89,8 +89,8 @@ async fn remove(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> 
     let word = member_word(words)?;
     let session = Session::open(globals, to).await?;
     let id = member_id(&session.client, &word).await?;
-    let answer = session.client.member_remove(id).await?;
-    changed(&session, to, id, "removed from", answer.header, answer.members)
+    let response = session.client.member_remove(id).await?;
+    changed(&session, to, id, "removed from", response.header, response.members)
 }
 
 async fn update(globals: &Globals, args: &MemberUpdateArgs, to: &mut Streams<'_>) -> Outcome {
@@ -98,16 +98,16 @@ async fn update(globals: &Globals, args: &MemberUpdateArgs, to: &mut Streams<'_>
     let urls = urls(&args.peer_urls)?;
     let session = Session::open(globals, to).await?;
     let id = member_id(&session.client, &word).await?;
-    let answer = session.client.member_update(id, urls).await?;
-    changed(&session, to, id, "updated in", answer.header, answer.members)
+    let response = session.client.member_update(id, urls).await?;
+    changed(&session, to, id, "updated in", response.header, response.members)
 }
 
 async fn promote(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
     let word = member_word(words)?;
     let session = Session::open(globals, to).await?;
     let id = member_id(&session.client, &word).await?;
-    let answer = session.client.member_promote(id).await?;
-    changed(&session, to, id, "promoted in", answer.header, answer.members)
+    let response = session.client.member_promote(id).await?;
+    changed(&session, to, id, "promoted in", response.header, response.members)
 }
 
 fn changed(
@@ -120,9 +120,9 @@ fn changed(
 ) -> Outcome {
     let cluster = header.map_or(0, |header| header.cluster_id);
     let line = format!("Member {id:16x} {what} cluster {cluster:16x}");
-    // On the wire, the answers to these changes are the same as the answer to a list.
-    let answer = MemberListResponse { header, members };
-    session.printer.member_change(to, &line, &answer)
+    // On the wire, the responses to these changes are the same as the response to a list.
+    let response = MemberListResponse { header, members };
+    session.printer.member_change(to, &line, &response)
 }
 
 pub(crate) fn urls(flag: &str) -> Result<Vec<String>, Failure> {
@@ -210,7 +210,8 @@ pub(crate) fn id_among(members: &[Member], word: &str) -> Result<u64, Failure> {
         (Err(why), []) => {
             let names: Vec<String> = members.iter().map(member_name).collect();
             let message = format!("bad member ID arg ({why}), expecting ID in Hex");
-            let details = format!("No member has that name. There are: {}\n", names.join(", "));
+            let details =
+                format!("No member has that name. The members are: {}\n", names.join(", "));
             Err(Failure::bad_args(message).with_details(details))
         }
         _ => Err(Failure::bad_args(format!(

@@ -25,7 +25,7 @@ pub(crate) async fn run(
     let client = session.without_default_timeout(globals);
     match command {
         FollowCommand::Status(_) => {
-            let sign = progress::busy("counting the writes of both clusters".to_owned());
+            let sign = progress::busy("counting writes on both clusters".to_owned());
             let report = status(&client).await.map_err(refusal)?;
             drop(sign);
             if globals.write_out == "json" {
@@ -40,12 +40,15 @@ pub(crate) async fn run(
             client.finish_follow().await.map_err(refusal)?;
             writeln!(
                 to.out,
-                "The migration is finished: this cluster leaves the source cluster alone."
+                "The migration is finished: this cluster no longer keeps the source cluster fenced."
             )?;
         }
         FollowCommand::GiveBack(_) => {
             client.give_back().await.map_err(refusal)?;
-            writeln!(to.out, "The source cluster continues, and this one follows it.")?;
+            writeln!(
+                to.out,
+                "The source cluster accepts writes again, and this cluster follows it."
+            )?;
         }
     }
     Ok(())
@@ -126,8 +129,8 @@ fn wait_notice(status: &Status, quiet_for: Duration) -> Option<String> {
     match &status.last_direct_write {
         _ if wanted == 0 || status.phase != "following" => None,
         _ if left == 0 => Some(format!(
-            "Comparing the histories, and waiting for leases that were not renewed through this cluster \
-             (--quiet-for={wanted_text}, but 5s at least)."
+            "Comparing the histories, and waiting for leases that were not renewed through this \
+             cluster (--quiet-for={wanted_text}, at least 5s)."
         )),
         Some(last) if last.ago_ms < wanted => Some(format!(
             "Waiting {left} s, until the last direct write (to {}) is {wanted_text} old (--quiet-for).",
@@ -151,7 +154,7 @@ async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -
     };
     writeln!(to.out, "This cluster has taken over at revision {revision}.")?;
     if !old_cluster_lost {
-        writeln!(to.out, "Stop the old members now.")?;
+        writeln!(to.out, "Stop the source cluster's members now.")?;
     }
     Ok(())
 }
@@ -173,18 +176,23 @@ impl fmt::Display for Described {
         let revision = status.revision;
         match (status.phase.as_str(), status.taken_over_at, status.old_revision) {
             ("none", ..) if status.trouble.is_empty() => {
-                write!(f, "This cluster follows no other one.")?;
+                write!(f, "This cluster is not following a source cluster.")?;
             }
-            ("none", ..) => write!(f, "This cluster has copied nothing of the other one.")?,
+            ("none", ..) => write!(f, "The initial copy from the source has not started.")?,
             (_, Some(at), old) => {
                 write!(f, "This cluster has taken over at revision {at}.")?;
                 if status.can_give_back {
-                    write!(f, " It has changed nothing since, so it can be given back.")?;
+                    write!(
+                        f,
+                        " No data has changed since, so `kvctl follow give-back` can undo the \
+                        cutover."
+                    )?;
                 }
                 if let Some(old) = old.filter(|old| *old > at) {
                     write!(
                         f,
-                        "\nThe source cluster went on to revision {old}. Its changes are not here: stop its members."
+                        "\nThe source cluster has advanced to revision {old}. Those changes are \
+                         missing from this cluster: stop the source cluster's members."
                     )?;
                 }
             }
@@ -198,7 +206,8 @@ impl fmt::Display for Described {
             }
             (phase, ..) => write!(
                 f,
-                "{phase}: revision {revision}; the source cluster does not answer, or refuses this one"
+                "{phase}: revision {revision}; the source cluster is unreachable, or rejects this \
+                 cluster's requests"
             )?,
         }
         self.write_details(f)
@@ -215,11 +224,11 @@ impl Described {
         if !status.trouble.is_empty() {
             match status.taken_over_at {
                 Some(_) => write!(f, "\nWarning: {}", status.trouble)?,
-                None => write!(f, "\nIt cannot be copied: {}", status.trouble)?,
+                None => write!(f, "\nCannot copy from the source cluster: {}", status.trouble)?,
             }
         }
         for skipped in &status.skipped_endpoints {
-            write!(f, "\nAn endpoint of --follow is skipped: {}", escape::line(skipped))?;
+            write!(f, "\nSkipping an endpoint in --follow: {}", escape::line(skipped))?;
         }
         if status.direct_writes > 0 {
             let direct = status.direct_writes;
@@ -236,7 +245,7 @@ impl Described {
             )?;
         }
         if !status.failure.is_empty() {
-            write!(f, "\nThe last cutover was given up: {}", status.failure)?;
+            write!(f, "\nThe last cutover was aborted: {}", status.failure)?;
         }
         Ok(())
     }
@@ -258,7 +267,8 @@ mod tests {
         );
         assert_eq!(
             text.expect("a status"),
-            "following: revision 7 of 9, 12 ms behind\n2 of 10 changes in 2 s did not come through this cluster."
+            "following: revision 7 of 9, 12 ms behind\n2 of 10 changes in 2 s did not come through \
+             this cluster."
         );
         let text = answer(
             r#"{"phase":"open","revision":9,"old_revision":11,"behind_ms":null,"trouble":"","writes":0,
@@ -266,8 +276,10 @@ mod tests {
         );
         assert_eq!(
             text.expect("a status"),
-            "This cluster has taken over at revision 9. It has changed nothing since, so it can be given back.\n\
-             The source cluster went on to revision 11. Its changes are not here: stop its members."
+            "This cluster has taken over at revision 9. No data has changed since, so \
+             `kvctl follow give-back` can undo the cutover.\n\
+             The source cluster has advanced to revision 11. Those changes are missing from this \
+             cluster: stop the source cluster's members."
         );
     }
 

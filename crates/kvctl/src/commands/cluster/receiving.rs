@@ -3,7 +3,7 @@
 use kvd_client::Client;
 use serde::Deserialize;
 
-/// The answer of `/v1/members`.
+/// The response of `/v1/members`.
 #[derive(Deserialize)]
 struct MembersPage {
     members: Vec<MemberProgress>,
@@ -24,7 +24,7 @@ pub(crate) struct Receiving {
 impl std::fmt::Display for Receiving {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Receiving { id, percent } = self;
-        write!(f, "member {id:x} receives the store: {percent} %")
+        write!(f, "member {id:x} is receiving a snapshot: {percent} %")
     }
 }
 
@@ -37,15 +37,17 @@ pub(crate) async fn receiving(client: &Client) -> Vec<Receiving> {
 }
 
 fn read(body: &[u8]) -> Vec<Receiving> {
-    let standings = serde_json::from_slice(body).map(|standings: MembersPage| standings.members);
-    let members = standings.unwrap_or_default().into_iter();
-    let receiving = members.filter_map(|member| {
-        Some(Receiving {
-            id: u64::from_str_radix(&member.id, 16).ok()?,
-            percent: member.received_percent?,
+    serde_json::from_slice(body)
+        .map(|page: MembersPage| page.members)
+        .unwrap_or_default()
+        .into_iter()
+        .filter_map(|member| {
+            Some(Receiving {
+                id: u64::from_str_radix(&member.id, 16).ok()?,
+                percent: member.received_percent?,
+            })
         })
-    });
-    receiving.collect()
+        .collect()
 }
 
 #[cfg(test)]
@@ -56,7 +58,7 @@ mod tests {
     fn members_that_receive_the_store_are_named_with_their_part() {
         let body = r#"{"members":[{"id":"a1","name":"m0"},{"id":"b2","received_percent":43}]}"#;
         let lines: Vec<String> = read(body.as_bytes()).iter().map(Receiving::to_string).collect();
-        assert_eq!(lines, ["member b2 receives the store: 43 %"]);
+        assert_eq!(lines, ["member b2 is receiving a snapshot: 43 %"]);
         assert!(read(b"404 page not found").is_empty());
     }
 }

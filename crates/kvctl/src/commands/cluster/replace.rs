@@ -37,27 +37,29 @@ pub(crate) async fn replace(
     let has_unstarted = members.iter().any(|member| member.name.is_empty());
     let id = id_among(&members, &word)
         .map_err(|failure| if has_unstarted { failure.with_more(UNSTARTED) } else { failure })?;
-    let old = members.iter().find(|member| member.id == id);
-    let old = old.ok_or_else(|| Failure::error(WireError::MemberNotFound.message()))?;
+    let old = members
+        .iter()
+        .find(|member| member.id == id)
+        .ok_or_else(|| Failure::error(WireError::MemberNotFound.message()))?;
     let peer_urls = new_urls.unwrap_or_else(|| old.peer_ur_ls.clone());
     let client = session.another(globals, other_endpoints(&contacts, old, &peer_urls)?)?;
     let name = shell_word(&old.name);
     repeat(|| client.member_remove(id)).await?;
     writeln!(to.err, "Removed {name}, which had the ID {id:x}.")?;
     let urls = shell_word(peer_urls.join(","));
-    let added = repeat(|| client.member_add(peer_urls.clone(), old.is_learner)).await;
-    let added = added.map_err(|error| {
-        let learner = if old.is_learner { " --learner" } else { "" };
-        Failure::because(&format!("{name} was removed, but not added again"), &error).with_more(
-            &format!("Add it with `kvctl member add{learner} --peer-urls={urls} -- {name}`.\n"),
-        )
-    })?;
+    let added =
+        repeat(|| client.member_add(peer_urls.clone(), old.is_learner)).await.map_err(|error| {
+            let learner = if old.is_learner { " --learner" } else { "" };
+            Failure::because(&format!("{name} was removed, but not added again"), &error).with_more(
+                &format!("Add it with `kvctl member add{learner} --peer-urls={urls} -- {name}`.\n"),
+            )
+        })?;
     let new_id = added.member.map_or(0, |member| member.id);
     writeln!(
         to.err,
-        "Added it with the ID {new_id:x}. Stop it if it runs, move its data directory away, and its \
-         --wal-dir if it has one. Keep them until you have checked the cluster's data. Then start \
-         it with its other flags and these:"
+        "Added it with the ID {new_id:x}. Stop the member if it is running, and move its data \
+         directory (and its --wal-dir, if any) aside. Keep them until you have checked the cluster's \
+         data. Then start the member with its usual flags, plus these:"
     )?;
     let cluster = initial_cluster(&added.members, new_id, &old.name);
     let settings = [
@@ -92,7 +94,7 @@ fn other_endpoints(
     let url_holder =
         others().find(|it| it.member.peer_ur_ls.iter().any(|url| peer_urls.contains(url)));
     if let Some(other) = url_holder {
-        return refuse(format!("{} has that peer URL", other.name()));
+        return refuse(format!("member {} already uses that peer URL", other.name()));
     }
     let voters = || others().filter(|it| !it.lacks_vote);
     let running = voters().filter(|it| it.is_running()).count();
@@ -109,8 +111,8 @@ fn other_endpoints(
     let endpoints: Vec<String> = voters().filter_map(|it| it.url.clone()).collect();
     if endpoints.is_empty() {
         refuse(format!(
-            "only {} is reachable from here, and it exits when it is removed: name another member with \
-             --endpoints, or forward that one's port",
+            "only {} is reachable from here, and it exits when it is removed: specify another member \
+             with --endpoints, or forward another member's port",
             old.name
         ))
     } else {
@@ -137,7 +139,7 @@ async fn repeat<T, F: Future<Output = Result<T, Error>>>(
             }
         }
     };
-    progress::during("changing the members", attempts).await
+    progress::during("changing the membership", attempts).await
 }
 
 fn is_too_early(error: &Error) -> bool {
@@ -150,7 +152,7 @@ async fn disarm(client: &Client, id: u64, to: &mut Streams<'_>) -> Outcome {
         if alarm.member_id == id && alarm.alarm() == AlarmType::Corrupt {
             client.alarm_disarm(&alarm).await?;
             to.out.flush()?;
-            writeln!(to.err, "Disarmed the alarm CORRUPT of the removed member.")?;
+            writeln!(to.err, "Disarmed the removed member's CORRUPT alarm.")?;
         }
     }
     Ok(())

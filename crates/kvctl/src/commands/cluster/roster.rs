@@ -45,11 +45,11 @@ pub(crate) struct Contact {
     pub(crate) lacks_vote: bool,
     /// The reason why it refuses the member at the endpoints. It may answer kvctl nevertheless.
     pub(crate) refusal: Option<PeerRefusal>,
-    /// Its answer through the endpoints.
+    /// Its response through the endpoints.
     pub(crate) inspection: Option<Inspection>,
 }
 
-/// An endpoint or URL, with its answer.
+/// An endpoint or URL, with its response.
 type Probe = (String, Result<StatusResponse, Error>);
 
 /// Lists the members, and asks each for its status. It needs no leader.
@@ -127,12 +127,12 @@ async fn find_url(
     cluster_id: u64,
     endpoints: &[Probe],
 ) -> Result<(String, StatusResponse), String> {
-    if let Some(answer) =
+    if let Some(response) =
         endpoints.iter().find_map(|it| check_identity(cluster_id, member, it).ok())
     {
-        return Ok(answer);
+        return Ok(response);
     }
-    let url = member.client_ur_ls.first().ok_or("it has no URL")?;
+    let url = member.client_ur_ls.first().ok_or("it has no client URL")?;
     match endpoints.iter().find(|(endpoint, _)| endpoint == url) {
         Some(endpoint) => check_identity(cluster_id, member, endpoint),
         None => check_identity(cluster_id, member, &probe(client, url).await),
@@ -142,14 +142,14 @@ async fn find_url(
 fn check_identity(
     cluster_id: u64,
     member: &Member,
-    (url, answer): &Probe,
+    (url, response): &Probe,
 ) -> Result<(String, StatusResponse), String> {
-    let status = answer.as_ref().map_err(failure::reason)?;
+    let status = response.as_ref().map_err(failure::reason)?;
     let header = status.header.unwrap_or_default();
     if (header.cluster_id, header.member_id) == (cluster_id, member.id) {
         Ok((url.clone(), status.clone()))
     } else {
-        Err("another server answers there".to_owned())
+        Err("a different server responds at its URL".to_owned())
     }
 }
 
@@ -198,7 +198,7 @@ impl Contact {
         let name = self.name();
         match &self.presence {
             Presence::Down(reason) | Presence::Refuses(_, reason) => Some(format!(
-                "{name} does not answer the other members either ({reason}): see `kvctl doctor`.\n"
+                "{name} is unreachable from the other members too ({reason}): see `kvctl doctor`.\n"
             )),
             Presence::Rejects(refusal) => Some(format!(
                 "{name} is running, but refuses its peers ({}): see `kvctl doctor`.\n",
@@ -217,7 +217,7 @@ impl Contact {
     fn direct_url(&self) -> Option<&str> {
         // The versions that report their metrics also take tasks.
         let takes_tasks = (self.inspection.as_ref()).is_some_and(|it| !it.metrics.is_empty());
-        self.url.as_deref().filter(|_| !takes_tasks)
+        if takes_tasks { None } else { self.url.as_deref() }
     }
 
     /// Returns its metrics. They are empty if it shows none.

@@ -112,7 +112,9 @@ fn of_features(name: &str, metrics: &Metrics) -> impl Iterator<Item = Condition>
         )
     });
     let migration = (metrics.sum("kvd_follow_trouble") > 0.0).then(|| {
-        let cause = format!("{name} cannot copy the cluster in --follow, or the two differ");
+        let cause = format!(
+            "{name} cannot copy the source cluster (--follow), or its copy differs from the source"
+        );
         Condition::bad("migration", cause, "`kvctl follow status` shows the reason.")
     });
     backup.into_iter().chain(migration)

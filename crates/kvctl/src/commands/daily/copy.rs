@@ -31,7 +31,7 @@ pub(crate) async fn copy(
 ) -> Outcome {
     let name = if is_move { "mv" } else { "cp" };
     let [from, into] = &args.words[..] else {
-        let message = format!("{name} needs two keys, or two folders, which end with /");
+        let message = format!("{name} requires two keys, or two folders (names that end with /)");
         return Err(Failure::bad_args(message));
     };
     let (from, into) = names(bytes(from), bytes(into)).map_err(Failure::bad_args)?;
@@ -39,7 +39,7 @@ pub(crate) async fn copy(
     let client = &session.client;
     let (pairs, revision) = progress::during("reading the keys", read(client, &from)).await?;
     if pairs.is_empty() {
-        let missing = Failure::error(format!("{} is not there", excerpt(&from)));
+        let missing = Failure::error(format!("{} does not exist", excerpt(&from)));
         return Err(missing.with_details(folder_hint(client, &from).await));
     }
     let job = Job { from: &from, into: &into, revision, is_move, overwrite: args.overwrite };
@@ -61,14 +61,14 @@ pub(crate) async fn copy(
 /// Returns both names. A key that goes into a folder keeps the end of its name.
 fn names(from: Vec<u8>, mut into: Vec<u8>) -> Result<(Vec<u8>, Vec<u8>), String> {
     if is_folder(&from) && !is_folder(&into) {
-        return Err("the first name is a folder: end the second one with /, too".to_owned());
+        return Err("the source is a folder, so the destination must also end with /".to_owned());
     }
     if !is_folder(&from) && is_folder(&into) {
         let end = from.rsplit(|byte| *byte == b'/').next();
         into.extend(end.unwrap_or_default());
     }
     if from == into || is_folder(&from) && (into.starts_with(&from) || from.starts_with(&into)) {
-        return Err("one name contains the other".to_owned());
+        return Err("the source and the destination overlap".to_owned());
     }
     Ok((from, into))
 }
@@ -100,12 +100,12 @@ fn parts(pairs: &[KeyValue]) -> Vec<&[KeyValue]> {
     let mut parts = Vec::new();
     let mut first = 0;
     let mut bytes = 0;
-    for (place, pair) in pairs.iter().enumerate() {
+    for (position, pair) in pairs.iter().enumerate() {
         bytes += pair.value.len();
-        let is_last = place + 1 == pairs.len();
-        if is_last || place + 1 - first == KEYS_MAX || bytes >= BYTES_MAX {
-            parts.push(&pairs[first..=place]);
-            (first, bytes) = (place + 1, 0);
+        let is_last = position + 1 == pairs.len();
+        if is_last || position + 1 - first == KEYS_MAX || bytes >= BYTES_MAX {
+            parts.push(&pairs[first..=position]);
+            (first, bytes) = (position + 1, 0);
         }
     }
     parts
@@ -132,29 +132,32 @@ impl Job<'_> {
         let is_whole = parts.len() == 1;
         for (number, part) in parts.iter().enumerate() {
             let txn = self.copy(part, is_whole, number == 0);
-            let answer = client.txn(txn).await?;
-            for (pair, answer) in part.iter().zip(answer.responses) {
-                if let (0, Some(Response::ResponsePut(put))) = (pair.lease, answer.response) {
+            let response = client.txn(txn).await?;
+            for (pair, response) in part.iter().zip(response.responses) {
+                if let (0, Some(Response::ResponsePut(put))) = (pair.lease, response.response) {
                     unleased.extend(put.prev_kv.filter(|kv| kv.lease != 0).map(|kv| kv.key));
                 }
             }
-            if !answer.succeeded {
+            if !response.succeeded {
                 let done = match number {
                     0 => "nothing was written".to_owned(),
-                    _ => format!("{number} of {} parts are copied", parts.len()),
+                    _ => format!("{number} of {} batches were copied", parts.len()),
                 };
                 let message = format!(
-                    "{} already exists, or a key was changed meanwhile: {done}",
+                    "{} already exists, or another client changed a key: {done}",
                     excerpt(self.into)
                 );
-                let hint = "--overwrite replaces keys.\n";
+                let hint = "Use --overwrite to replace existing keys.\n";
                 return Err(Failure::error(message).with_details(hint));
             }
         }
-        for part in parts.iter().filter(|_| self.is_move && !is_whole) {
+        if !self.is_move || is_whole {
+            return Ok(());
+        }
+        for part in parts {
             if !client.txn(Job::delete(part)).await?.succeeded {
-                let message =
-                    "a key was changed meanwhile: all were copied, but some source keys remain";
+                let message = "another client changed a key: all keys were copied, but some \
+                    source keys were not deleted";
                 return Err(Failure::error(message));
             }
         }

@@ -10,8 +10,10 @@ mod limits;
 mod names;
 mod production;
 mod waiting;
+mod wrap;
 
 use std::collections::BTreeSet;
+use std::io;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kvd_api::health::{Condition, State};
@@ -24,9 +26,10 @@ use serde_json::{Value, json};
 
 use self::copies::Survivor;
 use self::endpoints::Endpoints;
+use self::wrap::{terminal_width, wrap};
 use super::conditions;
 use super::metrics::Metrics;
-use super::{Session, counted, notify, wants_json};
+use super::{Session, counted, wants_json};
 use crate::args::{DoctorArgs, Globals};
 use crate::commands::cluster::receiving::Receiving;
 use crate::commands::cluster::roster::{self, Contact};
@@ -38,13 +41,13 @@ const BACKUP_POLL: Duration = Duration::from_millis(250);
 /// Time for which the members count their load.
 const MEASURED: Duration = Duration::from_secs(1);
 
-/// The answers of a member.
+/// The responses of a member.
 struct MemberReport {
     view: MemberView,
     metrics: Metrics,
 }
 
-/// The result of one look at the cluster.
+/// The result of one examination of the cluster.
 struct Examination {
     contacts: Vec<Contact>,
     /// The reports of the members that serve.
@@ -107,7 +110,13 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
     Err(Failure::silent(failure::ERROR))
 }
 
+/// Writes a note to standard error, wrapped if that is a terminal.
+fn notify(to: &mut Streams<'_>, note: &str) -> Outcome {
+    super::notify(to, &wrap(note, "", terminal_width(io::stderr())))
+}
+
 fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Outcome {
+    let width = terminal_width(io::stdout());
     for Finding { problem, remedy, runbook } in findings {
         let remedy = match runbook {
             Some(runbook) => format!("{remedy} Runbook: {runbook}"),
@@ -116,7 +125,8 @@ fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Out
         if json {
             writeln!(to.out, "{}", json!({ "problem": problem, "remedy": remedy }))?
         } else {
-            writeln!(to.out, "{problem}\n  {remedy}")?
+            writeln!(to.out, "{}", wrap(problem, "", width))?;
+            writeln!(to.out, "{}", wrap(&format!("  {remedy}"), "  ", width))?
         }
     }
     Ok(())
@@ -210,7 +220,7 @@ async fn measure_load(client: &Client, contacts: &[Contact]) -> Load {
     roster::load(client, contacts).await
 }
 
-/// Completes the answer of a member that was first asked at `began`. The metrics stand in for what etcd and
+/// Completes the response of a member that was first asked at `began`. The metrics stand in for what etcd and
 /// older versions do not report.
 async fn ask(
     client: &Client,
@@ -253,7 +263,7 @@ fn notes(contacts: &[Contact], reports: &[MemberReport], findings: &[Finding]) -
         let unreachable = format!("{name} is running, but {urls} is not reachable from here");
         notes.extend(match (&contact.presence, receiving(contact)) {
             (_, Some(receiving)) => Some(receiving.to_string()),
-            (Presence::Connected, _) => Some(format!("{unreachable}: it is not checked")),
+            (Presence::Connected, _) => Some(format!("{unreachable}: it was not checked")),
             (Presence::Answers(_), _) if contact.url.is_none() && !urls.is_empty() => {
                 Some(format!("{unreachable}: it was checked through another member"))
             }
@@ -278,6 +288,7 @@ fn notes(contacts: &[Contact], reports: &[MemberReport], findings: &[Finding]) -
 
 /// Prints each condition of each member.
 fn list_conditions(members: &[MemberReport], json: bool, to: &mut Streams<'_>) -> Outcome {
+    let width = terminal_width(io::stdout());
     for MemberReport { view, .. } in members {
         let name = view.name();
         for condition in view.conditions() {
@@ -288,7 +299,7 @@ fn list_conditions(members: &[MemberReport], json: bool, to: &mut Streams<'_>) -
                 writeln!(to.out, "{}", json!({ "member": name, "condition": condition }))?;
             } else {
                 let line = format!("{name}  {state:7}  {:20}  {cause}", condition.name);
-                writeln!(to.out, "{}", line.trim_end())?;
+                writeln!(to.out, "{}", wrap(line.trim_end(), "    ", width))?;
             }
         }
     }

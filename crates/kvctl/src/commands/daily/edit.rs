@@ -40,14 +40,12 @@ impl Format {
     /// Returns the parser's complaint about a value that has lost the format.
     fn complaint(self, value: &[u8]) -> Option<String> {
         match self {
-            Format::Json => {
-                let parsed = serde_json::from_slice::<serde_json::Value>(value);
-                parsed.err().map(|err| format!("invalid JSON: {err}"))
-            }
-            Format::Yaml => {
-                let parsed = serde_yaml_ng::from_slice::<serde_yaml_ng::Value>(value);
-                parsed.err().map(|err| format!("invalid YAML: {err}"))
-            }
+            Format::Json => serde_json::from_slice::<serde_json::Value>(value)
+                .err()
+                .map(|err| format!("invalid JSON: {err}")),
+            Format::Yaml => serde_yaml_ng::from_slice::<serde_yaml_ng::Value>(value)
+                .err()
+                .map(|err| format!("invalid YAML: {err}")),
             Format::Other => None,
         }
     }
@@ -63,12 +61,11 @@ impl Format {
 
 pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_>) -> Outcome {
     let [key] = &args.words[..] else {
-        return Err(Failure::bad_args("edit needs one argument as key"));
+        return Err(Failure::bad_args("edit requires exactly one key"));
     };
     let key = bytes(key);
     let session = Session::open(globals, to).await?;
-    let response = session.client.get(&key, GetOptions::new()).await?;
-    let before = response.kvs.into_iter().next();
+    let before = session.client.get(&key, GetOptions::new()).await?.kvs.into_iter().next();
     let old = before.as_ref().map(|kv| kv.value.clone()).unwrap_or_default();
     let format = Format::of(&old);
     let mut file = tempfile::Builder::new().prefix("kvctl-").suffix(format.suffix()).tempfile()?;
@@ -86,7 +83,7 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
         let key = format!("{end_of_flags}{}", shell_word(&key));
         return Err(Failure::error("the file is empty: nothing was written").with_details(
             format!(
-                "`kvctl put {key} ''` stores an empty value, `kvctl del {key}` removes the key.\n"
+                "`kvctl put {key} ''` stores an empty value, and `kvctl del {key}` removes the key.\n"
             ),
         ));
     }
@@ -109,10 +106,10 @@ pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_
         .and_then([Op::put(&key, new, options)]);
     // The old connection may be gone after a long edit.
     let client = session.another(globals, session.endpoints())?;
-    let answer = client.txn(txn).await;
-    match answer {
-        Ok(answer) if answer.succeeded => Ok(writeln!(to.out, "OK")?),
-        Ok(_) => Err(kept(file, "the key was changed meanwhile")?),
+    let response = client.txn(txn).await;
+    match response {
+        Ok(response) if response.succeeded => Ok(writeln!(to.out, "OK")?),
+        Ok(_) => Err(kept(file, "another client changed the key while you were editing it")?),
         Err(error) => {
             let failure = Failure::from(error);
             let advice = kept(file, "")?;
@@ -135,7 +132,7 @@ fn run_editor(file: &NamedTempFile) -> Outcome {
     if status.success() {
         Ok(())
     } else {
-        Err(Failure::error(format!("{editor} ended with {status}: nothing was written")))
+        Err(Failure::error(format!("{editor} failed with {status}: nothing was written")))
     }
 }
 

@@ -68,7 +68,11 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     let client = &session.client;
     let Tally { new, same, others, expired, mut unleased, flagged } =
         write_new(client, input).await?;
-    notify_of_keys(to, &expired, "left out, because the lease had ended at the export")?;
+    notify_of_keys(
+        to,
+        &expired,
+        "skipped, because the lease had already expired at the time of the export",
+    )?;
     notify_of_keys(
         to,
         &std::mem::take(&mut unleased),
@@ -80,11 +84,13 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
         let keys = counted(others.len() as u64, "key");
         let examples =
             others.iter().take(3).map(|pair| excerpt(&pair.key)).collect::<Vec<_>>().join(", ");
-        let question = format!("{keys} with another value, such as {examples}. Replace?");
+        let question =
+            format!("Found {keys} with a different value, such as {examples}. Overwrite?");
         if !args.overwrite && !confirm(&globals.with_profile(&question), to)? {
             writeln!(to.err, "{new} written, {same} already there")?;
-            let message =
-                format!("{keys} with a different value were skipped: --overwrite replaces them");
+            let message = format!(
+                "{keys} with a different value were skipped: use --overwrite to replace them"
+            );
             return Err(Failure::error(message));
         }
     }
@@ -109,7 +115,7 @@ fn input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
             Ok(file) => Ok(Box::new(BufReader::new(file))),
             Err(error) => Err(Failure::error(format!("{}: {error}", file.to_string_lossy()))),
         },
-        _ => Err(Failure::bad_args("import needs one file, or standard input")),
+        _ => Err(Failure::bad_args("import reads one file, or standard input")),
     }
 }
 
@@ -150,12 +156,12 @@ async fn write_new(client: &Client, mut input: Records) -> Result<Tally, Failure
 /// Waits until at most this many requests are under way.
 async fn join_until(running: &mut Running, most: usize, tally: &mut Tally) -> Outcome {
     while running.len() > most {
-        let written = running
-            .join_next()
-            .await
-            .map(|done| done.map_err(|error| Failure::error(format!("a request ended: {error}"))));
-        if let Some(written) = written.transpose()? {
-            tally.add(written?);
+        if let Some(result) = running.join_next().await {
+            tally.add(
+                result.map_err(|error| {
+                    Failure::error(format!("a write was interrupted: {error}"))
+                })??,
+            );
         }
     }
     Ok(())
@@ -177,8 +183,9 @@ async fn prepare_lease(client: &Client, pair: &Record) -> Outcome {
     }
     let key = excerpt(&pair.key);
     let why = format!(
-        "the key {key} has the lease {id:x}, which is not here, and the input lacks its time to \
-         live: use `kvctl export`, or remove the field \"lease\" to keep the key for ever"
+        "the key {key} has the lease {id:x}, which does not exist in this cluster, and the input does \
+         not include its TTL: use `kvctl export`, or remove the field \"lease\" to import the key \
+         without a lease"
     );
     Err(invalid(pair.line, why))
 }
@@ -190,11 +197,11 @@ async fn write(client: Client, pair: Record) -> kvd_client::Result<Written> {
         .when([Compare::create_revision(&pair.key).equal(0)])
         .and_then([put])
         .or_else([Op::get(&pair.key, GetOptions::new())]);
-    let answer = client.txn(txn).await?;
-    if answer.succeeded {
+    let response = client.txn(txn).await?;
+    if response.succeeded {
         return Ok(Written::New(pair.has_dropped_lease.then_some(pair.key)));
     }
-    let there = match answer.responses.into_iter().next().and_then(|answer| answer.response) {
+    let there = match response.responses.into_iter().next().and_then(|response| response.response) {
         Some(Response::ResponseRange(range)) => GetResponse::try_from(range)?.kvs.pop(),
         _ => None,
     };

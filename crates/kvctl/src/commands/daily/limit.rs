@@ -24,7 +24,7 @@ pub(crate) async fn limit(
             let bytes = args.bytes;
             let limit = RateLimit { requests, bytes, ..named(&args.limited)? };
             if requests.or(bytes).is_none() {
-                return Err(Failure::bad_args("give a rate with --requests or --bytes"));
+                return Err(Failure::bad_args("specify a rate with --requests or --bytes"));
             }
             let client = Session::open(globals, to).await?.client;
             let limit = client.rate_limit_set(limit).await.map_err(needs_newer)?;
@@ -70,11 +70,11 @@ async fn warning(globals: &Globals, client: &Client, limit: &RateLimit) -> Optio
     let login = globals.user().and_then(|user| user.split(':').next());
     // Only the member knows the caller's address, and the name in its certificate.
     let is_refused = async {
-        let answer = client.member_list(false).await;
-        answer.is_err_and(|error| error.code() == Some(Code::ResourceExhausted))
+        let response = client.member_list(false).await;
+        response.is_err_and(|error| error.code() == Some(Code::ResourceExhausted))
     };
     let effect = if is_shut_out(limit) && is_refused.await {
-        "You are shut out yourself."
+        "This limit blocks your own requests."
     } else if login == Some(limit.user.as_str()) {
         "This limit also applies to you."
     } else {
@@ -85,7 +85,10 @@ async fn warning(globals: &Globals, client: &Client, limit: &RateLimit) -> Optio
     } else {
         format!("--user={}", shell_word(&limit.user))
     };
-    Some(format!("Warning: {effect} `kvctl limit delete {flag}` always works, and undoes it."))
+    Some(format!(
+        "Warning: {effect} `kvctl limit delete {flag}` is never rate-limited, and removes the \
+        limit."
+    ))
 }
 
 fn is_shut_out(limit: &RateLimit) -> bool {
@@ -96,7 +99,8 @@ fn is_shut_out(limit: &RateLimit) -> bool {
 fn named(args: &Limited) -> Result<RateLimit, Failure> {
     if args.limited_user.is_some() == args.address.is_some() {
         return Err(Failure::bad_args(
-            "name the client with either --user or --address; a --user before the word limit is the login",
+            "specify the client with either --user or --address, after the subcommand; a --user before \
+             `limit` is your login",
         ));
     }
     Ok(RateLimit {

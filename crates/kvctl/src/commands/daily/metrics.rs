@@ -70,8 +70,10 @@ impl Metrics {
 
     /// Returns the upper bounds of a histogram, each with the number of values up to it over all labels.
     pub(crate) fn buckets(&self, name: &str) -> Vec<(f64, f64)> {
-        let buckets = self.by(&format!("{name}_bucket"), "le").into_iter();
-        buckets.filter_map(|(bound, count)| Some((bound.parse().ok()?, count))).collect()
+        self.by(&format!("{name}_bucket"), "le")
+            .into_iter()
+            .filter_map(|(bound, count)| Some((bound.parse().ok()?, count)))
+            .collect()
     }
 }
 

@@ -68,9 +68,9 @@ pub(crate) fn wants_json(globals: &Globals) -> Result<bool, Failure> {
     match &globals.write_out[..] {
         "simple" => Ok(false),
         "json" => Ok(true),
-        other => {
-            Err(Failure::bad_feature(format!("this command writes simple and json, not {other}")))
-        }
+        other => Err(Failure::bad_feature(format!(
+            "this command supports only --write-out=simple or json, not {other}"
+        ))),
     }
 }
 
@@ -89,7 +89,7 @@ async fn folder_hint(client: &Client, key: &[u8]) -> String {
     let options = GetOptions::new().prefix().count_only();
     match client.get(&folder, options).await {
         Ok(response) if response.count > 0 => {
-            format!("The name of the folder ends with a slash: {}\n", excerpt(&folder))
+            format!("To select the folder, end its name with a slash: {}\n", excerpt(&folder))
         }
         // The caller has an error to report already.
         _ => String::new(),
@@ -122,11 +122,13 @@ fn is_short(bytes: &[u8]) -> bool {
 
 /// Returns the length of the first characters. A byte that is no text counts as one.
 fn cut_at(bytes: &[u8], characters: usize) -> usize {
-    let lengths = bytes.utf8_chunks().flat_map(|chunk| {
-        let valid = chunk.valid().chars().map(char::len_utf8);
-        valid.chain(chunk.invalid().iter().map(|_| 1))
-    });
-    lengths.take(characters).sum()
+    bytes
+        .utf8_chunks()
+        .flat_map(|chunk| {
+            chunk.valid().chars().map(char::len_utf8).chain(chunk.invalid().iter().map(|_| 1))
+        })
+        .take(characters)
+        .sum()
 }
 
 fn excerpt_of(bytes: &[u8], characters: usize) -> String {

@@ -17,8 +17,8 @@ use crate::print::Streams;
 
 /// Time for the cluster to elect a leader.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Time between two looks for a certificate, or for a member that has exited.
-const LOOK: Duration = Duration::from_millis(50);
+/// Time between two checks for a certificate, or for a member that has exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MEMBERS_MAX: i64 = 9;
 /// The port that clients use without a flag.
 const DEFAULT_PORT: u16 = 2379;
@@ -39,15 +39,15 @@ impl Members {
             for index in 0..self.0.len() {
                 if let Some(status) = self.0[index].1.try_wait()? {
                     let (name, _) = self.0.remove(index);
-                    let log = std::fs::read_to_string(folder.join(format!("{name}.log")));
-                    let log = log.unwrap_or_else(|error| error.to_string());
+                    let log = std::fs::read_to_string(folder.join(format!("{name}.log")))
+                        .unwrap_or_else(|error| error.to_string());
                     let last = log.lines().last().unwrap_or_default();
                     return Ok(format!(
                         "{name} has exited ({status}). {name}.log ends with:\n  {last}"
                     ));
                 }
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -66,7 +66,7 @@ impl Members {
                 exit = self.next_exit(folder) => notify(to, &exit?)?,
             }
         }
-        notify(to, "No member runs. Ctrl-C removes the logs and the data.")?;
+        notify(to, "All members have exited. Ctrl-C removes the logs and the data.")?;
         signals.next().await;
         Ok(())
     }
@@ -128,7 +128,7 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
     }
     notify(to, &format!("\n{}.", members.processes()))?;
     let page = format!("The web UI is at {}/ui/.", clients[0]);
-    let end = "Ctrl-C ends the cluster and removes its data.";
+    let end = "Ctrl-C stops the cluster and removes its data.";
     notify(to, &format!("{page} {end}"))?;
     members.supervise(folder.path(), &mut signals, to).await
 }
@@ -142,13 +142,13 @@ async fn trust(folder: &Path, members: usize, authorities: &Path) -> Result<(), 
             loop {
                 match std::fs::read(&certificate) {
                     Ok(pem) if pem.ends_with(b"-----END CERTIFICATE-----\n") => return pem,
-                    _ => tokio::time::sleep(LOOK).await,
+                    _ => tokio::time::sleep(POLL_INTERVAL).await,
                 }
             }
         });
         let pem = reading.await.map_err(|_| {
             Failure::error(format!(
-                "m{number} made no certificate: see its log in {}",
+                "m{number} did not generate a certificate: see its log in {}",
                 folder.display()
             ))
         })?;
@@ -164,8 +164,7 @@ fn ports(count: usize) -> Result<Vec<u16>, Failure> {
     let listeners = default.chain(others).take(count);
     // All are held until the last one is known, so that none comes twice.
     let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
-    let ports = listeners.iter().map(|listener| Ok(listener.local_addr()?.port()));
-    ports.collect()
+    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
 fn start(
@@ -191,12 +190,15 @@ fn start(
         .spawn()
         .map_err(|error| {
             Failure::error(format!("cannot start {}: {error}", program.display()))
-                .with_details("Install kvd, or put it beside kvctl.\n")
+                .with_details("Install kvd, or put it in the same directory as kvctl.\n")
         })
 }
 
 /// Returns the kvd beside this program, or that of the search path.
 fn program() -> PathBuf {
-    let beside = std::env::current_exe().ok().and_then(|kvctl| Some(kvctl.parent()?.join("kvd")));
-    beside.filter(|path| path.exists()).unwrap_or_else(|| PathBuf::from("kvd"))
+    std::env::current_exe()
+        .ok()
+        .and_then(|kvctl| Some(kvctl.parent()?.join("kvd")))
+        .filter(|path| path.exists())
+        .unwrap_or_else(|| PathBuf::from("kvd"))
 }

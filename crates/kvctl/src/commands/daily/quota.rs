@@ -27,7 +27,7 @@ pub(crate) async fn quota(
             };
             if quota.bytes.or(quota.keys).or(quota.history_bytes).is_none() {
                 return Err(Failure::bad_args(
-                    "give a limit with --bytes, --keys or --history-bytes",
+                    "specify a limit with --bytes, --keys or --history-bytes",
                 ));
             }
             let client = Session::open(globals, to).await?.client;
@@ -71,7 +71,7 @@ const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
 fn only_prefix(words: &[OsString]) -> Result<Vec<u8>, Failure> {
     match words {
         [prefix] => Ok(bytes(prefix)),
-        _ => Err(Failure::bad_args("give one prefix, such as /tenant-a/")),
+        _ => Err(Failure::bad_args("specify one prefix, such as /tenant-a/")),
     }
 }
 

@@ -59,7 +59,7 @@ enum Text {
 
 /// The fields of all objects in the table above.
 #[derive(Deserialize)]
-#[serde(expecting = "an object of `kvctl export` or `etcdctl get -w json`")]
+#[serde(expecting = "an object written by `kvctl export` or `etcdctl get -w json`")]
 struct Object {
     key: Option<Text>,
     value: Option<Text>,
@@ -173,15 +173,14 @@ impl Object {
             self.header.is_some() && self.count.is_none() && self.deleted.is_none();
         match self.kvs {
             Some(_) if self.more && encoding.is_none() => Err(
-                "the document has only a part of its range (\"more\": true): get it without --limit, or add \
-                 --encoding=base64 to import this part"
+                "the input contains only part of the requested range (\"more\": true): get it without \
+                 --limit, or add --encoding=base64 to import this part"
                     .to_owned(),
             ),
             Some(pairs) => {
-                let records = pairs
+                pairs
                     .into_iter()
-                    .map(|pair| pair.record(line, encoding, true));
-                records.collect()
+                    .map(|pair| pair.record(line, encoding, true)).collect()
             }
             None if self.key.is_none() && is_empty_range => Ok(Vec::new()),
             None => {
@@ -228,8 +227,9 @@ impl Object {
             value: value.transpose()?.unwrap_or_default(),
             has_dropped_lease: lease == Some(0)
                 && (self.lease.as_ref()).is_some_and(|id| id.is_string() && id != "0"),
-            lease: lease
-                .ok_or_else(|| format!("lease {} is no ID", self.lease.unwrap_or_default()))?,
+            lease: lease.ok_or_else(|| {
+                format!("lease {} is not a valid lease ID", self.lease.unwrap_or_default())
+            })?,
             ttl: self.ttl,
             has_dropped_flags: consul_flags.is_some_and(|flags| flags != 0.0),
             ambiguity,
@@ -246,11 +246,12 @@ impl Text {
     fn decode(self, is_base64: bool) -> Result<Vec<u8>, String> {
         let (text, remedy) = match self {
             Text::Plain(text) if !is_base64 => return Ok(text.into_bytes()),
-            Text::Plain(text) => (text, "; add --encoding=text if it is decoded already"),
+            Text::Plain(text) => (text, "; add --encoding=text if it is already decoded"),
             Text::Coded { base64 } => (base64, ""),
         };
-        let decoded = STANDARD.decode(&text);
-        decoded.map_err(|_| format!("{} is not base64{remedy}", excerpt(text.as_bytes())))
+        STANDARD
+            .decode(&text)
+            .map_err(|_| format!("{} is not base64{remedy}", excerpt(text.as_bytes())))
     }
 }
 

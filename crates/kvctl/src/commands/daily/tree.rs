@@ -152,14 +152,13 @@ async fn counted_by_server(client: &Client, scope: &Scope<'_>) -> Result<Option<
             });
         }
         counted.revision = page.revision;
-        let next = page.next.map(|next| STANDARD.decode(next));
-        from = next.transpose().map_err(unreadable)?;
+        from = page.next.map(|next| STANDARD.decode(next)).transpose().map_err(unreadable)?;
     }
     Ok(Some(counted))
 }
 
 fn unreadable(error: impl std::fmt::Display) -> Failure {
-    Failure::error(format!("the answer of /v1/folders is not readable: {error}"))
+    Failure::error(format!("cannot parse the response from /v1/folders: {error}"))
 }
 
 /// Writes bytes for a query.

@@ -17,14 +17,15 @@ pub(crate) async fn upgrade(
 ) -> Outcome {
     let is_json = wants_json(globals)?;
     let client = Session::open(globals, to).await?.client;
-    let answer = match command {
+    let response = match command {
         UpgradeCommand::Status(_) => client.upgrade_status().await,
         UpgradeCommand::Finalize(_) => client.finalize_upgrade().await,
     };
-    let status = answer.map_err(|error| match error.code() {
-        Some(Code::Unimplemented) => {
-            Failure::error("this member is not upgraded: update kvd on it, or ask another member")
-        }
+    let status = response.map_err(|error| match error.code() {
+        Some(Code::Unimplemented) => Failure::error(
+            "this member is not upgraded: upgrade kvd on it, or point --endpoints at \
+                another member",
+        ),
         _ => error.into(),
     })?;
     if is_json {
@@ -51,10 +52,10 @@ fn describe(status: &UpgradeStatus) -> String {
             "All members are upgraded. Run `kvctl upgrade finalize`, or wait {}.",
             humantime::format_duration(Duration::from_secs(seconds))
         ),
-        None if status.obstacle.is_empty() => "All members are upgraded. One has \
+        None if status.obstacle.is_empty() => "All members are upgraded. A member has \
             --auto-finalize-upgrade-after=0, so run `kvctl upgrade finalize`."
             .to_owned(),
-        None => format!("It cannot be finalized: {}.", status.obstacle),
+        None => format!("The upgrade cannot be finalized: {}.", status.obstacle),
     };
     format!("not finalized: the upgrade can be rolled back\n{next}")
 }

@@ -28,7 +28,7 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
     if !args.at.is_empty() && args.rev != 0 {
         return Err(Failure::bad_args("`--at` and `--rev` cannot be set at the same time"));
     }
-    let mut answer = match daily::range_in_backup(
+    let mut response = match daily::range_in_backup(
         &session.client,
         &args.backup,
         &request,
@@ -37,7 +37,7 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
     )
     .await?
     {
-        Some(answer) => answer,
+        Some(response) => response,
         None => {
             if !args.at.is_empty() {
                 request.revision = daily::revision(&session.client, &request.key, &args.at).await?;
@@ -56,15 +56,15 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
         return Err(Failure::bad_args("print-value-only is only for `--write-out=simple`"));
     }
     if args.pretty {
-        prettify(&mut answer, &args.view.viewer()?)?;
+        prettify(&mut response, &args.view.viewer()?)?;
     }
-    session.printer.get(to, &answer)
+    session.printer.get(to, &response)
 }
 
 /// Replaces the values that are objects of Kubernetes by YAML.
-fn prettify(answer: &mut RangeResponse, viewer: &Viewer) -> Outcome {
-    let pairs = answer.decode_kvs().map_err(|error| Failure::error(error.to_string()))?;
-    for (encoded, mut kv) in answer.kvs.iter_mut().zip(pairs) {
+fn prettify(response: &mut RangeResponse, viewer: &Viewer) -> Outcome {
+    let pairs = response.decode_kvs().map_err(|error| Failure::error(error.to_string()))?;
+    for (encoded, mut kv) in response.kvs.iter_mut().zip(pairs) {
         if let Some(yaml) = viewer.yaml(&kv.value) {
             kv.value = kvd_base::escape::json(yaml.trim_end()).into_owned().into();
             *encoded = kv.encode_to_vec().into();
@@ -171,8 +171,8 @@ pub(crate) async fn put(globals: &Globals, args: &PutArgs, to: &mut Streams<'_>)
     };
     // If the put fails, the lease expires without a key.
     let lease = client.lease_grant(ttl, 0).await?;
-    let answer = client.put(key, value, options.lease(lease.id)).await?;
-    session.printer.put(to, &answer)
+    let response = client.put(key, value, options.lease(lease.id)).await?;
+    session.printer.put(to, &response)
 }
 
 /// Turns the arguments of `put` into a request. Reads a missing value from standard input if
@@ -230,8 +230,8 @@ pub(crate) async fn del(globals: &Globals, args: &DelArgs, to: &mut Streams<'_>)
     let (key, options) = del_request(args)?;
     warn_of_range(args, to).await?;
     let session = Session::open(globals, to).await?;
-    let answer = session.client.delete(key, options).await?;
-    session.printer.del(to, &answer)
+    let response = session.client.delete(key, options).await?;
+    session.printer.del(to, &response)
 }
 
 /// Turns the arguments of `del` into a request.
@@ -296,14 +296,17 @@ pub(crate) async fn compaction(
 async fn compact_until(globals: &Globals, time: &str, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
     let Some(revision) = daily::revision_to_compact(&session.client, time).await? else {
-        return Ok(writeln!(to.out, "the history begins later: nothing to compact")?);
+        return Ok(writeln!(
+            to.out,
+            "the history begins later than that time: nothing to compact"
+        )?);
     };
     let client = session.without_default_timeout(globals);
     let what = format!("compacting up to revision {revision}");
     match progress::during(&what, client.compact(revision, true)).await {
         Ok(_) => writeln!(to.out, "compacted revision {revision}")?,
         Err(error) if error.wire() == Some(WireError::Compacted) => {
-            writeln!(to.out, "revision {revision} is compacted already")?;
+            writeln!(to.out, "revision {revision} is already compacted")?;
         }
         Err(error) => return Err(error.into()),
     }

@@ -30,7 +30,7 @@ impl Follow {
     /// Begins a watch at `revision`, or for 0 with future changes. As in etcdctl, waits for a server
     /// without a limit.
     ///
-    /// Errors: the server refuses the watch.
+    /// Fails if the server refuses the watch.
     pub(crate) async fn begin(
         stream: &WatchStream,
         key: &[u8],
@@ -45,7 +45,7 @@ impl Follow {
             watch: None,
             silence: Outage::default(),
         };
-        follow.silence.begins("no endpoint answers yet");
+        follow.silence.begins("no endpoint is reachable yet");
         let revision = follow.connect().await?;
         // An empty screen looks like a server that does not answer.
         if io::stderr().is_terminal() {
@@ -56,7 +56,7 @@ impl Follow {
 
     /// Returns the next response. Safe to cancel.
     ///
-    /// Errors: the server has ended the watch for good.
+    /// Fails if the server has ended the watch for good.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Error> {
         loop {
             let Some(watch) = &mut self.watch else {

@@ -29,23 +29,23 @@ async fn grant(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> O
         .or_else(|why| crate::args::time_to_live(&word).map_err(|_| why))
         .map_err(|why| Failure::bad_args(format!("bad TTL ({why})")))?;
     let session = Session::open(globals, to).await?;
-    let answer = session
+    let response = session
         .client
         .lease_grant(ttl, 0)
         .await
         .map_err(|error| failed("failed to grant lease", error))?;
-    session.printer.lease_grant(to, &answer)
+    session.printer.lease_grant(to, &response)
 }
 
 async fn revoke(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
     let id = lease_id(&only(words, "lease revoke command needs 1 argument")?)?;
     let session = Session::open(globals, to).await?;
-    let answer = session
+    let response = session
         .client
         .lease_revoke(id)
         .await
         .map_err(|error| failed("failed to revoke lease", error))?;
-    session.printer.lease_revoke(to, id, &answer)
+    session.printer.lease_revoke(to, id, &response)
 }
 
 async fn time_to_live(
@@ -57,14 +57,14 @@ async fn time_to_live(
     let word = only(words, "lease timetolive command needs lease ID as argument")?;
     let id = lease_id(&word)?;
     let session = Session::open(globals, to).await?;
-    let answer = session.client.lease_time_to_live(id, keys).await;
-    session.printer.lease_time_to_live(to, &answer.map_err(bad_connection)?, keys)
+    let response = session.client.lease_time_to_live(id, keys).await;
+    session.printer.lease_time_to_live(to, &response.map_err(bad_connection)?, keys)
 }
 
 async fn list(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
-    let answer = session.client.leases().await.map_err(bad_connection)?;
-    session.printer.leases(to, &answer)
+    let response = session.client.leases().await.map_err(bad_connection)?;
+    session.printer.leases(to, &response)
 }
 
 async fn keep_alive(
@@ -77,12 +77,12 @@ async fn keep_alive(
     let id = lease_id(&word)?;
     let session = Session::open(globals, to).await?;
     if once {
-        let answer = session.client.lease_keep_alive_once(id).await;
-        return session.printer.lease_keep_alive(to, &answer.map_err(bad_connection)?);
+        let response = session.client.lease_keep_alive_once(id).await;
+        return session.printer.lease_keep_alive(to, &response.map_err(bad_connection)?);
     }
     let mut renewals = session.client.lease_keep_alive(id);
-    while let Some(answer) = renewals.next().await {
-        session.printer.lease_keep_alive(to, &answer)?;
+    while let Some(response) = renewals.next().await {
+        session.printer.lease_keep_alive(to, &response)?;
         to.out.flush()?;
     }
     if session.printer.name() == "simple" {

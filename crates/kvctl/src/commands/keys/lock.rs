@@ -209,7 +209,7 @@ async fn wait_for_descendants(running: &mut ProcessTree, signals: &mut Signals) 
                 is_reported = true;
                 let ids = Vec::from_iter(running.running().iter().map(ToString::to_string));
                 notify(&format!(
-                    "Holding the lock until the command's remaining processes have ended: {}. \
+                    "Holding the lock until the command's remaining processes have exited: {}. \
                      Interrupt kvctl to send them SIGTERM.",
                     ids.join(", ")
                 ));
@@ -231,7 +231,7 @@ async fn stop_command(lease: &Lease, running: &mut ProcessTree) -> Outcome {
     }
 }
 
-/// Asks the cluster whether the lock's key is gone. Without an answer, the state of the lease decides.
+/// Asks the cluster whether the lock's key is gone. Without a response, the state of the lease decides.
 async fn is_lost(lease: &Lease, mutex: &Mutex<'_>) -> bool {
     let key = mutex.key().cloned().unwrap_or_default();
     match lease.client().get(key, GetOptions::new()).await {

@@ -202,7 +202,7 @@ impl Mirror {
     async fn write(&mut self, ops: &[Op]) -> Outcome {
         let end = Instant::now() + PATIENCE;
         let mut silence = Outage::default();
-        silence.begins("the destination does not answer");
+        silence.begins("the destination cluster does not respond");
         loop {
             let txn = Txn::new().and_then(ops.to_vec());
             match silence.during(self.target.txn(txn)).await {

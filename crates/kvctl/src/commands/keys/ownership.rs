@@ -13,7 +13,7 @@ pub(super) fn loss_reason(lease: &Lease) -> &'static str {
     if lease.is_expired() {
         "its lease was not renewed in time, or was revoked"
     } else {
-        "its key was deleted, or its lease has ended"
+        "its key was deleted, or its lease expired or was revoked"
     }
 }
 

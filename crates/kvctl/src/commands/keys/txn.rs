@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Differs from etcd: etcdctl panics on an unknown operator, which is an error here, and on the
-//! target `lease`, which is an integer here. A request without an answer ends after
+//! target `lease`, which is an integer here. A request without a response ends after
 //! `--command-timeout`.
 
 use std::io::BufRead;
@@ -89,7 +89,7 @@ async fn parse_op(line: &[u8], to: &mut Streams<'_>) -> Result<Op, Failure> {
     Ok(match op {
         LineOp::Put(args) if args.ttl.is_some() => {
             return Err(Failure::invalid_input(
-                "a transaction cannot grant a lease: run `kvctl lease grant TTL` before it, and use --lease",
+                "a transaction cannot grant a lease: run `kvctl lease grant TTL` first, and use --lease",
             ));
         }
         LineOp::Put(args) => {
@@ -98,7 +98,7 @@ async fn parse_op(line: &[u8], to: &mut Streams<'_>) -> Result<Op, Failure> {
         }
         LineOp::Get(args) if args.backup.from_backup.is_some() || !args.at.is_empty() => {
             return Err(Failure::invalid_input(
-                "a transaction takes neither --at nor --from-backup: use --rev",
+                "--at and --from-backup are not supported in a transaction: use --rev",
             ));
         }
         LineOp::Get(args) => {
@@ -139,11 +139,11 @@ fn parse_compare(line: &[u8]) -> Result<Compare, String> {
     };
     let integer = |builder: CompareBuilder<i64>| {
         let digits = String::from_utf8_lossy(&value);
-        let parsed = match &target[..] {
+        let number = match &target[..] {
             "lease" => lease_id(&digits),
             _ => number::parse_int(&digits, 10),
-        };
-        let number = parsed.map_err(|_| format!("invalid txn compare request: {text}"))?;
+        }
+        .map_err(|_| format!("invalid txn compare request: {text}"))?;
         Ok(builder.with(result, number))
     };
     match &target[..] {

@@ -106,7 +106,7 @@ fn watched(args: &WatchArgs) -> Result<(Vec<u8>, WatchOptions), Failure> {
     Ok((key, options))
 }
 
-/// A watch, or the answer of a server that refused to begin one.
+/// A watch, or the response of a server that refused to begin one.
 enum Events {
     On(Box<Follow>),
     Refused(Error),

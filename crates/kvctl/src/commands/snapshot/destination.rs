@@ -1,4 +1,4 @@
-//! The place for a snapshot: a file, or a pipe or device.
+//! The destination of a snapshot: a file, or a pipe or device.
 //!
 //! A file is written as `NAME.part` and renamed when it is complete and on disk, so a failure never
 //! damages an older file. Pipes and devices cannot be replaced, so they are written in place.
@@ -18,10 +18,10 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::unix::pipe;
 use tokio::time::sleep;
 
-/// Time between two looks for a reader of a pipe.
-const LOOK: Duration = Duration::from_millis(20);
+/// Time between two checks for a reader of a pipe.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The place for a snapshot.
+/// The destination of a snapshot.
 pub(super) enum Destination {
     /// A file that is replaced by its complete `part`.
     File { path: PathBuf, part: PathBuf },
@@ -36,9 +36,9 @@ pub(super) enum Destination {
 impl Destination {
     /// Returns the destination that a path names.
     ///
-    /// Errors: the path is a folder, a disk or a socket.
+    /// Fails if the path is a folder, a disk or a socket.
     pub(super) fn of(path: &Path) -> Result<Destination, String> {
-        let refused = |why: &str| Err(format!("{} is {why}: name a file", path.display()));
+        let refused = |why: &str| Err(format!("{} is {why}: specify a file", path.display()));
         // If the path cannot be examined, opening it tells why.
         let Ok(metadata) = blocking::metadata(path) else {
             return Ok(Destination::for_file(path));
@@ -138,7 +138,7 @@ async fn open_pipe(path: &Path) -> io::Result<pipe::Sender> {
     loop {
         match pipe::OpenOptions::new().open_sender(path) {
             Err(error) if error.raw_os_error() == Some(Errno::NXIO.raw_os_error()) => {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
             opened => return opened,
         }

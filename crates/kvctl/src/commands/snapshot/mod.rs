@@ -25,8 +25,9 @@ pub(crate) async fn run(
             };
             let printer = printer(&globals.write_out, globals.hex)?;
             let path = path.to_string_lossy().into_owned();
-            let read = tasks::spawn_blocking(move || status::status(&path)).await;
-            let status = read.map_err(|err| Failure::error(err.to_string()))??;
+            let status = tasks::spawn_blocking(move || status::status(&path))
+                .await
+                .map_err(|err| Failure::error(err.to_string()))??;
             printer.snapshot_status(to, &status)
         }
     }

@@ -110,8 +110,7 @@ async fn write(mut snapshot: Snapshot, mut opened: Opened) -> Outcome {
         let differ = kvd_bbolt::Error::hash(&tail, &hash);
         return Err(interrupted(differ.to_string()));
     }
-    let synced = opened.finish().await;
-    synced.map_err(|err| interrupted(format!("could not fsync snapshot: {err}")))
+    opened.finish().await.map_err(|err| interrupted(format!("could not fsync snapshot: {err}")))
 }
 
 fn lost(error: kvd_client::Error) -> Failure {

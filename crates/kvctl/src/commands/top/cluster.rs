@@ -19,7 +19,7 @@ const EVENTS: &str = "etcd_debugging_mvcc_events_total";
 const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
 const KEYS: &str = "etcd_debugging_mvcc_keys_total";
 
-/// The answers of all members at one time.
+/// The responses of all members at one time.
 pub(super) struct Sample {
     at: Instant,
     members: Vec<(Contact, Option<Figures>)>,
@@ -85,13 +85,13 @@ impl Overview {
         let statuses = || now.members.iter().filter_map(|(it, _)| it.status());
         let committed = statuses().map(|status| status.raft_index).max();
         let newest = statuses().filter(|it| it.leader != 0).max_by_key(|it| it.raft_term);
-        for (contact, answer) in &now.members {
+        for (contact, response) in &now.members {
             let member = &contact.member;
             let name = contact.name();
             if newest.is_some_and(|status| status.leader == member.id) {
                 overview.leader = Some(name.clone());
             }
-            let Some(answer) = answer else {
+            let Some(response) = response else {
                 overview.members.push(silent_row(contact));
                 continue;
             };
@@ -99,15 +99,15 @@ impl Overview {
                 .members
                 .iter()
                 .find(|(it, _)| it.member.id == member.id)
-                .and_then(|(_, answer)| answer.as_ref());
+                .and_then(|(_, response)| response.as_ref());
             let rates = Rates { earlier, seconds };
-            let row = answer.row(member, name, committed.unwrap_or(0), &rates, &mut calls);
+            let row = response.row(member, name, committed.unwrap_or(0), &rates, &mut calls);
             overview.members.push(row);
-            let status = &answer.status;
+            let status = &response.status;
             let revision = status.header.as_ref().map_or(0, |header| header.revision);
             overview.revision = overview.revision.max(revision);
-            overview.keys = overview.keys.max(answer.metrics.sum(KEYS) as u64);
-            overview.watchers += answer.metrics.sum(WATCHERS) as u64;
+            overview.keys = overview.keys.max(response.metrics.sum(KEYS) as u64);
+            overview.watchers += response.metrics.sum(WATCHERS) as u64;
         }
         overview.calls = calls.into_iter().filter(|(_, rate)| *rate > 0.0).collect();
         overview.calls.sort_by(|(_, a), (_, b)| b.total_cmp(a));
@@ -124,7 +124,7 @@ fn silent_row(contact: &Contact) -> MemberRow {
         Presence::Unknown(reason) => format!("not reachable from here: {reason}"),
         Presence::Unstarted => "was never started".to_owned(),
         Presence::Connected | Presence::Answers(_) => {
-            "runs, but is not reachable from here".to_owned()
+            "running, but not reachable from here".to_owned()
         }
     };
     MemberRow {
@@ -135,14 +135,14 @@ fn silent_row(contact: &Contact) -> MemberRow {
     }
 }
 
-/// The answer before, and the time since then.
+/// The response before, and the time since then.
 struct Rates<'a> {
     earlier: Option<&'a Figures>,
     seconds: f64,
 }
 
 impl Rates<'_> {
-    /// Returns the growth of a counter in a second. Without an answer before, and after a restart, it is 0.
+    /// Returns the growth of a counter in a second. Without a response before, and after a restart, it is 0.
     fn of(&self, now: f64, before: Option<f64>) -> f64 {
         before.map_or(0.0, |before| (now - before).max(0.0) / self.seconds)
     }

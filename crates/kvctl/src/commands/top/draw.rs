@@ -94,8 +94,11 @@ fn hidden_figures<'r>(
         .min(NAME_WIDTH_MAX);
     for count in 0..OPTIONAL_FIGURES.len() {
         let hidden = &OPTIONAL_FIGURES[..count];
-        let shown = FIGURES.iter().filter(|(title, _)| !hidden.contains(title));
-        let figures_width: u16 = shown.map(|(_, width)| width + 1).sum();
+        let figures_width: u16 = FIGURES
+            .iter()
+            .filter(|(title, _)| !hidden.contains(title))
+            .map(|(_, width)| width + 1)
+            .sum();
         if name_width + usize::from(figures_width) <= usize::from(width) {
             return hidden;
         }
@@ -117,8 +120,7 @@ fn render(overview: &Overview, width: u16, height: u16) -> String {
     let mut buffer = Buffer::empty(area);
     draw(overview, area, &mut buffer);
     let lines = (0..area.height).map(|y| {
-        let cells = (0..area.width).map(|x| buffer[(x, y)].symbol());
-        let line: String = cells.collect();
+        let line: String = (0..area.width).map(|x| buffer[(x, y)].symbol()).collect();
         format!("{}\n", line.trim_end())
     });
     let text: String = lines.collect();

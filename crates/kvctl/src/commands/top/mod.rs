@@ -63,8 +63,10 @@ async fn watch(
         loop {
             terminal.draw(|frame| draw::draw(&overview, frame.area(), frame.buffer_mut()))?;
             let rest = left.saturating_duration_since(std::time::Instant::now());
-            let pressed = tasks::spawn_blocking(move || key(rest)).await;
-            match pressed.map_err(|error| Failure::error(error.to_string()))?? {
+            match tasks::spawn_blocking(move || key(rest))
+                .await
+                .map_err(|error| Failure::error(error.to_string()))??
+            {
                 Pressed::Leave => return Ok(()),
                 Pressed::Nothing => break,
                 Pressed::Other => {}

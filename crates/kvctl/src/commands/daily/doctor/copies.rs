@@ -92,7 +92,7 @@ impl Survivor {
         ends.map(|((history, revision), (state, _))| {
             let end = match revision as u64 {
                 0 => String::new(),
-                revision => format!(", and ends with revision {revision}"),
+                revision => format!(", and ends at revision {revision}"),
             };
             escape::line(&format!("the backup {history} is {state}{end}")).into_owned()
         })
@@ -150,7 +150,7 @@ pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
     copies.extend(BTreeSet::from_iter(survivors.iter().flat_map(Survivor::describe_backups)));
     let has_backup = survivors.iter().any(|it| has_backup(&it.metrics));
     if has_backup && copies.len() == survivors.len() {
-        copies.push("the end of the backup is unknown".to_owned());
+        copies.push("the backup's last revision is unknown".to_owned());
     }
     let url = shell_word(url.unwrap_or("URL"));
     let steps = match newest(survivors) {

@@ -31,7 +31,7 @@ const CHOOSE_DATA: &str = "If these members were meant to form one cluster, stop
     snapshot of each cluster: any of them may hold the only copy of some writes. Then follow the runbook. \
     If a serving cluster already lists the stray member, `kvctl member replace NAME` there is enough.";
 
-/// The answers of all endpoints. Empty if there is only one, which the examination itself covers.
+/// The responses of all endpoints. Empty if there is only one, which the examination itself covers.
 pub(super) struct Endpoints(Vec<Answer>);
 
 struct Answer {
@@ -39,7 +39,7 @@ struct Answer {
     status: Result<StatusResponse, Error>,
     /// True if the endpoint serves metrics, which need neither a login nor a quorum.
     is_running: bool,
-    /// The member IDs that a quorum has confirmed. Empty without such an answer.
+    /// The member IDs that a quorum has confirmed. Empty without such a response.
     members: Vec<u64>,
     /// The processes that the endpoint leads to, by member ID.
     processes: BTreeMap<String, Process>,
@@ -85,8 +85,9 @@ impl Endpoints {
     /// Returns the endpoints that have a leader, if only some have one. A member without a leader may be
     /// cut off or outdated, and would take the others for lost.
     pub(super) fn serving_subset(&self) -> Option<Vec<String>> {
-        let serving = self.0.iter().filter(|it| it.is_serving());
-        let serving = Vec::from_iter(serving.map(|it| it.endpoint.clone()));
+        let serving = Vec::from_iter(
+            self.0.iter().filter(|it| it.is_serving()).map(|it| it.endpoint.clone()),
+        );
         (1..self.0.len()).contains(&serving.len()).then_some(serving)
     }
 
@@ -94,11 +95,13 @@ impl Endpoints {
     pub(super) fn unreachable(&self, contacts: &[Contact]) -> Vec<Finding> {
         let absent = contacts.iter().filter(|it| !it.is_running());
         let reported = Vec::from_iter(absent.flat_map(|it| &it.member.client_ur_ls));
-        let unreported = self
-            .0
+        self.0
             .iter()
-            .filter(|answer| !reported.iter().any(|url| address(url) == address(&answer.endpoint)));
-        unreported.filter_map(Answer::failure).collect()
+            .filter(|response| {
+                !reported.iter().any(|url| address(url) == address(&response.endpoint))
+            })
+            .filter_map(Answer::failure)
+            .collect()
     }
 
     /// Returns the finding of endpoints that belong to different clusters.
@@ -127,11 +130,13 @@ impl Endpoints {
     /// Groups the endpoints that have told anything about themselves by cluster.
     fn groups(&self) -> Vec<Vec<&Answer>> {
         let mut groups: Vec<Vec<&Answer>> = Vec::new();
-        for answer in self.0.iter().filter(|it| it.status.is_ok() || it.is_running) {
-            let mut all = groups.iter_mut();
-            match all.find(|group| !group.iter().any(|it| it.is_separate_from(answer))) {
-                Some(group) => group.push(answer),
-                None => groups.push(vec![answer]),
+        for response in self.0.iter().filter(|it| it.status.is_ok() || it.is_running) {
+            match groups
+                .iter_mut()
+                .find(|group| !group.iter().any(|it| it.is_separate_from(response)))
+            {
+                Some(group) => group.push(response),
+                None => groups.push(vec![response]),
             }
         }
         groups
@@ -142,25 +147,26 @@ impl Answer {
     async fn query(client: &Client, endpoint: &str) -> Result<Answer, Error> {
         let client = client.only(endpoint)?;
         let (status, metrics) = tokio::join!(client.any_status(), client.metrics(endpoint));
-        let mut answer = Answer {
+        let mut response = Answer {
             endpoint: endpoint.to_owned(),
             status,
             is_running: metrics.is_ok(),
             members: Vec::new(),
             processes: BTreeMap::new(),
         };
-        // An answer that is missing below only leaves less to compare.
+        // A response that is missing below only leaves less to compare.
         let mut pages = Vec::from_iter(metrics.ok());
-        if answer.is_serving()
+        if response.is_serving()
             && let Ok(list) = client.member_list(true).await
         {
-            answer.members = list.members.iter().map(|it| it.id).collect();
-            let inspections = tasks::join_all(answer.members.iter().map(|id| client.inspect(*id)));
+            response.members = list.members.iter().map(|it| it.id).collect();
+            let inspections =
+                tasks::join_all(response.members.iter().map(|id| client.inspect(*id)));
             pages.extend(inspections.await.into_iter().flatten().map(|it| it.metrics));
         }
         let processes = pages.into_iter().map(Metrics);
-        answer.processes = processes.filter_map(|it| Process::identify(&it)).collect();
-        Ok(answer)
+        response.processes = processes.filter_map(|it| Process::identify(&it)).collect();
+        Ok(response)
     }
 
     fn header(&self) -> Option<ResponseHeader> {
@@ -173,8 +179,11 @@ impl Answer {
     }
 
     fn is_separate_from(&self, other: &Answer) -> bool {
-        let mut processes = self.processes.iter();
-        if processes.any(|(id, ours)| other.processes.get(id).is_some_and(|it| it != ours)) {
+        if self
+            .processes
+            .iter()
+            .any(|(id, ours)| other.processes.get(id).is_some_and(|it| it != ours))
+        {
             return true;
         }
         let (Some(ours), Some(theirs)) = (self.header(), other.header()) else {

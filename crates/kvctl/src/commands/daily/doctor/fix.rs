@@ -8,11 +8,11 @@ use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_client::{Client, Code};
 use kvd_health::fence;
 
-use super::{Examination, MemberReport};
+use super::{Examination, MemberReport, notify};
 use crate::args::Globals;
 use crate::commands::cluster::roster::{self, Contact};
 use crate::commands::daily::conditions::QUOTA;
-use crate::commands::daily::{confirm, notify};
+use crate::commands::daily::confirm;
 use crate::commands::{Session, progress};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -33,7 +33,7 @@ pub(super) async fn fix(
     let members = Vec::from_iter(examination.contacts.iter().map(|it| it.member.clone()));
     // Some releases of etcd lift a fence when another alarm ends.
     if fence(&alarms, &members).is_some() {
-        notify(to, "--fix leaves a fenced cluster alone.")?;
+        notify(to, "--fix makes no changes to a cluster that is fenced by a cutover.")?;
         return Ok(false);
     }
     let alarms: Vec<AlarmMember> =
@@ -52,16 +52,15 @@ pub(super) async fn fix(
     let names: Vec<String> = stores.iter().map(|contact| contact.name()).collect();
     let mut plan = format!("Defragment {}, one at a time", names.join(", "));
     if !alarms.is_empty() {
-        plan.push_str(", and disarm NOSPACE if that makes room");
+        plan.push_str(", and disarm NOSPACE if that frees enough space");
     }
     notify(to, &format!("{plan}. Keys and history are preserved."))?;
-    if !is_agreed && !confirm(&globals.with_profile("Go on?"), to)? {
+    if !is_agreed && !confirm(&globals.with_profile("Continue?"), to)? {
         return Err(Failure::error("nothing was changed; use --yes to skip the confirmation"));
     }
     let patient = session.without_default_timeout(globals);
     for (contact, name) in stores.iter().zip(names) {
-        let done = progress::during("defragmenting", contact.defragment(&patient)).await;
-        match done {
+        match progress::during("defragmenting", contact.defragment(&patient)).await {
             Ok(()) => notify(to, &format!("defragmented {name}"))?,
             // A reader keeps some history, but the rest of the space may be enough to disarm the alarm.
             Err(error) if error.code() == Some(Code::Aborted) => {
@@ -96,14 +95,14 @@ async fn disarm(
     for contact in roster::contacts(client).await?.iter().filter(|it| it.is_running()) {
         let name = contact.name();
         let Some((status, report)) = contact.status().zip(report_of(before, contact)) else {
-            return notify(to, &format!("NOSPACE stays: {name} cannot be checked"));
+            return notify(to, &format!("NOSPACE was not disarmed: {name} cannot be checked"));
         };
         let quota = (status.db_size_quota as f64).max(report.metrics.sum(QUOTA));
         let is_machine_full = (contact.inspection.iter())
             .flat_map(|inspection| &inspection.conditions)
             .any(|it| matches!(&*it.name, "disk_space" | "memory") && it.state() == State::Bad);
         if is_machine_full || quota > 0.0 && status.db_size as f64 > NO_ROOM * quota {
-            return notify(to, &format!("NOSPACE stays: {name} has no room"));
+            return notify(to, &format!("NOSPACE was not disarmed: {name} is still too full"));
         }
     }
     for alarm in alarms {

@@ -26,9 +26,12 @@ pub(super) async fn find_unresolved(contacts: &[Contact]) -> Vec<String> {
 }
 
 fn list_hosts(contacts: &[Contact], is_running: bool) -> BTreeSet<String> {
-    let members = contacts.iter().filter(|it| it.is_running() == is_running);
-    let urls = members.flat_map(|it| it.member.peer_ur_ls.iter().chain(&it.member.client_ur_ls));
-    urls.filter_map(|url| host(url)).collect()
+    contacts
+        .iter()
+        .filter(|it| it.is_running() == is_running)
+        .flat_map(|it| it.member.peer_ur_ls.iter().chain(&it.member.client_ur_ls))
+        .filter_map(|url| host(url))
+        .collect()
 }
 
 async fn unresolved(hosts: BTreeSet<String>) -> Vec<String> {
@@ -37,8 +40,7 @@ async fn unresolved(hosts: BTreeSet<String>) -> Vec<String> {
         let is_found = lookup.is_ok_and(|result| result.is_ok_and(|mut all| all.next().is_some()));
         (!is_found).then_some(host)
     });
-    let hosts = tasks::join_all(lookups).await;
-    hosts.into_iter().flatten().collect()
+    tasks::join_all(lookups).await.into_iter().flatten().collect()
 }
 
 /// Returns `host:port` of a URL.

@@ -37,7 +37,7 @@ pub(super) async fn check(client: &Client, examination: &mut Examination) {
     // Members behind one proxy also share a host, so this is not a finding.
     if let Some(host) = shared_host(&examination.contacts) {
         examination.notes.push(format!(
-            "several members have the host {}: make sure that they run on separate machines",
+            "several members share the host {}: make sure that they run on separate machines",
             escape::line(&host)
         ));
     }

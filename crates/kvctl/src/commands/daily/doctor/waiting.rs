@@ -24,8 +24,9 @@ const ASK_ANOTHER: &str =
 
 /// Explains the `failure` to list the members. Returns nothing if no endpoint waits.
 pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Finding> {
-    let refused = tasks::join_all(client.endpoints().map(|it| of_refused_member(client, it))).await;
-    if let Some(finding) = refused.into_iter().flatten().next() {
+    let findings =
+        tasks::join_all(client.endpoints().map(|it| of_refused_member(client, it))).await;
+    if let Some(finding) = findings.into_iter().flatten().next() {
         return vec![finding];
     }
     let is_unreached = failure.diagnosis == Some(Diagnosis::Unreached);
@@ -125,8 +126,12 @@ async fn of_quorum_loss(client: &Client) -> Option<Finding> {
 
 /// Returns the member IDs in `label` for which `metric` is 1 at any survivor.
 fn list_ids(survivors: &[Survivor], metric: &str, label: &str) -> BTreeSet<String> {
-    let samples = survivors.iter().flat_map(|it| it.metrics.each(metric, label));
-    samples.filter(|(_, value)| *value > 0.0).map(|(id, _)| id).collect()
+    survivors
+        .iter()
+        .flat_map(|it| it.metrics.each(metric, label))
+        .filter(|(_, value)| *value > 0.0)
+        .map(|(id, _)| id)
+        .collect()
 }
 
 /// Returns the members at the endpoints, each once, or `None` if one has a leader.
@@ -160,8 +165,8 @@ async fn of_process(client: &Client, endpoint: &str) -> Option<Finding> {
     let steps = if let Some(refusal) = NotServing::decode(&reason).filter(|it| it.is_repair()) {
         repair_remedy(refusal)
     } else {
-        "It joins automatically when it finds a cluster with a quorum, or enough members to form a \
-             new cluster. `kvctl autopilot status` lists the members it has found."
+        "The member joins automatically when it finds a cluster with a quorum, or enough members to \
+         form a new cluster. `kvctl autopilot status` lists the members it has found."
     };
     Some(Finding {
         runbook: None,

@@ -224,8 +224,11 @@ impl Differences {
 /// Reads the value of a key at a revision.
 async fn value_at(client: &Client, key: &Bytes, at: i64) -> Result<KeyValue, Failure> {
     let response = client.get(key, GetOptions::new().revision(at)).await?;
-    let kv = response.kvs.into_iter().next();
-    kv.ok_or_else(|| Failure::error(format!("{} does not exist at revision {at}", excerpt(key))))
+    response
+        .kvs
+        .into_iter()
+        .next()
+        .ok_or_else(|| Failure::error(format!("{} does not exist at revision {at}", excerpt(key))))
 }
 
 pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_>) -> Outcome {

@@ -32,7 +32,7 @@ pub(crate) async fn history(
     to: &mut Streams<'_>,
 ) -> Outcome {
     let [key] = &args.words[..] else {
-        return Err(Failure::bad_args("history needs one argument as key"));
+        return Err(Failure::bad_args("history requires exactly one key"));
     };
     let json = wants_json(globals)?;
     let key = bytes(key);
@@ -173,10 +173,11 @@ fn show(
         write!(to.out, ", lease {:x}", kv.lease)?;
     }
     writeln!(to.out)?;
-    let before = change.before.as_ref().filter(|_| diff);
-    match before {
-        Some(before) => write_difference(&viewer.text(&before.value), &viewer.text(&kv.value), to),
-        None => {
+    match &change.before {
+        Some(before) if diff => {
+            write_difference(&viewer.text(&before.value), &viewer.text(&kv.value), to)
+        }
+        _ => {
             write_indented(&viewer.yaml(&kv.value).unwrap_or_else(|| excerpt(&kv.value) + "\n"), to)
         }
     }

@@ -72,8 +72,10 @@ fn count_bytes(words: &[&[u8]]) -> usize {
 
 /// Splits a value into runs of letters and digits, and single other bytes. Long runs are cut.
 fn words(value: &[u8]) -> Vec<&[u8]> {
-    let runs = value.chunk_by(|left, right| is_letter(left) && is_letter(right));
-    runs.flat_map(|run| run.chunks(CONTEXT)).collect()
+    value
+        .chunk_by(|left, right| is_letter(left) && is_letter(right))
+        .flat_map(|run| run.chunks(CONTEXT))
+        .collect()
 }
 
 fn is_letter(byte: &u8) -> bool {

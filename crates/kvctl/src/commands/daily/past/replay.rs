@@ -96,7 +96,7 @@ async fn until_progress(
     let mut events = Vec::new();
     let mut answered = Instant::now();
     loop {
-        // The answer to this comes after all events.
+        // The response to this comes after all events.
         stream.request_progress().await?;
         while let Ok(response) = timeout(PATIENCE, watch.next()).await {
             let response = response?;

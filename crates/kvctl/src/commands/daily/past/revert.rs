@@ -59,7 +59,7 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
         }
         None => {
             remarks.extend(Point::of(&args.to)?.explain(&args.to, then));
-            (format!("since revision {then}"), format!("Going back to revision {then}"))
+            (format!("since revision {then}"), format!("Reverting to revision {then}"))
         }
     };
     if let Some(backup) = &backup {
@@ -92,7 +92,7 @@ fn check_target(args: &RevertArgs) -> Outcome {
              lists both"
         }
         (Some(_), false) => {
-            "--to goes back to a revision, and --undo undoes one: choose one of them"
+            "use either --to, which reverts to a revision, or --undo, which undoes a single revision"
         }
         (Some(..2), _) => "--undo needs the revision of a write; `kvctl history KEY` lists them",
         _ => return Ok(()),
@@ -140,10 +140,12 @@ impl Plan {
                 unknown.insert(client.lease_time_to_live(then, false).await?.ttl >= 0);
             }
             let reason = match (&change.before, now) {
-                _ if !is_alive[&then] => Some("its lease has ended"),
-                (None, _) if now != 0 => Some("it is new and has a lease, which will remove it"),
+                _ if !is_alive[&then] => Some("its lease has expired or was revoked"),
+                (None, _) if now != 0 => {
+                    Some("it is new, and will be deleted when its lease expires")
+                }
                 _ if with_leases || (then, now) == (0, 0) => None,
-                _ => Some("it has a lease; --with-leases brings it back as it was"),
+                _ => Some("it has a lease; use --with-leases to restore it"),
             };
             match (reason, &change.before, &change.after) {
                 (Some(reason), ..) => plan.left_out.push((change, reason)),
@@ -180,7 +182,7 @@ impl Plan {
         })?;
         let left_out = match self.left_out.len() {
             0 => String::new(),
-            count => format!(" It leaves out {} with a lease.", counted(count as u64, "key")),
+            count => format!(" It skips {} with a lease.", counted(count as u64, "key")),
         };
         Ok(writeln!(
             to.err,
@@ -225,12 +227,13 @@ async fn write(client: &Client, changes: &[Change]) -> Outcome {
             Compare::mod_revision(&change.key).equal(revision)
         }));
         let done = format!("{written} of {} keys were written", changes.len());
-        let answer = client.txn(txn.and_then(part.iter().map(undo))).await;
-        let answer = answer
+        let response = client
+            .txn(txn.and_then(part.iter().map(undo)))
+            .await
             .map_err(|error| Failure::from(error).with_more(&format!("Before that, {done}.\n")))?;
-        if !answer.succeeded {
+        if !response.succeeded {
             return Err(Failure::error(format!(
-                "a key was changed meanwhile; {done}: run it again"
+                "another client changed a key; {done}: run the command again"
             )));
         }
         written += part.len();

@@ -138,8 +138,8 @@ pub(crate) fn is_time(text: &str) -> bool {
     matches!(Point::of(text), Ok(Point::Time(_)))
 }
 
-/// The place of a point in the history that a server has.
-enum Place {
+/// The position of a point in the history that a server has.
+enum Position {
     /// A revision; 0 is the current one.
     At(i64),
     /// Before the oldest revision with a known time. It has the oldest revision that can be read, and its
@@ -148,32 +148,33 @@ enum Place {
 }
 
 /// Finds a point. `key` is one that the user may read.
-async fn find(client: &Client, key: &[u8], text: &str) -> Result<Place, Failure> {
+async fn find(client: &Client, key: &[u8], text: &str) -> Result<Position, Failure> {
     let time = match Point::of(text)? {
-        Point::Revision(revision) => return Ok(Place::At(revision)),
-        Point::Time(_) if text == "now" => return Ok(Place::At(0)),
+        Point::Revision(revision) => return Ok(Position::At(revision)),
+        Point::Time(_) if text == "now" => return Ok(Position::At(0)),
         Point::Time(time) => time,
     };
     let times = Times::of(client).await;
     if let Some(revision) = times.revision(time.timestamp()) {
-        return Ok(Place::At(revision));
+        return Ok(Position::At(revision));
     }
     // Distinguishes a server without times from one that does not answer, and from an empty store.
     if current_revision(client, key).await? <= EMPTY {
-        return Ok(Place::At(EMPTY));
+        return Ok(Position::At(EMPTY));
     }
     let Some((first, _)) = times.0.first() else {
-        let message = "the server does not know the times of revisions: give a revision";
+        let message =
+            "this server does not record the time of each revision: specify a revision instead";
         return Err(Failure::error(message));
     };
     let oldest = match oldest(client, non_empty(key)).await {
         // Nothing was written before the first revision after the empty store.
-        None if *first <= EMPTY + 1 => return Ok(Place::At(EMPTY)),
+        None if *first <= EMPTY + 1 => return Ok(Position::At(EMPTY)),
         compacted => compacted.unwrap_or(*first),
     };
     // A restored store lacks the times of its first revisions.
     let since = times.at(oldest).map(|time| format!(" of {time}"));
-    Ok(Place::Before(oldest, format!("revision {oldest}{}", since.unwrap_or_default())))
+    Ok(Position::Before(oldest, format!("revision {oldest}{}", since.unwrap_or_default())))
 }
 
 /// Returns the first key for the empty prefix.
@@ -189,10 +190,12 @@ pub(crate) async fn current_revision(client: &Client, key: &[u8]) -> Result<i64,
 /// Returns the revision of a point in the history of `key`, which may be a prefix. 0 is the current one.
 pub(crate) async fn revision(client: &Client, key: &[u8], text: &str) -> Result<i64, Failure> {
     match find(client, key, text).await? {
-        Place::At(revision) => Ok(revision),
-        Place::Before(_, oldest) => Err(Failure {
+        Position::At(revision) => Ok(revision),
+        Position::Before(_, oldest) => Err(Failure {
             is_before_history: true,
-            ..Failure::error(format!("{text}: {BEGINS_LATER}, with {oldest}: give that revision"))
+            ..Failure::error(format!(
+                "{text}: {BEGINS_LATER}, with {oldest}: specify that revision or a later one"
+            ))
         }),
     }
 }
@@ -201,7 +204,7 @@ pub(crate) async fn revision(client: &Client, key: &[u8], text: &str) -> Result<
 pub(crate) async fn past_revision(client: &Client, key: &[u8], text: &str) -> Result<i64, Failure> {
     if text.parse::<i64>() == Ok(0) {
         return Err(Failure::bad_args(
-            "0: this is the current revision: name an earlier one, or a time such as 10m",
+            "0 means the current revision: specify an earlier revision, or a time such as 10m",
         ));
     }
     match revision(client, key, text).await? {
@@ -221,10 +224,10 @@ pub(crate) async fn past_or_oldest_revision(
         return Ok((past_revision(client, key, text).await?, None));
     }
     let (first, name) = match find(client, key, text).await? {
-        Place::Before(first, name) => (first, name),
-        Place::At(0) => return Ok((current_revision(client, key).await?, None)),
+        Position::Before(first, name) => (first, name),
+        Position::At(0) => return Ok((current_revision(client, key).await?, None)),
         // The server may know the time of a compacted revision.
-        Place::At(revision) => match oldest(client, non_empty(key)).await {
+        Position::At(revision) => match oldest(client, non_empty(key)).await {
             Some(first) if first > revision => (first, format!("revision {first}")),
             _ => return Ok((revision, None)),
         },
@@ -240,9 +243,9 @@ pub(crate) async fn revision_to_compact(
     time: &str,
 ) -> Result<Option<i64>, Failure> {
     Ok(match find(client, b"", time).await? {
-        Place::At(0) => Some(current_revision(client, b"").await?),
-        Place::At(revision) => Some(revision),
-        Place::Before(..) => None,
+        Position::At(0) => Some(current_revision(client, b"").await?),
+        Position::At(revision) => Some(revision),
+        Position::Before(..) => None,
     })
 }
 
