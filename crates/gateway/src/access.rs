@@ -39,11 +39,11 @@ pub(crate) struct Access {
 
 impl Access {
     fn allows_host(&self, request: &Request, host: &str) -> bool {
-        let secure = request.extensions().get::<PeerInfo>();
-        secure.is_some_and(|peer| peer.tls) || allows(&self.hosts, host)
+        request.extensions().get::<PeerInfo>().is_some_and(|peer| peer.tls)
+            || allows(&self.hosts, host)
     }
 
-    /// Returns the value of `Access-Control-Allow-Origin` if the caller's page may read the answer.
+    /// Returns the value of `Access-Control-Allow-Origin` if the caller's page may read the response.
     fn allowed_origin(&self, request: &Request) -> Option<HeaderValue> {
         if allows(&self.cors, "*") {
             return Some(HeaderValue::from_static("*"));
@@ -57,8 +57,7 @@ impl Access {
     /// Returns true if the client's certificate alone may give access. `/v3` needs a token while
     /// authentication is on.
     fn trusts_certificate(&self, request: &Request) -> bool {
-        let peer = request.extensions().get::<PeerInfo>();
-        peer.is_some_and(|peer| peer.common_name.is_some())
+        request.extensions().get::<PeerInfo>().is_some_and(|peer| peer.common_name.is_some())
             && !(request.uri().path().starts_with("/v3") && self.member.auth_enabled())
     }
 
@@ -140,8 +139,7 @@ fn host_name(request: &Request) -> String {
     let host = header.or_else(|| request.uri().authority().map(|a| a.as_str())).unwrap_or("");
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => {
-            let bracketed = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
-            match bracketed {
+            match name.strip_prefix('[').and_then(|name| name.strip_suffix(']')) {
                 Some(name) => name.to_string(),
                 // An IPv6 address without brackets has no port to remove.
                 None if name.contains(':') => host.to_string(),

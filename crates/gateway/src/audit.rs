@@ -40,8 +40,7 @@ pub(crate) fn note_call() {
 
 /// Returns the client of the request, for the lines of the RPCs that it causes.
 pub(crate) fn peer() -> PeerInfo {
-    let peer = REPORT.try_with(|report| report.peer.clone());
-    peer.unwrap_or_default()
+    REPORT.try_with(|report| report.peer.clone()).unwrap_or_default()
 }
 
 /// Reports a request when it is dropped, so also if the client leaves.
@@ -52,7 +51,7 @@ struct Report {
     metadata: Cell<HeaderMap>,
     op: Option<(&'static str, Bytes)>,
     is_gateway: bool,
-    answer: Cell<Option<(StatusCode, Code)>>,
+    outcome: Cell<Option<(StatusCode, Code)>>,
     peer: PeerInfo,
     is_root: Cell<bool>,
     has_called: Cell<bool>,
@@ -60,9 +59,9 @@ struct Report {
 
 impl Drop for Report {
     fn drop(&mut self) {
-        let answer = self.answer.get();
+        let outcome = self.outcome.get();
         // The gateway drops the RPC at the deadline, so the line of the RPC has no code.
-        let is_late = matches!(answer, Some((_, Code::DeadlineExceeded)));
+        let is_late = matches!(outcome, Some((_, Code::DeadlineExceeded)));
         if self.is_gateway && self.has_called.get() && !is_late {
             return;
         }
@@ -73,7 +72,7 @@ impl Drop for Report {
             metadata: self.metadata.take(),
             is_root: self.is_root.get(),
             op: self.op.take(),
-            answer,
+            answer: outcome,
         });
     }
 }
@@ -94,18 +93,18 @@ pub(crate) async fn record(
         metadata: Cell::new(metadata::from_headers(request.headers())),
         op: v2_op(method, path),
         is_gateway,
-        answer: Cell::new(None),
+        outcome: Cell::new(None),
         peer: request.extensions().get().cloned().unwrap_or_default(),
         is_root: Cell::new(false),
         has_called: Cell::new(false),
     };
-    let answering = async {
-        let response = next.run(request).await;
-        let answer = (response.status(), code(&response));
-        REPORT.with(|report| report.answer.set(Some(answer)));
-        response
-    };
-    REPORT.scope(report, answering).await
+    REPORT
+        .scope(report, async {
+            let response = next.run(request).await;
+            REPORT.with(|report| report.outcome.set(Some((response.status(), code(&response)))));
+            response
+        })
+        .await
 }
 
 fn v2_op(method: &Method, path: &str) -> Option<(&'static str, Bytes)> {
@@ -119,7 +118,7 @@ fn v2_op(method: &Method, path: &str) -> Option<(&'static str, Bytes)> {
     Some((op, form::unescape(escaped, false).ok()?.into()))
 }
 
-/// Returns gRPC's code in an answer, or else the one that is closest to its status.
+/// Returns gRPC's code in a response, or else the one that is closest to its status.
 fn code(response: &Response) -> Code {
     if let Some(code) = response.extensions().get::<Code>() {
         return *code;

@@ -1,5 +1,5 @@
 //! `/v1/autopilot`, the requests of members that look for a cluster over the peer port, and the
-//! answers of a process that is not a member yet.
+//! responses of a process that is not a member yet.
 
 use std::sync::Arc;
 
@@ -22,8 +22,8 @@ use crate::rest;
 /// Maximum size of a request to be added. axum's own limit is far higher.
 const JOIN_BYTES_MAX: usize = 64 * 1024;
 
-/// Answers the questions of processes that look for a cluster or want to be added to one. Texts are
-/// JSON.
+/// Answers the questions of processes that look for a cluster or want to be added to one. Requests and
+/// responses are JSON.
 pub trait AutopilotPeer: Send + Sync + 'static {
     /// The identity of this process.
     fn identity(&self) -> String;
@@ -48,7 +48,7 @@ pub trait Waiting: Send + Sync + 'static {
         None
     }
 
-    /// The answer to gRPC calls. Its code must let clients try another endpoint.
+    /// The response to gRPC calls. Its code must let clients try another endpoint.
     fn refusal(&self) -> tonic::Status {
         WireError::NoLeader.into()
     }
@@ -153,8 +153,8 @@ async fn alive(method: Method) -> Response {
 
 /// The manifests of etcd 3.5 probe liveness with `serializable=true`.
 async fn waiting_health(process: State<Arc<dyn Waiting>>, head: Parts) -> Response {
-    let mut parameters = head.uri.query().unwrap_or_default().split('&');
-    if head.method == Method::GET && parameters.any(|it| it == "serializable=true") {
+    let query = head.uri.query().unwrap_or_default();
+    if head.method == Method::GET && query.split('&').any(|it| it == "serializable=true") {
         return crate::monitoring::probes::healthy();
     }
     not_yet(process, head).await

@@ -26,7 +26,7 @@ pub trait Rpcs: Send + Sync + 'static {
     /// take, so it is kept until that is sent. A long reply in a stream comes in pieces between two
     /// [marks](kvd_api::call::PIECES_MARK).
     ///
-    /// Errors: those of the RPC before its first reply.
+    /// Fails if the RPC fails before its first reply.
     fn call(
         &self,
         path: &str,
@@ -35,9 +35,9 @@ pub trait Rpcs: Send + Sync + 'static {
         messages: Messages,
     ) -> BoxFuture<'static, Result<Messages, Status>>;
 
-    /// Waits for so many bytes of memory for a request of a client. By default there is no limit.
+    /// Reserves `bytes` of memory for a client's request, waiting if necessary. By default there is no limit.
     ///
-    /// Errors: there is none in time.
+    /// Fails if the memory does not become available in time.
     fn reserve(
         &self,
         _peer: &PeerInfo,
@@ -47,17 +47,19 @@ pub trait Rpcs: Send + Sync + 'static {
         Box::pin(async { Ok(Box::new(()) as Reserved) })
     }
 
-    /// Returns a long `text` in parts. It ends with an error if the client pauses while memory is short.
+    /// Returns a long `text` as a stream whose memory the member may reclaim. The stream then ends with an
+    /// error. That happens only if the client stops reading while memory is short.
     fn lend(&self, peer: &PeerInfo, text: Bytes) -> Messages {
         self.lend_pieces(peer, text.len(), one(text))
     }
 
-    /// Does the same for a text that is written on demand, and holds so many bytes of memory until its end.
+    /// Does the same for a text that is written on demand, and holds `memory` bytes until its end.
     fn lend_pieces(&self, _peer: &PeerInfo, _memory: usize, pieces: Messages) -> Messages {
         pieces
     }
 
-    /// Waits until the member wants so many bytes back that wait for a client. Returns the client's error.
+    /// Waits until the member reclaims the `bytes` that are held for a slow client. Returns the error to send
+    /// to that client.
     fn recalled(&self, _peer: &PeerInfo, _bytes: usize) -> BoxFuture<'static, Status> {
         Box::pin(std::future::pending())
     }
@@ -67,21 +69,22 @@ pub trait Rpcs: Send + Sync + 'static {
         WireError::NoMemory.into()
     }
 
-    /// Runs `work` on so many bytes on a thread that serves no connection, in a turn of a client.
+    /// Runs `work`, which processes `bytes`, on a thread that serves no connection. The work first waits for
+    /// a permit, which clients get in a fair order.
     ///
-    /// Errors: the work did not finish.
+    /// Fails if the work does not finish.
     fn run_long(
         &self,
         _peer: &PeerInfo,
         _bytes: u64,
         work: Box<dyn FnOnce() + Send>,
     ) -> BoxFuture<'static, Result<(), Status>> {
-        let done = tasks::spawn_blocking(work);
-        Box::pin(async { done.await.map_err(|error| internal(error.to_string())) })
+        let task = tasks::spawn_blocking(work);
+        Box::pin(async { task.await.map_err(|error| internal(error.to_string())) })
     }
 }
 
-/// Memory for a request, until it is dropped.
+/// A memory reservation for a request. Dropping it releases the memory.
 pub type Reserved = Box<dyn Send + Sync>;
 
 /// The step of a request that needs memory.
@@ -91,14 +94,13 @@ pub enum Stage {
     Reading,
     /// Its JSON is decoded.
     Decoding,
-    /// Its answer is written as JSON, and sent.
+    /// Its response is written as JSON, and sent.
     Answering,
 }
 
 /// Returns the client of an HTTP request.
 pub(crate) fn peer_of(head: &Parts) -> PeerInfo {
-    let peer = head.extensions.get::<PeerInfo>();
-    peer.cloned().unwrap_or_default()
+    head.extensions.get::<PeerInfo>().cloned().unwrap_or_default()
 }
 
 /// Returns a stream with one message.
@@ -109,7 +111,7 @@ pub(crate) fn one(message: Bytes) -> Messages {
 /// Calls the RPC at `path` for an HTTP request with this `head`. `deadline` also limits the time for reading
 /// the replies.
 ///
-/// Errors: those of the RPC, and [`deadline_exceeded`](kvd_api::error::deadline_exceeded).
+/// Fails if the RPC fails, or with [`deadline_exceeded`](kvd_api::error::deadline_exceeded).
 pub(crate) async fn call(
     rpcs: &Arc<dyn Rpcs>,
     path: &str,
@@ -125,7 +127,7 @@ pub(crate) async fn call(
 
 /// Calls an RPC with one message each way as the user of a `token`.
 ///
-/// Errors: those of the RPC.
+/// Fails if the RPC fails.
 pub(crate) async fn ask<M: Message + Default>(
     rpcs: &Arc<dyn Rpcs>,
     path: &str,
@@ -137,7 +139,8 @@ pub(crate) async fn ask<M: Message + Default>(
         HeaderMap::from_iter(token.map(|token| (HeaderName::from_static("token"), token)));
     let messages = one(request.encode_to_vec().into());
     let mut replies = rpcs.call(path, metadata, audit::peer(), messages).await?;
-    let reply = replies.next().await.unwrap_or_else(|| Err(internal("there is no reply")))?;
+    let reply =
+        replies.next().await.unwrap_or_else(|| Err(internal("the call ended without a reply")))?;
     M::decode(reply).map_err(|error| internal(error.to_string()))
 }
 
@@ -150,9 +153,8 @@ pub(crate) struct Replies {
 impl Replies {
     /// Returns the next message, or `None` after the last message of a successful call.
     ///
-    /// Errors: the status of a failed call, or of one whose deadline has passed.
+    /// Fails if the call fails or its deadline has passed.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
-        let next = self.messages.next().map(Option::transpose);
-        Ok(before(self.deadline, next).await?)
+        Ok(before(self.deadline, self.messages.next().map(Option::transpose)).await?)
     }
 }

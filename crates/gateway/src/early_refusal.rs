@@ -1,7 +1,7 @@
 //! Holds back a refusal until the short body of its request has arrived.
 //!
-//! HTTP/2 resets a stream whose answer ends before its request. curl 7 then reports an error of the framing
-//! layer in place of the answer.
+//! HTTP/2 resets a stream whose response ends before its request. curl 7 then reports an error of the framing
+//! layer in place of the response.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -20,34 +20,37 @@ use tokio::sync::oneshot;
 /// Length of the longest body that is waited for.
 const LENGTH_MAX: u64 = 64 << 10;
 /// Longest wait for it.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WAIT_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) async fn wait_for_body(request: Request, next: Next) -> Response {
-    let length = request.headers().get(header::CONTENT_LENGTH);
-    let length = length.and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+    let length = request
+        .headers()
+        .get(header::CONTENT_LENGTH)
+        .and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
     if request.version() != Version::HTTP_2 || length.is_none_or(|it| it > LENGTH_MAX) {
         return next.run(request).await;
     }
     let (sender, mut unread) = oneshot::channel();
     let unread_to = Some(sender);
-    let response = next.run(request.map(|body| Body::new(LentBody { body, unread_to }))).await;
+    let response =
+        next.run(request.map(|body| Body::new(RecoverableBody { body, unread_to }))).await;
     if !response.status().is_success()
         && let Ok(mut body) = unread.try_recv()
     {
         let discard = async { while let Some(Ok(_)) = body.frame().await {} };
         // The refusal holds, whether the body comes or not.
-        let _ = tokio::time::timeout(PATIENCE, discard).await;
+        let _ = tokio::time::timeout(WAIT_MAX, discard).await;
     }
     response
 }
 
 /// A body that is given back if it is dropped unread.
-struct LentBody {
+struct RecoverableBody {
     body: Body,
     unread_to: Option<oneshot::Sender<Body>>,
 }
 
-impl HttpBody for LentBody {
+impl HttpBody for RecoverableBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -68,10 +71,10 @@ impl HttpBody for LentBody {
     }
 }
 
-impl Drop for LentBody {
+impl Drop for RecoverableBody {
     fn drop(&mut self) {
         if let Some(sender) = self.unread_to.take() {
-            // This fails if the answer has begun.
+            // This fails if the response has begun.
             let _ = sender.send(std::mem::take(&mut self.body));
         }
     }

@@ -1,7 +1,7 @@
-//! The HTTP status of every answer, and the bodies of errors.
+//! The HTTP status of every response, and the bodies of errors.
 //!
 //! There are two formats, as in etcd. The JSON gateway answers `{"code":N,"message":"..."}` with
-//! the HTTP status of the gRPC code. All other endpoints answer one line of text. The errors of the
+//! the HTTP status of the gRPC code. All other endpoints return one line of text. The errors of the
 //! v2 API are in `v2/error`.
 
 use axum::body::Body;
@@ -23,7 +23,7 @@ pub(crate) enum Error {
         /// Its text.
         message: String,
     },
-    /// The body is not valid JSON for the RPC's request. The text has the place and the reason.
+    /// The body is not valid JSON for the RPC's request. The text has the position and the reason.
     #[error("{0}")]
     BadJson(String),
     /// The body could not be read.
@@ -46,7 +46,7 @@ pub(crate) enum Error {
     /// The `Grpc-Timeout` header is not a duration.
     #[error("invalid grpc-timeout: {0}")]
     BadTimeout(String),
-    /// The member's answer does not match its descriptor.
+    /// The member's reply does not match its descriptor.
     #[error("{0}")]
     BadReply(String),
     /// No RPC has this path.
@@ -92,7 +92,7 @@ impl Error {
         format!("{{\"error\":{}}}\n", self.to_json())
     }
 
-    /// The answer if a stream fails before its first message.
+    /// The response if a stream fails before its first message.
     pub(crate) fn into_stream_response(self) -> Response {
         let mut response = Response::new(Body::from(self.to_stream_line()));
         *response.status_mut() = http_status(self.code());
@@ -102,9 +102,9 @@ impl Error {
     }
 }
 
-/// The content type of every JSON answer.
+/// The content type of every JSON response.
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
-/// The content type of every answer in text.
+/// The content type of every response in text.
 pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 /// The value of `X-Content-Type-Options`.
 pub(crate) const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
@@ -172,12 +172,12 @@ pub(crate) fn page_text(status: StatusCode, line: &str) -> Response {
     response
 }
 
-/// The answer for an unknown path.
+/// The response for an unknown path.
 pub(crate) fn page_not_found() -> Response {
     page_text(StatusCode::NOT_FOUND, "404 page not found")
 }
 
-/// The answer for a path that is not clean. It redirects the client to `location`, with method and
+/// The response for a path that is not clean. It redirects the client to `location`, with method and
 /// body.
 pub(crate) fn elsewhere(location: HeaderValue) -> Response {
     let mut response = Response::new(Body::empty());
@@ -186,39 +186,39 @@ pub(crate) fn elsewhere(location: HeaderValue) -> Response {
     response
 }
 
-/// The answer for another method than GET.
+/// The response for another method than GET.
 pub(crate) fn only_get() -> Response {
     let mut response = page_text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
     response
 }
 
-/// The answer of an unhealthy member, with the reason.
+/// The response of an unhealthy member, with the reason.
 pub(crate) fn unhealthy(reason: &str) -> Response {
     page_text(StatusCode::SERVICE_UNAVAILABLE, reason)
 }
 
-/// The answer for a host name that is not allowed.
+/// The response for a host name that is not allowed.
 pub(crate) fn misdirected(explanation: &str) -> Response {
     page_text(StatusCode::MISDIRECTED_REQUEST, explanation)
 }
 
-/// The answer for a request that is meant for another cluster.
+/// The response for a request that is meant for another cluster.
 pub(crate) fn other_cluster() -> Response {
     page_text(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch")
 }
 
-/// The answer for a member that was removed from the cluster.
+/// The response for a member that was removed from the cluster.
 pub(crate) fn removed() -> Response {
     page_text(StatusCode::GONE, "the member has been permanently removed from the cluster")
 }
 
-/// The answer if the member failed, with the reason.
+/// The response if the member failed, with the reason.
 pub(crate) fn failed(reason: &str) -> Response {
     page_text(StatusCode::INTERNAL_SERVER_ERROR, reason)
 }
 
-/// The answer for an invalid request, with the reason.
+/// The response for an invalid request, with the reason.
 pub(crate) fn refused(reason: &str) -> Response {
     page_text(StatusCode::BAD_REQUEST, reason)
 }

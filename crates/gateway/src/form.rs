@@ -10,7 +10,7 @@ pub(crate) struct Form(Vec<(Vec<u8>, Bytes)>);
 impl Form {
     /// Appends the names and values of `text`.
     ///
-    /// Errors: Go's text for the problem.
+    /// Fails with Go's error text if `text` is malformed.
     pub(crate) fn parse(&mut self, text: &[u8]) -> Result<(), String> {
         for part in text.split(|byte| *byte == b'&') {
             if part.contains(&b';') {
@@ -34,15 +34,14 @@ impl Form {
 
     /// The value of `name`, if present.
     pub(crate) fn get(&self, name: &str) -> Option<&Bytes> {
-        let mut values = self.0.iter();
-        let (_, value) = values.find(|(field, _)| field == name.as_bytes())?;
+        let (_, value) = self.0.iter().find(|(field, _)| field == name.as_bytes())?;
         Some(value)
     }
 }
 
 /// Decodes percent-encoding. In a form a plus sign is a space.
 ///
-/// Errors: Go's text for an invalid escape.
+/// Fails with Go's error text if an escape is invalid.
 pub(crate) fn unescape(text: &[u8], is_form: bool) -> Result<Vec<u8>, String> {
     let mut plain = Vec::with_capacity(text.len());
     let mut rest = text;

@@ -22,8 +22,7 @@ pub fn json_body(data: &[u8]) {
     let descriptor = &MESSAGES[usize::from(*kind) % MESSAGES.len()];
     if let Ok(message) = json::decode(descriptor, data) {
         let mut written = Vec::new();
-        let encoded = json::encode(descriptor, message.into(), &mut written);
-        encoded.expect("what was read can be written");
+        json::encode(descriptor, message.into(), &mut written).expect("a decoded message encodes");
     }
     let mut scanner = ObjectScanner::default();
     let mut buffer = data.to_vec();
@@ -122,6 +121,22 @@ mod tests {
         event.encode_to_vec()
     }
 
+    /// Returns a well-formed transaction with `depth` transactions inside each other. Each adds three levels
+    /// of JSON, and the parser allows 128.
+    fn nested_txn(depth: usize) -> String {
+        r#"{"success":[{"request_txn":"#.repeat(depth) + "{}" + &"}]}".repeat(depth)
+    }
+
+    fn decode_txn(body: &str) -> crate::error::Result<Vec<u8>> {
+        let txn = MESSAGES.iter().find(|message| message.full_name() == "etcdserverpb.TxnRequest");
+        json::decode(txn.expect("the message exists"), body.as_bytes())
+    }
+
+    #[test]
+    fn shallow_bodies_are_accepted() {
+        decode_txn(&nested_txn(10)).expect("the body is valid");
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
@@ -162,9 +177,12 @@ mod tests {
         }
 
         #[test]
-        fn deep_bodies_are_refused(depth in 1..20_000_usize, kind in any::<u8>()) {
-            let body = [&[kind][..], "{\"success\":[".repeat(depth).as_bytes()].concat();
-            json_body(&body);
+        fn deep_bodies_are_refused(depth in 50..5_000_usize, kind in any::<u8>()) {
+            let body = nested_txn(depth);
+            let error = decode_txn(&body).expect_err("the body is too deep").to_string();
+            prop_assert!(error.contains("recursion limit exceeded"), "{}", error);
+            // Other messages skip the unknown field, which must not overflow the stack either.
+            json_body(&[&[kind][..], body.as_bytes()].concat());
         }
     }
 }

@@ -51,7 +51,7 @@ static URL_SAFE_BASE64: [GeneralPurpose; 2] =
 ///
 /// An empty body is an empty message. Anything after the first value is ignored, as in etcd.
 ///
-/// Errors: [`Error::BadJson`].
+/// Fails with [`Error::BadJson`].
 pub(crate) fn decode(descriptor: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>> {
     if body.iter().all(u8::is_ascii_whitespace) {
         return Ok(Vec::new());
@@ -65,7 +65,7 @@ pub(crate) fn decode(descriptor: &MessageDescriptor, body: &[u8]) -> Result<Vec<
 
 /// Appends `message`, an encoded message of type `descriptor`, to `out` as JSON.
 ///
-/// Errors: [`Error::BadReply`] if the bytes are not such a message.
+/// Fails with [`Error::BadReply`] if the bytes are not such a message.
 pub(crate) fn encode(
     descriptor: &MessageDescriptor,
     message: Bytes,
@@ -84,14 +84,14 @@ fn describe(error: &serde_json::Error) -> String {
     if error.is_eof() {
         return "unexpected EOF".into();
     }
-    let place = format!("(line {}:{})", error.line(), error.column());
+    let position = format!("(line {}:{})", error.line(), error.column());
     let text = error.to_string();
     let suffix = format!(" at line {} column {}", error.line(), error.column());
     let text = text.strip_suffix(&suffix).unwrap_or(&text);
     if error.is_syntax() {
-        format!("proto: syntax error {place}: {text}")
+        format!("proto: syntax error {position}: {text}")
     } else {
-        format!("proto: {place}: {text}")
+        format!("proto: {position}: {text}")
     }
 }
 
@@ -352,7 +352,7 @@ fn from_base64(text: &str) -> Option<Vec<u8>> {
 
 /// Finds the end of each JSON object in a body that arrives in pieces.
 ///
-/// It remembers its place between pieces, so it reads every byte once.
+/// It remembers its position between pieces, so it reads every byte once.
 #[derive(Default)]
 pub(crate) struct ObjectScanner {
     /// Number of bytes of the buffer that were read.
@@ -366,7 +366,7 @@ impl ObjectScanner {
     /// Returns the length of the first whole object in `buffer`, with leading space, or `None` if
     /// more bytes are needed. The caller removes the returned bytes from the buffer.
     ///
-    /// Errors: [`Error::BadJson`] if the buffer begins with something other than an object.
+    /// Fails with [`Error::BadJson`] if the buffer begins with something other than an object.
     pub(crate) fn next_end(&mut self, buffer: &[u8]) -> Result<Option<usize>> {
         while let Some(byte) = buffer.get(self.scanned) {
             self.scanned += 1;

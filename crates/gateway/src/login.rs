@@ -36,7 +36,7 @@ impl Logins {
     /// Reports whether the request comes from a user.
     ///
     /// A certificate counts only over HTTP/2, which kvctl uses. There it also counts for gRPC, while a proxy
-    /// for HTTP/1 may lend its certificate to all its clients.
+    /// for HTTP/1 may use one certificate for all its clients.
     pub(crate) async fn is_user(&self, head: &Parts) -> bool {
         if !head.headers.contains_key(header::AUTHORIZATION) {
             let peer = head.extensions.get::<PeerInfo>();

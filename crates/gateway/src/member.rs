@@ -92,7 +92,7 @@ pub struct HttpCall {
     pub is_root: bool,
     /// The operation and the key of a request to `/v2/keys`.
     pub op: Option<(&'static str, Bytes)>,
-    /// The status, and gRPC's code for it. `None` if the client left before the answer.
+    /// The status, and gRPC's code for it. `None` if the client left before the response.
     pub answer: Option<(StatusCode, Code)>,
 }
 
@@ -125,7 +125,7 @@ pub trait Member: Send + Sync + 'static {
     /// Every metric in Prometheus' text format.
     fn metrics_text(&self) -> String;
 
-    /// Counts an answer of `/health` (etcd_server_health_success, etcd_server_health_failures).
+    /// Counts a response of `/health` (etcd_server_health_success, etcd_server_health_failures).
     fn count_health(&self, healthy: bool);
 
     /// Counts a run of a check (etcd_server_healthcheck, etcd_server_healthchecks_total).
@@ -134,7 +134,7 @@ pub trait Member: Send + Sync + 'static {
     /// The members of the cluster, ordered by ID.
     fn members(&self) -> Vec<etcdserverpb::Member>;
 
-    /// Asks every member for its status. Returns the answers, ordered by ID. The error is a text
+    /// Asks every member for its status. Returns the responses, ordered by ID. The error is a text
     /// for the client.
     fn standings(&self) -> BoxFuture<'_, Result<Arc<[Standing]>, String>>;
 
@@ -172,10 +172,10 @@ pub trait Member: Send + Sync + 'static {
     fn command_line(&self) -> Vec<String>;
 
     /// The JSON of `/v1/autopilot`: the state of the members, and autopilot's plans for them. May
-    /// ask the leader, but always returns an answer.
+    /// ask the leader, but always returns a response.
     fn autopilot(&self) -> BoxFuture<'_, String>;
 
-    /// Returns true if users and roles are enabled.
+    /// Returns true if authentication is on.
     fn auth_enabled(&self) -> bool;
 
     /// Returns true if auth is enabled, or may turn out to be.

@@ -1,7 +1,7 @@
 //! `/openapi.json`: the OpenAPI 3.1 document of `/v3` and `/v1`.
 //!
 //! The paths and schemas of `/v3` are generated from [`ROUTES`] and the descriptors. `openapi.yaml` has the
-//! rest: the paths of `/v1`, whose answers are no protobuf messages, and a summary of each RPC.
+//! rest: the paths of `/v1`, whose responses are not protobuf messages, and a summary of each RPC.
 //! `tests/foreign/openapi` checks the document against a member.
 
 use std::sync::LazyLock;
@@ -54,10 +54,10 @@ fn is_alias(path: &str, rpc: &MethodDescriptor) -> bool {
 
 fn operation(rpc: &MethodDescriptor) -> Value {
     let reply = reference(rpc.output().full_name());
-    let (description, answer, failure) = if rpc.is_server_streaming() {
+    let (description, schema, failure) = if rpc.is_server_streaming() {
         let line = json!({ "result": reply, "error": reference("Error") });
         (
-            "A stream with one JSON object in each line. If it fails, the last line has `error`.",
+            "A stream with one JSON object per line. If it fails, the last line has `error`.",
             json!({ "type": "object", "properties": line }),
             "#/components/responses/StreamError",
         )
@@ -66,14 +66,14 @@ fn operation(rpc: &MethodDescriptor) -> Value {
     };
     let mut request = json!({ "content": describe_content(reference(rpc.input().full_name())) });
     if rpc.is_client_streaming() {
-        request["description"] = "One request, or several in a row.".into();
+        request["description"] = "One or more JSON objects, each of them a request.".into();
     }
     json!({
         "operationId": rpc.name(),
         "tags": [rpc.parent_service().name()],
         "requestBody": request,
         "responses": {
-            "200": { "description": description, "content": describe_content(answer) },
+            "200": { "description": description, "content": describe_content(schema) },
             "default": { "$ref": failure },
         },
     })
@@ -92,9 +92,8 @@ fn add_schema(schemas: &mut Value, message: &MessageDescriptor) {
     if schemas.get(message.full_name()).is_some() {
         return;
     }
-    let fields = message.fields();
     let properties: Map<String, Value> =
-        fields.map(|field| (field.name().to_owned(), field_schema(&field))).collect();
+        message.fields().map(|field| (field.name().to_owned(), field_schema(&field))).collect();
     schemas[message.full_name()] = json!({ "type": "object", "properties": properties });
     for field in message.fields() {
         if let Kind::Message(inner) = field.kind() {

@@ -4,7 +4,7 @@ info:
   title: kvd
   license: {name: Apache-2.0, identifier: Apache-2.0}
   description: |
-    `/v3` is etcd's JSON gateway. Keys and values are in Base64, 64-bit integers are strings, and answers omit
+    `/v3` is etcd's JSON gateway. Keys and values are in Base64, 64-bit integers are strings, and responses omit
     fields with the value zero. Requests may also have names in lowerCamelCase, numbers for integers and enums,
     and null for an absent field. The member skips unknown fields.
 
@@ -20,9 +20,9 @@ summaries:
   DeleteRange: Delete a key or a range of keys
   Txn: Compare keys, then run one of two lists of operations atomically
   Compact: Drop the history before a revision
-  Watch: Stream the changes of keys
+  Watch: Stream changes to keys
   LeaseGrant: Create a lease with a time to live
-  LeaseRevoke: End a lease and delete its keys
+  LeaseRevoke: Revoke a lease and delete its keys
   LeaseKeepAlive: Renew a lease
   LeaseTimeToLive: Get the remaining time and the keys of a lease
   LeaseLeases: List the leases
@@ -41,22 +41,22 @@ summaries:
   Downgrade: Validate, enable or cancel a downgrade of etcd's version
   AuthEnable: Turn authentication on
   AuthDisable: Turn authentication off
-  AuthStatus: Tell whether authentication is on
+  AuthStatus: Report whether authentication is on
   Authenticate: Get a token for a name and a password
   UserAdd: Add a user
   UserGet: Get the roles of a user
   UserList: List the users
   UserDelete: Delete a user
   UserChangePassword: Change the password of a user
-  UserGrantRole: Give a role to a user
-  UserRevokeRole: Take a role from a user
+  UserGrantRole: Grant a role to a user
+  UserRevokeRole: Revoke a role from a user
   RoleAdd: Add a role
   RoleGet: Get the permissions of a role
   RoleList: List the roles
   RoleDelete: Delete a role
   RoleGrantPermission: Let a role read or write a range of keys
-  RoleRevokePermission: Take a permission from a role
-  Lock: Wait for a lock and take it
+  RoleRevokePermission: Revoke a permission from a role
+  Lock: Wait for a lock and acquire it
   Unlock: Release a lock
   Campaign: Wait to lead an election
   Proclaim: Change the value of an election's leader
@@ -66,7 +66,7 @@ summaries:
 
 paths:
   # Both routes serve values, lists and watches. Each is described only once, because generated clients
-  # expect one kind of answer per operation.
+  # expect one kind of response per operation.
   /v1/kv/{key}:
     get:
       operationId: GetKey
@@ -149,7 +149,7 @@ paths:
           in: query
           required: true
           schema: {type: boolean, default: true}
-          description: Must be true for a list. Without it and `watch`, the answer is that of `GetKey`.
+          description: Must be true for a list. Without it and `watch`, the response is that of `GetKey`.
         - {name: keys_only, in: query, schema: *flag, description: Omits the values.}
         - {name: separator, in: query, schema: *text, description: 'Lists one level without values, such as up to the next `/`.'}
         - {name: limit, in: query, schema: *integer, description: The maximum number of items in a list.}
@@ -220,7 +220,7 @@ paths:
       responses:
         default: &error {$ref: '#/components/responses/Error'}
         '200':
-          description: The members, as the member that answers reaches them.
+          description: Every member, as seen from the member that handles the request.
           content:
             application/json:
               schema:
@@ -240,7 +240,7 @@ paths:
                     type: array
                     items:
                       type: object
-                      description: A member that does not answer has no figures.
+                      description: An unreachable member has no statistics.
                       required: [id, name, role, healthy, problems]
                       properties:
                         id: *id
@@ -266,7 +266,7 @@ paths:
     get:
       operationId: GetHistory
       security: *users
-      summary: Get some metrics of the last hour
+      summary: Get selected metrics for the last hour
       tags: [Monitoring]
       responses:
         default: *error
@@ -393,7 +393,7 @@ paths:
       responses:
         default: *error
         '200':
-          description: A revision and its time in each line.
+          description: One revision and its time per line.
           content: {text/plain: {schema: *text}}
   /v1/folders:
     get:
@@ -404,20 +404,20 @@ paths:
       parameters:
         - {name: prefix, in: query, schema: *text, description: Counts only the keys that begin with it.}
         - {name: containing, in: query, schema: *text, description: Counts only the keys that contain it.}
-        - {name: from, in: query, schema: *text, description: The decoded `next` of the page before.}
+        - {name: from, in: query, schema: *text, description: The decoded `next` of the previous page.}
         - {name: revision, in: query, schema: *integer, description: The default is the newest.}
         - name: depth
           in: query
-          description: Levels below the prefix. With 0 each key stands by itself.
+          description: Folder levels below the prefix. With 0, each key is listed separately.
           schema: {type: integer, minimum: 0, maximum: 4294967295, default: 1}
         - name: limit
           in: query
-          description: Most folders in the answer.
+          description: The maximum number of folders in the response.
           schema: {type: integer, minimum: 1, maximum: 10000, default: 10000}
       responses:
         default: *error
         '200':
-          description: A page of folders. `next` is there if more follow.
+          description: A page of folders. `next` is present if more follow.
           content:
             application/json:
               schema:
@@ -437,11 +437,11 @@ paths:
     post:
       operationId: ViewValue
       security: *users
-      summary: Show a value of Kubernetes as YAML
+      summary: Show a Kubernetes object as YAML
       tags: [Keys]
       parameters:
         - {name: show_secrets, in: query, schema: *flag, description: Shows the data of a Secret.}
-        - {name: salt, in: query, schema: *integer, description: Goes into the marks of hidden values.}
+        - {name: salt, in: query, schema: *integer, description: Salts the hashes that stand in for hidden values.}
       requestBody: {content: {application/octet-stream: *binary}}
       responses:
         default: *error
@@ -580,7 +580,7 @@ paths:
     post:
       operationId: CheckCutover
       security: *users
-      summary: Run the checks of a cutover, without the cutover
+      summary: Run the cutover checks without cutting over
       tags: [Migration]
       parameters:
         - &quiet-for
@@ -641,7 +641,7 @@ components:
           schema: {type: object, required: [status, error], properties: {status: *integer, error: *text}}
         text/plain: {schema: *text}
     Error:
-      description: The call failed. A refused host name or certificate, or a member that is starting, gets text.
+      description: The call failed. The body is plain text if the host name or certificate is refused, or the member is starting.
       content:
         application/json: {schema: &failure {$ref: '#/components/schemas/Error'}}
         text/plain: {schema: *text}

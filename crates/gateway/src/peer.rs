@@ -13,6 +13,7 @@ use kvd_api::pb::etcdserverpb;
 use kvd_base::ids::MemberId;
 use serde::Serialize;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::error::{self, Error, JSON};
 use crate::member::Member;
@@ -97,11 +98,10 @@ pub(crate) async fn hash_kv(
     let Some(revision) = revision(&body) else {
         return error::refused("error unmarshalling request");
     };
-    let hashed = tokio::time::timeout(member.request_timeout(), member.hash_kv(revision)).await;
-    let hash = match hashed {
+    let hash = match timeout(member.request_timeout(), member.hash_kv(revision)).await {
         Ok(Ok(hash)) => hash,
         Ok(Err(reason)) => return error::refused(&reason),
-        Err(_) => return error::failed("the hash took too long"),
+        Err(_) => return error::failed("timed out while computing the hash"),
     };
     let mut fields = json!({"header": {"revision": hash.header.unwrap_or_default().revision}});
     // Zero values are left out, as Go does.
@@ -127,8 +127,7 @@ pub(crate) async fn downgrade_enabled(
     if method != Method::GET {
         return error::only_get();
     }
-    let outcome = tokio::time::timeout(member.request_timeout(), member.downgrade_enabled()).await;
-    let mut response = match outcome {
+    let mut response = match timeout(member.request_timeout(), member.downgrade_enabled()).await {
         Ok(Ok(enabled)) => {
             let mut response = Response::new(Body::from(enabled.to_string()));
             let text = HeaderValue::from_static("text/plain");

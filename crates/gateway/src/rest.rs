@@ -4,7 +4,7 @@
 //! PUT /v1/kv/app/color   If-Match: "2"   red
 //!   browser   refuses the pages of other sites
 //!   query     reads the key, the parameters and the conditions
-//!   read, write, watch, wait   make etcd's messages, and the answer
+//!   read, write, watch, wait   make etcd's messages, and the response
 //!   session   calls the RPCs as the client's user
 //! ```
 //!
@@ -121,13 +121,14 @@ async fn log_in(rest: &Rest, head: Parts) -> Result<HeaderMap> {
 
 async fn serve(State(rest): State<Arc<Rest>>, request: Request) -> Response {
     match browser::admit(&request, &rest.origins) {
-        Ok(origin) => browser::protect(answer(&rest, request).await, origin),
+        Ok(origin) => browser::protect(respond(&rest, request).await, origin),
         Err(problem) => browser::protect(problem.into_response(), None),
     }
 }
 
-/// Returns the answer that keeps an `EventSource` reconnecting while this process joins a cluster or repairs
-/// its store, or `None` for any other request. It reveals nothing, so pages of every origin may read it.
+/// Returns the response that keeps an `EventSource` reconnecting while this process joins a cluster or
+/// repairs its store, or `None` for any other request. It reveals nothing, so pages of every origin may read
+/// it.
 pub(crate) fn defer_event_source(head: &Parts) -> Option<Response> {
     if !head.uri.path().starts_with(KV_PATH) || !watch::is_event_source(head) {
         return None;
@@ -136,7 +137,7 @@ pub(crate) fn defer_event_source(head: &Parts) -> Option<Response> {
     Some(browser::protect(response, Some(HeaderValue::from_static("*"))))
 }
 
-async fn answer(rest: &Rest, request: Request) -> Response {
+async fn respond(rest: &Rest, request: Request) -> Response {
     if request.method() == Method::OPTIONS {
         return StatusCode::NO_CONTENT.into_response();
     }
@@ -154,7 +155,7 @@ async fn execute(
     transcoder: Transcoder,
     body: Requests,
 ) -> Result<Response> {
-    // First, because a client that is sending may miss an early answer.
+    // First, because a client that is sending may miss an early response.
     let value = body.whole_or_discarded().await?;
     let query = Query::read(&head)?;
     let mut session = rest.open_session(head, transcoder).await?;

@@ -71,8 +71,7 @@ pub fn client_router(
         .route("/debug/vars", any(info::vars).with_state(logins.clone()))
         .with_state(member.clone())
         .merge(monitoring(&logins));
-    let v1 = v1::router(rpcs.clone(), member.clone(), options.gateway_enabled);
-    router = router.merge(v1);
+    router = router.merge(v1::router(rpcs.clone(), member.clone(), options.gateway_enabled));
     if options.ui_enabled {
         router = router.merge(kvd_ui::router(&kvd_ui::Port {
             gateway: options.gateway_enabled,
@@ -131,7 +130,7 @@ async fn serve_v3(State(gateway): State<Arc<Gateway>>, request: Request) -> Resp
     if websocket::is_wanted(&request) {
         return websocket::serve(gateway, request).await;
     }
-    v3::answer(gateway, request).await
+    v3::respond(gateway, request).await
 }
 
 /// Creates the router for a port for monitoring only: `/metrics`, `/health`, `/livez`, `/readyz`

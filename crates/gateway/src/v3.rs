@@ -82,8 +82,10 @@ impl Gateway {
             peer: call::peer_of(&head),
             max_message_bytes: self.max_message_bytes,
         };
-        let length = head.headers.get(header::CONTENT_LENGTH);
-        let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
+        let length = head
+            .headers
+            .get(header::CONTENT_LENGTH)
+            .and_then(|length| length.to_str().ok()?.parse().ok());
         let requests = Requests::new(body, transcoder.clone(), self.max_body_bytes(), length);
         (head, transcoder, requests)
     }
@@ -165,15 +167,15 @@ impl Rpc {
 }
 
 /// Answers a request by the RPC for its path.
-pub(crate) async fn answer(gateway: Arc<Gateway>, request: Request) -> Response {
+pub(crate) async fn respond(gateway: Arc<Gateway>, request: Request) -> Response {
     let path = request.uri().path().to_string();
-    let answer = match gateway.rpc(&request) {
+    let outcome = match gateway.rpc(&request) {
         Ok(rpc) if rpc.client_streams => gateway.bidi_stream(rpc, request).await,
         Ok(rpc) if rpc.server_streams => gateway.server_stream(rpc, request).await,
         Ok(rpc) => gateway.unary(rpc, request).await,
         Err(error) => Err(error),
     };
-    answer.unwrap_or_else(|error| {
+    outcome.unwrap_or_else(|error| {
         tracing::debug!(path, %error, "a call through the gateway failed");
         error.into_response()
     })
@@ -196,7 +198,7 @@ fn explain_password(mut error: Error, headers: &HeaderMap) -> Error {
 
 /// Returns the time at which a request with `headers` must be answered, or `None` if there is none.
 ///
-/// Errors: [`Error::BadTimeout`].
+/// Fails with [`Error::BadTimeout`].
 fn deadline(headers: &HeaderMap) -> Result<Option<Instant>> {
     let Some(value) = headers.get("grpc-timeout") else {
         return Ok(None);

@@ -1,7 +1,7 @@
 //! Writes a long reply as JSON, one nested message at a time.
 //!
-//! A decoded `DynamicMessage` takes hundreds of bytes however small it is. Decoding a list of short pairs as
-//! a whole would therefore need many times the memory that the member has reserved for it.
+//! A decoded `DynamicMessage` takes hundreds of bytes however small it is. Decoding a list of short entries
+//! as a whole would therefore need many times the memory that the member has reserved for it.
 
 use bytes::Bytes;
 use prost::DecodeError;
@@ -16,7 +16,7 @@ const WHOLE_BYTES_MAX: usize = 16 * 1024;
 
 /// Appends the same text to `out` as [`encode_whole`].
 ///
-/// Errors: [`Error::BadReply`].
+/// Fails with [`Error::BadReply`].
 pub(crate) fn encode(
     descriptor: &MessageDescriptor,
     message: Bytes,

@@ -53,12 +53,12 @@ async fn index(State(logins): State<Logins>, method: Method) -> Response {
     }
     let stats = logins.member.process_stats();
     text(format!(
-        "/debug/pprof/cmdline  the command line, with NUL bytes between its words\n\
+        "/debug/pprof/cmdline  the command line, with NUL bytes between the arguments\n\
          /debug/vars           file descriptors and memory, as JSON\n\
          \n\
          resident memory: {} bytes, {} of them not backed by a file\n\
          \n\
-         Profiles of Go's runtime are not served: {}.\n\
+         Go runtime profiles are not available: {}.\n\
          `perf record -g -p PID` shows where this process spends its time.\n",
         stats.resident_bytes,
         stats.private_bytes,
@@ -71,8 +71,8 @@ async fn command_line(State(logins): State<Logins>, head: Parts) -> Response {
         return error::only_get();
     }
     if !logins.may_see_command_line(&head).await {
-        let line =
-            "the command line is shown once the member serves clients, and with auth only to users";
+        let line = "the command line is available only once this member serves clients, and \
+                    requires a login while authentication is on";
         return error::page_text(StatusCode::UNAUTHORIZED, line);
     }
     text(logins.member.command_line().join("\0"))
@@ -83,7 +83,7 @@ async fn profile(Path(name): Path<String>, method: Method) -> Response {
         return error::only_get();
     }
     if PROFILES.contains(&name.as_str()) {
-        let line = format!("{name} is a profile of Go's runtime, which this process does not have");
+        let line = format!("{name} is a Go runtime profile, and kvd is not a Go program");
         return error::page_text(StatusCode::NOT_IMPLEMENTED, &line);
     }
     error::page_text(StatusCode::NOT_FOUND, "Unknown profile")

@@ -66,7 +66,7 @@ fn probe_route(
     })
 }
 
-/// Returns the good answer of `/health`.
+/// Returns the good response of `/health`.
 pub(crate) fn healthy() -> Response {
     let mut response = Response::new(Body::from(r#"{"health":"true","reason":""}"#));
     response.headers_mut().insert(header::CONTENT_TYPE, TEXT);
@@ -92,7 +92,7 @@ async fn health(
         }
         Some(reason) => {
             member.count_health(false);
-            tracing::warn!(reason, "/health is false");
+            tracing::warn!(reason, "/health reports that this member is unhealthy");
             let reason = serde_json::Value::String(reason);
             error::unhealthy(&format!("{{\"health\":\"false\",\"reason\":{reason}}}"))
         }
@@ -106,8 +106,7 @@ async fn find_trouble(
     serializable: bool,
 ) -> Option<String> {
     let alarms = member.alarms();
-    let alarm = alarms.iter().find(|alarm| !excluded.contains(&alarm.as_str_name()));
-    match alarm {
+    match alarms.iter().find(|alarm| !excluded.contains(&alarm.as_str_name())) {
         Some(AlarmType::Nospace) => return Some("ALARM NOSPACE".into()),
         Some(AlarmType::Corrupt) => return Some("ALARM CORRUPT".into()),
         Some(AlarmType::None) => return Some("ALARM UNKNOWN".into()),
@@ -117,10 +116,8 @@ async fn find_trouble(
         return Some("RAFT NO LEADER".into());
     }
     let deadline = Instant::now() + member.request_timeout();
-    let reading =
-        if serializable { member.serializable_read() } else { member.linearizable_read() };
-    let read = bounded(deadline, reading).await;
-    read.err().map(|error| format!("RANGE ERROR:{error}"))
+    let read = if serializable { member.serializable_read() } else { member.linearizable_read() };
+    bounded(deadline, read).await.err().map(|error| format!("RANGE ERROR:{error}"))
 }
 
 /// Runs `checks` and answers with a summary. Lists the results if `verbose` is set or a check
@@ -191,6 +188,9 @@ async fn bounded(deadline: Instant, read: BoxFuture<'_, Result<(), String>>) -> 
 
 /// Returns the non-empty values of a parameter.
 fn values<'a>(parameters: &'a [(String, String)], name: &str) -> Vec<&'a str> {
-    let named = parameters.iter().filter(|(key, value)| key == name && !value.is_empty());
-    named.map(|(_, value)| value.as_str()).collect()
+    parameters
+        .iter()
+        .filter(|(key, value)| key == name && !value.is_empty())
+        .map(|(_, value)| value.as_str())
+        .collect()
 }

@@ -29,7 +29,7 @@ const CORS: [(&str, &str); 3] = [
 
 /// Returns the origin of the calling page if it is one of `origins`, and `None` if no other site calls.
 ///
-/// Errors: any other site calls.
+/// Fails if any other site calls.
 pub(super) fn admit(request: &Request, origins: &BTreeSet<String>) -> Result<Option<HeaderValue>> {
     let origin = request.headers().get(header::ORIGIN);
     if origin.is_some_and(|origin| is_listed(origin, origins)) {
@@ -84,7 +84,7 @@ fn is_same_host(request: &Request, origin: &HeaderValue) -> bool {
         || request.uri().authority().is_some_and(|own| own == host)
 }
 
-/// Adds the headers of every answer, and lets the pages of `origin` read it.
+/// Adds the headers of every response, and lets the pages of `origin` read it.
 pub(super) fn protect(mut response: Response, origin: Option<HeaderValue>) -> Response {
     let headers = response.headers_mut();
     for (name, value) in PROTECTION {

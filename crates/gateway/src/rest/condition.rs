@@ -1,7 +1,8 @@
 //! Reads `If-Match` and `If-None-Match`, and translates them into the comparisons of a transaction.
 //!
-//! The ETag of a key is its mod revision. A proxy that compresses turns `"2"` into `W/"2"` or `"2-gzip"`. Both
-//! still identify one revision exactly, so they also satisfy `If-Match`, which HTTP reserves for strong tags.
+//! The ETag of a key is its mod revision. A proxy that compresses turns `"2"` into `W/"2"` or `"2-gzip"`.
+//! Both still identify one revision exactly, so they also satisfy `If-Match`, which HTTP reserves for strong
+//! tags.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
@@ -40,8 +41,9 @@ impl Tags {
         let mut revisions = Vec::from_iter(tags.iter().copied().filter_map(parse_tag));
         let is_malformed = revisions.is_empty() && !tags.iter().copied().all(is_quoted);
         if is_malformed || tags.contains(&"*") {
-            let wanted = "one or more ETags in quotes, or *; If-None-Match: * creates a key";
-            return Err(bad_value(name.as_str(), &value, wanted));
+            let expected =
+                "one or more ETags in quotes, or * (to create a key, send If-None-Match: *)";
+            return Err(bad_value(name.as_str(), &value, expected));
         }
         revisions.sort_unstable();
         Ok(Some(Tags::Revisions(revisions)))
@@ -115,8 +117,10 @@ impl Condition {
     /// Returns true if a read may wait for a change to a key with this mod revision, or to a missing key. It
     /// may not if the condition shows that the client's copy is outdated already.
     pub(super) fn allows_wait(&self, mod_revision: Option<i64>) -> bool {
-        let mut headers = self.if_match.iter().chain(&self.if_none_match);
-        headers.all(|tags| mod_revision.is_some_and(|revision| tags.matches(revision)))
+        self.if_match
+            .iter()
+            .chain(&self.if_none_match)
+            .all(|tags| mod_revision.is_some_and(|revision| tags.matches(revision)))
     }
 
     /// Returns a transaction that runs `operation` if `key` meets the condition, and otherwise nothing.

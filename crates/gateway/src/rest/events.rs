@@ -86,12 +86,12 @@ impl EventWriter {
     /// Writes a reply of RangeStream as `put` events. They have no IDs, because no stream can resume there.
     pub(super) fn write_keys(self, reply: Bytes) -> Result<Text> {
         let chunk = RangeStreamResponse::decode(reply.clone())?;
-        let mut pairs = chunk.range_response.unwrap_or_default().kvs.into_iter();
+        let mut kvs = chunk.range_response.unwrap_or_default().kvs.into_iter();
         Text::new(reply, move |output| {
-            let Some(pair) = pairs.next() else {
+            let Some(kv) = kvs.next() else {
                 return Ok(false);
             };
-            self.begin_event(output, "put", KeyValue::decode(pair)?);
+            self.begin_event(output, "put", KeyValue::decode(kv)?);
             write!(output, "\n\n");
             Ok(true)
         })
@@ -126,18 +126,18 @@ impl EventWriter {
         })
     }
 
-    fn begin_event(self, output: &mut Output, kind: &str, pair: KeyValue) {
+    fn begin_event(self, output: &mut Output, kind: &str, kv: KeyValue) {
         write!(output, "event: {kind}\ndata: ");
-        output.pair(pair, Some(kind), self.is_keys_only);
+        output.key_value(kv, Some(kind), self.is_keys_only);
     }
 
     /// Returns the IDs of the events that are new to the client, which are the last ones.
     fn number(&mut self, events: &[Bytes]) -> Result<Vec<Position>> {
         let mut ids: Vec<Position> = Vec::new();
         for encoded in events {
-            let pair = Event::decode(encoded.clone())?.kv.unwrap_or_default();
-            if pair.mod_revision != self.received.revision {
-                self.received = Position { revision: pair.mod_revision, events: 0 };
+            let kv = Event::decode(encoded.clone())?.kv.unwrap_or_default();
+            if kv.mod_revision != self.received.revision {
+                self.received = Position { revision: kv.mod_revision, events: 0 };
                 if let Some(last) = ids.last_mut() {
                     last.events = ALL;
                 }

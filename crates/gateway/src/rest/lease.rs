@@ -50,15 +50,17 @@ pub(super) async fn release_replaced(session: &mut Session, key: &Bytes, revisio
     match session.member.lease_at(key.clone(), revision - 1).await {
         Ok(id) if id == id_for(key, id) => release(session, id).await,
         Ok(_) => {}
-        Err(status) => tracing::debug!(%status, "the lease of a replaced value is left to expire"),
+        Err(status) => {
+            tracing::debug!(%status, "cannot find the lease of a replaced value; it will expire")
+        }
     }
 }
 
-/// Revokes a lease, unless a client has attached a key to it. A failure does not change the answer to the
+/// Revokes a lease, unless a client has attached a key to it. A failure does not change the response to the
 /// write, because the lease expires by itself.
 pub(super) async fn release(session: &mut Session, id: i64) {
     if let Err(problem) = revoke_if_empty(session, id).await {
-        tracing::debug!(id, ?problem, "an unused lease is left to expire");
+        tracing::debug!(id, ?problem, "cannot revoke an unused lease; it will expire");
     }
 }
 

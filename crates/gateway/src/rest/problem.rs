@@ -79,15 +79,18 @@ impl Problem {
 }
 
 /// Returns the error for a value that cannot be read.
-pub(super) fn bad_value(name: &str, value: &[u8], wanted: &str) -> Problem {
-    Problem::invalid(format!("{name} is {:?}: give {wanted}", String::from_utf8_lossy(value)))
+pub(super) fn bad_value(name: &str, value: &[u8], expected: &str) -> Problem {
+    let value = String::from_utf8_lossy(value);
+    Problem::invalid(format!("invalid {name} {value:?}: expected {expected}"))
 }
 
 /// Returns the error of etcd's table that a text names. A quota adds its cause to that, and a watch its code.
 fn wire_error(text: &str) -> Option<WireError> {
-    let named =
-        WireError::ALL.iter().filter_map(|error| Some((text.find(error.message())?, *error)));
-    named.min_by_key(|(position, _)| *position).map(|(_, error)| error)
+    WireError::ALL
+        .iter()
+        .filter_map(|error| Some((text.find(error.message())?, *error)))
+        .min_by_key(|(position, _)| *position)
+        .map(|(_, error)| error)
 }
 
 fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
@@ -110,20 +113,22 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
         (Some(Compacted), _) => {
             (StatusCode::GONE, "read the current keys, and resume from their revision")
         }
-        (Some(FutureRevision), _) => (StatusCode::BAD_REQUEST, "give an earlier revision, or none"),
+        (Some(FutureRevision), _) => {
+            (StatusCode::BAD_REQUEST, "use an earlier revision, or omit it")
+        }
         (Some(NoSpace), _) => (
             StatusCode::INSUFFICIENT_STORAGE,
             "delete keys and compact, or raise the quota; `kvctl doctor` lists the steps",
         ),
         (Some(RequestIsTooLarge), _) => TOO_LARGE,
-        (Some(TooLargeLeaseTtl), _) => (StatusCode::BAD_REQUEST, "give a shorter ttl"),
-        (Some(AnswerTooLong), _) => (StatusCode::BAD_REQUEST, "add a limit"),
+        (Some(TooLargeLeaseTtl), _) => (StatusCode::BAD_REQUEST, "use a shorter ttl"),
+        (Some(AnswerTooLong), _) => (StatusCode::BAD_REQUEST, "add ?limit to read it in pages"),
         _ if matches!(error, Error::BodyTooLarge { .. } | Error::MessageTooLarge { .. }) => {
             TOO_LARGE
         }
         (Some(TooManyRequests), _) | (_, Code::ResourceExhausted) => (
             StatusCode::TOO_MANY_REQUESTS,
-            "try again later, or ask for less; `kvctl limit list` shows the rate limits",
+            "try again later, or request less data; `kvctl limit list` shows the rate limits",
         ),
         (Some(NotSupportedForLearner | RequestedLeaseNotFound), _)
         | (_, Code::Unavailable | Code::DeadlineExceeded | Code::DataLoss | Code::Cancelled) => (

@@ -99,8 +99,9 @@ impl Query {
             Method::PUT => Operation::Put,
             Method::DELETE => Operation::Delete,
             _ => {
-                let message =
-                    format!("the method must be one of {METHODS}: write with curl -X PUT");
+                let message = format!(
+                    "the method must be one of {METHODS}: to store a value, use curl -X PUT"
+                );
                 return Err(Problem::new(StatusCode::METHOD_NOT_ALLOWED, message));
             }
         };
@@ -146,7 +147,7 @@ impl Query {
         } else if self.wants_initial && self.revision != 0 {
             "initial begins at the current revision: remove revision, or resume with Last-Event-ID"
         } else if self.wait.is_some() && self.revision != 0 {
-            "revision reads the past, which does not change: write ?wait=30s&after=REVISION"
+            "wait cannot be combined with revision: write ?wait=30s&after=REVISION"
         } else {
             return Ok(());
         };
@@ -195,7 +196,7 @@ impl Query {
 fn check_intended(head: &Parts) -> Result<()> {
     // An unset shell variable leaves this.
     if head.uri.query().unwrap_or_default().split('&').any(|part| part == "all=") {
-        return Err(bad_value("all", b"", "true or false, or leave out the ="));
+        return Err(bad_value("all", b"", "true or false, or &all without the equals sign"));
     }
     if head.headers.contains_key(header::CONTENT_RANGE) {
         return Err(Problem::invalid(
@@ -240,8 +241,8 @@ fn key(uri: &Uri, form: &Form) -> Result<Bytes> {
 fn separator(form: &Form) -> Result<Option<Bytes>> {
     match form.get("separator") {
         Some(text) if text.is_empty() || text.len() > SEPARATOR_BYTES_MAX => {
-            let wanted = format!("1 to {SEPARATOR_BYTES_MAX} bytes, such as /");
-            Err(bad_value("separator", text, &wanted))
+            let expected = format!("1 to {SEPARATOR_BYTES_MAX} bytes, such as /");
+            Err(bad_value("separator", text, &expected))
         }
         separator => Ok(separator.cloned()),
     }
@@ -251,7 +252,7 @@ fn wait(form: &Form) -> Result<Option<Wait>> {
     let after = form.get("after").map(|_| number(form, "after")).transpose()?;
     let Some(value) = form.get("wait") else {
         return match after {
-            Some(_) => Err(Problem::invalid("after needs a timeout: add &wait=30s")),
+            Some(_) => Err(Problem::invalid("after requires wait: add &wait=30s")),
             None => Ok(None),
         };
     };
@@ -280,7 +281,7 @@ fn check_names(form: &Form, allowed: &[&str]) -> Result<()> {
         if !allowed.contains(&&*name) {
             let allowed = allowed.join(", ");
             return Err(Problem::invalid(format!(
-                "unknown parameter {name:?}: this request takes {allowed}"
+                "unknown parameter {name:?}: this request accepts {allowed}"
             )));
         }
         if earlier.contains(&name) {

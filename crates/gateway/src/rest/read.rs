@@ -20,7 +20,7 @@ use crate::error::{JSON, TEXT};
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 const LIST_LEVEL: &str = "/kvdpb.Operations/ListLevel";
-/// The header with the revision that an answer reflects. A client passes it to its next wait.
+/// The header with the revision that a response reflects. A client passes it to its next wait.
 pub(super) const REVISION: HeaderName = HeaderName::from_static("kvd-revision");
 const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
@@ -46,16 +46,16 @@ pub(super) async fn get(session: &mut Session, query: &Query) -> Result<Response
 }
 
 fn respond_with_value(session: &Session, query: &Query, reply: &RangeResponse) -> Result<Response> {
-    let pair = reply.decode_kvs()?.pop().ok_or_else(Problem::no_such_key)?;
-    if !query.condition.passes_if_match(pair.mod_revision) {
+    let kv = reply.decode_kvs()?.pop().ok_or_else(Problem::no_such_key)?;
+    if !query.condition.passes_if_match(kv.mod_revision) {
         return Err(Problem::mismatch());
     }
-    let tag = [(header::ETAG, etag(pair.mod_revision))];
-    if !query.condition.passes_if_none_match(pair.mod_revision) {
+    let tag = [(header::ETAG, etag(kv.mod_revision))];
+    if !query.condition.passes_if_none_match(kv.mod_revision) {
         return Ok((StatusCode::NOT_MODIFIED, tag).into_response());
     }
-    let kind = str::from_utf8(&pair.value).map_or(BINARY, |_| TEXT);
-    let body = session.transcoder.respond(pair.value);
+    let kind = str::from_utf8(&kv.value).map_or(BINARY, |_| TEXT);
+    let body = session.transcoder.respond(kv.value);
     Ok((tag, [(header::CONTENT_TYPE, kind)], body).into_response())
 }
 
@@ -91,7 +91,9 @@ fn page(query: &Query, reply: Bytes) -> Result<(Text, i64)> {
     let range = RangeResponse::decode(reply.clone())?;
     let revision = revision_read(query, &range);
     let mut end = String::from("]");
-    if let Some(last) = range.kvs.last().filter(|_| range.more) {
+    if range.more
+        && let Some(last) = range.kvs.last()
+    {
         let last = KeyValue::decode(last.clone())?;
         let from = if is_folder(&last) {
             prefix_end(&last.key)
@@ -121,16 +123,16 @@ fn page(query: &Query, reply: Bytes) -> Result<(Text, i64)> {
     Ok((text, revision))
 }
 
-fn write_item(output: &mut Output, pair: KeyValue, is_keys_only: bool) {
-    if is_folder(&pair) {
+fn write_item(output: &mut Output, kv: KeyValue, is_keys_only: bool) {
+    if is_folder(&kv) {
         write!(output, "{{\"folder\":true");
-        output.field(',', "key", pair.key);
+        output.field(',', "key", kv.key);
         write!(output, "}}");
     } else {
-        output.pair(pair, None, is_keys_only);
+        output.key_value(kv, None, is_keys_only);
     }
 }
 
-fn is_folder(pair: &KeyValue) -> bool {
-    pair.mod_revision == 0
+fn is_folder(kv: &KeyValue) -> bool {
+    kv.mod_revision == 0
 }

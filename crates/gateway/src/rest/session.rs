@@ -119,7 +119,7 @@ impl Session {
         Ok(())
     }
 
-    /// Calls an RPC. Returns its first reply, which holds the memory for the answer, and the others.
+    /// Calls an RPC. Returns its first reply, which holds the memory for the response, and the others.
     pub(super) async fn call(
         &mut self,
         rpc: &str,

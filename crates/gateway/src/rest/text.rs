@@ -28,7 +28,7 @@ use crate::v3::transcoder::{LONG_BYTES, Transcoder, run_long};
 const SLICE_BYTES: usize = 6 * 1024;
 /// Size of the text that may be in memory, relative to its reply.
 const ROOM_FACTOR: usize = 2;
-/// Most additional room for a list, whose short pairs need about four times their size. The member has
+/// Most additional room for a list, whose short entries need about four times their size. The member has
 /// reserved this memory for reading the reply, which is finished.
 const EXTRA_ROOM_MAX: usize = 4 << 20;
 /// Size at which a piece ends even if the reply is larger.
@@ -67,25 +67,25 @@ impl Output {
         }
     }
 
-    /// Writes a pair as JSON. A deleted pair has only its key and its mod revision.
-    pub(super) fn pair(&mut self, pair: KeyValue, event_type: Option<&str>, is_keys_only: bool) {
-        let exists = pair.version != 0;
+    /// Writes a key-value pair as JSON. A deleted one has only its key and its mod revision.
+    pub(super) fn key_value(&mut self, kv: KeyValue, event_type: Option<&str>, is_keys_only: bool) {
+        let exists = kv.version != 0;
         if exists {
-            write!(self, "{{\"create_revision\":{}", pair.create_revision);
+            write!(self, "{{\"create_revision\":{}", kv.create_revision);
         }
-        self.field(if exists { ',' } else { '{' }, "key", pair.key);
-        if exists && pair.lease != 0 {
-            write!(self, ",\"lease\":\"{:x}\"", pair.lease);
+        self.field(if exists { ',' } else { '{' }, "key", kv.key);
+        if exists && kv.lease != 0 {
+            write!(self, ",\"lease\":\"{:x}\"", kv.lease);
         }
-        write!(self, ",\"mod_revision\":{}", pair.mod_revision);
+        write!(self, ",\"mod_revision\":{}", kv.mod_revision);
         if let Some(event_type) = event_type {
             write!(self, ",\"type\":\"{event_type}\"");
         }
         if exists && !is_keys_only {
-            self.field(',', "value", pair.value);
+            self.field(',', "value", kv.value);
         }
         if exists {
-            write!(self, ",\"version\":{}}}", pair.version);
+            write!(self, ",\"version\":{}}}", kv.version);
         } else {
             write!(self, "}}");
         }

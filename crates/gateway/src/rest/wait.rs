@@ -60,7 +60,7 @@ async fn wait_until(
     let probe = RangeRequest { keys_only: true, count_only: query.is_prefix, ..query.range() };
     let reply: RangeResponse = session.ask(RANGE, &probe).await?;
     let current = reply.header.unwrap_or_default().revision;
-    let mod_revision = reply.decode_kvs()?.pop().map(|pair| pair.mod_revision);
+    let mod_revision = reply.decode_kvs()?.pop().map(|kv| kv.mod_revision);
     if after > current || mod_revision > Some(after) || !query.condition.allows_wait(mod_revision) {
         return Ok(Outcome::Changed);
     }
@@ -73,7 +73,7 @@ async fn wait_until(
         change?;
         return Ok(Outcome::Changed);
     }
-    // Silence proves nothing, because the watcher or the member may be behind.
+    // Silence is not enough, because the watcher or the member may be behind.
     let revision = current_revision(session, query).await?;
     if revision != after {
         let limit = Instant::now() + session.member.request_timeout();

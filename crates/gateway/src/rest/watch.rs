@@ -110,9 +110,9 @@ fn last_event_id(head: &Parts) -> Option<&HeaderValue> {
 fn requested_start(head: &Parts, query: &Query, current: i64) -> Result<Option<Position>> {
     match last_event_id(head) {
         id if query.wants_initial && id.is_none_or(|id| id == RESET_ID) => Ok(None),
-        Some(id) => Position::parse(id)
-            .map(Some)
-            .ok_or_else(|| bad_value("Last-Event-ID", id.as_bytes(), "the last id of the stream")),
+        Some(id) => Position::parse(id).map(Some).ok_or_else(|| {
+            bad_value("Last-Event-ID", id.as_bytes(), "the id of the last event received")
+        }),
         None if query.revision == 0 => Ok(Some(Position::end_of(current))),
         None => Ok(Some(Position::end_of(query.revision - 1))),
     }

@@ -25,9 +25,9 @@ pub(super) async fn put(session: &mut Session, query: &Query, value: &Bytes) -> 
         PutRequest { key: query.key.clone(), value: value.clone(), ..PutRequest::default() };
     let mut body = json!({});
     if let Some(ttl) = query.ttl_seconds {
-        let granted = lease::grant(session, &query.key, ttl).await?;
-        request.lease = granted.id;
-        body["ttl"] = granted.ttl.into();
+        let grant = lease::grant(session, &query.key, ttl).await?;
+        request.lease = grant.id;
+        body["ttl"] = grant.ttl.into();
     }
     let new_lease = request.lease;
     let outcome = if query.condition.is_set() {
@@ -55,7 +55,11 @@ pub(super) async fn delete(session: &mut Session, query: &Query) -> Result<Respo
             Some(response_op::Response::ResponseDeleteRange(deletion)) => {
                 (reply.header, deletion.deleted)
             }
-            _ => return Err(Error::BadReply("a deletion has no reply".into()).into()),
+            _ => {
+                return Err(
+                    Error::BadReply("the transaction returned no delete result".into()).into()
+                );
+            }
         }
     } else {
         let reply: DeleteRangeResponse = session.ask(DELETE, &request).await?;

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use super::context::V1;
 
-pub(super) async fn list(v1: &V1, head: &Parts, standings: &[Standing]) -> Value {
-    let members: Vec<MemberView> = standings.iter().map(MemberView::from).collect();
+pub(super) async fn list(v1: &V1, head: &Parts, statuses: &[Standing]) -> Value {
+    let members: Vec<MemberView> = statuses.iter().map(MemberView::from).collect();
     let mut view =
         ClusterView { has_quorum: has_quorum(&members), members, ..ClusterView::default() };
     let local = ListLimitsRequest { serializable: true };
@@ -32,8 +32,9 @@ pub(super) async fn list(v1: &V1, head: &Parts, standings: &[Standing]) -> Value
         view.rate_limits = limits;
         view.load = load(v1, head, &view.members).await;
     }
-    let findings = judge(&view).findings.into_iter();
-    findings
+    judge(&view)
+        .findings
+        .into_iter()
         .map(|it| json!({ "problem": it.problem, "remedy": it.remedy, "runbook": it.runbook }))
         .collect()
 }
@@ -47,12 +48,12 @@ fn has_quorum(members: &[MemberView]) -> bool {
 
 async fn load(v1: &V1, head: &Parts, members: &[MemberView]) -> Load {
     let running = members.iter().filter(|it| it.presence.is_running());
-    let questions = running.map(|it| async {
+    let calls = running.map(|it| async {
         let request =
             RelayRequest { member_id: it.member.id, task: Some(Task::Busiest(ReportRequest {})) };
         ask::<Report>(v1, head, "Relay", &request).await
     });
-    let reports = tasks::join_all(questions).await.into_iter().flatten();
+    let reports = tasks::join_all(calls).await.into_iter().flatten();
     Load::sum(reports.map(|it| it.text), |prefix| shell_word(prefix))
 }
 

@@ -6,9 +6,9 @@
 //! ```
 //!
 //! The query takes `prefix`, `containing`, `depth` (0 for every key by itself), `revision`, `limit`, and
-//! `from`, the place where a page begins. It is percent-encoded. Names and `next`, the `from` of the next
-//! page, are Base64 as in the JSON gateway. Sizes are those of stored pairs; `value_bytes`, the size of the
-//! value alone, is only there for a single key.
+//! `from`, the key at which a page begins. It is percent-encoded. Names and `next`, the `from` of the next
+//! page, are Base64 as in the JSON gateway. Sizes are those of stored key-value pairs; `value_bytes`, the
+//! size of the value alone, is only there for a single key.
 
 use std::sync::Arc;
 
@@ -91,7 +91,7 @@ fn read(query: &str) -> Result<CountFoldersRequest> {
         text => std::str::from_utf8(text)
             .ok()
             .and_then(|text| text.parse().ok())
-            .ok_or_else(|| refuse_argument("revision is no number".to_owned()))?,
+            .ok_or_else(|| refuse_argument("revision must be a whole number".to_owned()))?,
     };
     Ok(CountFoldersRequest {
         prefix: bytes("prefix"),
@@ -109,7 +109,7 @@ fn read_number(form: &Form, name: &str) -> Result<Option<u32>> {
     };
     match String::from_utf8_lossy(text).parse() {
         Ok(number) => Ok(Some(number)),
-        Err(_) => Err(refuse_argument(format!("{name} is no number: {text:?}"))),
+        Err(_) => Err(refuse_argument(format!("invalid {name} {text:?}: expected a whole number"))),
     }
 }
 

@@ -17,7 +17,7 @@
 //! A member that does not answer has `silent_seconds`, unless it has not answered since this one started.
 //! `conditions` are those of `/v1/conditions`; members of older versions have none.
 //! Every member reports all alarms, but an alarm is listed only with the member that raised it.
-//! With `?findings`, the answer also has the `findings` of `kvctl doctor`.
+//! With `?findings`, the response also has the `findings` of `kvctl doctor`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use std::sync::Arc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::Method;
-use kvd_api::pb::etcdserverpb::StatusRequest;
+use kvd_api::pb::etcdserverpb::{StatusRequest, StatusResponse};
 use kvd_api::standing::Standing;
 use kvd_base::ids::MemberId;
 use serde_json::{Value, json};
@@ -42,7 +42,7 @@ pub(super) async fn members(State(v1): State<Arc<V1>>, request: Request) -> Resp
     if request.method() != Method::GET {
         return error::only_get();
     }
-    match standings(&v1, request).await {
+    match report(&v1, request).await {
         Ok(body) => uncached_json(&body),
         Err(error) => error.into_response(),
     }
@@ -65,24 +65,23 @@ pub(super) async fn history(State(v1): State<Arc<V1>>, request: Request) -> Resp
 }
 
 fn unavailable(message: String) -> Error {
-    let code = Code::Unavailable;
-    Error::Rpc { code, message }
+    Error::Rpc { code: Code::Unavailable, message }
 }
 
-async fn standings(v1: &V1, request: Request) -> Result<Value> {
+async fn report(v1: &V1, request: Request) -> Result<Value> {
     let (head, _) = request.into_parts();
     v1.authorize(&head, STATUS, &StatusRequest {}).await?;
-    let standings = v1.member.standings().await.map_err(unavailable)?;
+    let statuses = v1.member.standings().await.map_err(unavailable)?;
     let mut body = json!({
         "cluster_id": id(v1.member.cluster_id()),
         "member_id": id(v1.member.id().0),
         "leader_id": id(v1.member.leader().unwrap_or(MemberId::NONE).0),
-        "alarms": alarms(&standings),
-        "members": list(v1, &standings),
+        "alarms": alarms(&statuses),
+        "members": list(v1, &statuses),
     });
-    let mut parameters = head.uri.query().unwrap_or_default().split('&');
-    if parameters.any(|it| matches!(it, "findings" | "findings=true")) {
-        body["findings"] = findings::list(v1, &head, &standings).await;
+    let query = head.uri.query().unwrap_or_default();
+    if query.split('&').any(|it| matches!(it, "findings" | "findings=true")) {
+        body["findings"] = findings::list(v1, &head, &statuses).await;
     }
     Ok(body)
 }
@@ -91,21 +90,23 @@ fn id(id: u64) -> String {
     format!("{id:x}")
 }
 
-fn list(v1: &V1, standings: &[Standing]) -> Vec<Value> {
-    let answers =
-        standings.iter().filter_map(|standing| standing.answer.as_ref().ok()?.status.as_ref());
-    let committed = answers.map(|status| status.raft_index).max();
-    let committed = committed.unwrap_or(0);
-    standings
+/// Returns the `Maintenance.Status` responses of the members that answered.
+fn received(statuses: &[Standing]) -> impl Iterator<Item = &StatusResponse> {
+    statuses.iter().filter_map(|it| it.answer.as_ref().ok()?.status.as_ref())
+}
+
+fn list(v1: &V1, statuses: &[Standing]) -> Vec<Value> {
+    let committed = received(statuses).map(|status| status.raft_index).max().unwrap_or(0);
+    statuses
         .iter()
-        .map(|standing| {
-            let mut member = one(standing, committed);
+        .map(|member_status| {
+            let mut member = describe(member_status, committed);
             if let (Err(_), Some(silence)) =
-                (&standing.answer, v1.member.silence(MemberId(standing.member.id)))
+                (&member_status.answer, v1.member.silence(MemberId(member_status.member.id)))
             {
                 member["silent_seconds"] = json!(silence.as_secs());
             }
-            if standing.lacks_vote && !standing.member.is_learner {
+            if member_status.lacks_vote && !member_status.member.is_learner {
                 member["lacks_vote"] = json!(true);
             }
             member
@@ -133,11 +134,11 @@ impl Alarm<'_> {
 }
 
 /// Lists the alarms that any member reports, each once.
-fn alarms(standings: &[Standing]) -> Vec<Value> {
-    let answers =
-        standings.iter().filter_map(|standing| standing.answer.as_ref().ok()?.status.as_ref());
-    let alarms: BTreeSet<Alarm<'_>> =
-        answers.flat_map(|status| &status.errors).filter_map(|text| Alarm::parse(text)).collect();
+fn alarms(statuses: &[Standing]) -> Vec<Value> {
+    let alarms: BTreeSet<Alarm<'_>> = received(statuses)
+        .flat_map(|status| &status.errors)
+        .filter_map(|text| Alarm::parse(text))
+        .collect();
     alarms
         .iter()
         .map(|alarm| json!({ "member_id": id(alarm.member), "alarm": alarm.kind }))
@@ -145,10 +146,10 @@ fn alarms(standings: &[Standing]) -> Vec<Value> {
 }
 
 /// Describes one member. `committed` is the highest index that any member knows to be committed.
-fn one(standing: &Standing, committed: u64) -> Value {
-    let member = &standing.member;
-    let answer = match &standing.answer {
-        Ok(answer) => answer,
+fn describe(member_status: &Standing, committed: u64) -> Value {
+    let member = &member_status.member;
+    let reply = match &member_status.answer {
+        Ok(reply) => reply,
         Err(problem) => {
             return json!({
                 "id": id(member.id),
@@ -159,7 +160,7 @@ fn one(standing: &Standing, committed: u64) -> Value {
             });
         }
     };
-    let status = answer.status.clone().unwrap_or_default();
+    let status = reply.status.clone().unwrap_or_default();
     let problems: Vec<String> = status
         .errors
         .iter()
@@ -174,14 +175,14 @@ fn one(standing: &Standing, committed: u64) -> Value {
         _ => "follower",
     };
     let revision = status.header.as_ref().map_or(0, |header| header.revision);
-    let mut one = json!({
+    let mut fields = json!({
         "id": id(member.id),
         "name": member.name,
         "role": role,
         "healthy": problems.is_empty(),
         "problems": problems,
         "version": status.version,
-        "kvd_version": answer.kvd_version,
+        "kvd_version": reply.kvd_version,
         "revision": revision,
         "db_size": status.db_size,
         "db_size_in_use": status.db_size_in_use,
@@ -191,13 +192,12 @@ fn one(standing: &Standing, committed: u64) -> Value {
         "raft_applied_index": status.raft_applied_index,
         "lag": committed.saturating_sub(status.raft_applied_index),
     });
-    if !answer.conditions.is_empty() {
-        let conditions = answer.conditions.iter();
-        one["conditions"] =
-            conditions.map(|it| Value::from_iter(it.fields_with_runbook())).collect();
+    if !reply.conditions.is_empty() {
+        fields["conditions"] =
+            reply.conditions.iter().map(|it| Value::from_iter(it.fields_with_runbook())).collect();
     }
-    if let Some(percent) = answer.received_percent {
-        one["received_percent"] = json!(percent);
+    if let Some(percent) = reply.received_percent {
+        fields["received_percent"] = json!(percent);
     }
-    one
+    fields
 }

@@ -1,7 +1,7 @@
-//! The paths under `/v1` are kvd's own. They answer what etcd's API cannot, for the page at `/ui`, for
+//! The paths under `/v1` are kvd's own. They answer what etcd's API cannot, for the web UI at `/ui`, for
 //! kvctl and for curl.
 //!
-//! | Path | Answer | Needs the permission for |
+//! | Path | Response | Needs the permission for |
 //! |---|---|---|
 //! | `/v1/members` | the state of every member | `Maintenance.Status` |
 //! | `/v1/history` | the metrics of every member in the last hour | the same; else only its own |
@@ -12,12 +12,12 @@
 //! | `/v1/folders` | the number and size of keys by folder | `Operations.CountFolders` |
 //! | `/v1/quotas` | the quotas that the caller may see, with their usage | `Operations.ListQuotas` |
 //! | `/v1/busiest` | the busiest prefixes, users and addresses | `Operations.Busiest` |
-//! | `/v1/follow` | the cluster that this one follows; below it, the take-over | `Operations.Follow` |
+//! | `/v1/follow` | the cluster that this one follows; below it, the cutover | `Operations.Follow` |
 //! | `/v1/snapshot` | the file that `etcdctl snapshot save` writes | `Maintenance.Snapshot` |
-//! | `/v1/view` | a value of Kubernetes as YAML | `Operations.View` |
+//! | `/v1/view` | a Kubernetes object as YAML | `Operations.View` |
 //!
 //! Each path calls its RPC in process, with the credentials of the request. If the RPC refuses them, its
-//! error is the answer. A path that reads keys, or whose cost a client can raise, must do its work in that
+//! error is the response. A path that reads keys, or whose cost a client can raise, must do its work in that
 //! RPC, so that the limits and the audit log apply.
 
 mod context;

@@ -63,7 +63,7 @@ pub(super) async fn defragment(State(v1): State<Arc<V1>>, request: Request) -> R
 
 /// Addresses a task to the `member` in the query. Returns `None` if the query has none.
 ///
-/// Errors: the query cannot be read, or `member` is no ID.
+/// Fails if the query is malformed, or `member` is not an ID.
 fn relayed(request: &Request, task: Task) -> Result<Option<RelayRequest>> {
     let mut form = Form::default();
     let query = request.uri().query().unwrap_or_default();
@@ -71,10 +71,10 @@ fn relayed(request: &Request, task: Task) -> Result<Option<RelayRequest>> {
     let Some(text) = form.get("member").map(|it| String::from_utf8_lossy(it)) else {
         return Ok(None);
     };
-    let member_id = u64::from_str_radix(&text, 16)
-        .map_err(|_| refuse_argument(format!("member is {text:?}: use an ID from /v1/members")))?;
-    let task = Some(task);
-    Ok(Some(RelayRequest { member_id, task }))
+    let member_id = u64::from_str_radix(&text, 16).map_err(|_| {
+        refuse_argument(format!("invalid member {text:?}: use an ID from /v1/members"))
+    })?;
+    Ok(Some(RelayRequest { member_id, task: Some(task) }))
 }
 
 pub(super) async fn conditions(State(v1): State<Arc<V1>>, request: Request) -> Response {
@@ -96,10 +96,10 @@ pub(super) async fn quotas(State(v1): State<Arc<V1>>, request: Request) -> Respo
     let deadline = Instant::now() + v1.member.request_timeout();
     let message = ListLimitsRequest { serializable: true };
     let reply = v1.operation(&request.into_parts().0, "ListQuotas", &message, Some(deadline)).await;
-    reply.map(answer_quotas).into_response()
+    reply.map(quotas_response).into_response()
 }
 
-fn answer_quotas(Quotas { quotas }: Quotas) -> Response {
+fn quotas_response(Quotas { quotas }: Quotas) -> Response {
     let lines = quotas.into_iter().map(|usage| {
         let quota = usage.quota.unwrap_or_default();
         json!({
@@ -141,20 +141,20 @@ fn format_revision(TakeOverResponse { revision }: TakeOverResponse) -> String {
 
 /// Reads the options in the query.
 ///
-/// Errors: `quiet-for` is no duration.
+/// Fails if `quiet-for` is not a duration.
 fn cutover_options(request: &Request) -> Result<TakeOverRequest> {
     let mut form = Form::default();
-    // A query that cannot be read has no options.
-    let is_read = form.parse(request.uri().query().unwrap_or_default().as_bytes());
-    let option = |name| form.get(name).filter(|_| is_read.is_ok());
-    let is_set = |name| option(name).is_some_and(|value| value == "true");
-    let quiet_for_ms = option("quiet-for").map(|value| {
+    if form.parse(request.uri().query().unwrap_or_default().as_bytes()).is_err() {
+        // A malformed query sets no options.
+        return Ok(TakeOverRequest::default());
+    }
+    let is_set = |name| form.get(name).is_some_and(|value| value == "true");
+    let quiet_for_ms = form.get("quiet-for").map(|value| {
         let text = String::from_utf8_lossy(value);
         let nanos = parse_duration(&text).ok();
         let millis = nanos.and_then(|nanos| Some(u64::try_from(nanos).ok()? / 1_000_000));
         millis.ok_or_else(|| {
-            let reason = format!("quiet-for is {text:?}: give a duration such as 30s");
-            refuse_argument(reason)
+            refuse_argument(format!("invalid quiet-for {text:?}: expected a duration, such as 30s"))
         })
     });
     Ok(TakeOverRequest {
@@ -180,14 +180,14 @@ async fn get(v1: &V1, request: Request, method: &str, content_type: HeaderValue)
     if request.method() != Method::GET {
         return error::only_get();
     }
-    // A report about following waits for two clusters.
+    // A migration report waits for two clusters.
     let deadline = Instant::now() + 2 * v1.member.request_timeout();
     let reply =
         v1.operation(&request.into_parts().0, method, &ReportRequest {}, Some(deadline)).await;
     reply.map(|Report { text }| uncached(content_type, text)).into_response()
 }
 
-/// Answers without a time limit, because a take-over compares both stores.
+/// Answers without a time limit, because a cutover compares both stores.
 async fn post<T: Message + Default>(
     v1: &V1,
     request: Request,

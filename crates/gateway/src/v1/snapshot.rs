@@ -22,10 +22,7 @@ pub(super) async fn snapshot(State(v1): State<Arc<V1>>, request: Request) -> Res
         return error::only_get();
     }
     let (head, _) = request.into_parts();
-    match file(&v1, head).await {
-        Ok(response) => response,
-        Err(error) => error.into_response(),
-    }
+    file(&v1, head).await.into_response()
 }
 
 /// Answers with the pieces of the file. A call that fails on the way breaks the connection off, so that
@@ -47,8 +44,7 @@ async fn file(v1: &V1, head: http::request::Parts) -> Result<Response> {
         (header::CONTENT_DISPOSITION, "attachment; filename=\"snapshot.db\""),
         (header::CACHE_CONTROL, "no-store"),
     ] {
-        let value = HeaderValue::from_static(value);
-        response.headers_mut().insert(name, value);
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     Ok(response)
 }

@@ -51,7 +51,7 @@ pub trait V2: Send + Sync + 'static {
         bytes: u64,
     ) -> BoxFuture<'_, Result<(), String>>;
 
-    /// Waits until the long answer to a read fits into the rate limits of its client, and charges it.
+    /// Waits until the long response to a read fits into the rate limits of its client, and charges it.
     fn throttle_answer(
         &self,
         peer: &PeerInfo,
@@ -59,7 +59,7 @@ pub trait V2: Send + Sync + 'static {
         bytes: u64,
     ) -> BoxFuture<'_, Result<(), String>>;
 
-    /// Charges the bytes of any other answer to the rate limits of its client.
+    /// Charges the bytes of any other response to the rate limits of its client.
     fn charge_answer(&self, peer: &PeerInfo, as_root: bool, bytes: u64);
 
     /// The committed log index and the term.

@@ -82,7 +82,7 @@ pub(super) fn of_members(status: StatusCode, message: &str) -> Response {
     response
 }
 
-/// The answer for an unsupported method. `allowed` lists the supported methods.
+/// The response for an unsupported method. `allowed` lists the supported methods.
 pub(super) fn method_not_allowed(allowed: &'static str) -> Response {
     let mut response = page_text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     if !allowed.is_empty() {

@@ -30,7 +30,7 @@ pub(crate) fn v2_request(data: &[u8]) {
     }
     if let Ok(path) = form::unescape(path, false) {
         // An invalid request results in an error.
-        let _asked = request::parse(method, path.into(), &form);
+        let _request = request::parse(method, path.into(), &form);
     }
 }
 
@@ -43,7 +43,7 @@ fn v2_event(data: &[u8]) {
         let read: Result<serde_json::Value, _> = serde_json::from_str(&written);
         // Trees are as deep as their paths have elements, but serde_json reads only 128 levels.
         if data.len() < 128 {
-            read.expect("what is written is JSON");
+            read.expect("an event is written as valid JSON");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Decides who may use the v2 API while users and roles are enabled.
+//! Decides who may use the v2 API while authentication is on.
 //!
 //! kvd's v2 API has no users of its own. It would bypass the permissions of v3, so only root may
 //! use it, with its password as HTTP basic authentication.
@@ -11,8 +11,8 @@ use crate::login::{AUTHENTICATE, basic_credentials};
 use crate::{audit, call};
 
 /// The identity of an admitted caller.
-pub(super) enum Passed {
-    /// Users are not enabled, so every caller is admitted.
+pub(super) enum Caller {
+    /// Authentication is off, so every caller is admitted.
     Anybody,
     /// Root, with a token for the gRPC services.
     Root(String),
@@ -20,10 +20,10 @@ pub(super) enum Passed {
 
 /// Decides about one request. Every v2 request that needs permission is checked here. Returns
 /// `None` if it is refused.
-pub(super) async fn admit(api: &Api, headers: &HeaderMap) -> Option<Passed> {
+pub(super) async fn admit(api: &Api, headers: &HeaderMap) -> Option<Caller> {
     api.member.opened().await;
     if !api.member.auth_enabled() {
-        return Some(Passed::Anybody);
+        return Some(Caller::Anybody);
     }
     let (name, password) = basic_credentials(headers)?;
     if name != "root" {
@@ -33,10 +33,13 @@ pub(super) async fn admit(api: &Api, headers: &HeaderMap) -> Option<Passed> {
     match call::ask::<AuthenticateResponse>(&api.rpcs, AUTHENTICATE, None, &request).await {
         Ok(reply) => {
             audit::note_root();
-            Some(Passed::Root(reply.token))
+            Some(Caller::Root(reply.token))
         }
         Err(status) => {
-            tracing::warn!(reason = status.message(), "refused a v2 request as root");
+            tracing::warn!(
+                reason = status.message(),
+                "refused a v2 request: cannot log in as root"
+            );
             None
         }
     }

@@ -59,11 +59,13 @@ impl From<&V2Node> for Node {
 /// Writes one event in one line. With `no_value`, events that set a value have no nodes.
 pub(super) fn event(event: &V2Event, no_value: bool) -> String {
     let sets = matches!(&event.action[..], "set" | "compareAndSwap" | "create" | "update");
-    let has_nodes = !(no_value && sets);
+    if no_value && sets {
+        return json(&Event { action: &event.action, node: None, previous: None }) + "\n";
+    }
     json(&Event {
         action: &event.action,
-        node: event.node.as_ref().filter(|_| has_nodes).map(Node::from),
-        previous: event.prev_node.as_ref().filter(|_| has_nodes).map(Node::from),
+        node: event.node.as_ref().map(Node::from),
+        previous: event.prev_node.as_ref().map(Node::from),
     }) + "\n"
 }
 
@@ -88,7 +90,7 @@ pub(super) fn string(bytes: &[u8]) -> String {
 }
 
 fn json(value: &impl Serialize) -> String {
-    let json = serde_json::to_string(value).expect("texts and numbers are JSON");
+    let json = serde_json::to_string(value).expect("strings and numbers always serialize");
     // Go escapes the character that replaces invalid bytes.
     escape_html(&json).replace(char::REPLACEMENT_CHARACTER, "\\ufffd")
 }
@@ -98,8 +100,7 @@ fn text(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());
-        let replaced = chunk.invalid().iter();
-        text.extend(replaced.map(|_| char::REPLACEMENT_CHARACTER));
+        text.extend(chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER));
     }
     text
 }

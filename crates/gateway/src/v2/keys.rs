@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::context::{Api, V2Watching};
 use super::error::{self, ETCD_INDEX, INVALID_FORM, RAFT_INTERNAL, UNAUTHORIZED};
-use super::guard::{self, Passed};
+use super::guard::{self, Caller};
 use super::json;
 use super::request::{self, KeysRequest};
 use crate::call::{Reserved, Rpcs, Stage};
@@ -43,22 +43,21 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
     }
     let headers = request.headers().clone();
     let peer = request.extensions().get::<PeerInfo>().cloned().unwrap_or_default();
-    let _reserved = match reserve(&api, &peer, request.body().size_hint().upper()).await {
-        Ok(reserved) => reserved,
+    let _reservation = match reserve(&api, &peer, request.body().size_hint().upper()).await {
+        Ok(reservation) => reservation,
         Err(refusal) => return too_many_requests(refusal.message().to_owned()),
     };
     let keys_request = read(&api, &peer, request).await;
     // The permission is checked after the body has arrived. The client may take any time for the
     // body, and the permission must hold at the end.
-    let passed = guard::admit(&api, &headers).await;
-    let mut response = match (keys_request, passed) {
+    let caller = guard::admit(&api, &headers).await;
+    let mut response = match (keys_request, caller) {
         (Err(error), _) => error::of_keys(&error, 0),
         (Ok(_), None) => {
             let cause = Bytes::from_static(b"Insufficient credentials");
-            let code = UNAUTHORIZED;
-            error::of_keys(&V2Error { code, cause }, 0)
+            error::of_keys(&V2Error { code: UNAUTHORIZED, cause }, 0)
         }
-        (Ok(request), Some(passed)) => answer_throttled(&api, &peer, request, &passed).await,
+        (Ok(request), Some(caller)) => respond_throttled(&api, &peer, request, &caller).await,
     };
     response.headers_mut().insert(CLUSTER_ID, api.cluster_id());
     response
@@ -75,14 +74,11 @@ async fn reserve(
     if length <= SHORT_BYTES as u64 {
         return Ok(None);
     }
-    let reserved = api.rpcs.reserve(peer, Stage::Reading, length * COPIES);
-    reserved.await.map(Some)
+    api.rpcs.reserve(peer, Stage::Reading, length * COPIES).await.map(Some)
 }
 
 fn failure(cause: String) -> Response {
-    let code = RAFT_INTERNAL;
-    let cause = cause.into();
-    error::of_keys(&V2Error { code, cause }, 0)
+    error::of_keys(&V2Error { code: RAFT_INTERNAL, cause: cause.into() }, 0)
 }
 
 fn too_many_requests(cause: String) -> Response {
@@ -116,13 +112,13 @@ async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysReques
         let body = body.to_bytes();
         let length = body.len();
         let parse = move || form.parse(&body).map(|()| form);
-        let parsed = if length <= SHORT_BYTES {
+        let outcome = if length <= SHORT_BYTES {
             parse()
         } else {
             (run_long(&*api.rpcs, peer, length as u64, parse).await)
                 .unwrap_or_else(|status| Err(status.message().to_owned()))
         };
-        form = parsed.map_err(refuse_form)?;
+        form = outcome.map_err(refuse_form)?;
     }
     form.parse(head.uri.query().unwrap_or_default().as_bytes()).map_err(refuse_form)?;
     let escaped = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
@@ -135,13 +131,13 @@ fn refuse_form(cause: String) -> V2Error {
 }
 
 /// Answers a request within the rate limits of its client.
-async fn answer_throttled(
+async fn respond_throttled(
     api: &Api,
     peer: &PeerInfo,
     request: KeysRequest,
-    passed: &Passed,
+    caller: &Caller,
 ) -> Response {
-    let as_root = matches!(passed, Passed::Root(_));
+    let as_root = matches!(caller, Caller::Root(_));
     let bytes = match &request {
         KeysRequest::Write(request, _) => request.path.len() + request.value.len(),
         _ => 0,
@@ -150,38 +146,40 @@ async fn answer_throttled(
         return too_many_requests(cause);
     }
     let is_read = matches!(request, KeysRequest::Get { .. });
-    let response = answer(api, peer, request, passed).await.unwrap_or_else(failure);
-    let length = response.headers().get(header::CONTENT_LENGTH);
-    let length = length.and_then(|it| it.to_str().ok()?.parse().ok());
+    let response = respond(api, peer, request, caller).await.unwrap_or_else(failure);
+    let length = response
+        .headers()
+        .get(header::CONTENT_LENGTH)
+        .and_then(|it| it.to_str().ok()?.parse().ok());
     let bytes = length.unwrap_or(response.body().size_hint().lower());
     if is_read && bytes > LONG_BYTES as u64 {
         // Otherwise any number of reads could begin before the first one is charged.
-        let throttled = api.tree.throttle_answer(peer, as_root, bytes).await;
-        return throttled.map_or_else(too_many_requests, |()| response);
+        return api
+            .tree
+            .throttle_answer(peer, as_root, bytes)
+            .await
+            .map_or_else(too_many_requests, |()| response);
     }
     api.tree.charge_answer(peer, as_root, bytes);
     response
 }
 
-async fn answer(
+async fn respond(
     api: &Api,
     peer: &PeerInfo,
     request: KeysRequest,
-    passed: &Passed,
+    caller: &Caller,
 ) -> Result<Response, String> {
-    let as_root = matches!(passed, Passed::Root(_));
+    let as_root = matches!(caller, Caller::Root(_));
     Ok(match request {
         KeysRequest::Get { path, recursive, quorum } => {
-            let found = api.tree.get(peer, path, recursive, quorum).await?;
-            reply(api, peer, found, false).await
+            reply(api, peer, api.tree.get(peer, path, recursive, quorum).await?, false).await
         }
         KeysRequest::Write(request, no_value) => {
-            let written = api.tree.write(peer, request, as_root).await?;
-            reply(api, peer, written, no_value).await
+            reply(api, peer, api.tree.write(peer, request, as_root).await?, no_value).await
         }
         KeysRequest::Watch { path, recursive, stream, since } => {
-            let watching = api.tree.watch(path, recursive, since, as_root);
-            watch(api, watching.await?, stream)
+            watch(api, api.tree.watch(path, recursive, since, as_root).await?, stream)
         }
     })
 }
@@ -206,15 +204,15 @@ async fn reply(api: &Api, peer: &PeerInfo, reply: V2Reply, no_value: bool) -> Re
         Some(Outcome::Error(error)) => error::of_keys(&error, reply.index),
         None => {
             let cause = Bytes::from_static(b"received response with no Event/Watcher");
-            let code = RAFT_INTERNAL;
-            error::of_keys(&V2Error { code, cause }, 0)
+            error::of_keys(&V2Error { code: RAFT_INTERNAL, cause }, 0)
         }
     }
 }
 
 /// Answers with a long event, within the member's memory and on another thread.
 ///
-/// Errors: there is no memory for a read. The event cannot wait for it, because waiting would keep the event.
+/// Fails if there is no memory for a read. Waiting is not an option, because it would keep the event in
+/// memory.
 async fn long_reply(
     api: &Api,
     peer: &PeerInfo,
@@ -224,38 +222,38 @@ async fn long_reply(
 ) -> Result<Response, Status> {
     let rpcs = Arc::clone(&api.rpcs);
     let bytes = event.encoded_len() as u64;
-    let mut reserved = reserve_now(&*rpcs, peer, &event, bytes)?;
+    let mut reservation = reserve_now(&*rpcs, peer, &event, bytes)?;
     let (growth, event) = run_long(&*rpcs, peer, bytes, move || {
         let growth = json::growth(event.node.as_slice()) + json::growth(event.prev_node.as_slice());
         (growth, event)
     })
     .await?;
     if growth > LONG_BYTES as u64 {
-        drop(reserved);
-        reserved = reserve_now(&*rpcs, peer, &event, bytes + growth)?;
+        drop(reservation);
+        reservation = reserve_now(&*rpcs, peer, &event, bytes + growth)?;
     }
     let text =
-        run_long(&*rpcs, peer, bytes, move || keeping(json::event(&event, no_value), reserved))
+        run_long(&*rpcs, peer, bytes, move || keeping(json::event(&event, no_value), reservation))
             .await?;
     let length = HeaderValue::from(text.len());
     let pieces = rpcs.lend(peer, text);
     let mut response = with_headers(api, Body::from_stream(pieces), index);
-    (response.headers_mut()).insert(header::CONTENT_LENGTH, length);
+    response.headers_mut().insert(header::CONTENT_LENGTH, length);
     Ok(response)
 }
 
-/// Reserves the memory for so many bytes of JSON. If there is none, only a long read is refused.
+/// Reserves the memory for `bytes` of JSON. If there is none, only a long read is refused.
 fn reserve_now(
     rpcs: &dyn Rpcs,
     peer: &PeerInfo,
     event: &V2Event,
     bytes: u64,
 ) -> Result<Option<Reserved>, Status> {
-    let reserved = rpcs.reserve(peer, Stage::Answering, bytes * COPIES).now_or_never();
-    if reserved.is_none() && event.action == "get" && bytes > LONG_BYTES as u64 {
+    let reservation = rpcs.reserve(peer, Stage::Answering, bytes * COPIES).now_or_never();
+    if reservation.is_none() && event.action == "get" && bytes > LONG_BYTES as u64 {
         return Err(rpcs.refuse());
     }
-    reserved.transpose()
+    reservation.transpose()
 }
 
 fn is_creation(event: &V2Event) -> bool {

@@ -20,7 +20,7 @@ use tonic::Status;
 
 use super::context::Api;
 use super::error;
-use super::guard::{self, Passed};
+use super::guard::{self, Caller};
 use crate::call;
 use crate::error::JSON;
 
@@ -61,19 +61,19 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
     if ![Method::GET, Method::POST, Method::DELETE, Method::PUT].contains(&method) {
         return error::method_not_allowed("GET,POST,DELETE,PUT");
     }
-    let Some(passed) = guard::admit(&api, request.headers()).await else {
+    let Some(caller) = guard::admit(&api, request.headers()).await else {
         return error::of_members(StatusCode::UNAUTHORIZED, "Insufficient credentials");
     };
     let below =
         request.uri().path().strip_prefix(PREFIX).unwrap_or_default().trim_matches('/').to_owned();
-    let call = Call { api: &api, passed };
-    let answered = match method {
+    let call = Call { api: &api, caller };
+    let outcome = match method {
         Method::GET => call.get(&below).await,
         Method::POST => call.add(request).await,
         Method::DELETE => call.remove(&below).await,
         _ => call.update(&below, request).await,
     };
-    let mut response = answered.unwrap_or_else(|refusal| refusal);
+    let mut response = outcome.unwrap_or_else(|refusal| refusal);
     let name = HeaderName::from_static("x-etcd-cluster-id");
     response.headers_mut().insert(name, api.cluster_id());
     response
@@ -81,7 +81,7 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
 
 struct Call<'a> {
     api: &'a Api,
-    passed: Passed,
+    caller: Caller,
 }
 
 impl Call<'_> {
@@ -91,9 +91,9 @@ impl Call<'_> {
         method: &str,
         request: impl Message,
     ) -> Result<M, Status> {
-        let token = match &self.passed {
-            Passed::Root(token) => Some(token.as_str()),
-            Passed::Anybody => None,
+        let token = match &self.caller {
+            Caller::Root(token) => Some(token.as_str()),
+            Caller::Anybody => None,
         };
         let path = format!("/etcdserverpb.Cluster/{method}");
         call::ask(&self.api.rpcs, &path, token, &request).await
@@ -101,8 +101,8 @@ impl Call<'_> {
 
     async fn list(&self) -> Result<Vec<Member>, Response> {
         let request = MemberListRequest { linearizable: false };
-        let listed: MemberListResponse = self.ask("MemberList", request).await.map_err(failed)?;
-        let mut members = listed.members;
+        let MemberListResponse { mut members, .. } =
+            self.ask("MemberList", request).await.map_err(failed)?;
         members.sort_unstable_by_key(|member| member.id);
         Ok(members)
     }
@@ -120,8 +120,7 @@ impl Call<'_> {
             "leader" => {
                 let leader = self.api.member.leader();
                 let members = self.list().await?;
-                let leader = members.into_iter().find(|member| leader == Some(MemberId(member.id)));
-                match leader {
+                match members.into_iter().find(|member| leader == Some(MemberId(member.id))) {
                     Some(leader) => Ok(member_page(StatusCode::OK, leader)),
                     None => {
                         Err(error::of_members(StatusCode::SERVICE_UNAVAILABLE, "During election"))
@@ -135,8 +134,8 @@ impl Call<'_> {
     async fn add(&self, request: Request) -> Result<Response, Response> {
         let peer_urls = peer_urls(request).await?;
         let request = MemberAddRequest { peer_ur_ls: peer_urls, is_learner: false };
-        let added: MemberAddResponse = self.ask("MemberAdd", request).await.map_err(failed)?;
-        match added.member {
+        let reply: MemberAddResponse = self.ask("MemberAdd", request).await.map_err(failed)?;
+        match reply.member {
             Some(member) => Ok(member_page(StatusCode::CREATED, member)),
             None => Err(internal()),
         }
@@ -149,8 +148,9 @@ impl Call<'_> {
             return Err(error::of_members(StatusCode::GONE, &message));
         }
         let request = MemberRemoveRequest { id };
-        let removed = self.ask::<MemberRemoveResponse>("MemberRemove", request);
-        removed.await.map_err(|status| failed_for(id, status))?;
+        self.ask::<MemberRemoveResponse>("MemberRemove", request)
+            .await
+            .map_err(|status| failed_for(id, status))?;
         Ok(no_content())
     }
 
@@ -158,8 +158,9 @@ impl Call<'_> {
         let id = member_id(below).ok_or_else(|| bad_id(below))?;
         let peer_urls = peer_urls(request).await?;
         let request = MemberUpdateRequest { id, peer_ur_ls: peer_urls };
-        let updated = self.ask::<MemberUpdateResponse>("MemberUpdate", request);
-        updated.await.map_err(|status| failed_for(id, status))?;
+        self.ask::<MemberUpdateResponse>("MemberUpdate", request)
+            .await
+            .map_err(|status| failed_for(id, status))?;
         Ok(no_content())
     }
 }
@@ -200,7 +201,7 @@ fn failed(status: Status) -> Response {
     if status.message() == WireError::MemberBadUrls.message() {
         return error::of_members(StatusCode::BAD_REQUEST, status.message());
     }
-    tracing::warn!(reason = status.message(), "cannot change the members over the v2 API");
+    tracing::warn!(reason = status.message(), "a membership request over the v2 API failed");
     internal()
 }
 

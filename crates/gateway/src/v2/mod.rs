@@ -4,7 +4,7 @@
 //! PUT /v2/keys/a?prevExist=false   value=x&ttl=5
 //!   form     reads query and body as Go's net/http does (`form.rs` of this crate)
 //!   request  checks the parameters in etcd's order
-//!   guard    checks the caller, if users are enabled
+//!   guard    checks the caller, if authentication is on
 //!   keys     calls the member's V2
 //!   json     writes the event, or the error with its code, as etcd does
 //! ```
@@ -48,9 +48,9 @@ pub(crate) fn router(tree: Arc<dyn V2>, member: Arc<dyn Member>, rpcs: Arc<dyn R
         .route("/v2/stats/self", any(pages::self_stats))
         .route("/v2/stats/leader", any(pages::leader_stats))
         .route("/v2/auth/enable", any(pages::auth_enable))
-        .route("/v2/auth/users", any(pages::auth_unbuilt))
-        .route("/v2/auth/users/{*name}", any(pages::auth_unbuilt))
-        .route("/v2/auth/roles", any(pages::auth_unbuilt))
-        .route("/v2/auth/roles/{*name}", any(pages::auth_unbuilt))
+        .route("/v2/auth/users", any(pages::auth_unsupported))
+        .route("/v2/auth/users/{*name}", any(pages::auth_unsupported))
+        .route("/v2/auth/roles", any(pages::auth_unsupported))
+        .route("/v2/auth/roles/{*name}", any(pages::auth_unsupported))
         .with_state(Arc::new(Api { tree, member, rpcs }))
 }

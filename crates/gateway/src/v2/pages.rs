@@ -10,17 +10,17 @@ use http::{HeaderName, Method, StatusCode, header};
 
 use super::context::Api;
 use super::error;
-use super::guard::{self, Passed};
+use super::guard::{self, Caller};
 use crate::error::{JSON, TEXT};
 use crate::login::{Logins, Summary};
 
-/// Returns the answer for a caller without a login, or `None` if the caller may see the page: root with its
+/// Returns the response for a caller without a login, or `None` if the caller may see the page: root with its
 /// password, or any user with a token.
 async fn without_login(api: &Api, head: &Parts) -> Option<Response> {
     let logins = Logins { rpcs: api.rpcs.clone(), member: api.member.clone() };
     api.member.opened().await;
     let is_admitted = !api.member.requires_login()
-        || matches!(guard::admit(api, &head.headers).await, Some(Passed::Root(_)))
+        || matches!(guard::admit(api, &head.headers).await, Some(Caller::Root(_)))
         || logins.is_user(head).await;
     if is_admitted { None } else { Some(json(Summary::of(&api.member.autopilot().await).public())) }
 }
@@ -35,8 +35,8 @@ pub(super) async fn machines(State(api): State<Arc<Api>>, head: Parts) -> Respon
         *response.status_mut() = StatusCode::UNAUTHORIZED;
         return response;
     }
-    let members = api.member.members().into_iter();
-    let mut urls: Vec<String> = members.flat_map(|member| member.client_ur_ls).collect();
+    let mut urls: Vec<String> =
+        api.member.members().into_iter().flat_map(|member| member.client_ur_ls).collect();
     urls.sort_unstable();
     let mut response = Response::new(Body::from(urls.join(", ")));
     response.headers_mut().insert(header::CONTENT_TYPE, TEXT);
@@ -76,11 +76,11 @@ pub(super) async fn leader_stats(State(api): State<Arc<Api>>, head: Parts) -> Re
     .await
 }
 
-/// Answers if users are enabled. The v2 API cannot change that.
+/// Reports whether authentication is on. The v2 API cannot change that.
 pub(super) async fn auth_enable(State(api): State<Arc<Api>>, method: Method) -> Response {
     let mut response = match method {
         Method::GET => json(format!("{{\"enabled\":{}}}\n", api.member.auth_enabled())),
-        Method::PUT | Method::DELETE => unbuilt(),
+        Method::PUT | Method::DELETE => unsupported(),
         _ => return error::method_not_allowed("GET,PUT,DELETE"),
     };
     insert_cluster_id(&api, &mut response);
@@ -88,11 +88,11 @@ pub(super) async fn auth_enable(State(api): State<Arc<Api>>, method: Method) -> 
 }
 
 /// Refuses requests for v2's users and roles, which kvd does not have.
-pub(super) async fn auth_unbuilt(State(api): State<Arc<Api>>, method: Method) -> Response {
+pub(super) async fn auth_unsupported(State(api): State<Arc<Api>>, method: Method) -> Response {
     if ![Method::GET, Method::PUT, Method::DELETE].contains(&method) {
         return error::method_not_allowed("GET,PUT,DELETE");
     }
-    let mut response = unbuilt();
+    let mut response = unsupported();
     insert_cluster_id(&api, &mut response);
     response
 }
@@ -102,8 +102,8 @@ fn insert_cluster_id(api: &Api, response: &mut Response) {
     response.headers_mut().insert(name, api.cluster_id());
 }
 
-fn unbuilt() -> Response {
-    let message = "kvd has no v2 users and roles; use those of v3 (kvctl user, role, auth): \
-                   while auth is enabled, only root may use the v2 API";
+fn unsupported() -> Response {
+    let message = "kvd does not support v2 users and roles: use the v3 API (kvctl user, role, auth); \
+                   while authentication is on, only root may use the v2 API";
     error::of_members(StatusCode::NOT_IMPLEMENTED, message)
 }

@@ -24,7 +24,7 @@ pub(super) enum KeysRequest {
 
 /// Reads the parameters of a request to `path`.
 ///
-/// Errors: code and cause of the first invalid parameter.
+/// Fails with the code and cause of the first invalid parameter.
 pub(super) fn parse(method: &Method, path: Bytes, form: &Form) -> Result<KeysRequest, V2Error> {
     let prev_index = number(form, "prevIndex")?;
     let since = number(form, "waitIndex")?;
@@ -82,8 +82,7 @@ pub(super) fn parse(method: &Method, path: Bytes, form: &Form) -> Result<KeysReq
 }
 
 fn error(code: u32, cause: impl Into<String>) -> V2Error {
-    let cause = cause.into().into();
-    V2Error { code, cause }
+    V2Error { code, cause: Bytes::from(cause.into()) }
 }
 
 /// Parses a number of digits only, as Go's `ParseUint` does.

@@ -21,7 +21,7 @@ use crate::error::Error;
 use crate::paths::KV_PATH;
 use crate::rest;
 
-/// RPCs that wait for an event or for their turn, below `/v3/` and `/v3beta/`.
+/// RPCs that wait for an event or for a lock, below `/v3/` and `/v3beta/`.
 const WAITING: [&str; 5] =
     ["watch", "maintenance/snapshot", "lock/lock", "election/campaign", "election/observe"];
 
@@ -40,9 +40,9 @@ fn waits(uri: &Uri) -> bool {
 
 /// Passes a request on to `next`, and ends it when the client hangs up.
 pub(crate) async fn control(request: Request, next: Next) -> Response {
-    let hung_up = request.extensions().get::<HungUp>();
-    let Some(hung_up) = hung_up.filter(|_| waits(request.uri())) else {
-        return next.run(request).await;
+    let hung_up = match request.extensions().get::<HungUp>() {
+        Some(hung_up) if waits(request.uri()) => hung_up,
+        _ => return next.run(request).await,
     };
     let mut end: BoxFuture<'static, ()> = Box::pin(hung_up.clone().wait());
     tokio::select! {
@@ -50,9 +50,8 @@ pub(crate) async fn control(request: Request, next: Next) -> Response {
             response.map(|inner| Body::new(Until { inner, end }))
         }
         () = &mut end => {
-            let code = Code::Cancelled;
             let message = "context canceled".to_owned();
-            Error::Rpc { code, message }.into_response()
+            Error::Rpc { code: Code::Cancelled, message }.into_response()
         }
     }
 }

@@ -127,7 +127,8 @@ impl Lines {
             Expected::MoreItems => (Expected::MoreItems, ",", items_after(&text, b'[')),
         };
         self.expected = next;
-        let part = part.ok_or_else(|| Error::BadReply("a piece of a reply has no items".into()))?;
+        let part = part
+            .ok_or_else(|| Error::BadReply("a piece of a long reply contains no items".into()))?;
         Ok((before, text.slice_ref(part)))
     }
 }

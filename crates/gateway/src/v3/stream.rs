@@ -44,8 +44,8 @@ pub(crate) struct Requests {
     /// Size of the whole body, if the client has named it.
     length: Option<usize>,
     /// The memory for a long object that is being read.
-    reserved: Option<Reserved>,
-    /// The end of the current step in the buffer, and the wait until the member wants that memory back.
+    reservation: Option<Reserved>,
+    /// The end of the current step in the buffer, and the wait until the member reclaims that memory.
     step: Option<(usize, BoxFuture<'static, Status>)>,
 }
 
@@ -64,21 +64,21 @@ impl Requests {
             transcoder,
             max_bytes,
             length,
-            reserved: None,
+            reservation: None,
             step: None,
         }
     }
 
     /// Returns the whole body.
     ///
-    /// Errors: those of [`Requests::read`].
+    /// Fails like [`Requests::read`].
     pub(crate) async fn whole(mut self) -> Result<Bytes> {
         while self.read().await? {}
         Ok(self.take(self.buffer.len()))
     }
 
     /// As [`Requests::whole`], but discards the rest of a body that is too large. Over HTTP/2, curl 7 drops
-    /// an answer that arrives while it sends.
+    /// a response that arrives while it sends.
     pub(crate) async fn whole_or_discarded(mut self) -> Result<Bytes> {
         let refusal = loop {
             match self.read().await {
@@ -90,14 +90,14 @@ impl Requests {
         };
         let mut body = std::mem::take(&mut self.body);
         drop(self);
-        let discarding = async { while let Some(Ok(_)) = body.frame().await {} };
-        let _unfinished = timeout(DISCARD_TIME_MAX, discarding).await;
+        let discard = async { while let Some(Ok(_)) = body.frame().await {} };
+        let _unfinished = timeout(DISCARD_TIME_MAX, discard).await;
         Err(refusal)
     }
 
     /// Returns the next object as an encoded message of type `input`, or `None` at the end of the body.
     ///
-    /// Errors: [`Error::BadJson`] if it is incomplete or not an object; those of [`Requests::read`] and
+    /// Fails with [`Error::BadJson`] if it is incomplete or not an object, and like [`Requests::read`] and
     /// [`Transcoder::decode`].
     pub(crate) async fn message(&mut self, input: &MessageDescriptor) -> Result<Option<Bytes>> {
         loop {
@@ -118,18 +118,18 @@ impl Requests {
     /// Takes bytes from the buffer. They keep the memory that was reserved for them.
     fn take(&mut self, length: usize) -> Bytes {
         let taken = self.buffer.split_to(length).freeze();
-        let Some(reserved) = self.reserved.take() else {
+        let Some(reservation) = self.reservation.take() else {
             return taken;
         };
         self.step = None;
         // The rest must not keep the long buffer.
         self.buffer = BytesMut::from(&self.buffer[..]);
-        keeping(taken, reserved)
+        keeping(taken, reservation)
     }
 
     /// Adds the next piece of the body to the buffer. Returns false at its end.
     ///
-    /// Errors: [`Error::BodyTooLarge`], [`Error::Body`], and those of [`Transcoder::reserve`].
+    /// Fails with [`Error::BodyTooLarge`] or [`Error::Body`], or like [`Transcoder::reserve`].
     async fn read(&mut self) -> Result<bool> {
         let max = self.max_bytes;
         if self.buffer.len() > max {
@@ -137,10 +137,10 @@ impl Requests {
         }
         let bytes = self.length.map_or(max, |length| length.min(max));
         let read = self.buffer.len();
-        if read > SHORT_BYTES && self.reserved.is_none() {
-            self.reserved = Some(self.transcoder.reserve(bytes).await?);
+        if read > SHORT_BYTES && self.reservation.is_none() {
+            self.reservation = Some(self.transcoder.reserve(bytes).await?);
         }
-        if self.reserved.is_some() && self.step.as_ref().is_none_or(|(end, _)| read >= *end) {
+        if self.reservation.is_some() && self.step.as_ref().is_none_or(|(end, _)| read >= *end) {
             let Transcoder { rpcs, peer, .. } = &self.transcoder;
             self.step = Some((read + bytes / UPLOAD_STEPS, rpcs.recalled(peer, bytes)));
         }
@@ -183,7 +183,7 @@ pub(crate) fn messages(
                 Ok(next) => Ok(next?),
                 Err(Error::Body(cause)) => Err(unknown(cause)),
                 Err(error) => {
-                    tracing::debug!(%error, "an invalid request ended its stream");
+                    tracing::debug!(%error, "closed a request stream after an invalid request");
                     return None;
                 }
             },
@@ -216,7 +216,7 @@ pub(crate) async fn respond(
     response
 }
 
-/// Sets the headers of an answer that came from an RPC.
+/// Sets the headers of a response that came from an RPC.
 pub(crate) fn set_headers(response: &mut Response) {
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, JSON);

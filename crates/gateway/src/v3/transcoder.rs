@@ -1,6 +1,6 @@
 //! Converts the messages of one call between JSON and protobuf, within the member's bounds.
 //!
-//! A short message is converted at once. A long one takes a share of the memory, and leaves the thread of the
+//! A short message is converted at once. A long one takes a memory reservation, and leaves the thread of the
 //! connection, which may be that of consensus.
 
 use std::sync::Arc;
@@ -38,9 +38,9 @@ pub(crate) struct Transcoder {
 }
 
 impl Transcoder {
-    /// Waits for the memory for a request with so many bytes of JSON.
+    /// Waits for the memory for a request with `bytes` of JSON.
     ///
-    /// Errors: those of [`Rpcs::reserve`].
+    /// Fails like [`Rpcs::reserve`].
     pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reserved> {
         let bytes = bytes as u64 * COPIES;
         Ok(self.rpcs.reserve(&self.peer, Stage::Reading, bytes).await?)
@@ -48,26 +48,27 @@ impl Transcoder {
 
     /// Reads one JSON request of type `input`. Returns the encoded message, which keeps what `text` keeps.
     ///
-    /// Errors: [`Error::BadJson`], [`Error::MessageTooLarge`], and those of [`Rpcs::reserve`].
+    /// Fails with [`Error::BadJson`] or [`Error::MessageTooLarge`], or like [`Rpcs::reserve`].
     pub(crate) async fn decode(&self, input: &MessageDescriptor, text: Bytes) -> Result<Bytes> {
         let message = if text.len() <= SHORT_BYTES {
             Bytes::from(json::decode(input, &text)?)
         } else {
             let values = text.iter().filter(|byte| matches!(byte, b',' | b'{')).count() as u64;
             let bytes = values * VALUE_BYTES;
-            let decoding = self.rpcs.reserve(&self.peer, Stage::Decoding, bytes).await?;
+            let reservation = self.rpcs.reserve(&self.peer, Stage::Decoding, bytes).await?;
             let input = input.clone();
             let length = text.len();
             let decode = move || -> Result<Bytes> {
-                let _until_decoded = decoding;
+                let _until_decoded = reservation;
                 Ok(keeping(json::decode(&input, &text)?, text))
             };
             run_long(&*self.rpcs, &self.peer, length as u64, decode).await??
         };
         if message.len() > self.max_message_bytes {
-            let size = message.len();
-            let max = self.max_message_bytes;
-            return Err(Error::MessageTooLarge { size, max });
+            return Err(Error::MessageTooLarge {
+                size: message.len(),
+                max: self.max_message_bytes,
+            });
         }
         Ok(message)
     }
@@ -75,7 +76,7 @@ impl Transcoder {
     /// Writes a `message` of type `output` as JSON between two texts. A long result keeps the message,
     /// because that holds the memory for both.
     ///
-    /// Errors: [`Error::BadReply`].
+    /// Fails with [`Error::BadReply`].
     pub(crate) async fn encode(
         &self,
         output: &MessageDescriptor,
@@ -95,7 +96,7 @@ impl Transcoder {
 
     /// Runs `work` on a message, and leaves the thread of the connection if that is long.
     ///
-    /// Errors: those of [`Rpcs::run_long`].
+    /// Fails like [`Rpcs::run_long`].
     pub(crate) async fn convert<T: Send + 'static>(
         &self,
         message: Bytes,
@@ -107,7 +108,7 @@ impl Transcoder {
         Ok(run_long(&*self.rpcs, &self.peer, message.len() as u64, || work(message)).await?)
     }
 
-    /// Returns an answer with this body. A client that does not read a long one may lose it.
+    /// Returns a response with this body. A client that does not read a long one may lose it.
     pub(crate) fn respond(&self, body: Bytes) -> Response {
         let length = body.len();
         let mut response = Response::new(if length <= LONG_BYTES {
@@ -115,12 +116,12 @@ impl Transcoder {
         } else {
             Body::from_stream(self.rpcs.lend(&self.peer, body))
         });
-        (response.headers_mut()).insert(header::CONTENT_LENGTH, length.into());
+        response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
         response
     }
 }
 
-/// Runs `work` on so many bytes through [`Rpcs::run_long`], and returns its result.
+/// Runs `work`, which processes `bytes`, through [`Rpcs::run_long`], and returns its result.
 pub(crate) async fn run_long<T: Send + 'static>(
     rpcs: &dyn Rpcs,
     peer: &PeerInfo,
@@ -131,5 +132,5 @@ pub(crate) async fn run_long<T: Send + 'static>(
     // The caller may have given up.
     let work = Box::new(move || drop(sender.send(work())));
     rpcs.run_long(peer, bytes, work).await?;
-    (result.await).map_err(|_| internal("a message was not converted"))
+    result.await.map_err(|_| internal("the JSON conversion did not finish"))
 }

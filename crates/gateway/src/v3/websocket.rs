@@ -1,6 +1,6 @@
 //! The JSON gateway over websocket: `ws://HOST/v3/watch` and every other path of the gateway.
 //!
-//! Each message from the client is a JSON request. Each message back is a line of the answer. An
+//! Each message from the client is a JSON request. Each message back is a line of the response. An
 //! RPC with a single request gets only the first message. The call ends when the client leaves.
 //!
 //! Differs from etcd: an `Authorization` header is passed on, a cookie named `token` is not.
@@ -33,7 +33,7 @@ use crate::v3::{self, Gateway};
 /// The subprotocol with which a web page sends a token, because it cannot set headers: `Bearer,
 /// TOKEN`.
 const BEARER: &str = "Bearer";
-/// Size of a line above which its rest needs a share of the memory, because a message must be whole.
+/// Size of a line above which its rest needs a memory reservation, because a message must be whole.
 const UNRESERVED_BYTES: usize = 4 << 20;
 /// Time for a client to take the end of a websocket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,13 +77,13 @@ fn call_of(mut parts: Parts) -> Parts {
 
 async fn talk(gateway: Arc<Gateway>, parts: Parts, socket: WebSocket) {
     let (mut to_client, from_client) = socket.split();
-    let (objects, mut taken) = mpsc::channel(1);
+    let (objects, mut receiver) = mpsc::channel(1);
     let is_stream = gateway.takes_stream(parts.uri.path());
-    let body = stream::poll_fn(move |context| taken.poll_recv(context));
+    let body = stream::poll_fn(move |context| receiver.poll_recv(context));
     let request = Request::from_parts(parts, Body::from_stream(body.map(Ok::<_, Infallible>)));
     tokio::select! {
         () = pass_on(from_client, objects, is_stream) => {}
-        () = answer(gateway, request, &mut to_client) => {}
+        () = respond(gateway, request, &mut to_client) => {}
     }
     // An error means that the client has gone.
     let _gone = timeout(CLOSE_TIMEOUT, to_client.close()).await;
@@ -106,7 +106,7 @@ async fn pass_on(
         };
         object.extend_from_slice(b"\n");
         if let Some(open) = &objects {
-            // The call may have ended. `answer` notices that.
+            // The call may have ended. `respond` notices that.
             let _ended = open.send(object.freeze()).await;
         }
         if !is_stream {
@@ -115,17 +115,17 @@ async fn pass_on(
     }
 }
 
-/// Sends the answer, each line as a message.
-async fn answer(
+/// Sends the response, each line as a message.
+async fn respond(
     gateway: Arc<Gateway>,
     request: Request,
     to_client: &mut SplitSink<WebSocket, Message>,
 ) {
     let peer = request.extensions().get::<PeerInfo>().cloned().unwrap_or_default();
     let rpcs = gateway.rpcs();
-    let mut body = v3::answer(gateway, request).await.into_body();
+    let mut body = v3::respond(gateway, request).await.into_body();
     let mut line = BytesMut::new();
-    let mut reserved = Vec::new();
+    let mut reservations = Vec::new();
     while let Some(Ok(frame)) = body.frame().await {
         let Ok(data) = frame.into_data() else {
             continue;
@@ -133,7 +133,7 @@ async fn answer(
         if line.len() > UNRESERVED_BYTES {
             // The socket copies the line.
             match rpcs.reserve(&peer, Stage::Decoding, 2 * data.len() as u64).await {
-                Ok(share) => reserved.push(share),
+                Ok(reservation) => reservations.push(reservation),
                 Err(refusal) => {
                     line = BytesMut::from(Error::from(refusal).to_stream_line().trim_end());
                     break;
@@ -147,7 +147,7 @@ async fn answer(
             if !send(&*rpcs, &peer, to_client, std::mem::take(&mut line).freeze()).await {
                 return;
             }
-            reserved.clear();
+            reservations.clear();
         }
     }
     if !line.is_empty() {
