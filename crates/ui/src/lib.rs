@@ -12,7 +12,7 @@
 //! (`/v3`), `/v1/members`, `/metrics` and the probes, with the token of the user who signs in. This
 //! crate knows nothing of members or keys.
 //!
-//! Every answer forbids the browser to load, run or call anything from elsewhere ([`CSP`]). It also
+//! Every response forbids the browser to load, run or call anything from elsewhere ([`CSP`]). It also
 //! has an `ETag` of its content: the browser asks for each file at every load, and gets it only if
 //! it has changed.
 

@@ -29,7 +29,7 @@ pub struct Port {
 }
 
 /// A file with its headers.
-struct Served {
+struct File {
     kind: HeaderValue,
     /// The strong `ETag`. It changes with every byte.
     tag: HeaderValue,
@@ -38,18 +38,18 @@ struct Served {
 
 enum Content {
     Embedded(&'static [u8]),
-    Made(String),
+    Generated(String),
 }
 
-impl Served {
-    fn new(kind: &'static str, content: Content) -> Served {
+impl File {
+    fn new(kind: &'static str, content: Content) -> File {
         let bytes = match &content {
             Content::Embedded(bytes) => *bytes,
-            Content::Made(text) => text.as_bytes(),
+            Content::Generated(text) => text.as_bytes(),
         };
         let digest: String =
             Sha256::digest(bytes)[..16].iter().map(|byte| format!("{byte:02x}")).collect();
-        Served {
+        File {
             kind: HeaderValue::from_static(kind),
             tag: HeaderValue::from_str(&format!("\"{digest}\""))
                 .expect("quotes and hexadecimal digits are a header value"),
@@ -57,12 +57,12 @@ impl Served {
         }
     }
 
-    fn answer(&self, request: &HeaderMap) -> Response {
+    fn respond(&self, request: &HeaderMap) -> Response {
         let is_cached = holds(request, self.tag.as_bytes());
         let body = match &self.content {
             _ if is_cached => Body::empty(),
             Content::Embedded(bytes) => Body::from(*bytes),
-            Content::Made(text) => Body::from(text.clone()),
+            Content::Generated(text) => Body::from(text.clone()),
         };
         let mut response = Response::new(body);
         if is_cached {
@@ -95,8 +95,9 @@ fn protect(headers: &mut HeaderMap) {
 
 /// Returns true if `If-None-Match` contains `tag`. Weak tags count, as RFC 9110 requires.
 fn holds(request: &HeaderMap, tag: &[u8]) -> bool {
-    let values = request.get_all(header::IF_NONE_MATCH).into_iter();
-    values
+    request
+        .get_all(header::IF_NONE_MATCH)
+        .into_iter()
         .flat_map(|value| value.as_bytes().split(|byte| *byte == b','))
         .map(<[u8]>::trim_ascii)
         .any(|candidate| {
@@ -112,20 +113,20 @@ pub fn router(port: &Port) -> Router {
         "autopilot": port.autopilot,
         "version": env!("CARGO_PKG_VERSION"),
     });
-    let described = Content::Made(description.to_string());
+    let content = Content::Generated(description.to_string());
     let mut router = Router::new().route("/ui", get(to_the_page));
-    router = add(router, "port.json", Served::new("application/json", described));
+    router = add(router, "port.json", File::new("application/json", content));
     for Asset { name, kind, content } in ASSETS.iter().chain(RUNBOOKS) {
-        router = add(router, name, Served::new(kind, Content::Embedded(content)));
+        router = add(router, name, File::new(kind, Content::Embedded(content)));
     }
     router
 }
 
-fn add(router: Router, name: &str, served: Served) -> Router {
-    let served = Arc::new(served);
+fn add(router: Router, name: &str, file: File) -> Router {
+    let file = Arc::new(file);
     router.route(
         &format!("/ui/{name}"),
-        get(move |headers: HeaderMap| std::future::ready(served.answer(&headers))),
+        get(move |headers: HeaderMap| std::future::ready(file.respond(&headers))),
     )
 }
 
@@ -200,7 +201,7 @@ mod tests {
         }
         let tags: BTreeSet<_> = ASSETS
             .iter()
-            .map(|asset| Served::new(asset.kind, Content::Embedded(asset.content)).tag)
+            .map(|asset| File::new(asset.kind, Content::Embedded(asset.content)).tag)
             .map(|tag| tag.as_bytes().to_vec())
             .collect();
         assert_eq!(tags.len(), ASSETS.len(), "each file has a tag of its own");
