@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::auth_client::AuthClient;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::{
@@ -16,8 +17,12 @@ use kvd_tests::member::Member;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
+use tonic::{Code, Status};
 
 use super::{names, open, restore, wait_fresh};
+
+/// Number of random changes in the workload.
+const STEPS: usize = 150;
 
 /// The state that a client saw when nothing else was going on.
 #[derive(Clone, Debug)]
@@ -52,22 +57,48 @@ async fn look(member: &Member) -> Result<Moment> {
     })
 }
 
-/// Makes a random change. Returns false if a member in between was killed, so that the outcome is unknown.
-async fn change(member: &Member, random: &mut StdRng, step: usize) -> Result<()> {
+/// Returns true if a request succeeded, and false if it got the `expected` refusal. Fails on any other error.
+fn succeeded<T>(outcome: Result<T, impl Into<anyhow::Error>>, expected: WireError) -> Result<bool> {
+    let Err(error) = outcome else {
+        return Ok(true);
+    };
+    let error: anyhow::Error = error.into();
+    if error.downcast_ref::<Status>().and_then(WireError::of) == Some(expected) {
+        return Ok(false);
+    }
+    Err(error)
+}
+
+/// Returns true if a killed leader or a busy machine explains the error.
+fn is_transient(error: &anyhow::Error) -> bool {
+    let Some(status) = error.downcast_ref::<Status>() else {
+        return error.is::<tonic::transport::Error>();
+    };
+    matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
+        || matches!(
+            WireError::of(status),
+            Some(WireError::NotLeader | WireError::TooManyRequests | WireError::NoMemory)
+        )
+}
+
+/// Makes a random change. Returns false if the member refused it because it does not fit the current state,
+/// such as the revocation of a lease that does not exist.
+async fn change(member: &Member, random: &mut StdRng, step: usize) -> Result<bool> {
     let key = format!("k{}", random.random_range(0..20));
     let id = random.random_range(1..8);
     let mut leases = LeaseClient::new(member.channel().await?);
     match random.random_range(0..12) {
         0 => {
-            // The lease may exist.
-            let _ = leases.lease_grant(LeaseGrantRequest { id, ttl: 3600 }).await;
+            let request = LeaseGrantRequest { id, ttl: 3600 };
+            return succeeded(leases.lease_grant(request).await, WireError::LeaseAlreadyExists);
         }
         5 => {
-            // The lease may not exist.
-            let _ = member.put_with_lease(&key, "leased", id).await;
+            let outcome = member.put_with_lease(&key, "leased", id).await;
+            return succeeded(outcome, WireError::RequestedLeaseNotFound);
         }
         1 => {
-            let _ = leases.lease_revoke(LeaseRevokeRequest { id }).await;
+            let outcome = leases.lease_revoke(LeaseRevokeRequest { id }).await;
+            return succeeded(outcome, WireError::RequestedLeaseNotFound);
         }
         2 => {
             let request = AuthUserAddRequest {
@@ -85,14 +116,13 @@ async fn change(member: &Member, random: &mut StdRng, step: usize) -> Result<()>
         4 if step > 30 => {
             let revision = member.hash_kv(0).await?.hash_revision - random.random_range(0..10);
             let request = CompactionRequest { revision, physical: false };
-            // It may be compacted already.
-            let _ = member.kv().await?.compact(request).await;
+            return succeeded(member.kv().await?.compact(request).await, WireError::Compacted);
         }
         _ => {
             member.put(&key, format!("value {step}")).await?;
         }
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Looks at the same revision may differ in leases and users, and the last one counts.
@@ -141,10 +171,14 @@ async fn any_moment_comes_back_although_members_are_killed() -> Result<()> {
     let mut cluster = Cluster::start(3, &arguments).await?;
     wait_fresh(&cluster.members[0]).await?;
     let mut moments = Vec::new();
-    for step in 0..150 {
-        let writer = &cluster.members[0];
-        // A killed leader leaves writes with an unknown outcome. The next look tells what is there.
-        let _ = change(writer, &mut random, step).await;
+    let mut changes = 0;
+    for step in 0..STEPS {
+        match change(&cluster.members[0], &mut random, step).await {
+            Ok(is_applied) => changes += usize::from(is_applied),
+            // The outcome of the write is unknown. The next `look` shows whether it was applied.
+            Err(error) if is_transient(&error) => {}
+            Err(error) => return Err(error.context(format!("step {step}, seed {seed}"))),
+        }
         // Leases and users change without a new revision, so each state must be seen.
         moments.push(look(&cluster.members[0]).await?);
         if step % 50 == 20
@@ -156,7 +190,9 @@ async fn any_moment_comes_back_although_members_are_killed() -> Result<()> {
             tokio::time::sleep(Duration::from_millis(1_100)).await;
             // A write whose answer was lost may come late.
             let later = look(&cluster.members[0]).await?;
-            moment.time = Some(time).filter(|_| later.revision == moment.revision);
+            if later.revision == moment.revision {
+                moment.time = Some(time);
+            }
         }
         if step % 40 == 30 {
             let index = random.random_range(1..3);
@@ -165,6 +201,8 @@ async fn any_moment_comes_back_although_members_are_killed() -> Result<()> {
             cluster.restart(index).await?;
         }
     }
+    // About one change in seven is refused as expected, so half leaves a wide margin for transient errors.
+    ensure!(changes >= STEPS / 2, "only {changes} of {STEPS} changes succeeded");
     let last = look(&cluster.members[0]).await?;
     wait_fresh(&cluster.members[0]).await?;
     for member in &mut cluster.members {
