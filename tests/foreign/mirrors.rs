@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_client::{Client, DeleteOptions, GetOptions, Op, PutOptions, Txn};
-use kvd_tests::browser::{Browser, PATIENCE};
+use kvd_tests::browser::Browser;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::printed;
 use kvd_tests::process::Process;
-use kvd_tests::{printed, wait};
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -69,7 +70,7 @@ impl Mirrors {
     }
 
     async fn commit(&self, operations: Vec<Op>) -> Result<()> {
-        wait::until("a write", PATIENCE, || async {
+        wait::until("a write", DEADLINE, || async {
             self.root.txn(Txn::new().and_then(operations.clone())).await?;
             Ok(())
         })
@@ -83,7 +84,7 @@ impl Mirrors {
     /// Writes, and waits until every mirror equals the store.
     async fn check(&self, step: &str) -> Result<()> {
         self.write(step).await?;
-        wait::until(&format!("equal mirrors after {step}"), PATIENCE, || async {
+        wait::until(&format!("equal mirrors after {step}"), DEADLINE, || async {
             let mut store = json!({});
             for pair in self.root.get("app/", GetOptions::new().prefix()).await?.kvs {
                 store[str::from_utf8(&pair.key)?] = str::from_utf8(&pair.value)?.into();
@@ -119,7 +120,7 @@ async fn every_mirror_equals_the_store_or_reports_an_error() -> Result<()> {
     mirrors.check("password").await?;
 
     for index in 0..3 {
-        cluster.members[index].terminate(PATIENCE).await?;
+        cluster.members[index].terminate(DEADLINE).await?;
         mirrors.write(&format!("down-{index}")).await?;
         cluster.restart(index).await?;
     }
@@ -148,7 +149,7 @@ async fn every_mirror_equals_the_store_or_reports_an_error() -> Result<()> {
     printed::at(&cluster.members[0], "kvctl --user=root:root user revoke-role app app")?;
     mirrors.write("forbidden").await?;
     for program in &mirrors.programs {
-        wait::until("a reported refusal", PATIENCE, || async {
+        wait::until("a reported refusal", DEADLINE, || async {
             let log = program.log();
             let mut errors = log.lines().filter(|it| it.starts_with("error "));
             ensure!(errors.any(|it| it.ends_with("permission denied")), "{log}");

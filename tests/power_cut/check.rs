@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
+use kvd_tests::requests;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -136,9 +136,7 @@ fn compacted(history: &History, revision: i64, position: u64) -> Result<()> {
 }
 
 async fn same_pairs(process: &Process, model: &Model, revision: i64, term: u64) -> Result<()> {
-    let all = Bytes::from_static(b"\0");
-    let request =
-        RangeRequest { key: all.clone(), range_end: all, revision, ..RangeRequest::default() };
+    let request = RangeRequest { revision, ..requests::all_keys() };
     let response = process.kv().await?.range(request).await?.into_inner();
     let now = response.header.as_ref().map_or(0, |header| header.raft_term);
     ensure!(now >= term, "term {now}, though {term} was told");

@@ -7,7 +7,8 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use kvd_api::pb::etcdserverpb::{HashKvRequest, HashKvResponse, PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::{HashKvRequest, HashKvResponse, PutRequest};
+use kvd_tests::requests;
 use kvd_tests::workload::Way;
 use tonic::transport::Channel;
 
@@ -86,7 +87,7 @@ pub async fn same_hashes(ways: &[Way]) -> Result<i64> {
 /// Errors: it fails or takes too long.
 pub async fn serves(way: &Way) -> Result<()> {
     let put = PutRequest { key: Bytes::from_static(b"progress"), ..PutRequest::default() };
-    let get = RangeRequest { key: put.key.clone(), ..RangeRequest::default() };
+    let get = requests::get(put.key.clone());
     let served = tokio::time::timeout(SERVICE, async {
         let mut kv = KvClient::new(way().await?);
         kv.put(put).await?;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
 use kvd_raft::disk::{Disk, SimDisk};
+use kvd_tests::requests;
 use kvd_tests::workload::Way;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -190,12 +191,7 @@ impl Run {
     ///
     /// Errors: an answer lacks an acknowledged key.
     pub async fn count_readers(&self) -> Result<usize> {
-        let count = RangeRequest {
-            key: Bytes::from_static(b"damage/"),
-            range_end: Bytes::from_static(b"damage0"),
-            count_only: true,
-            ..RangeRequest::default()
-        };
+        let count = RangeRequest { count_only: true, ..requests::range("damage/", "damage0") };
         let mut readers = 0;
         for (way, machine) in self.ways.iter().zip(&self.cluster.machines) {
             let read =

@@ -155,7 +155,10 @@ impl Fault {
     /// Draws a plain fault for one of `count` members. Every other one hits the leader.
     pub fn draw(random: &mut StdRng, count: usize, leader: Option<usize>) -> Fault {
         let any = random.random_range(0..count);
-        let victim = leader.filter(|_| random.random()).unwrap_or(any);
+        let victim = match leader {
+            Some(leader) if random.random() => leader,
+            _ => any,
+        };
         Fault::of(Kind::PLAIN[random.random_range(0..Kind::PLAIN.len())], victim)
     }
 

@@ -14,8 +14,9 @@ use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest,
 };
+use kvd_tests::requests;
 use kvd_tests::workload::Way;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -225,7 +226,7 @@ impl Holder {
 }
 
 async fn is_there(channel: Channel, key: Bytes) -> Option<bool> {
-    let request = RangeRequest { key, ..RangeRequest::default() };
+    let request = requests::get(key);
     let answer = timeout(ANSWER, KvClient::new(channel).range(request)).await;
     Some(answer.ok()?.ok()?.into_inner().count > 0)
 }

@@ -450,8 +450,11 @@ impl Machine {
     }
 
     fn read_log(&self, world: &World) -> Result<()> {
+        if self.is_damaged {
+            return Ok(());
+        }
         // A member without IDs has committed nothing.
-        let Some(ids) = self.ids.filter(|_| !self.is_damaged) else {
+        let Some(ids) = self.ids else {
             return Ok(());
         };
         let folder = self.folder.join("log");

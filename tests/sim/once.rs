@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
-use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
 use kvd_raft::Bug;
+use kvd_tests::requests;
 use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
@@ -159,7 +160,7 @@ fn put(channel: Channel, key: Bytes, value_bytes: usize) -> JoinHandle<Result<()
 async fn check_versions(channel: Channel, outcomes: &BTreeMap<Bytes, Result<()>>) -> Result<()> {
     let mut kv = KvClient::new(channel);
     for (key, outcome) in outcomes {
-        let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        let request = requests::get(key.clone());
         let pairs = kv.range(request).await?.into_inner().decode_kvs()?;
         let version = pairs.first().map_or(0, |pair| pair.version);
         ensure!(version <= 1, "the put of {key:?} {TWICE}");

@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
-use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
+use kvd_tests::requests;
 use kvd_tests::workload::Way;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -120,8 +121,7 @@ async fn write_elsewhere(others: &[Way]) -> Result<i64> {
 async fn read_at_once(way: &Way, revision: i64) -> Result<()> {
     let reads = (0..READS).map(|_| async {
         let read = async {
-            let request =
-                RangeRequest { key: Bytes::from_static(b"new"), ..RangeRequest::default() };
+            let request = requests::get("new");
             anyhow::Ok(KvClient::new(way().await?).range(request).await?)
         };
         let answer = timeout(ANSWER, read).await.ok()?.ok()?;

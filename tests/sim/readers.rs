@@ -8,9 +8,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_tests::requests;
 use kvd_tests::workload::Way;
 use tokio::time::timeout;
 
@@ -53,8 +52,7 @@ pub async fn read(
         };
         let mut kv = KvClient::new(channel);
         while !goal.is_over() {
-            let request =
-                RangeRequest { key: Bytes::from_static(b"progress"), ..RangeRequest::default() };
+            let request = requests::get("progress");
             let before = highest.get();
             let Ok(Ok(answer)) = timeout(ANSWER, kv.range(request)).await else {
                 break;

@@ -16,10 +16,8 @@ use tempfile::TempDir;
 use crate::http;
 use crate::process::Process;
 use crate::programs::installed;
-use crate::wait;
+use crate::wait::{self, DEADLINE};
 
-/// Longest time that the browser may take for anything, even on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
 /// Environment variable with the folder for screenshots.
 const SCREENSHOTS: &str = "KVD_UI_SCREENSHOTS";
 
@@ -68,7 +66,7 @@ impl Browser {
         command.envs(home.map(|home| ("HOME", home)));
         let mut driver = Process::start(command, folder.path(), "chromedriver.log")?;
         let started = "was started successfully on port ";
-        driver.wait_log(started, PATIENCE).await?;
+        driver.wait_log(started, DEADLINE).await?;
         let log = driver.log();
         let port = log
             .split(started)
@@ -132,9 +130,9 @@ impl Browser {
 
     /// Waits until an expression in the page is true, and returns its value.
     ///
-    /// Errors: after [`PATIENCE`], with the content of the page.
+    /// Errors: after [`DEADLINE`], with the content of the page.
     pub async fn until(&self, expression: &str) -> Result<Value> {
-        let result = wait::until(expression, PATIENCE, || async {
+        let result = wait::until(expression, DEADLINE, || async {
             let value = self.eval(expression)?;
             let is_true = !matches!(value, Value::Null | Value::Bool(false));
             ensure!(is_true && value != json!("") && value != json!(0), "{value}");
@@ -156,7 +154,7 @@ impl Browser {
     ///
     /// Errors: as [`Browser::until`].
     pub async fn press_until(&self, keys: &str, expression: &str) -> Result<Value> {
-        let often = wait::until(expression, PATIENCE, || async {
+        let often = wait::until(expression, DEADLINE, || async {
             self.press(keys)?;
             wait::until(expression, Duration::from_secs(2), || async {
                 ensure!(self.eval(expression)? == true, "not yet");
@@ -204,7 +202,7 @@ impl Browser {
     /// Waits for an enabled element that matches the selector and has this text, and clicks the first. If a
     /// dialog is open, looks only in the top one.
     ///
-    /// Errors: when there is no such element after [`PATIENCE`].
+    /// Errors: when there is no such element after [`DEADLINE`].
     pub fn click(&self, selector: &str, text: &str) -> Result<()> {
         let script = format!(
             "(() => {{
@@ -218,7 +216,7 @@ impl Browser {
             json!(selector),
             json!(text)
         );
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + DEADLINE;
         while self.eval(&script)? != json!(true) {
             ensure!(Instant::now() < deadline, "there is no {selector} {text:?}");
             std::thread::sleep(wait::INTERVAL);
@@ -321,7 +319,7 @@ fn open_session(address: &str, browser: &Path, folder: &Path, accepts_any: bool)
 
 fn exchange(address: &str, method: &str, path: &str, body: &str) -> Result<Value> {
     let kind = "Content-Type: application/json\r\n";
-    let reply = http::request_within(PATIENCE, address, method, path, kind, body)?;
+    let reply = http::request_within(DEADLINE, address, method, path, kind, body)?;
     let mut answer = reply.json()?;
     if reply.status == 200 {
         return Ok(answer["value"].take());

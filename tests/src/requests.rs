@@ -1,7 +1,7 @@
 //! Requests that many suites send.
 
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::PutRequest;
+use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
 
 /// Returns a put without options.
 pub fn put(key: &str, value: impl AsRef<[u8]>) -> PutRequest {
@@ -10,4 +10,19 @@ pub fn put(key: &str, value: impl AsRef<[u8]>) -> PutRequest {
         value: Bytes::copy_from_slice(value.as_ref()),
         ..PutRequest::default()
     }
+}
+
+/// Returns a linearizable read of one key.
+pub fn get(key: impl Into<Bytes>) -> RangeRequest {
+    RangeRequest { key: key.into(), ..RangeRequest::default() }
+}
+
+/// Returns a linearizable read of the keys from `start` up to, but not including, `end`.
+pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> RangeRequest {
+    RangeRequest { range_end: end.into(), ..get(start) }
+}
+
+/// Returns a linearizable read of every key.
+pub fn all_keys() -> RangeRequest {
+    range("\0", "\0")
 }

@@ -5,6 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
+/// The usual limit for anything that a test expects to happen. It is generous, so that a busy machine does
+/// not fail a test. A test that checks how fast something happens defines its own limit.
+pub const DEADLINE: Duration = Duration::from_secs(60);
+
 /// Time between two checks of a condition.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(10);
 

@@ -11,9 +11,7 @@ use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
-use kvd_api::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-};
+use kvd_api::pb::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::watch;
@@ -24,6 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use crate::history::{Input, Operation, Output};
+use crate::requests;
 use crate::{linearizable, wait};
 
 /// The patience of a client that should soon try another member.
@@ -219,7 +218,7 @@ pub async fn read_back(histories: &mut Histories, url: &str) -> Result<()> {
 pub async fn read_back_over(histories: &mut Histories, channel: Channel) -> Result<()> {
     let mut kv = KvClient::with_interceptor(channel, Login(None));
     for (key, history) in histories.iter_mut() {
-        let request = RangeRequest { key: key_name(*key), ..RangeRequest::default() };
+        let request = requests::get(key_name(*key));
         let response = kv.range(request).await?.into_inner();
         let value = response.decode_kvs()?.first().map(|kv| decode(&kv.value)).transpose()?;
         let last = history
@@ -390,7 +389,7 @@ async fn ask(kv: &mut Kv, key: usize, input: &Input) -> std::result::Result<Outp
     let key = key_name(key);
     match input {
         Input::Get => {
-            let response = kv.range(RangeRequest { key, ..RangeRequest::default() }).await?;
+            let response = kv.range(requests::get(key)).await?;
             let kvs = response
                 .into_inner()
                 .decode_kvs()

@@ -11,6 +11,7 @@ use hdrhistogram::Histogram;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use kvd_tests::requests;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
@@ -88,17 +89,15 @@ impl Resource {
         let (object, change) = match action {
             Action::List => {
                 let range = RangeRequest {
-                    key: Bytes::from(self.prefix()),
-                    range_end: Bytes::from(format!("key/registry/{}0", self.name)),
                     limit: 500,
-                    ..RangeRequest::default()
+                    ..requests::range(self.prefix(), format!("key/registry/{}0", self.name))
                 };
                 kv.range(range).await?;
                 return Ok(());
             }
             Action::Get { object } => {
                 let key = self.key(object);
-                kv.range(RangeRequest { key, ..RangeRequest::default() }).await?;
+                kv.range(requests::get(key)).await?;
                 return Ok(());
             }
             Action::Put { object, size } => (

@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_tests::requests;
 use serde::Serialize;
 
 use crate::secure::Connection;
@@ -108,11 +108,7 @@ async fn one(cluster: &Cluster, kind: &Kind, item: Item, count: usize) -> Result
 
 async fn list(cluster: &Cluster, count: usize) -> Result<()> {
     let kv = KvClient::new(cluster.connect(0).await?);
-    let request = RangeRequest {
-        key: b"key/".as_slice().into(),
-        range_end: b"key0".as_slice().into(),
-        ..RangeRequest::default()
-    };
+    let request = requests::range("key/", "key0");
     let reply = kv.max_decoding_message_size(usize::MAX).range(request).await?;
     ensure!(reply.get_ref().kvs.len() == count, "the list is not complete");
     Ok(())
@@ -123,7 +119,7 @@ async fn connections(cluster: &Cluster, count: usize) -> Result<Vec<Connection>>
     for number in 0..count {
         let connection = cluster.connect(number).await?;
         let mut kv = KvClient::new(connection.clone());
-        kv.range(RangeRequest { key: b"key".as_slice().into(), ..RangeRequest::default() }).await?;
+        kv.range(requests::get("key")).await?;
         open.push(connection);
     }
     Ok(open)

@@ -9,9 +9,10 @@ use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{
-    Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    Compare, PutRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
 };
 use kvd_api::wire::WatchResponse;
+use kvd_tests::requests;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 use tonic::Streaming;
@@ -128,7 +129,7 @@ pub fn replace(key: &Bytes, revision: i64, change: Op) -> TxnRequest {
         target_union: Some(TargetUnion::ModRevision(revision)),
         ..Compare::default()
     };
-    let read = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+    let read = requests::get(key.clone());
     let op = |request| vec![RequestOp { request: Some(request) }];
     TxnRequest { compare: vec![compare], success: op(change), failure: op(Op::RequestRange(read)) }
 }

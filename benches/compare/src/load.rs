@@ -11,6 +11,7 @@ use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUni
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use kvd_tests::requests;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
@@ -112,7 +113,7 @@ pub async fn fill(cluster: &Cluster, keys: usize, size: usize) -> Result<()> {
 pub async fn touch(cluster: &Cluster, reads: usize) -> Result<()> {
     let mut kv = connect(cluster).await?.remove(0);
     for number in 0..reads {
-        kv.range(RangeRequest { key: key(number), ..RangeRequest::default() }).await?;
+        kv.range(requests::get(key(number))).await?;
     }
     Ok(())
 }
@@ -187,16 +188,12 @@ async fn one_client(
                 kv.put(put(number, value.clone())).await?;
             }
             Workload::Range => {
-                let request = RangeRequest { key: key(number), ..RangeRequest::default() };
+                let request = requests::get(key(number));
                 kv.range(request).await?;
             }
             Workload::Range1000 => {
                 let first = number.min(KEYS - 1000);
-                let request = RangeRequest {
-                    key: key(first),
-                    range_end: key(first + 1000),
-                    ..RangeRequest::default()
-                };
+                let request = requests::range(key(first), key(first + 1000));
                 kv.range(request).await?;
             }
             Workload::Mixed if random.random() => {
@@ -220,7 +217,7 @@ fn txn(number: usize, value: Bytes) -> TxnRequest {
         target_union: Some(TargetUnion::ModRevision(0)),
         ..Compare::default()
     };
-    let read = RangeRequest { key: key(number), ..RangeRequest::default() };
+    let read = requests::get(key(number));
     TxnRequest {
         compare: vec![compare],
         success: vec![RequestOp { request: Some(Op::RequestPut(put(number, value))) }],
@@ -229,8 +226,7 @@ fn txn(number: usize, value: Bytes) -> TxnRequest {
 }
 
 fn first_page() -> TxnRequest {
-    let page =
-        RangeRequest { key: key(0), range_end: key(KEYS), limit: 10, ..RangeRequest::default() };
+    let page = RangeRequest { limit: 10, ..requests::range(key(0), key(KEYS)) };
     TxnRequest {
         success: vec![RequestOp { request: Some(Op::RequestRange(page)) }],
         ..TxnRequest::default()

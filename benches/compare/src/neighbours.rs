@@ -23,6 +23,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::kvdpb::Quota;
 use kvd_api::pb::kvdpb::operations_client::OperationsClient;
+use kvd_tests::requests;
 use serde::Serialize;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -247,12 +248,8 @@ fn put(key: &'static str, value: Bytes) -> PutRequest {
     PutRequest { key: key.into(), value, ..PutRequest::default() }
 }
 
-fn range(key: &'static str, range_end: &'static str) -> RangeRequest {
-    RangeRequest { key: key.into(), range_end: range_end.into(), ..RangeRequest::default() }
-}
-
 fn page() -> RangeRequest {
-    RangeRequest { limit: PAGE, ..range("key/", "key0") }
+    RangeRequest { limit: PAGE, ..requests::range("key/", "key0") }
 }
 
 async fn log_in(connection: &Connection) -> Result<(), tonic::Status> {
@@ -272,7 +269,7 @@ async fn quiet(connection: &Connection, noise: Noise, length: Duration) -> Resul
             let began = Instant::now();
             let result = match probe {
                 Probe::Put => kv.put(put(QUIET_KEY, "value".into())).await.map(drop),
-                Probe::Get => kv.range(range(QUIET_KEY, "")).await.map(drop),
+                Probe::Get => kv.range(requests::get(QUIET_KEY)).await.map(drop),
                 Probe::Page => kv.range(page()).await.map(drop),
                 Probe::Login => log_in(connection).await,
             };
@@ -291,7 +288,10 @@ async fn noisy(
 ) -> Result<()> {
     let mut kv = KvClient::new(connection.clone()).max_decoding_message_size(usize::MAX);
     let value = Bytes::from(vec![7; 100_000]);
-    let ops = [Op::RequestPut(put("noisy", Bytes::new())), Op::RequestRange(range("key/", "key0"))];
+    let ops = [
+        Op::RequestPut(put("noisy", Bytes::new())),
+        Op::RequestRange(requests::range("key/", "key0")),
+    ];
     let txn = TxnRequest {
         success: ops.map(|op| RequestOp { request: Some(op) }).into(),
         ..TxnRequest::default()
@@ -302,7 +302,7 @@ async fn noisy(
             Noise::Puts | Noise::PutsElsewhere | Noise::Quota => {
                 kv.put(put("noisy", value.clone())).await.map(drop)
             }
-            Noise::Lists => kv.range(range("key/", "key0")).await.map(drop),
+            Noise::Lists => kv.range(requests::range("key/", "key0")).await.map(drop),
             Noise::TxnLists => kv.txn(txn.clone()).await.map(drop),
             Noise::Logins => log_in(&connection).await,
             Noise::UnreadLists => {

@@ -14,16 +14,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
-use kvd_api::pb::etcdserverpb::{
-    CompactionRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-};
+use kvd_api::pb::etcdserverpb::{CompactionRequest, PutRequest, RequestOp, TxnRequest};
 use kvd_api::pb::mvccpb::Event;
 use kvd_api::wire::WatchResponse;
+use kvd_tests::requests;
 use prost::Message;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -310,7 +309,7 @@ async fn compact(
 ) -> Result<std::convert::Infallible> {
     let mut compacted = 0;
     loop {
-        let read = RangeRequest { key: Bytes::from_static(b"key/"), ..RangeRequest::default() };
+        let read = requests::get("key/");
         let header = kv.range(read).await?.into_inner().header;
         let revision = header.context("a header")?.revision;
         sleep(interval).await;

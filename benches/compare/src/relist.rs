@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use bytes::Bytes;
 use futures_util::future::try_join_all;
 use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::mvccpb::KeyValue;
+use kvd_tests::requests;
 use prost::Message;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -68,10 +68,8 @@ impl Lister {
 async fn list(connection: Connection, prefix: &str, page_size: i64) -> Result<i64> {
     let mut kv = KvClient::new(connection).max_decoding_message_size(usize::MAX);
     let mut request = RangeRequest {
-        key: Bytes::copy_from_slice(prefix.as_bytes()),
-        range_end: prefix_end(prefix)?,
         limit: page_size,
-        ..RangeRequest::default()
+        ..requests::range(prefix.to_owned(), prefix_end(prefix)?)
     };
     let mut keys = 0;
     let mut total = 0;

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use bytes::Bytes;
+use kvd_api::pb::etcdserverpb::StatusRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use kvd_api::pb::etcdserverpb::{RangeRequest, StatusRequest};
+use kvd_tests::requests;
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use tempfile::TempDir;
@@ -235,8 +235,7 @@ impl Cluster {
                 self.check_running()?;
                 let ask = async {
                     let mut kv = KvClient::new(self.connect(number).await?);
-                    let request =
-                        RangeRequest { key: Bytes::from_static(b"key/"), ..Default::default() };
+                    let request = requests::get("key/");
                     kv.range(request).await?;
                     anyhow::Ok(())
                 };

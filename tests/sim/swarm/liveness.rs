@@ -192,8 +192,11 @@ impl Run {
             _ => None,
         }));
         for one in broken {
-            let drawn = kinds.choose(&mut self.random).filter(|_| self.random.random_ratio(2, 3));
-            self.fault(drawn.copied().unwrap_or(Kind::PowerCut), *one, FOR_GOOD)?;
+            let kind = match kinds.choose(&mut self.random) {
+                Some(kind) if self.random.random_ratio(2, 3) => *kind,
+                _ => Kind::PowerCut,
+            };
+            self.fault(kind, *one, FOR_GOOD)?;
             self.cluster.refresh_machine(*one)?;
         }
         Ok(())

@@ -177,8 +177,10 @@ impl Run {
                 break;
             };
             let any = *self.members().choose(&mut self.random).context("a member")?;
-            let victim =
-                self.cluster.leader().filter(|_| self.random.random_ratio(1, 3)).unwrap_or(any);
+            let victim = match self.cluster.leader() {
+                Some(leader) if self.random.random_ratio(1, 3) => leader,
+                _ => any,
+            };
             let longest = if self.random.random_ratio(1, 4) { 12_000 } else { 3_000 };
             let time = Duration::from_millis(self.random.random_range(100..longest));
             if !self.begin(event, victim, time).await? {

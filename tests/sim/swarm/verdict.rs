@@ -7,6 +7,7 @@ use kvd_api::health::State;
 use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::mvccpb::KeyValue;
+use kvd_tests::requests;
 use kvd_tests::workload::Way;
 use rand::Rng;
 use tokio::time::{sleep, timeout};
@@ -167,12 +168,10 @@ impl Run {
         let way = self.ways[one].clone();
         let read = async || {
             let request = RangeRequest {
-                key: "\0".into(),
-                range_end: "\0".into(),
                 revision,
                 // Learners serve no other reads.
                 serializable: revision > 0,
-                ..RangeRequest::default()
+                ..requests::all_keys()
             };
             let answer =
                 timeout(PROGRESS, KvClient::new(way().await?).range(request)).await??.into_inner();

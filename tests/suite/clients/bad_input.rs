@@ -16,6 +16,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::binary;
+use kvd_tests::requests;
 use tonic::Code;
 
 fn bytes(text: &str) -> Bytes {
@@ -36,12 +37,11 @@ async fn wrong_requests_get_etcds_codes_and_texts() -> Result<()> {
     assert_eq!(status.message(), "etcdserver: key is not provided");
     let status = kv.range(RangeRequest::default()).await.err().context("an empty key")?;
     assert_eq!(status.message(), "etcdserver: key is not provided");
-    let sorted = RangeRequest { key: bytes("k"), sort_order: 17, ..RangeRequest::default() };
+    let sorted = RangeRequest { sort_order: 17, ..requests::get("k") };
     let status = kv.range(sorted).await.err().context("an unknown order")?;
     assert_eq!(status.message(), "etcdserver: invalid sort option");
 
-    let inverted =
-        RangeRequest { key: bytes("z"), range_end: bytes("a"), ..RangeRequest::default() };
+    let inverted = requests::range("z", "a");
     assert_eq!(kv.range(inverted).await?.into_inner().count, 0);
     let inverted = DeleteRangeRequest {
         key: bytes("z"),
@@ -75,7 +75,7 @@ async fn wrong_requests_get_etcds_codes_and_texts() -> Result<()> {
         (status.code(), status.message()),
         (Code::NotFound, "etcdserver: requested lease not found")
     );
-    let future = RangeRequest { key: bytes("k"), revision: 1_000_000, ..RangeRequest::default() };
+    let future = RangeRequest { revision: 1_000_000, ..requests::get("k") };
     let status = kv.range(future).await.err().context("a future revision")?;
     assert_eq!(
         (status.code(), status.message()),
@@ -108,13 +108,7 @@ async fn transactions_that_are_too_large_too_deep_or_ambiguous_are_refused() -> 
     let empty = TxnRequest { success: vec![RequestOp { request: None }], ..TxnRequest::default() };
     let status = kv.txn(empty).await.err().context("an empty operation")?;
     assert_eq!(status.message(), "etcdserver: key not found");
-    assert_eq!(
-        kv.range(RangeRequest { key: bytes("deep"), ..RangeRequest::default() })
-            .await?
-            .into_inner()
-            .count,
-        0
-    );
+    assert_eq!(kv.range(requests::get("deep")).await?.into_inner().count, 0);
     Ok(())
 }
 
@@ -320,11 +314,7 @@ async fn a_flipped_bit_in_the_middle_of_the_log_is_refused_by_file_and_offset() 
     ensure!(!log.contains("panicked"), "{log}");
     fs::write(segment, &good)?;
     cluster.restart(0).await?;
-    let all = RangeRequest {
-        key: Bytes::from_static(b"\0"),
-        range_end: Bytes::from_static(b"\0"),
-        ..RangeRequest::default()
-    };
+    let all = requests::all_keys();
     assert_eq!(cluster.members[0].kv().await?.range(all).await?.into_inner().count, 200);
     Ok(())
 }

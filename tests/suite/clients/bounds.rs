@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -21,20 +20,19 @@ use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http::request_within;
 use kvd_tests::member::Member;
-use kvd_tests::requests::put;
-use kvd_tests::wait;
+use kvd_tests::requests::{self, put};
+use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 use tonic::Streaming;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::transport::Channel;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const MANY_OPS: &str = "--max-txn-ops=5000";
 
 /// Lists the keys that begin with `many/`.
 pub(super) fn list() -> RangeRequest {
-    RangeRequest { key: "many/".into(), range_end: "many0".into(), ..RangeRequest::default() }
+    requests::range("many/", "many0")
 }
 
 pub(super) fn delete(
@@ -182,7 +180,7 @@ async fn large_requests_leave_the_thread_of_consensus() -> Result<()> {
     kv.txn(txn(vec![first; 300])).await?;
     let address = member.client_address();
     let empty_ops = format!("{{\"success\": [{}{{}}]}}", "{},".repeat(200_000));
-    let post = move || request_within(PATIENCE, &address, "POST", "/v3/kv/txn", "", &empty_ops);
+    let post = move || request_within(DEADLINE, &address, "POST", "/v3/kv/txn", "", &empty_ops);
     let refusal = tokio::task::spawn_blocking(post).await??.body;
     ensure!(refusal.contains(WireError::TooManyOps.message()), "{refusal}");
     member.check_longest_turn()
@@ -224,7 +222,7 @@ async fn untaken_branches_and_filtered_pairs_need_no_memory() -> Result<()> {
     ensure!(keys == ["many/new"] && answer.count == 21, "{keys:?}");
     kv.txn(txn([Op::RequestPut(put("other", "")), Op::RequestRange(newest)])).await?;
     let address = member.client_address();
-    let get = move || request_within(PATIENCE, &address, "GET", "/v1/folders", "", "");
+    let get = move || request_within(DEADLINE, &address, "GET", "/v1/folders", "", "");
     let folders = tokio::task::spawn_blocking(get).await??;
     ensure!(folders.json()?["folders"][0]["keys"] == 21, "{}", folders.body);
     member.check_longest_turn()
@@ -264,7 +262,7 @@ async fn a_compaction_passes_a_paused_watcher_which_keeps_its_previous_pairs() -
     let mut paused = watch_previous(member, false).await?;
     let before = sent()?;
     kv.delete_range(delete(list(), false)).await?;
-    wait::until("the response has begun", PATIENCE, || async {
+    wait::until("the response has begun", DEADLINE, || async {
         ensure!(sent()? > before + 6e6);
         Ok(())
     })
@@ -322,7 +320,7 @@ async fn a_quiet_put_passes_a_flood_and_the_flood_is_only_slowed() -> Result<()>
     for flood in floods {
         flood.await??;
     }
-    wait::until("all memory is given back", PATIENCE, || async {
+    wait::until("all memory is given back", DEADLINE, || async {
         ensure!(member.metric("kvd_client_memory_bytes")? == 0.0);
         Ok(())
     })

@@ -23,6 +23,7 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http::request_within;
 use kvd_tests::member::Member;
+use kvd_tests::requests;
 use prost::Message;
 use tonic::body::Body;
 use tonic::transport::Channel;
@@ -33,14 +34,6 @@ const VALUES: usize = 24;
 const VALUE_BYTES: usize = 1 << 20;
 /// Number of small pairs after them.
 const SMALL: usize = 5_000;
-
-fn everything() -> RangeRequest {
-    RangeRequest {
-        key: Bytes::from_static(b"\0"),
-        range_end: Bytes::from_static(b"\0"),
-        ..RangeRequest::default()
-    }
-}
 
 /// Puts long values and then small ones. The order of the keys is not that of the revisions.
 async fn fill(member: &Member) -> Result<()> {
@@ -73,7 +66,7 @@ async fn in_pages(member: &Member) -> Result<Vec<Bytes>> {
     let mut kv = member.kv().await?.max_decoding_message_size(usize::MAX);
     let mut pairs: Vec<Bytes> = Vec::new();
     loop {
-        let mut request = everything();
+        let mut request = requests::all_keys();
         request.limit = if pairs.len() < VALUES { 4 } else { 1_000 };
         if let Some(last) = pairs.last() {
             let last = KeyValue::decode(last.clone())?;
@@ -96,25 +89,25 @@ async fn long_lists_come_whole() -> Result<()> {
     ensure!(pairs.len() == VALUES + SMALL, "{} pairs", pairs.len());
     let mut kv = member.kv().await?.max_decoding_message_size(usize::MAX);
 
-    let all = kv.range(everything()).await?.into_inner();
+    let all = kv.range(requests::all_keys()).await?.into_inner();
     ensure!(all.kvs == pairs, "the pages hold other pairs");
     ensure!(all.count == pairs.len() as i64 && !all.more);
     ensure!(all.header.context("a header")?.member_id != 0);
 
-    let mut most = everything();
+    let mut most = requests::all_keys();
     most.limit = pairs.len() as i64 - 1;
     let most = kv.range(most).await?.into_inner();
     ensure!(most.kvs == pairs[..pairs.len() - 1], "not the first pairs");
     ensure!(most.count == pairs.len() as i64 && most.more);
 
     // The server sorts these in memory.
-    let mut backwards = everything();
+    let mut backwards = requests::all_keys();
     backwards.sort_order = SortOrder::Descend.into();
     let mut backwards = kv.range(backwards).await?.into_inner().kvs;
     backwards.reverse();
     ensure!(backwards == pairs, "the same backwards");
 
-    let range = Some(Op::RequestRange(everything()));
+    let range = Some(Op::RequestRange(requests::all_keys()));
     let txn = TxnRequest { success: vec![RequestOp { request: range }], ..TxnRequest::default() };
     let answer = kv.txn(txn).await?.into_inner().responses.pop();
     let Some(Answer::ResponseRange(range)) = answer.and_then(|answer| answer.response) else {
@@ -220,13 +213,13 @@ async fn an_unread_list_gives_way_to_the_next_and_everything_else_goes_on() -> R
     let cluster = Cluster::start(1, &["--memory-limit=10000000"]).await?;
     let member = &cluster.members[0];
     fill(member).await?;
-    let list_in_go = unread(member, &everything(), "grpc-go/1.82.1").await?;
-    let unread_list = unread(member, &everything(), "other").await?;
+    let list_in_go = unread(member, &requests::all_keys(), "grpc-go/1.82.1").await?;
+    let unread_list = unread(member, &requests::all_keys(), "other").await?;
     let mut kv = member.kv().await?.max_decoding_message_size(usize::MAX);
     let mut other = member.kv().await?;
     let mut puts = 0;
     let all = tokio::select! {
-        all = kv.range(everything()) => all?.into_inner(),
+        all = kv.range(requests::all_keys()) => all?.into_inner(),
         failure = put_and_get(&mut other, &mut puts) => return failure,
     };
     ensure!(all.kvs.len() == VALUES + SMALL && puts > 0);
@@ -244,7 +237,7 @@ async fn put_and_get(kv: &mut KvClient<Channel>, puts: &mut usize) -> Result<()>
     loop {
         kv.put(PutRequest { key: "small/00000".into(), ..PutRequest::default() }).await?;
         // A long value alone would take a share of the memory.
-        let mut short = everything();
+        let mut short = requests::all_keys();
         short.key = "small/".into();
         short.limit = 1;
         kv.range(short).await?;

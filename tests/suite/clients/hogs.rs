@@ -13,10 +13,10 @@ use kvd_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
-use kvd_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::requests::put;
+use kvd_tests::requests::{self, put};
 use kvd_tests::{http, wait};
 use prost::Message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -123,17 +123,13 @@ fn json_watch() -> Vec<u8> {
     http_request("POST /v3/watch", "application/json", create, 0)
 }
 
-fn get(key: &'static str) -> RangeRequest {
-    RangeRequest { key: key.into(), ..RangeRequest::default() }
-}
-
 impl Hog {
     /// Returns the bytes that each connection sends before it falls silent. `None` for a hog that goes on.
     fn bytes(self) -> Option<Vec<u8>> {
         Some(match self {
             Hog::Puts => return None,
             Hog::PartialPuts => grpc_calls("KV/Put", &put("noisy", vec![7; 16_000]), 1),
-            Hog::UnreadGets => grpc_calls("KV/Range", &get(SHORT.0), 0),
+            Hog::UnreadGets => grpc_calls("KV/Range", &requests::get(SHORT.0), 0),
             Hog::UnreadLists => grpc_calls("KV/Range", &list(), 0),
             Hog::UnreadSortedLists => {
                 let mut sorted = list();
@@ -164,7 +160,7 @@ impl Hog {
                 http_request("PUT /v2/keys/a", FORM, &form, 1)
             }
             Hog::UnreadV2Gets => http_request("GET /v2/keys/many", FORM, "", 0),
-            Hog::Connections => some_grpc_calls(2, "KV/Range", &get(SHORT.0), 0),
+            Hog::Connections => some_grpc_calls(2, "KV/Range", &requests::get(SHORT.0), 0),
         })
     }
 
@@ -340,7 +336,7 @@ async fn short_unread_answers_on_many_connections_are_bounded() -> Result<()> {
     let member = &cluster.members[0];
     let mut kv = client(member).await?;
     kv.put(put(SHORT.0, vec![7; SHORT.1])).await?;
-    let calls = grpc_calls("KV/Range", &get(SHORT.0), 0);
+    let calls = grpc_calls("KV/Range", &requests::get(SHORT.0), 0);
     let hog = async |_| {
         let mut socket = TcpStream::connect(member.client_address()).await?;
         socket.write_all(&calls).await?;
@@ -381,7 +377,7 @@ async fn idle_and_unread_streams_are_refused_only_above_the_limit() -> Result<()
     let _idle = crowd(member, &some_grpc_calls(20, "KV/Put", &put("a", ""), 1)).await?;
     let partial = some_grpc_calls(1, "KV/Put", &put("a", vec![7; 8_000]), 1);
     let mut sockets = crowd(member, &partial).await?;
-    let calls = some_grpc_calls(50, "KV/Range", &get(SHORT.0), 0);
+    let calls = some_grpc_calls(50, "KV/Range", &requests::get(SHORT.0), 0);
     while !member.log().contains("too many requests") {
         ensure!(sockets.len() < 400, "no stream was refused");
         let mut socket = TcpStream::connect(member.client_address()).await?;
@@ -405,7 +401,7 @@ async fn long_calls_pass_beside_many_connections_and_a_refused_stream_gets_a_sta
     let mut kv = client(member).await?;
     let puts = (0..4).map(async |_| kv.clone().put(put(LONG.0, vec![7; LONG.1])).await);
     try_join_all(puts).await?;
-    kv.range(get(LONG.0)).await?;
+    kv.range(requests::get(LONG.0)).await?;
     let mut watches = WatchClient::new(member.channel().await?);
     let mut streams = Vec::new();
     let refusal = loop {

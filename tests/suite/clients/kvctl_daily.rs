@@ -1,7 +1,6 @@
 //! The commands of `kvctl` that etcdctl does not have, on three members, with one of them down.
 
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
@@ -10,10 +9,8 @@ use kvd_tests::pki::Authority;
 use kvd_tests::ports::Port;
 use kvd_tests::printed;
 use kvd_tests::process::Process;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
-
-const LONG: Duration = Duration::from_secs(60);
 
 /// Runs commands, and returns them with their output, errors last.
 struct Shell {
@@ -148,9 +145,9 @@ async fn a_watch_shows_a_line_an_event_with_the_old_value() -> Result<()> {
     command.env("KVCTL_ENDPOINTS", member.client_url());
     command.args(["watch", "--diff", "--prefix", "app/", "--rev=2"]);
     let mut watch = Process::start(command, folder.path(), "watch")?;
-    watch.wait_log("- app/color = green", LONG).await?;
+    watch.wait_log("- app/color = green", DEADLINE).await?;
     ensure!(member.kvctl(&["put", "app/color", "red"])?.status.success());
-    watch.wait_log("= red", LONG).await?;
+    watch.wait_log("= red", DEADLINE).await?;
     let log = watch.log();
     let lines = log.lines().filter_map(|line| line.split_once(' '));
     let (times, changes): (Vec<_>, Vec<_>) = lines.unzip();
@@ -272,7 +269,7 @@ async fn members_agree_on_times_after_their_leader_was_killed() -> Result<()> {
     cluster.members[leader].kill()?;
     ensure!(shell.run("put a 2 --command-timeout=30s", "")?.ends_with("OK\n"));
     cluster.restart(leader).await?;
-    cluster.equal_hashes(LONG).await?;
+    cluster.equal_hashes(DEADLINE).await?;
     let times = cluster
         .members
         .iter()
@@ -362,7 +359,7 @@ async fn the_doctor_finds_what_is_wrong() -> Result<()> {
     let mut cluster = Cluster::start(3, &["--quota-backend-bytes=1000000"]).await?;
     let urls: Vec<String> = cluster.members.iter().map(|m| m.client_url()).collect();
     let shell = Shell { endpoints: urls.join(","), editor: String::new() };
-    wait::until("a healthy cluster", LONG, || async {
+    wait::until("a healthy cluster", DEADLINE, || async {
         let findings = shell.run("doctor", "")?;
         ensure!(
             findings.starts_with("$ kvctl doctor\nnot checked: ")
@@ -380,7 +377,7 @@ async fn the_doctor_finds_what_is_wrong() -> Result<()> {
         .concat();
     ensure!(filled.contains("database space exceeded"), "the quota is not reached");
     // Members are added only to a cluster that has been whole for some seconds.
-    wait::until("a member that is added", LONG, || async {
+    wait::until("a member that is added", DEADLINE, || async {
         let added = shell.run("member add m3 --peer-urls=http://no-such-host.invalid:2380", "")?;
         ensure!(added.contains("added to cluster"), "{added}");
         Ok(())
@@ -426,7 +423,7 @@ async fn the_doctor_finds_old_certificates_corruption_and_a_lost_majority() -> R
         ensure!(missing.is_none(), "{missing:?} is missing in\n{findings}");
         Ok(())
     };
-    wait::until("two findings", LONG, || async {
+    wait::until("two findings", DEADLINE, || async {
         find(&[
             "a certificate on the client port of m2 expires in 23 hours",
             "the data of 1 differs from that of the others",
@@ -437,7 +434,7 @@ async fn the_doctor_finds_old_certificates_corruption_and_a_lost_majority() -> R
     for member in &mut cluster.members[1..] {
         member.kill()?;
     }
-    wait::until("a member without a leader", LONG, || async {
+    wait::until("a member without a leader", DEADLINE, || async {
         find(&["1 of 3 voting members reachable, but 2 are needed: nothing can be written"])
     })
     .await
@@ -449,7 +446,7 @@ async fn top_shows_members_and_for_whom_they_work() -> Result<()> {
     cluster.members[2].kill()?;
     let urls: Vec<String> = cluster.members.iter().map(|m| m.client_url()).collect();
     let shell = Shell { endpoints: urls.join(","), editor: String::new() };
-    wait::until("a busy prefix", LONG, || async {
+    wait::until("a busy prefix", DEADLINE, || async {
         for number in 0..5 {
             shell.run(&format!("put app/config/{number} v"), "")?;
         }
@@ -541,7 +538,7 @@ async fn a_playground_is_gone_with_its_signal() -> Result<()> {
     command.args(["playground", "--members=1", "--tls"]);
     command.env("TMPDIR", folder.path());
     let mut playground = Process::start(command, folder.path(), "log")?;
-    let exported = wait::until("the endpoints", LONG, || async {
+    let exported = wait::until("the endpoints", DEADLINE, || async {
         let log = playground.log();
         let exported = |name: &str| {
             let line = log.lines().find_map(|line| line.strip_prefix(name));
@@ -553,14 +550,14 @@ async fn a_playground_is_gone_with_its_signal() -> Result<()> {
     let shell = Shell { endpoints, editor: String::new() };
     let put = shell.run(&format!("put a --cacert={authorities}"), "1")?;
     ensure!(put.ends_with("OK\n"), "{put}");
-    playground.wait_log("Ctrl-C", LONG).await?;
+    playground.wait_log("Ctrl-C", DEADLINE).await?;
     let log = playground.log();
     let (_, rest) = log.split_once("m0 is process ").context("the process")?;
     let pid = rustix::process::Pid::from_raw(rest.split('.').next().unwrap_or(rest).parse()?);
     rustix::process::kill_process(pid.context("an ID")?, Signal::KILL)?;
-    playground.wait_log("m0 has exited", LONG).await?;
+    playground.wait_log("m0 has exited", DEADLINE).await?;
     playground.signal(Signal::INT)?;
-    let status = playground.wait_exit(LONG).await?;
+    let status = playground.wait_exit(DEADLINE).await?;
     assert_eq!(status.code(), Some(0), "{}", playground.log());
     let left = std::fs::read_dir(folder.path())?.count();
     assert_eq!(left, 1, "only the log is left");

@@ -14,9 +14,9 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::ports::Port;
 use kvd_tests::production::Production;
-use kvd_tests::{printed, process, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{printed, process};
 
-const LONG: Duration = Duration::from_secs(60);
 const RUNBOOK: &str = include_str!("../../../docs/incidents.md");
 const RUNBOOKS: &str = include_str!("../../../docs/runbooks.md");
 
@@ -45,7 +45,7 @@ pub(super) fn succeed(member: &Member, line: &str) -> Result<String> {
 
 /// Waits until `doctor` reports `problem`. Returns all that it prints.
 async fn diagnosis(member: &Member, problem: &str) -> Result<String> {
-    wait::until(problem, LONG, || async {
+    wait::until(problem, DEADLINE, || async {
         let (_, text) = run(member, "doctor")?;
         ensure!(text.contains(problem), "{text}");
         Ok(text)
@@ -90,7 +90,7 @@ fn client(member: &Member) -> Result<Client> {
         let tls = TlsOptions::new().ca(certs.join("ca.crt"));
         builder = builder.tls(tls.identity(certs.join("root.crt"), certs.join("root.key")));
     }
-    Ok(builder.request_timeout(LONG).build()?)
+    Ok(builder.request_timeout(DEADLINE).build()?)
 }
 
 /// Fills the store with the history of one key.
@@ -153,7 +153,7 @@ async fn deleted_keys_come_back_and_the_remedies_of_other_errors_work() -> Resul
     production.launch().await?;
     let url = production.backup_url();
     let member = &production.cluster.members[0];
-    wait::until("a backup", LONG, || async { succeed(member, "backup now") }).await?;
+    wait::until("a backup", DEADLINE, || async { succeed(member, "backup now") }).await?;
     let [history, revert, old_history, old_revert] = runbook("Keys were deleted")?;
     let undo = |history: &str, revert: &str| {
         let text = succeed(member, &history.replace("s3://backups/prod", &url))?;
@@ -174,8 +174,10 @@ async fn deleted_keys_come_back_and_the_remedies_of_other_errors_work() -> Resul
     for line in ["del app/a", "put other 1", "compaction now"] {
         succeed(member, line)?;
     }
-    wait::until("the backup has the deletion", LONG, || async { undo(old_history, old_revert) })
-        .await?;
+    wait::until("the backup has the deletion", DEADLINE, || async {
+        undo(old_history, old_revert)
+    })
+    .await?;
 
     let (_, text) = run(member, "revert app/")?;
     apply(member, &text.replace("KEY", "app/a"))?;
@@ -191,7 +193,7 @@ async fn deleted_keys_come_back_and_the_remedies_of_other_errors_work() -> Resul
     }
     ensure!(!run(member, "backup verify")?.0);
     let text = diagnosis(member, "verification of the backup failed").await?;
-    wait::until("the remedy works", LONG, || async {
+    wait::until("the remedy works", DEADLINE, || async {
         follow(member, &text, "verification of the backup failed")
     })
     .await?;
@@ -208,15 +210,15 @@ async fn commands_of_runbooks(member: &Member) -> Result<()> {
         |line: &str| line.starts_with("doctor") || ["top", "follow status"].contains(&line);
     for line in lines.into_iter().filter(|line| !is_tested(line)) {
         let line = line.replace("NAME", "m1");
-        wait::until(&line, LONG, || async { succeed(member, &line) }).await?;
+        wait::until(&line, DEADLINE, || async { succeed(member, &line) }).await?;
     }
-    let rows = wait::until("the status", LONG, || async {
+    let rows = wait::until("the status", DEADLINE, || async {
         printed::at(member, "kvctl endpoint status --cluster")
     })
     .await?;
     let ids: BTreeSet<_> = rows.lines().map(|row| row.split(", ").nth(1)).collect();
     ensure!(ids.len() == 3, "{rows}");
-    wait::until("the hint", LONG, || async {
+    wait::until("the hint", DEADLINE, || async {
         let (_, text) = run(member, "endpoint health --cluster")?;
         ensure!(text.contains("These members run, but their URLs"), "{text}");
         Ok(())
@@ -249,7 +251,7 @@ async fn the_doctor_is_not_green_after_a_backup_command_has_failed() -> Result<(
     let flag = format!("--backup-to=file://{}", backup.display());
     let cluster = Cluster::start(1, &[&flag]).await?;
     let member = &cluster.members[0];
-    wait::until("a backup", LONG, || async { succeed(member, "backup now") }).await?;
+    wait::until("a backup", DEADLINE, || async { succeed(member, "backup now") }).await?;
     std::fs::rename(&backup, folder.path().join("moved"))?;
     ensure!(!run(member, "backup verify")?.0);
     let (is_ok, text) = run(member, "doctor")?;
@@ -261,7 +263,7 @@ async fn the_doctor_is_not_green_after_a_backup_command_has_failed() -> Result<(
 async fn the_doctor_tells_what_a_member_that_has_not_joined_waits_for() -> Result<()> {
     let mut half = Cluster::prepare(2, &[])?;
     half.spawn(0)?;
-    wait::until("the finding", LONG, || async {
+    wait::until("the finding", DEADLINE, || async {
         let (is_ok, text) = run(&half.members[0], "doctor --command-timeout=500ms")?;
         let problem =
             "has not joined the cluster: it is waiting for a majority of the members\n  Start the other";
@@ -302,7 +304,7 @@ async fn the_doctor_keeps_the_history_and_the_alarm_of_a_store_without_room() ->
     let mut cluster = Cluster::start(1, &[]).await?;
     succeed(&cluster.members[0], "put a old")?;
     succeed(&cluster.members[0], &format!("put a {}", "x".repeat(50_000)))?;
-    cluster.members[0].terminate(LONG).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     cluster.members[0].add_arguments(&["--quota-backend-bytes=10000"]);
     cluster.restart(0).await?;
     let member = &cluster.members[0];
@@ -329,7 +331,7 @@ async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<(
     );
     for name in ["m1", "m0"] {
         let expected = format!("3 of 3 members answer, leader {name}");
-        wait::until(&expected, LONG, || async {
+        wait::until(&expected, DEADLINE, || async {
             succeed(member, &format!("move-leader {name}"))?;
             let text = succeed(member, "top --once --interval=100ms")?;
             ensure!(text.starts_with(&expected), "{text}");
@@ -360,7 +362,7 @@ async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<(
     let warning = succeed(member, &shut_out.replace("10.0.0.7", "127.0.0.1"))?;
     ensure!(warning.contains("`kvctl limit delete --address=127.0.0.1`"), "{warning}");
     diagnosis(member, "`kvctl limit list`").await?;
-    tokio::time::timeout(LONG, flood).await??;
+    tokio::time::timeout(DEADLINE, flood).await??;
     succeed(member, &let_in.replace("10.0.0.7", "127.0.0.1"))?;
     succeed(member, "put after 1").map(drop)
 }
@@ -429,7 +431,7 @@ async fn recover_quorum(cluster: &mut Cluster) -> Result<()> {
         let line = line.replace(&example, &cluster.members[index].peer_url());
         // The runbook waits five seconds.
         let adding = || async { succeed(&cluster.members[0], &line) };
-        let printed = wait::until("the member is added", LONG, adding).await?;
+        let printed = wait::until("the member is added", DEADLINE, adding).await?;
         // kvd refuses a flag beside its variable, so the runbook must name each.
         for line in printed.lines().filter_map(|it| it.strip_prefix("ETCD_")) {
             let (name, _) = line.split_once('=').context("a variable")?;
@@ -454,7 +456,7 @@ async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explain
     cluster.members[0].kill()?;
     cluster.members[0].set_variable("ETCD_ROOT_PASSWORD", "pw");
     cluster.restart(0).await?;
-    let warning = wait::until("the warning", LONG, || async {
+    let warning = wait::until("the warning", DEADLINE, || async {
         let log = cluster.members[0].log();
         let line = log.lines().find(|line| line.contains("To turn authentication on"));
         line.map(str::to_owned).context("no warning")
@@ -464,7 +466,7 @@ async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explain
     apply(&cluster.members[0], &warning.replace("add root`", "add root:pw`"))?;
     cluster.members[1].kill()?;
     cluster.members[2].kill()?;
-    wait::until("the advice", LONG, || async {
+    wait::until("the advice", DEADLINE, || async {
         let (_, text) = run(&cluster.members[0], "doctor --user=root:pw --command-timeout=500ms")?;
         ensure!(text.contains("1 of 3 members are running"), "{text}");
         ensure!(text.contains(&format!("{:x}", lost.member_id)), "{text}");

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::binary;
+use kvd_tests::printed;
 use kvd_tests::process::Process;
-use kvd_tests::{printed, wait};
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const LOST: &str = "Error: the lock was lost while the command ran";
 const HOLDING: &str = "Holding the lock until";
 const DELETE: &str = "kvctl del --prefix jobs/";
@@ -34,12 +34,12 @@ fn start(cluster: &Cluster, arguments: &[&str]) -> Result<Process> {
 /// Runs `script` under the lock `jobs`, and waits until it prints `started`.
 async fn hold(cluster: &Cluster, ttl: &str, script: &str) -> Result<Process> {
     let mut holder = start(cluster, &["lock", "--ttl", ttl, "jobs", "--", "sh", "-c", script])?;
-    holder.wait_log("started", PATIENCE).await?;
+    holder.wait_log("started", DEADLINE).await?;
     Ok(holder)
 }
 
 async fn expect_failure(process: &mut Process, message: &str) -> Result<()> {
-    let status = process.wait_exit(PATIENCE).await?;
+    let status = process.wait_exit(DEADLINE).await?;
     let log = process.log();
     ensure!(status.code() == Some(1) && log.contains(message), "{status}: {log}");
     Ok(())
@@ -76,7 +76,7 @@ async fn a_command_that_succeeds_after_the_loss_is_a_failure() -> Result<()> {
     let mut holder = hold(&cluster, "60", &script).await?;
     printed::at(&cluster.members[0], DELETE)?;
     fs::write(cluster.folder().join("done"), "")?;
-    holder.wait_log("finished", PATIENCE).await?;
+    holder.wait_log("finished", DEADLINE).await?;
     holder.signal(Signal::CONT)?;
     expect_failure(&mut holder, LOST).await
 }
@@ -90,13 +90,13 @@ async fn a_failover_does_not_stop_the_command() -> Result<()> {
     // This key expires later than the lock would without renewals.
     let survivor = &cluster.members[cluster.leader().await?];
     printed::at(survivor, "kvctl put timer x --ttl=12")?;
-    wait::until("a whole TTL", PATIENCE, || async {
+    wait::until("a whole TTL", DEADLINE, || async {
         ensure!(survivor.metric("kvd_leases")? < 2.0);
         Ok(())
     })
     .await?;
     fs::write(cluster.folder().join("done"), "")?;
-    ensure!(holder.wait_exit(PATIENCE).await?.success(), "{}", holder.log());
+    ensure!(holder.wait_exit(DEADLINE).await?.success(), "{}", holder.log());
     Ok(())
 }
 
@@ -114,13 +114,13 @@ async fn no_wait_gives_up_at_once_and_a_waiter_gets_its_fencing_token() -> Resul
     let revision = async || anyhow::Ok(member.status().await?.header.context("a header")?.revision);
     let token = revision().await? + 1;
     let mut waiter = start(&cluster, &["lock", "jobs", "printenv", "KVD_FENCING_TOKEN"])?;
-    wait::until("the waiter's key", PATIENCE, || async {
+    wait::until("the waiter's key", DEADLINE, || async {
         ensure!(revision().await? == token);
         Ok(())
     })
     .await?;
     printed::at(member, "kvctl del jobs/holder")?;
-    ensure!(waiter.wait_exit(PATIENCE).await?.success());
+    ensure!(waiter.wait_exit(DEADLINE).await?.success());
     assert_eq!(waiter.log(), format!("{token}\n"));
     Ok(())
 }
@@ -130,7 +130,7 @@ async fn a_leader_and_a_holder_without_a_command_notice_a_deleted_key() -> Resul
     let cluster = Cluster::start(1, &[]).await?;
     for arguments in [&["elect", "jobs", "me"][..], &["lock", "jobs"]] {
         let mut owner = start(&cluster, arguments)?;
-        owner.wait_log("jobs/", PATIENCE).await?;
+        owner.wait_log("jobs/", DEADLINE).await?;
         printed::at(&cluster.members[0], DELETE)?;
         expect_failure(&mut owner, "was lost: its key was deleted").await?;
     }
@@ -179,11 +179,11 @@ async fn a_signal_reaches_the_programs_of_a_script_and_the_lock_outlasts_them() 
     ] {
         let mut holder = hold_with_work(&cluster, script).await?;
         kill(&holder, arguments)?;
-        holder.wait_log("cleaning", PATIENCE).await?;
-        holder.wait_log(HOLDING, PATIENCE).await?;
+        holder.wait_log("cleaning", DEADLINE).await?;
+        holder.wait_log(HOLDING, DEADLINE).await?;
         ensure!(is_locked(&cluster)?, "{script}: kill {arguments}");
         fs::write(&done, "")?;
-        let status = holder.wait_exit(PATIENCE).await?;
+        let status = holder.wait_exit(DEADLINE).await?;
         let log = holder.log();
         ensure!(status.code() == Some(255) && !log.contains("next line"), "{status}: {log}");
         ensure!(!is_locked(&cluster)?);
@@ -198,10 +198,10 @@ async fn a_background_job_keeps_the_lock_after_ctrl_c_until_a_second_one() -> Re
     let mut holder = hold_with_work(&cluster, "sh work & wait").await?;
     fs::write(cluster.folder().join("done"), "")?;
     holder.signal(Signal::INT)?;
-    holder.wait_log(HOLDING, PATIENCE).await?;
+    holder.wait_log(HOLDING, DEADLINE).await?;
     ensure!(is_locked(&cluster)? && !holder.log().contains("cleaning"));
     holder.signal(Signal::INT)?;
-    holder.wait_exit(PATIENCE).await?;
+    holder.wait_exit(DEADLINE).await?;
     ensure!(holder.log().contains("cleaning") && !is_locked(&cluster)?);
     Ok(())
 }
@@ -211,7 +211,7 @@ async fn a_daemon_and_a_logger_do_not_keep_the_lock() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     write_work(&cluster)?;
     let mut holder = start(&cluster, &["lock", "jobs", "--", "sh", "-c", "sh work &"])?;
-    ensure!(holder.wait_exit(PATIENCE).await?.success());
+    ensure!(holder.wait_exit(DEADLINE).await?.success());
     ensure!(!is_locked(&cluster)? && !holder.log().contains("cleaning"));
 
     // The logger is a child of kvctl, and ends only after it.
@@ -221,8 +221,8 @@ async fn a_daemon_and_a_logger_do_not_keep_the_lock() -> Result<()> {
     )?;
     cluster.members[0].direct_kvctl(&mut shell);
     let mut holder = Process::start(shell, cluster.folder(), "logged")?;
-    holder.wait_exit(PATIENCE).await?;
-    wait::until("the end of the logger", PATIENCE, || async {
+    holder.wait_exit(DEADLINE).await?;
+    wait::until("the end of the logger", DEADLINE, || async {
         ensure!(holder.log().contains("logged"));
         Ok(())
     })

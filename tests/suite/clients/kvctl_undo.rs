@@ -1,17 +1,15 @@
 //! Undoing changes with `kvctl`: leases, times, long values, and keys that only a backup has.
 
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::test_on_kvd_and_etcd;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 
 use super::kvctl_incidents::{run, succeed};
-
-const LONG: Duration = Duration::from_secs(60);
 
 fn all(member: &Member, lines: &[&str]) -> Result<()> {
     lines.iter().try_for_each(|line| succeed(member, line).map(drop))
@@ -90,7 +88,7 @@ async fn a_user_of_one_prefix_sees_what_changed_since_an_exact_second() -> Resul
     succeed(member, &put("before"))?;
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).map(|it| it.as_secs());
     let second = now()?;
-    wait::until("the next second", LONG, || async {
+    wait::until("the next second", DEADLINE, || async {
         ensure!(now()? > second);
         Ok(())
     })
@@ -124,7 +122,7 @@ async fn a_prefix_that_was_compacted_away_comes_back_from_the_backup() -> Result
     let cluster = Cluster::start(1, &[&format!("--backup-to={url}")]).await?;
     let member = &cluster.members[0];
     all(member, &["put app/a 1", "put app/gone 1", "del app/gone", "put app/b 2", "put other 3"])?;
-    wait::until("a backup", LONG, || async { succeed(member, "backup now") }).await?;
+    wait::until("a backup", DEADLINE, || async { succeed(member, "backup now") }).await?;
     all(member, &["del --prefix app/", "put app/new 4", "put other 5", "compaction now"])?;
     for line in [
         "get app/a --rev=6",

@@ -15,6 +15,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::requests;
 use kvd_tests::wait;
 use rustix::process::Signal;
 use tonic::transport::{Channel, Endpoint};
@@ -35,12 +36,7 @@ async fn grant(member: &Member, ttl: i64, id: i64) -> Result<()> {
 
 /// Returns the number of keys and the current revision.
 async fn keys(member: &Member) -> Result<(i64, i64)> {
-    let request = RangeRequest {
-        key: Bytes::from_static(b"\0"),
-        range_end: Bytes::from_static(b"\0"),
-        count_only: true,
-        ..RangeRequest::default()
-    };
+    let request = RangeRequest { count_only: true, ..requests::all_keys() };
     let answer = member.kv().await?.range(request).await?.into_inner();
     Ok((answer.count, answer.header.context("a header")?.revision))
 }
@@ -119,8 +115,7 @@ async fn a_revoke_tells_the_revision_at_which_its_keys_went() -> Result<()> {
             .context("a header")?
             .revision;
         for (revision, there) in [(revoked - 1, 1), (revoked, 0)] {
-            let request =
-                RangeRequest { key: Bytes::from_static(b"k"), revision, ..RangeRequest::default() };
+            let request = RangeRequest { revision, ..requests::get("k") };
             let count = kv.range(request).await?.into_inner().count;
             assert_eq!(count, there, "at {revision}, revoked at {revoked}");
         }

@@ -25,7 +25,7 @@ use kvd_api::pb::v3lockpb::lock_client::LockClient;
 use kvd_api::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::{http, wait};
+use kvd_tests::{http, requests, wait};
 use rustix::process::Signal;
 use tonic::{Code, Request, Status, Streaming};
 
@@ -63,11 +63,7 @@ async fn unlock(member: &Member, key: Bytes) -> Result<()> {
 /// Returns the keys below `prefix`, which ends with a slash, in byte order.
 async fn keys(member: &Member, prefix: &str) -> Result<Vec<String>> {
     let end = format!("{}0", prefix.trim_end_matches('/'));
-    let request = RangeRequest {
-        key: Bytes::from(prefix.to_owned()),
-        range_end: Bytes::from(end),
-        ..RangeRequest::default()
-    };
+    let request = requests::range(prefix.to_owned(), end);
     let answer = member.kv().await?.range(request).await?.into_inner();
     let keys = answer.decode_kvs()?.into_iter();
     Ok(keys.map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect())
@@ -463,11 +459,7 @@ async fn calls_that_want_a_leader_wait_for_an_election() -> Result<()> {
     let mut watcher = WatchClient::new(channel.clone());
     let watched = tokio::spawn(async move { watcher.watch(wants_leader(open)).await });
     // The other streams of the connection go on.
-    let local = RangeRequest {
-        key: Bytes::from_static(b"k"),
-        serializable: true,
-        ..RangeRequest::default()
-    };
+    let local = RangeRequest { serializable: true, ..requests::get("k") };
     tokio::time::timeout(SECOND, KvClient::new(channel).range(local)).await??;
     ensure!(!written.is_finished() && !watched.is_finished(), "refused at once");
     for other in paused {

@@ -7,9 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
-use kvd_api::pb::etcdserverpb::{LeaseLeasesRequest, PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::{LeaseLeasesRequest, PutRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
+use kvd_tests::requests;
 use kvd_tests::wait;
 
 /// Method, path below `/v2/keys`, form, status and body. The answers are those of etcd 3.4.23 to
@@ -195,7 +196,8 @@ async fn keys_answer_as_those_of_etcd_34() -> Result<()> {
         let json = reply.json()?;
         let index = match json.get("index") {
             Some(index) => index.as_u64(),
-            None => json["node"]["modifiedIndex"].as_u64().filter(|_| *method != "GET"),
+            None if *method == "GET" => None,
+            None => json["node"]["modifiedIndex"].as_u64(),
         };
         if let Some(index) = index {
             assert_eq!(header(&reply, "x-etcd-index"), Some(&index.to_string()[..]), "{request}");
@@ -238,11 +240,7 @@ async fn members_stats_and_auth_answer() -> Result<()> {
 }
 
 async fn range(cluster: &Cluster) -> Result<i64> {
-    let all = RangeRequest {
-        key: Bytes::from_static(b"\0"),
-        range_end: Bytes::from_static(b"\0"),
-        ..RangeRequest::default()
-    };
+    let all = requests::all_keys();
     let mut kv = cluster.members[0].kv().await?;
     Ok(kv.range(all).await?.into_inner().count)
 }

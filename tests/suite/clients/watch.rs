@@ -10,11 +10,12 @@ use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{
-    PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchProgressRequest,
-    WatchRequest,
+    PutRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
 };
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::requests;
+use kvd_tests::wait::DEADLINE;
 use prost::Message;
 use tokio::sync::mpsc;
 use tonic::transport::Endpoint;
@@ -22,7 +23,6 @@ use tonic::transport::Endpoint;
 /// Number of puts in the whole test, and in one transaction.
 const PUTS: usize = 100_000;
 const BATCH: usize = 100;
-const SETTLE: Duration = Duration::from_secs(60);
 
 /// The events of one watcher: revision and key, in order of arrival.
 type Events = Vec<(i64, Bytes)>;
@@ -51,7 +51,7 @@ struct Follower {
 
 impl Follower {
     async fn follow(mut self, goal: Arc<AtomicI64>, over: Arc<AtomicBool>) -> Result<Follower> {
-        let deadline = Instant::now() + SETTLE * 4;
+        let deadline = Instant::now() + DEADLINE * 4;
         while !over.load(Ordering::Acquire) || self.floor < goal.load(Ordering::Acquire) {
             ensure!(
                 Instant::now() < deadline,
@@ -163,11 +163,7 @@ async fn put(cluster: &Cluster, numbers: std::ops::Range<usize>, avoid: usize) -
 
 /// Returns the store's history. It is complete, because every key was put at most once.
 async fn history(cluster: &Cluster) -> Result<(i64, Events)> {
-    let request = RangeRequest {
-        key: Bytes::from_static(b"k/"),
-        range_end: Bytes::from_static(b"k0"),
-        ..RangeRequest::default()
-    };
+    let request = requests::range("k/", "k0");
     let answer = cluster.members[0].kv().await?.range(request).await?.into_inner();
     let mut events = Events::new();
     for kv in &answer.kvs {
@@ -200,7 +196,7 @@ async fn watchers_miss_nothing_while_leaders_die_and_members_restart() -> Result
     cluster.restart(leader).await?;
     // Another member gets SIGTERM. Then the current leader is killed.
     let other = (leader + 1) % 3;
-    cluster.members[other].terminate(SETTLE).await?;
+    cluster.members[other].terminate(DEADLINE).await?;
     put(&cluster, PUTS / 2..3 * PUTS / 4, other).await?;
     cluster.restart(other).await?;
     let second = cluster.leader().await?;
@@ -213,7 +209,7 @@ async fn watchers_miss_nothing_while_leaders_die_and_members_restart() -> Result
     goal.store(revision, Ordering::Release);
     over.store(true, Ordering::Release);
     for (member, follower) in followers.into_iter().enumerate() {
-        let follower = tokio::time::timeout(SETTLE, follower).await???;
+        let follower = tokio::time::timeout(DEADLINE, follower).await???;
         ensure!(
             follower.events == expected,
             "member {member} told {} events, not {}",

@@ -1,8 +1,6 @@
 //! Watchers during changes of the store below them: defragmentation, an installed snapshot, the
 //! promotion of a learner. Also the limit of watchers on a stream.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
@@ -15,13 +13,12 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Flags for frequent snapshots and a short log.
 const SHORT_LOG: [&str; 4] = ["--snapshot-count", "20", "--snapshot-catchup-entries", "5"];
 
@@ -43,7 +40,7 @@ impl Watcher {
     }
 
     async fn next(&mut self) -> Result<WatchResponse> {
-        let response = tokio::time::timeout(PATIENCE, self.responses.message());
+        let response = tokio::time::timeout(DEADLINE, self.responses.message());
         response.await??.context("the stream ended")
     }
 
@@ -136,7 +133,7 @@ async fn leave_behind(
         at.kv().await?.put(put).await?;
     }
     meanwhile.await?;
-    at.cut_log(PATIENCE).await?;
+    at.cut_log(DEADLINE).await?;
     follower.signal(Signal::CONT)
 }
 
@@ -254,7 +251,7 @@ async fn a_learner_refuses_watches_and_tells_everything_once_promoted() -> Resul
     late.add_arguments(&["--initial-cluster-state", "existing"]);
     let all = format!("{},late={}", cluster.initial_cluster(), late.peer_url());
     late.start(&all)?;
-    late.wait_ready(PATIENCE).await?;
+    late.wait_ready(DEADLINE).await?;
 
     // As in etcd, the only stream that a learner serves is the snapshot.
     let (_requests, receiver) = mpsc::channel::<WatchRequest>(1);
@@ -263,13 +260,13 @@ async fn a_learner_refuses_watches_and_tells_everything_once_promoted() -> Resul
         client.watch(ReceiverStream::new(receiver)).await.err().context("a learner lets watch")?;
     ensure!(refused.message() == "etcdserver: rpc not supported for learner", "{refused}");
     put(first, "meanwhile", 100, &mut events).await?;
-    wait::until("the promotion", PATIENCE, || async {
+    wait::until("the promotion", DEADLINE, || async {
         let promote = MemberPromoteRequest { id };
         first.cluster().await?.member_promote(promote).await?;
         Ok(())
     })
     .await?;
-    let mut watcher = wait::until("a watcher", PATIENCE, || Watcher::from(&late, 1)).await?;
+    let mut watcher = wait::until("a watcher", DEADLINE, || Watcher::from(&late, 1)).await?;
     let mut maintenance = late.maintenance().await?;
     maintenance.defragment(DefragmentRequest {}).await?;
     put(first, "after", 100, &mut events).await?;

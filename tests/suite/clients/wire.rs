@@ -6,7 +6,6 @@ use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
@@ -20,16 +19,12 @@ use kvd_api::pb::otlppb::{ExportTraceServiceRequest, ExportTraceServiceResponse,
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
 use kvd_tests::member::Member;
-use kvd_tests::requests::put;
+use kvd_tests::requests::{self, put};
 use tokio_tungstenite::tungstenite::Message;
 use tonic::codec::CompressionEncoding;
 use tonic::{Code, Request, Response, Status};
 
 const PATIENCE: Duration = Duration::from_secs(20);
-
-fn get(key: &'static str) -> RangeRequest {
-    RangeRequest { key: Bytes::from_static(key.as_bytes()), ..RangeRequest::default() }
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_is_answered_as_by_gos_server() -> Result<()> {
@@ -47,7 +42,7 @@ async fn answers_are_compressed_as_requests_are(member: &Member) -> Result<()> {
     let mut both = reading.clone().send_compressed(gzip);
     both.put(put("zip", vec![b'z'; 100_000])).await?;
     for (client, encoding) in [(&mut reading, None), (&mut both, Some("gzip"))] {
-        let answer = client.range(get("zip")).await?;
+        let answer = client.range(requests::get("zip")).await?;
         let header = answer.metadata().get("grpc-encoding");
         assert_eq!(header.map(|value| value.as_bytes()), encoding.map(str::as_bytes));
         let pairs = answer.into_inner().decode_kvs()?;
@@ -69,7 +64,7 @@ async fn keys_come_with_their_lease(member: &Member) -> Result<()> {
     kv.put(put("leased", "2")).await?;
     let revision = first.header.context("a header")?.revision;
     for (revision, lease) in [(revision, 5), (0, 0)] {
-        let request = RangeRequest { revision, keys_only: true, ..get("leased") };
+        let request = RangeRequest { revision, keys_only: true, ..requests::get("leased") };
         let pairs = kv.range(request).await?.into_inner().decode_kvs()?;
         assert_eq!((pairs[0].lease, pairs[0].value.len()), (lease, 0));
     }
@@ -224,7 +219,7 @@ async fn the_parts_of_a_call_are_told_to_a_collector() -> Result<()> {
     kv.put(put("a", "untold")).await?;
     let trace = "0af7651916cd43dd8448eb211c80319c";
     let parent = "b7ad6b7169203331";
-    let mut request = Request::new(get("a"));
+    let mut request = Request::new(requests::get("a"));
     let context = format!("00-{trace}-{parent}-01").parse()?;
     request.metadata_mut().insert("traceparent", context);
     kv.range(request).await?;

@@ -3,17 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_tests::cluster::Cluster;
-use kvd_tests::requests::put;
+use kvd_tests::requests::{self, put};
 use kvd_tests::wait;
 
 const AGREE: Duration = Duration::from_secs(20);
-
-fn get(key: &str) -> RangeRequest {
-    RangeRequest { key: Bytes::from(key.to_owned()), ..RangeRequest::default() }
-}
 
 /// Puts `count` keys with a prefix through one member.
 async fn put_many(cluster: &Cluster, member: usize, prefix: &str, count: usize) -> Result<()> {
@@ -25,13 +20,7 @@ async fn put_many(cluster: &Cluster, member: usize, prefix: &str, count: usize) 
 }
 
 async fn count(cluster: &Cluster, member: usize, serializable: bool) -> Result<i64> {
-    let request = RangeRequest {
-        key: Bytes::from_static(b"\0"),
-        range_end: Bytes::from_static(b"\0"),
-        count_only: true,
-        serializable,
-        ..RangeRequest::default()
-    };
+    let request = RangeRequest { count_only: true, serializable, ..requests::all_keys() };
     Ok(cluster.members[member].kv().await?.range(request).await?.into_inner().count)
 }
 
@@ -42,7 +31,7 @@ async fn every_member_reads_what_any_member_wrote() -> Result<()> {
         let value = format!("by {writer}");
         cluster.members[writer].kv().await?.put(put("foo", &value)).await?;
         for reader in &cluster.members {
-            let response = reader.kv().await?.range(get("foo")).await?.into_inner();
+            let response = reader.kv().await?.range(requests::get("foo")).await?.into_inner();
             let kvs = response.decode_kvs()?;
             assert_eq!(kvs[0].value, value.as_bytes(), "read from {}", reader.name());
         }
@@ -159,7 +148,7 @@ async fn a_minority_serves_serializable_reads_but_no_others() -> Result<()> {
     cluster.members[1].kill()?;
     assert_eq!(count(&cluster, 2, true).await?, 10);
     let mut kv = cluster.members[2].kv().await?;
-    let status = kv.range(get("k/1")).await.err().context("no quorum, no read")?;
+    let status = kv.range(requests::get("k/1")).await.err().context("no quorum, no read")?;
     assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}");
     let status = kv.put(put("x", "y")).await.err().context("no quorum, no write")?;
     assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}");

@@ -8,8 +8,7 @@ use kvd_client::{Client, GetOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::binary;
 use kvd_tests::programs;
-
-const SOON: Duration = Duration::from_secs(60);
+use kvd_tests::wait::DEADLINE;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_OLDER"]
@@ -27,7 +26,7 @@ async fn a_conversion_survives_kills_and_keeps_long_values() -> Result<()> {
     let pairs = all().await?.kvs;
     let hash = cluster.members[0].hash_kv(0).await?.hash;
     let member = &mut cluster.members[0];
-    member.terminate(SOON).await?;
+    member.terminate(DEADLINE).await?;
     member.set_program(None);
     let mut hashkv = Command::new(binary("kvutl")?);
     ensure!(hashkv.arg("hashkv").arg(member.data_dir()).output()?.status.success());
@@ -41,7 +40,7 @@ async fn a_conversion_survives_kills_and_keeps_long_values() -> Result<()> {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(SOON, reached).await?;
+        tokio::time::timeout(DEADLINE, reached).await?;
         member.kill()?;
     }
     cluster.restart(0).await?;
@@ -49,10 +48,10 @@ async fn a_conversion_survives_kills_and_keeps_long_values() -> Result<()> {
     ensure!(all().await?.kvs == pairs && !generations.join("1").exists());
     // The earlier version refuses the directory instead of taking it for empty.
     let member = &mut cluster.members[0];
-    member.terminate(SOON).await?;
+    member.terminate(DEADLINE).await?;
     member.set_program(Some(&released));
     member.start(&initial_cluster)?;
-    ensure!(!member.wait_exit(SOON).await?.success());
+    ensure!(!member.wait_exit(DEADLINE).await?.success());
     ensure!(member.log().contains("has format 3"), "{}", member.log());
     Ok(())
 }

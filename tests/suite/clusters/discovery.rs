@@ -2,14 +2,12 @@
 //! etcd.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::member::Member;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 
-const SOON: Duration = Duration::from_secs(60);
 const TOKEN: &str = "the-token";
 
 fn kvctl(registry: &Member, arguments: &[&str]) -> Result<String> {
@@ -44,16 +42,16 @@ async fn members_register_and_wait_for_one_another() -> Result<()> {
     };
 
     members[0].start("")?;
-    ensure!(!members[0].wait_exit(SOON).await?.success());
+    ensure!(!members[0].wait_exit(DEADLINE).await?.success());
     refused(&members[0], "discovery: size key not found")?;
     kvctl(at, &["put", "/_etcd/registry/the-token/_config/size", "three"])?;
     members[0].start("")?;
-    ensure!(!members[0].wait_exit(SOON).await?.success());
+    ensure!(!members[0].wait_exit(DEADLINE).await?.success());
     refused(&members[0], "discovery: size key is bad")?;
     kvctl(at, &["put", "/_etcd/registry/the-token/_config/size", "3"])?;
 
     members[0].start("")?;
-    wait::until("it waits for the others", SOON, || async {
+    wait::until("it waits for the others", DEADLINE, || async {
         refused(&members[0], "waiting for peers from discovery service")
     })
     .await?;
@@ -71,7 +69,7 @@ async fn members_register_and_wait_for_one_another() -> Result<()> {
         ensure!(list.contains(&line), "{line}: {list}");
     }
     members[3].start("")?;
-    ensure!(!members[3].wait_exit(SOON).await?.success());
+    ensure!(!members[3].wait_exit(DEADLINE).await?.success());
     refused(&members[3], "discovery: cluster is full")?;
 
     // The cluster works without the registry from now on.

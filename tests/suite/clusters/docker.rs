@@ -12,13 +12,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::hosts::{BRIDGE, Hosts, Record, isolated};
+use kvd_tests::http;
 use kvd_tests::member::{READY, binary};
 use kvd_tests::process::{Process, kvctl};
-use kvd_tests::{http, wait};
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 use serde_yaml_ng::Value;
-
-const SOON: Duration = Duration::from_secs(60);
 
 /// The environment variables of a service.
 type Settings = BTreeMap<String, String>;
@@ -71,7 +70,7 @@ async fn members_of_a_compose_file_and_of_a_swarm_find_one_another() -> Result<(
             members.push((ip, run(&hosts, ip, settings, &name)?));
         }
         for (_, member) in &mut members {
-            member.wait_log(READY, SOON).await?;
+            member.wait_log(READY, DEADLINE).await?;
         }
         ensure!(members.len() == 3, "{file}");
         let first = members[0].0;
@@ -85,7 +84,7 @@ async fn members_of_a_compose_file_and_of_a_swarm_find_one_another() -> Result<(
         let ip = hosts.add()?;
         hosts.names.publish(&name, Record::Addresses(vec![ip]));
         members[0] = (ip, run(&hosts, ip, settings, &name)?);
-        members[0].1.wait_log(READY, SOON).await?;
+        members[0].1.wait_log(READY, DEADLINE).await?;
         for (ip, _) in &members {
             let value = ctl(*ip, &["get", "message", "--print-value-only"])?;
             assert_eq!(value, "Hello world\n", "{file}");
@@ -177,7 +176,7 @@ impl Swarm {
             task.signal(Signal::TERM)?;
         }
         for (_, mut task) in ending {
-            task.wait_exit(SOON).await?;
+            task.wait_exit(DEADLINE).await?;
         }
         self.whole().await
     }
@@ -185,7 +184,7 @@ impl Swarm {
     async fn whole(&mut self) -> Result<()> {
         let count = self.tasks.len();
         let expected: Vec<String> = (1..=count).map(|node| format!("worker-{node}.etcd")).collect();
-        let end = std::time::Instant::now() + SOON;
+        let end = std::time::Instant::now() + DEADLINE;
         loop {
             let members = self.members();
             if members.as_ref().is_ok_and(|names| *names == expected) {
@@ -221,7 +220,7 @@ impl Swarm {
         let (last, _) = self.tasks.last().context("a task")?;
         let status =
             |ip: Ipv4Addr| http::post(&format!("{ip}:2379"), "/v3/maintenance/status", "{}");
-        wait::until("the lead of the last member", SOON, || async {
+        wait::until("the lead of the last member", DEADLINE, || async {
             let answer = status(*last)?.json()?;
             let leader = &answer["leader"];
             let own_id = &answer["header"]["member_id"];

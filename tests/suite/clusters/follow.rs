@@ -16,13 +16,12 @@ use kvd_client::{
 use kvd_tests::cluster::Cluster;
 use kvd_tests::programs::etcd;
 use kvd_tests::test_on_kvd_and_etcd;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use serde_json::Value;
 
 use super::real_etcd::Server;
 
-pub(super) const SOON: Duration = Duration::from_secs(60);
 /// A cutover with all checks, which does not wait for the writes of a test to grow old.
 pub(super) const TAKE_OVER: &[&str] = &["follow", "take-over", "--quiet-for=0s"];
 
@@ -76,7 +75,7 @@ pub(super) fn said(output: ProcessOutput) -> Result<String> {
 }
 
 pub(super) async fn wait_phase(cluster: &Cluster, phase: &str) -> Result<Value> {
-    wait::until(phase, SOON, || async {
+    wait::until(phase, DEADLINE, || async {
         let status = said(kvctl(cluster, &["follow", "status", "-w", "json"])?)?;
         let status: Value = serde_json::from_str(&status)?;
         ensure!(status["phase"] == phase, "{status}");
@@ -88,7 +87,7 @@ pub(super) async fn wait_phase(cluster: &Cluster, phase: &str) -> Result<Value> 
 /// Checks that every member has the same history as the source cluster up to `revision`.
 pub(super) async fn compare(old: &Client, cluster: &Cluster, revision: i64) -> Result<()> {
     let endpoint = old.endpoints().next().context("an endpoint")?.to_owned();
-    wait::until("equal hashes", SOON, || async {
+    wait::until("equal hashes", DEADLINE, || async {
         let expected = old.hash_kv(&endpoint, revision).await?;
         for member in &cluster.members {
             let hash = member.hash_kv(revision).await?;
@@ -208,7 +207,7 @@ async fn take_over(server: Server) -> Result<()> {
     stop.store(true, Ordering::Relaxed);
     let last = revision(&new).await?;
     check_watch(watching, followed + 1, last).await?;
-    cluster.equal_hashes(SOON).await?;
+    cluster.equal_hashes(DEADLINE).await?;
     Ok(())
 }
 
@@ -273,12 +272,12 @@ async fn an_interrupted_take_over_leaves_one_cluster_that_takes_writes() -> Resu
         cluster.members[victim].kill()?;
         // Its answer is lost with the member.
         drop(taking_over.await?);
-        let patient = new.with_timeout(SOON);
+        let patient = new.with_timeout(DEADLINE);
         // It may have been sent to the member that was killed.
         let which = patient.put("which", wait.to_string(), PutOptions::new());
         drop(which.await);
         cluster.restart(victim).await?;
-        let status = wait::until("an outcome", SOON, || async {
+        let status = wait::until("an outcome", DEADLINE, || async {
             let status = said(kvctl(&cluster, &["follow", "status", "-w", "json"])?)?;
             let status: Value = serde_json::from_str(&status)?;
             ensure!(status["phase"] == "following" || status["phase"] == "open", "{status}");
@@ -295,7 +294,7 @@ async fn an_interrupted_take_over_leaves_one_cluster_that_takes_writes() -> Resu
         }
         ensure!(old.value("new").await? == new.value("new").await?);
     }
-    cluster.equal_hashes(SOON).await?;
+    cluster.equal_hashes(DEADLINE).await?;
     Ok(())
 }
 
@@ -314,7 +313,7 @@ async fn members_that_come_back_late_copy_what_was_compacted() -> Result<()> {
     cluster.start_all().await?;
     let expected = revision(&old).await?;
     let new = client(&cluster)?;
-    wait::until("the copy", SOON, || async {
+    wait::until("the copy", DEADLINE, || async {
         ensure!(revision(&new).await? == expected);
         Ok(())
     })
@@ -400,7 +399,7 @@ async fn clients_wait_until_the_copy_can_begin() -> Result<()> {
         let refused = refused.and_then(|error| error.wire());
         ensure!(refused == Some(WireError::StillCopying), "{refused:?}");
     }
-    wait::until("the reason", SOON, || async {
+    wait::until("the reason", DEADLINE, || async {
         let status = said(kvctl(&cluster, &["follow", "status"])?)?;
         ensure!(status.contains("authentication on"), "{status}");
         Ok(())
@@ -412,11 +411,11 @@ async fn clients_wait_until_the_copy_can_begin() -> Result<()> {
 async fn a_cluster_with_data_of_its_own_follows_nobody() -> Result<()> {
     let mut cluster = Cluster::start(1, &[]).await?;
     client(&cluster)?.put("a", "1", PutOptions::new()).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     let follow = format!("--follow={}", cluster.members[0].client_url());
     cluster.members[0].add_arguments(&[&follow]);
     cluster.spawn(0)?;
-    let status = cluster.members[0].wait_exit(SOON).await?;
+    let status = cluster.members[0].wait_exit(DEADLINE).await?;
     let log = cluster.members[0].log();
     ensure!(!status.success() && log.contains("new data directories"), "{log}");
     Ok(())
@@ -471,7 +470,7 @@ async fn deletions_that_were_compacted_before_they_were_copied_keep_their_place(
         let compacted = revision(&old).await?;
         old.compact(compacted, true).await?;
         cluster.start_all().await?;
-        let new = client(&cluster)?.with_timeout(SOON);
+        let new = client(&cluster)?.with_timeout(DEADLINE);
         ensure!(new.value(deleted).await?.is_none());
         let mut watch = new.watch("", WatchOptions::new().from_key().revision(compacted)).await?;
         let events = watch.next().await?.events.into_iter();

@@ -11,11 +11,11 @@ use kvd_client::{Op, PutOptions, Txn, WatchOptions, WireError};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
 use kvd_tests::test_on_kvd_and_etcd;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use tokio::sync::watch;
 
-use super::follow::{SOON, TAKE_OVER, client, kvctl, options, revision, said};
+use super::follow::{TAKE_OVER, client, kvctl, options, revision, said};
 use super::follow_checks::{follower, refusal};
 use super::follow_closed::{root, with_users};
 use super::follow_guards::disarm;
@@ -31,7 +31,7 @@ fn slow() -> Options {
 
 /// Waits until a forced cutover is refused because of `cause`.
 async fn until_refused(cluster: &Cluster, cause: &str) -> Result<()> {
-    wait::until(cause, SOON, || async {
+    wait::until(cause, DEADLINE, || async {
         let reason = refusal(kvctl(cluster, &["follow", "take-over", "--force"])?)?;
         ensure!(reason.contains(cause), "{reason}");
         Ok(())
@@ -66,8 +66,8 @@ async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed(
 
     let old = client(&source)?;
     let mut watch = old.watch("slipped", WatchOptions::new()).await?;
-    wait::until("the cutover", SOON, || async { said(kvctl(&cluster, TAKE_OVER)?) }).await?;
-    wait::until("a write that slips through", SOON, || async {
+    wait::until("the cutover", DEADLINE, || async { said(kvctl(&cluster, TAKE_OVER)?) }).await?;
+    wait::until("a write that slips through", DEADLINE, || async {
         disarm(&old).await?;
         Ok(old.set("slipped", "").await?)
     })
@@ -79,7 +79,7 @@ async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed(
         ensure!(status.contains(&report), "{status}");
         Ok(())
     };
-    wait::until("the fence and the report", SOON, || async {
+    wait::until("the fence and the report", DEADLINE, || async {
         let refusal = old.lease_grant(60, 0).await.err().and_then(|it| it.wire());
         ensure!(refusal == Some(WireError::CorruptCluster));
         is_reported(&cluster).await
@@ -101,7 +101,7 @@ async fn no_answer_of_a_restored_source_reaches_a_client(program: Option<&Path>)
     let mut source = Cluster::start_program(program, 1, &[]).await?;
     let data = source.members[0].data_dir();
     let saved = source.folder().join("saved");
-    source.members[0].terminate(SOON).await?;
+    source.members[0].terminate(DEADLINE).await?;
     copy_dir(&data, &saved)?;
     source.restart(0).await?;
     let cluster = follower(&source.members[0].client_url(), &[]).await?;
@@ -118,7 +118,7 @@ async fn no_answer_of_a_restored_source_reaches_a_client(program: Option<&Path>)
 #[tokio::test(flavor = "multi_thread")]
 async fn one_history_outlasts_a_changed_password() -> Result<()> {
     let (source, cluster) = with_users(None).await?;
-    let admin = root(&cluster)?.with_timeout(SOON);
+    let admin = root(&cluster)?.with_timeout(DEADLINE);
     admin.user_add("worker", "secret").await?;
     admin.user_grant_role("worker", "root").await?;
     let log_in = async || {
@@ -132,7 +132,7 @@ async fn one_history_outlasts_a_changed_password() -> Result<()> {
     running.progress(20).await?;
 
     root(&source)?.user_change_password("root", "new").await?;
-    wait::until("the refusal", SOON, || async {
+    wait::until("the refusal", DEADLINE, || async {
         let status = said(kvctl(&cluster, &["follow", "status"])?)?;
         ensure!(status.contains("clients are refused"), "{status}");
         Ok(())
@@ -140,7 +140,7 @@ async fn one_history_outlasts_a_changed_password() -> Result<()> {
     .await?;
     fs::write(source.folder().join("password"), "new")?;
     let before = running.acknowledged();
-    wait::until("progress after a login", SOON, || async {
+    wait::until("progress after a login", DEADLINE, || async {
         tokens.send_replace(log_in().await?);
         ensure!(running.acknowledged() > before + 40);
         Ok(())
@@ -157,7 +157,8 @@ async fn a_nested_transaction_within_equal_limits_does_not_block_the_cutover() -
     let nested = (0..3).map(|outer| Op::txn(Txn::new().and_then(puts(outer))));
     client(&source)?.txn(Txn::new().and_then(nested)).await?;
     let cluster = follower(&source.members[0].client_url(), &[]).await?;
-    wait::until("the cutover", SOON, || async { said(kvctl(&cluster, TAKE_OVER)?).map(drop) }).await
+    wait::until("the cutover", DEADLINE, || async { said(kvctl(&cluster, TAKE_OVER)?).map(drop) })
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,7 +176,7 @@ async fn an_endpoint_of_another_cluster_with_the_same_id_is_skipped() -> Result<
     }
     let urls = [source.client_urls(), twin.client_urls()].concat();
     let cluster = follower(&urls.join(","), &[]).await?;
-    let new = client(&cluster)?.with_timeout(SOON);
+    let new = client(&cluster)?.with_timeout(DEADLINE);
     for _ in 0..20 {
         new.set("key", "value").await?;
     }

@@ -8,22 +8,23 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use kvd_client::{Client, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::http;
 use kvd_tests::ports::Port;
 use kvd_tests::test_on_kvd_and_etcd;
+use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Options, Workload};
-use kvd_tests::{http, wait};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::follow::{SOON, TAKE_OVER, client, kvctl, options, revision, said};
+use super::follow::{TAKE_OVER, client, kvctl, options, revision, said};
 
 /// Starts one member that follows `endpoints`, and waits for its copy.
 pub(super) async fn follower(endpoints: &str, arguments: &[&str]) -> Result<Cluster> {
     let follow = format!("--follow={endpoints}");
     let cluster = Cluster::start(1, &[&[follow.as_str()], arguments].concat()).await?;
     let new = client(&cluster)?;
-    wait::until("the copy", SOON, || revision(&new)).await?;
+    wait::until("the copy", DEADLINE, || revision(&new)).await?;
     Ok(cluster)
 }
 
@@ -59,7 +60,7 @@ async fn clients_that_stay_behind_are_named_until_they_have_moved(
     let old = client(&source)?;
     let new = client(&cluster)?;
     let slow =
-        Options { clients: 2, pause: Duration::from_millis(20), patience: SOON, ..options(5) };
+        Options { clients: 2, pause: Duration::from_millis(20), patience: DEADLINE, ..options(5) };
     let running = Workload::start(&cluster.client_urls(), &slow)?;
     old.lease_grant(60, 7).await?;
     old.put("jobs/lock", "", PutOptions::new().lease(7)).await?;
@@ -151,11 +152,11 @@ async fn no_request_follows_a_load_balancer_to_another_cluster_or_into_a_loop() 
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port.number())).await?;
     tokio::spawn(balance(listener, target.subscribe()));
     let cluster = follower(&format!("http://127.0.0.1:{}", port.number()), &[]).await?;
-    let new = client(&cluster)?.with_timeout(SOON);
+    let new = client(&cluster)?.with_timeout(DEADLINE);
     for (other, cause) in [(&foreign, "belongs to another cluster"), (&cluster, "in a loop")] {
-        wait::until("a write", SOON, || async { Ok(new.set("key", "1").await?) }).await?;
+        wait::until("a write", DEADLINE, || async { Ok(new.set("key", "1").await?) }).await?;
         target.send_replace(address(other)?);
-        wait::until(cause, SOON, || async {
+        wait::until(cause, DEADLINE, || async {
             let answer = new.set("key", "2").await;
             ensure!(answer.as_ref().is_err_and(|it| it.to_string().contains(cause)), "{answer:?}");
             Ok(())
@@ -177,7 +178,7 @@ async fn a_foreign_endpoint_is_skipped_and_reported_without_a_login_there() -> R
     other.auth_enable().await?;
     let cluster =
         follower(&[foreign.client_urls(), source.client_urls()].concat().join(","), &[]).await?;
-    let new = client(&cluster)?.with_timeout(SOON);
+    let new = client(&cluster)?.with_timeout(DEADLINE);
     for _ in 0..20 {
         new.set("key", "value").await?;
     }
@@ -195,13 +196,13 @@ async fn a_standby_of_a_fenced_cluster_is_not_ready(program: Option<&Path>) -> R
     let url = source.members[0].client_url();
     let (cluster, standby) =
         tokio::try_join!(follower(&url, &[]), follower(&url, &["--follow-read-only"]))?;
-    let new = client(&cluster)?.with_timeout(SOON);
+    let new = client(&cluster)?.with_timeout(DEADLINE);
     let copy = client(&standby)?;
     let ready = || http::get(&standby.members[0].client_address(), "/readyz");
-    wait::until("a cutover", SOON, || async { Ok(new.take_over(true, false).await?) }).await?;
-    let read = copy.with_timeout(SOON).value("key").await;
+    wait::until("a cutover", DEADLINE, || async { Ok(new.take_over(true, false).await?) }).await?;
+    let read = copy.with_timeout(DEADLINE).value("key").await;
     ensure!(read.is_err_and(|error| error.to_string().contains("is fenced")));
-    wait::until("the cause", SOON, || async {
+    wait::until("the cause", DEADLINE, || async {
         let reply = ready()?;
         ensure!(reply.status == 503, "{reply:?}");
         let status = said(kvctl(&standby, &["follow", "status"])?)?;
@@ -212,7 +213,7 @@ async fn a_standby_of_a_fenced_cluster_is_not_ready(program: Option<&Path>) -> R
     let reason = refusal(kvctl(&standby, &["follow", "take-over", "--force"])?)?;
     ensure!(reason.contains("the alarm CORRUPT"), "{reason}");
     new.give_back().await?;
-    wait::until("a read", SOON, || async { Ok(copy.value("key").await?) }).await?;
+    wait::until("a read", DEADLINE, || async { Ok(copy.value("key").await?) }).await?;
     ensure!(ready()?.status == 200);
     Ok(())
 }
@@ -222,14 +223,14 @@ async fn two_clusters_that_take_over_at_once_do_not_both_open() -> Result<()> {
     let source = Cluster::start(1, &[]).await?;
     let url = source.members[0].client_url();
     let (one, other) = tokio::try_join!(follower(&url, &[]), follower(&url, &[]))?;
-    let one = client(&one)?.with_timeout(SOON);
-    let other = client(&other)?.with_timeout(SOON);
+    let one = client(&one)?.with_timeout(DEADLINE);
+    let other = client(&other)?.with_timeout(DEADLINE);
     let answers = tokio::join!(one.take_over(true, false), other.take_over(true, false));
     ensure!(answers.0.is_err() || answers.1.is_err(), "{answers:?}");
     // A cluster that has given up lifts its own fence.
     let old = client(&source)?;
     let opened = answers.0.is_ok() || answers.1.is_ok();
-    wait::until("the end of the other fence", SOON, || async {
+    wait::until("the end of the other fence", DEADLINE, || async {
         ensure!(old.alarm_list().await?.alarms.len() == usize::from(opened));
         Ok(())
     })
@@ -250,7 +251,7 @@ async fn a_source_cluster_with_another_history_is_noticed_when_it_is_ahead() -> 
     }
     cluster.restart(0).await?;
     let new = client(&cluster)?;
-    wait::until("the divergence", SOON, || async {
+    wait::until("the divergence", DEADLINE, || async {
         let read = new.value("lost").await;
         ensure!(read.is_err_and(|error| error.to_string().contains("the copy at revision 2")));
         Ok(())

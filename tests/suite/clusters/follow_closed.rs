@@ -6,10 +6,11 @@ use anyhow::{Result, ensure};
 use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_client::{Client, GetOptions, PermissionType, WatchOptions, WireError};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::http;
 use kvd_tests::test_on_kvd_and_etcd;
-use kvd_tests::{http, wait};
+use kvd_tests::wait::{self, DEADLINE};
 
-use super::follow::{SOON, client, follow, kvctl, said, wait_phase};
+use super::follow::{client, follow, kvctl, said, wait_phase};
 
 pub(super) fn root(cluster: &Cluster) -> Result<Client> {
     Ok(Client::builder(cluster.client_urls()).user("root", "secret").build()?)
@@ -34,7 +35,7 @@ fn account(source: &Cluster) -> Result<[String; 2]> {
 async fn wait_closed(cluster: &Cluster) -> Result<()> {
     for url in cluster.client_urls() {
         let member = client(cluster)?.only(&url)?;
-        wait::until("a refusal", SOON, || async {
+        wait::until("a refusal", DEADLINE, || async {
             let answer = member.get("secret", GetOptions::new().serializable()).await;
             ensure!(answer.is_err(), "{answer:?}");
             Ok(())
@@ -82,7 +83,7 @@ async fn only_probes_and_the_status_answer_during_the_first_copy() -> Result<()>
     }
     let status = said(kvctl(&cluster, &["follow", "status", "--user=root:secret"])?)?;
     ensure!(status.starts_with("copying"), "{status}");
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     let refusal = format!("{:?}", super::follow_last_copy::save_offline(&cluster));
     ensure!(refusal.contains("only a part"), "{refusal}");
     Ok(())
@@ -96,7 +97,7 @@ async fn a_copy_closes_until_it_gets_an_account(program: Option<&Path>) -> Resul
     let mut watch = client(&cluster)?.watch("secret", WatchOptions::new()).await?;
     turn_authentication_on(&source).await?;
     wait_closed(&cluster).await?;
-    ensure!(tokio::time::timeout(SOON, watch.next()).await?.is_err());
+    ensure!(tokio::time::timeout(DEADLINE, watch.next()).await?.is_err());
     let status = said(kvctl(&cluster, &["follow", "status"])?)?;
     ensure!(status.starts_with("following"), "{status}");
 
@@ -112,7 +113,7 @@ async fn a_copy_closes_until_it_gets_an_account(program: Option<&Path>) -> Resul
 
     source.restart(0).await?;
     let root = root(&cluster)?;
-    wait::until("the users", SOON, || async { Ok(root.value("secret").await?) }).await?;
+    wait::until("the users", DEADLINE, || async { Ok(root.value("secret").await?) }).await?;
     wait_closed(&cluster).await
 }
 
@@ -128,7 +129,7 @@ async fn a_copy_with_an_account_learns_that_authentication_was_turned_on(
     turn_authentication_on(&source).await?;
     wait_closed(&cluster).await?;
     let root = root(&cluster)?;
-    wait::until("the users", SOON, || async { Ok(root.value("secret").await?) }).await?;
+    wait::until("the users", DEADLINE, || async { Ok(root.value("secret").await?) }).await?;
     wait_closed(&cluster).await
 }
 
@@ -152,7 +153,7 @@ pub(super) async fn with_users(program: Option<&Path>) -> Result<(Cluster, Clust
 /// Waits until the copy alone permits or refuses her read.
 pub(super) async fn wait_for_alice(cluster: &Cluster, may_read: bool) -> Result<()> {
     let alice = Client::builder(cluster.client_urls()).user("alice", "first").build()?;
-    wait::until("her rights", SOON, || async {
+    wait::until("her rights", DEADLINE, || async {
         let answer = alice.get("secret", GetOptions::new().serializable()).await;
         ensure!(answer.is_ok() == may_read, "{answer:?}");
         Ok(())
@@ -178,13 +179,13 @@ async fn the_password_of_the_account_changes_through_the_copy_once_the_file_has_
     program: Option<&Path>,
 ) -> Result<()> {
     let (source, cluster) = with_users(program).await?;
-    let admin = root(&cluster)?.with_timeout(SOON);
+    let admin = root(&cluster)?.with_timeout(DEADLINE);
     let refused = admin.user_change_password("root", "rotated").await;
     ensure!(refused.is_err_and(|error| error.to_string().contains("--follow-password-file")));
     std::fs::write(source.folder().join("password"), "rotated")?;
     admin.user_change_password("root", "rotated").await?;
     let rotated = Client::builder(cluster.client_urls()).user("root", "rotated").build()?;
-    wait::until("a write", SOON, || async { Ok(rotated.set("secret", "2").await?) }).await?;
+    wait::until("a write", DEADLINE, || async { Ok(rotated.set("secret", "2").await?) }).await?;
     wait_for_alice(&cluster, true).await
 }
 

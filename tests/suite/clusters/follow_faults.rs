@@ -16,7 +16,7 @@ use kvd_client::{Client, PutOptions, Session};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::ports::Port;
 use kvd_tests::test_on_kvd_and_etcd;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Workload};
 use rustix::process::Signal;
 use tokio::net::{TcpListener, TcpStream};
@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::follow::{
-    SOON, TAKE_OVER, check_watch, client, compare, fill, follow, kvctl, options, revision, said,
+    TAKE_OVER, check_watch, client, compare, fill, follow, kvctl, options, revision, said,
     wait_phase, watch_all,
 };
 
@@ -111,7 +111,7 @@ impl Lockers {
     /// Waits until the lock was taken some more times.
     async fn go_on(&self) -> Result<()> {
         let before = self.rounds.load(Ordering::Relaxed);
-        wait::until("the lock changes hands", SOON, || async {
+        wait::until("the lock changes hands", DEADLINE, || async {
             ensure!(self.rounds.load(Ordering::Relaxed) > before + 10);
             Ok(())
         })
@@ -159,10 +159,10 @@ async fn follow_through_faults(
 /// Breaks the connection to the old cluster at different moments of a take-over. The old cluster must take
 /// writes again, or the new one.
 async fn interrupt(cluster: &Cluster, gate: &Gate, old: &Client) -> Result<()> {
-    let new = client(cluster)?.with_timeout(SOON);
+    let new = client(cluster)?.with_timeout(DEADLINE);
     // A member gives a take-over up after 3 s. The simulation interrupts it at many more moments.
     for (wait, cut) in [(5, 200), (30, 200), (60, 3_500)] {
-        let asking = Client::builder([cluster.client_urls()[1].clone()]).request_timeout(SOON);
+        let asking = Client::builder([cluster.client_urls()[1].clone()]).request_timeout(DEADLINE);
         let asking = asking.build()?;
         let taking_over =
             tokio::spawn(async move { asking.user_post("/v1/follow/take-over?force=true").await });
@@ -234,6 +234,6 @@ async fn clients_notice_no_take_over_after_faults_and_interruptions(
     workload::verify(&workload::continued(&second, &first))?;
     stop.store(true, Ordering::Relaxed);
     check_watch(watching, from, revision(&new).await?).await?;
-    cluster.equal_hashes(SOON).await?;
+    cluster.equal_hashes(DEADLINE).await?;
     Ok(())
 }

@@ -7,10 +7,11 @@ use anyhow::{Result, ensure};
 use kvd_client::{Client, GetOptions, PutOptions, WireError};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
-use kvd_tests::{http, printed, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{http, printed};
 use rustix::process::Signal;
 
-use super::follow::{SOON, TAKE_OVER, client, follow, kvctl, said, wait_phase};
+use super::follow::{TAKE_OVER, client, follow, kvctl, said, wait_phase};
 
 /// Returns a source cluster and a cluster that follows it.
 async fn pair() -> Result<(Cluster, Cluster)> {
@@ -32,7 +33,7 @@ async fn a_restored_source_cluster_stops_the_copy_for_good() -> Result<()> {
     let (mut source, mut cluster) = pair().await?;
     let data = source.members[0].data_dir();
     let saved = source.folder().join("saved");
-    source.members[0].terminate(SOON).await?;
+    source.members[0].terminate(DEADLINE).await?;
     copy_dir(&data, &saved)?;
     source.restart(0).await?;
     for _ in 0..5 {
@@ -54,7 +55,7 @@ async fn a_restored_source_cluster_stops_the_copy_for_good() -> Result<()> {
         }
         Ok(())
     };
-    wait::until("the divergence", SOON, || is_refused(&cluster)).await?;
+    wait::until("the divergence", DEADLINE, || is_refused(&cluster)).await?;
     // Further writes raise the revision above that of the copy.
     for _ in 0..20 {
         client(&source)?.set("key", "other").await?;
@@ -74,12 +75,12 @@ async fn a_lifted_fence_is_raised_again_until_the_migration_is_finished() -> Res
     let (source, cluster) = pair().await?;
     let old = client(&source)?;
     said(kvctl(&cluster, TAKE_OVER)?)?;
-    wait::until("a write that slips through", SOON, || async {
+    wait::until("a write that slips through", DEADLINE, || async {
         disarm(&old).await?;
         Ok(old.set("lost", "1").await?)
     })
     .await?;
-    let findings = wait::until("the fence and a finding", SOON, || async {
+    let findings = wait::until("the fence and a finding", DEADLINE, || async {
         let refusal = old.set("lost", "2").await.err().and_then(|error| error.wire());
         ensure!(refusal == Some(WireError::CorruptCluster));
         let findings = String::from_utf8(kvctl(&cluster, &["doctor"])?.stdout)?;
@@ -90,7 +91,7 @@ async fn a_lifted_fence_is_raised_again_until_the_migration_is_finished() -> Res
 
     let member = &cluster.members[0];
     let status = printed::command(&findings, "kvctl follow status")?;
-    wait::until("the reason", SOON, || async {
+    wait::until("the reason", DEADLINE, || async {
         let reason = printed::at(member, status)?;
         ensure!(reason.contains("stop its members"), "{reason}");
         Ok(())
@@ -98,7 +99,7 @@ async fn a_lifted_fence_is_raised_again_until_the_migration_is_finished() -> Res
     .await?;
     let logs: String = cluster.members.iter().map(|it| it.log()).collect();
     printed::at(member, printed::command(&logs, "kvctl follow finish")?)?;
-    wait::until("the end of the guard", SOON, || async {
+    wait::until("the end of the guard", DEADLINE, || async {
         let findings = String::from_utf8(kvctl(&cluster, &["doctor"])?.stdout)?;
         ensure!(!findings.contains("the two differ"), "{findings}");
         Ok(())
@@ -130,10 +131,10 @@ async fn a_lease_that_is_renewed_at_the_source_cluster_outlives_one_that_is_not(
         anyhow::bail!("the lease has ended")
     };
     let waiting = async {
-        let patient = new.with_timeout(SOON);
-        wait::until("a cutover", SOON, || async { Ok(patient.take_over(true, false).await?) })
+        let patient = new.with_timeout(DEADLINE);
+        wait::until("a cutover", DEADLINE, || async { Ok(patient.take_over(true, false).await?) })
             .await?;
-        wait::until("an expiry", SOON, || is_gone("abandoned")).await?;
+        wait::until("an expiry", DEADLINE, || is_gone("abandoned")).await?;
         // The lease has a deadline here, so an unanswered question does not end it.
         ensure!(patient.lease_time_to_live(10, false).await?.ttl > 0);
         let refusal = patient.finish_follow().await;
@@ -145,26 +146,26 @@ async fn a_lease_that_is_renewed_at_the_source_cluster_outlives_one_that_is_not(
         waited = waiting => waited?,
     }
     ensure!(new.value("renewed").await?.is_some());
-    wait::until("the second expiry", SOON, || is_gone("renewed")).await
+    wait::until("the second expiry", DEADLINE, || is_gone("renewed")).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_cluster_that_is_only_slow_does_not_count_as_stopped() -> Result<()> {
     let (mut source, cluster) = pair().await?;
     said(kvctl(&cluster, TAKE_OVER)?)?;
-    let new = client(&cluster)?.with_timeout(SOON);
+    let new = client(&cluster)?.with_timeout(DEADLINE);
     source.members[0].signal(Signal::STOP)?;
     let refusal = new.finish_follow().await;
     ensure!(refusal.is_err_and(|it| it.to_string().contains("does not answer")));
     source.members[0].kill()?;
-    wait::until("the end", SOON, || async { Ok(new.finish_follow().await?) }).await?;
+    wait::until("the end", DEADLINE, || async { Ok(new.finish_follow().await?) }).await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_give_back_ends_no_lease_and_needs_the_source_cluster() -> Result<()> {
     let (mut source, cluster) = pair().await?;
-    let new = client(&cluster)?.with_timeout(SOON);
+    let new = client(&cluster)?.with_timeout(DEADLINE);
     new.lease_grant(3600, 7).await?;
     let is_done = AtomicBool::new(false);
     let renewing = cluster.client_urls().into_iter().cycle().take(9).map(async |url| {
@@ -177,7 +178,7 @@ async fn a_give_back_ends_no_lease_and_needs_the_source_cluster() -> Result<()> 
     });
     let switching = async {
         for _ in 0..5 {
-            wait::until("a cutover", SOON, || async { Ok(new.take_over(true, false).await?) })
+            wait::until("a cutover", DEADLINE, || async { Ok(new.take_over(true, false).await?) })
                 .await?;
             new.give_back().await?;
         }
@@ -186,7 +187,7 @@ async fn a_give_back_ends_no_lease_and_needs_the_source_cluster() -> Result<()> 
     };
     tokio::try_join!(futures_util::future::try_join_all(renewing), switching)?;
 
-    wait::until("a cutover", SOON, || async { Ok(new.take_over(true, false).await?) }).await?;
+    wait::until("a cutover", DEADLINE, || async { Ok(new.take_over(true, false).await?) }).await?;
     source.members[0].kill()?;
     ensure!(
         new.give_back().await.is_err_and(|error| error.to_string().contains("does not answer"))

@@ -5,9 +5,10 @@ use kvd_api::pb::etcdserverpb::AuthenticateRequest;
 use kvd_api::pb::etcdserverpb::auth_client::AuthClient;
 use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::{printed, programs, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{printed, programs};
 
-use super::follow::{SOON, client, wait_phase};
+use super::follow::{client, wait_phase};
 use super::follow_closed::{turn_authentication_on, wait_for_alice, with_users};
 
 const OPEN: &str = "kvctl follow take-over --old-cluster-lost --force";
@@ -18,7 +19,7 @@ fn run(cluster: &Cluster, line: &str) -> Result<String> {
 }
 
 async fn wait_for(cluster: &Cluster, line: &str, text: &str) -> Result<String> {
-    wait::until(line, SOON, || async {
+    wait::until(line, DEADLINE, || async {
         let output = run(cluster, line)?;
         ensure!(output.contains(text), "{output}");
         Ok(output)
@@ -28,7 +29,7 @@ async fn wait_for(cluster: &Cluster, line: &str, text: &str) -> Result<String> {
 
 /// Waits until the lock refuses the last known root. kvctl would repeat the login until its deadline.
 async fn wait_refused(copy: &Cluster) -> Result<()> {
-    wait::until("a refused login", SOON, || async {
+    wait::until("a refused login", DEADLINE, || async {
         let request = AuthenticateRequest { name: "root".into(), password: "secret".into() };
         let answer = AuthClient::new(copy.members[0].channel().await?).authenticate(request).await;
         let refusal = format!("{:?}", answer.err());
@@ -106,7 +107,7 @@ async fn a_member_of_the_last_release_keeps_the_lock() -> Result<()> {
     copy.members[0].set_program(Some(&programs::released()?.join("kvd")));
     copy.restart(0).await?;
     wait_for_alice(&copy, true).await?;
-    copy.members[0].terminate(SOON).await?;
+    copy.members[0].terminate(DEADLINE).await?;
     copy.members[0].set_program(None);
     copy.restart(0).await?;
     wait_for_alice(&copy, true).await?;
@@ -133,7 +134,7 @@ async fn a_locked_copy_without_a_root_opens_from_its_data_directory() -> Result<
     wait_for(&copy, "kvctl follow status", "no root is known").await?;
     source.members[0].kill()?;
     run(&copy, &format!("! {OPEN} --command-timeout=3s"))?;
-    copy.members[0].terminate(SOON).await?;
+    copy.members[0].terminate(DEADLINE).await?;
     save_offline(&copy)?;
     ensure!(restore(&mut copy, "").await?.contains("authentication is off"));
     wait_for(&copy, "kvctl get color", "red").await.map(drop)

@@ -7,9 +7,9 @@ use anyhow::{Result, ensure};
 use kvd_client::{Client, PermissionType, PutOptions, WatchOptions, WireError};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::test_on_kvd_and_etcd;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 
-use super::follow::{SOON, client, kvctl, said};
+use super::follow::{client, kvctl, said};
 
 /// An old cluster in which alice may use the keys below `app/`, and a cluster that follows it.
 struct Pair {
@@ -53,7 +53,8 @@ impl Pair {
         let new = Cluster::start(3, &arguments.each_ref().map(String::as_str)).await?;
         for url in new.client_urls() {
             let member = user(&new, "root", "secret")?.only(&url)?;
-            wait::until("the copy", SOON, || async { Ok(member.value("secret").await?) }).await?;
+            wait::until("the copy", DEADLINE, || async { Ok(member.value("secret").await?) })
+                .await?;
         }
         Ok(Pair { old, new, root })
     }
@@ -89,7 +90,8 @@ async fn users_keep_their_passwords_and_rights() -> Result<()> {
     ensure!(alice.set("app/1", "2").await.is_err());
     ensure!(alice.value("app/1").await.is_err());
     let alice = user(&pair.new, "alice", "second")?;
-    wait::until("the new password", SOON, || async { Ok(alice.set("app/1", "2").await?) }).await?;
+    wait::until("the new password", DEADLINE, || async { Ok(alice.set("app/1", "2").await?) })
+        .await?;
     pair.take_over()?;
     alice.set("app/1", "3").await?;
     ensure!(is_denied(alice.set("secret", "2").await));
@@ -168,7 +170,7 @@ async fn no_change_of_roles_is_lost_in_a_take_over(program: Option<&Path>) -> Re
     };
     // An attempt is given up if it finds a change that is not copied yet.
     let taking_over = async {
-        wait::until("the take-over", SOON, || async { Ok(root.take_over(true, false).await?) })
+        wait::until("the take-over", DEADLINE, || async { Ok(root.take_over(true, false).await?) })
             .await?;
         has_taken_over.store(true, Ordering::Relaxed);
         anyhow::Ok(())
@@ -187,7 +189,7 @@ async fn a_web_token_of_the_old_cluster_is_valid_until_it_expires() -> Result<()
     let pair = Pair::start(None, &flag).await?;
     let (_, at_new) = pair.with_one_token().await?;
     at_new.set("app/1", "1").await?;
-    wait::until("its end", SOON, || async {
+    wait::until("its end", DEADLINE, || async {
         ensure!(is_denied(at_new.set("app/1", "2").await));
         Ok(())
     })

@@ -1,19 +1,17 @@
 //! Healthy members without keys pass the checks for corruption during compactions.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use kvd_api::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
 use kvd_client::Client;
 use kvd_tests::cluster::Cluster;
-use kvd_tests::{programs, wait};
+use kvd_tests::programs;
+use kvd_tests::wait::{self, DEADLINE};
 
-const SOON: Duration = Duration::from_secs(60);
 const CHECKED: &str = "finished peer corruption check";
 
 /// Puts a key twice, deletes it, and compacts all but the last `kept` revisions.
 async fn empty_and_compact(cluster: &Cluster, kept: i64) -> Result<()> {
-    let client = Client::builder(cluster.client_urls()).request_timeout(SOON);
+    let client = Client::builder(cluster.client_urls()).request_timeout(DEADLINE);
     let client = client.build()?;
     client.set("key", "1").await?;
     client.set("key", "2").await?;
@@ -49,7 +47,7 @@ async fn a_leader_raises_no_alarm_about_an_older_member_without_keys() -> Result
     for _ in 0..20 {
         empty_and_compact(&cluster, 1).await?;
         let checks = leader.log().matches(CHECKED).count();
-        wait::until("a check", SOON, || async {
+        wait::until("a check", DEADLINE, || async {
             let log = leader.log();
             assert!(!log.contains("raising CORRUPT"), "{log}");
             ensure!(log.matches(CHECKED).count() > checks + 1);
@@ -70,7 +68,7 @@ async fn an_older_leader_gets_a_hash_only_while_there_are_keys() -> Result<()> {
     cluster.move_leader(0).await?;
     empty_and_compact(&cluster, 1).await?;
     let expected = cluster.members[0].hash_kv(0).await?.hash;
-    wait::until("the flush", SOON, || async {
+    wait::until("the flush", DEADLINE, || async {
         ensure!(cluster.members[1].hash_kv(0).await?.hash == expected);
         Ok(())
     })
@@ -78,7 +76,7 @@ async fn an_older_leader_gets_a_hash_only_while_there_are_keys() -> Result<()> {
     cluster.move_leader(1).await?;
     let client = Client::builder(cluster.client_urls()).build()?;
     for peers in [0, 1] {
-        wait::until("a check", SOON, || async {
+        wait::until("a check", DEADLINE, || async {
             let log = cluster.members[1].log();
             let line = log.lines().rfind(|line| line.contains(CHECKED));
             ensure!(line.is_some_and(|it| it.contains(&format!("checked\":{peers}"))), "{line:?}");

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::hosts::{Hosts, Record, isolated};
+use kvd_tests::http;
 use kvd_tests::member::{READY, binary};
 use kvd_tests::process::{Process, kvctl};
-use kvd_tests::{http, wait};
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 
-const SOON: Duration = Duration::from_secs(60);
 /// Longest time after the name server knows an address, on a busy machine. An idle one needs less than two
 /// seconds.
 const BOUND: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ impl Members {
             members.running.push((ip, process));
         }
         for (_, process) in &mut members.running {
-            process.wait_log(READY, SOON).await?;
+            process.wait_log(READY, DEADLINE).await?;
         }
         Ok(members)
     }
@@ -82,7 +82,7 @@ impl Members {
     }
 
     async fn leader(&self) -> Result<usize> {
-        wait::until("one leader", SOON, || async {
+        wait::until("one leader", DEADLINE, || async {
             let leads =
                 |place: &usize| self.status(*place).is_ok_and(|(leader, own)| leader == own);
             let leaders: Vec<usize> = (0..NAMES.len()).filter(leads).collect();
@@ -98,7 +98,7 @@ impl Members {
         let (old, process) = &mut self.running[place];
         self.hosts.cut(*old)?;
         process.signal(Signal::KILL)?;
-        process.wait_exit(SOON).await?;
+        process.wait_exit(DEADLINE).await?;
         let ip = self.hosts.add()?;
         self.running[place] = (ip, self.run(place, ip)?);
         Ok(ip)
@@ -108,7 +108,7 @@ impl Members {
     /// it.
     async fn reached(&mut self, place: usize, what: &str) -> Result<()> {
         let ip = self.running[place].0;
-        wait::until("a port for peers", SOON, || async {
+        wait::until("a port for peers", DEADLINE, || async {
             std::net::TcpStream::connect((ip, 2380))?;
             Ok(())
         })
@@ -138,7 +138,7 @@ async fn no_cluster_is_founded_without_a_member_whose_name_gets_no_answer() -> R
     let names = &members.hosts.names;
     names.publish(&format!("b.{DOMAIN}"), Record::Silent);
     let mut process = members.run(0, addresses[0])?;
-    ensure!(!process.wait_exit(SOON).await?.success());
+    ensure!(!process.wait_exit(DEADLINE).await?.success());
     let log = process.log();
     ensure!(log.contains("start again when DNS answers"), "{log}");
     Ok(())
@@ -163,7 +163,7 @@ async fn members_are_found_by_srv_records_and_followed_to_other_addresses() -> R
     let follower = (leader + 1) % 3;
     let (_, id) = members.status(follower)?;
     members.lose(follower).await?;
-    wait::until("the leader to miss it", SOON, || async {
+    wait::until("the leader to miss it", DEADLINE, || async {
         let address = format!("{}:2379", members.running[leader].0);
         let metrics = http::get(&address, "/metrics")?.body;
         ensure!(metrics.contains(&format!("Remote=\"{id:x}\"}} 0")));

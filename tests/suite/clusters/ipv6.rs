@@ -1,15 +1,13 @@
 //! Members that listen on `0.0.0.0` and have only IPv6 addresses, and a kernel without IPv6.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_tests::hosts::{isolated, replace};
 use kvd_tests::member::READY;
 use kvd_tests::process::{Process, kvctl, kvd};
-use kvd_tests::{http, shim, wait};
-
-const SOON: Duration = Duration::from_secs(60);
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{http, shim};
 
 /// Makes `socket` refuse IPv6, as a kernel with `ipv6.disable=1` does.
 const NO_IPV6: &str = "#define _GNU_SOURCE
@@ -54,11 +52,11 @@ async fn autopilot_probes_and_following_work_with_ipv6_alone() -> Result<()> {
     let members = (1..=3).map(|number| start(folder.path(), number, &auto));
     let mut members = members.collect::<Result<Vec<_>>>()?;
     for member in &mut members {
-        member.wait_log(READY, SOON).await?;
+        member.wait_log(READY, DEADLINE).await?;
     }
     let follow = "--follow=http://[::1]:12379,six.test:22379";
     let _copy = start(folder.path(), 4, &[follow])?;
-    wait::until("a write through the copy", SOON, || async {
+    wait::until("a write through the copy", DEADLINE, || async {
         let put = kvctl(&["--endpoints=[::1]:42379", "put", "a", "b"], "")?;
         ensure!(put.status.success(), "{put:?}");
         for address in ["[::1]:32381", "127.0.0.1:32381"] {
@@ -81,7 +79,7 @@ async fn a_wildcard_takes_one_family_if_the_other_is_listed_or_missing() -> Resu
     let urls = "http://0.0.0.0:2381,http://[::1]:2381,http://0.0.0.0:2382,http://[::]:2382";
     let command = kvd(&["--listen-metrics-urls", urls])?;
     let mut member = Process::start(command, folder.path(), "both.log")?;
-    member.wait_log(READY, SOON).await?;
+    member.wait_log(READY, DEADLINE).await?;
     for address in ["127.0.0.1:2381", "[::1]:2381", "127.0.0.1:2382", "[::1]:2382"] {
         ensure!(http::get(address, "/livez")?.status == 200, "{address}");
     }
@@ -91,7 +89,7 @@ async fn a_wildcard_takes_one_family_if_the_other_is_listed_or_missing() -> Resu
     let mut command = kvd(&["--listen-metrics-urls", urls])?;
     command.env("LD_PRELOAD", shim::compile(folder.path(), "four", NO_IPV6)?);
     let mut member = Process::start(command, folder.path(), "four.log")?;
-    member.wait_log(READY, SOON).await?;
+    member.wait_log(READY, DEADLINE).await?;
     for address in ["127.0.0.1:2381", "127.0.0.1:2382"] {
         ensure!(http::get(address, "/livez")?.status == 200, "{address}");
     }

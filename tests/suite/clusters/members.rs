@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::{
     Member as Record, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
     MemberRemoveRequest, RangeRequest,
@@ -14,7 +13,7 @@ use kvd_tests::http;
 use kvd_tests::member::Member;
 use kvd_tests::printed;
 use kvd_tests::relay::Network;
-use kvd_tests::requests::put;
+use kvd_tests::requests::{self, put};
 use kvd_tests::wait;
 use kvd_tests::workload::{Histories, Options, SHORT_PATIENCE, Workload, read_back, verify};
 use rustix::process::Signal;
@@ -151,10 +150,7 @@ async fn a_cluster_grows_to_five_and_shrinks_to_one_under_load_without_a_failed_
     let member = &cluster.members[last];
     let mut kv = member.kv().await?;
     for (number, value) in written.iter().enumerate() {
-        let request = RangeRequest {
-            key: Bytes::from(format!("writer/{number}")),
-            ..RangeRequest::default()
-        };
+        let request = requests::get(format!("writer/{number}"));
         let kvs = kv.range(request).await?.into_inner().decode_kvs()?;
         let pair = kvs.first().context("the key is there")?;
         ensure!(*pair.value == *value.to_string().as_bytes(), "{pair:?}, not {value}");
@@ -189,11 +185,7 @@ async fn a_learner_is_added_serves_what_it_may_and_is_promoted() -> Result<()> {
     cluster.members[1].start(&initial)?;
     network.meet(&cluster);
     cluster.members[1].wait_ready(READY_DEADLINE).await?;
-    let request = |serializable| RangeRequest {
-        key: Bytes::from_static(b"a"),
-        serializable,
-        ..RangeRequest::default()
-    };
+    let request = |serializable| RangeRequest { serializable, ..requests::get("a") };
     let mut kv = cluster.members[1].kv().await?;
     let reply = kv.range(request(true)).await?.into_inner();
     ensure!(reply.count == 1, "{reply:?}");
@@ -544,7 +536,7 @@ async fn another_token_at_a_restart_is_ignored_and_said() -> Result<()> {
     cluster.restart(0).await?;
     let member = &cluster.members[0];
     ensure!(member.log().contains("--initial-cluster-token is ignored"), "{}", member.log());
-    let request = RangeRequest { key: Bytes::from_static(b"a"), ..RangeRequest::default() };
+    let request = requests::get("a");
     let reply = member.kv().await?.range(request).await?.into_inner();
     ensure!(reply.count == 1, "{reply:?}");
     Ok(())

@@ -3,15 +3,14 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::pki::Authority;
-use kvd_tests::{printed, process, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{printed, process};
 
-const SOON: Duration = Duration::from_secs(60);
 const FLAG: &str = "--config=kvd.yaml";
 const WARNING: &str = "--config has no effect: write --config-file instead";
 
@@ -21,7 +20,7 @@ async fn expect_refusal(cluster: &mut Cluster, reason: &str) -> Result<()> {
     let member = &mut cluster.members[0];
     for _ in 0..2 {
         member.start(&initial_cluster)?;
-        assert_eq!(member.wait_exit(SOON).await?.code(), Some(1));
+        assert_eq!(member.wait_exit(DEADLINE).await?.code(), Some(1));
         let log = member.log();
         let last = log.lines().last().context("a log line")?;
         ensure!(last.contains("new, empty cluster") && last.contains(reason), "{log}");
@@ -69,7 +68,7 @@ async fn a_misspelled_key_stops_the_first_start_but_not_a_restart() -> Result<()
         expect_refusal(&mut cluster, "write auto-compaction-retention").await?;
         fs::write(&file, correct)?;
         cluster.start_all().await?;
-        cluster.members[0].terminate(SOON).await?;
+        cluster.members[0].terminate(DEADLINE).await?;
         fs::write(&file, misspelled)?;
         cluster.restart(0).await?;
         expect_finding(&cluster.members[0], "auto_compaction_retention")?;
@@ -88,10 +87,11 @@ async fn late_and_added_members_join_with_a_warning() -> Result<()> {
 
     let mut added = Member::new("added", &cluster.folder().join("added"))?;
     let add = format!("kvctl member add added --peer-urls={}", added.peer_url());
-    wait::until("the addition", SOON, || async { printed::at(&cluster.members[0], &add) }).await?;
+    wait::until("the addition", DEADLINE, || async { printed::at(&cluster.members[0], &add) })
+        .await?;
     added.add_arguments(&[FLAG, "--initial-cluster-state=existing"]);
     added.start(&format!("{initial_cluster},added={}", added.peer_url()))?;
-    added.wait_ready(SOON).await?;
+    added.wait_ready(DEADLINE).await?;
     ensure!(added.log().contains(WARNING), "{}", added.log());
     expect_finding(&cluster.members[2], "--config")
 }
@@ -101,11 +101,11 @@ async fn both_kinds_of_restore_start_with_a_warning() -> Result<()> {
     let bucket = tempfile::tempdir()?;
     let url = format!("file://{}", bucket.path().display());
     let mut source = Cluster::start(1, &[&format!("--backup-to={url}")]).await?;
-    wait::until("a backup", SOON, || async {
+    wait::until("a backup", DEADLINE, || async {
         printed::at(&source.members[0], "kvctl put a 1; kvctl backup now")
     })
     .await?;
-    source.members[0].terminate(SOON).await?;
+    source.members[0].terminate(DEADLINE).await?;
 
     let offline = Cluster::prepare(1, &[FLAG])?;
     printed::succeed(&mut printed::shell(&format!(
@@ -151,7 +151,7 @@ async fn a_typo_in_a_variable_stops_the_first_start_but_not_a_restart() -> Resul
     expect_refusal(&mut cluster, "write KVD_BACKUP_KEY_FILE").await?;
     cluster.members[0].set_variable("KVD_BACKUP_KEY_FLIE", "");
     cluster.start_all().await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     cluster.members[0].set_variable("KVD_BACKUP_KEY_FLIE", "key");
     cluster.restart(0).await?;
     expect_finding(&cluster.members[0], "KVD_BACKUP_KEY_FLIE")

@@ -1,7 +1,5 @@
 //! Members raise and disarm the alarm NOSPACE.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
@@ -9,11 +7,10 @@ use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, Dele
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 
-const SOON: Duration = Duration::from_secs(60);
 const QUOTA: &str = "--quota-backend-bytes=8000000";
 
 async fn put(member: &Member, key: impl Into<String>, bytes: usize) -> Result<()> {
@@ -60,7 +57,7 @@ async fn alarm(member: &Member, action: AlarmAction, member_id: u64) -> Result<V
 }
 
 async fn until_writable(member: &Member) -> Result<()> {
-    wait::until("the alarm is disarmed", SOON, || put(member, "a", 1)).await
+    wait::until("the alarm is disarmed", DEADLINE, || put(member, "a", 1)).await
 }
 
 /// The first cluster, which is emptied last, shows that the others have had the time to disarm theirs.
@@ -106,8 +103,8 @@ async fn an_index_that_fills_the_memory_raises_the_alarm_until_it_shrinks() -> R
     let cluster = Cluster::start(1, &flags).await?;
     let member = &cluster.members[0];
     // The index is measured at intervals.
-    wait::until("a refusal", SOON, || fill(member, 20_000, 0)).await?;
-    wait::until("the reason", SOON, || async {
+    wait::until("a refusal", DEADLINE, || fill(member, 20_000, 0)).await?;
+    wait::until("the reason", DEADLINE, || async {
         ensure!(member.log().contains("the index fills the memory"));
         Ok(())
     })
@@ -119,7 +116,7 @@ async fn an_index_that_fills_the_memory_raises_the_alarm_until_it_shrinks() -> R
 
 /// Waits until `doctor` explains the alarm with `limit`, and begins its advice with `remedy`.
 async fn expect_advice(member: &Member, limit: &str, remedy: &str) -> Result<()> {
-    wait::until(limit, SOON, || async {
+    wait::until(limit, DEADLINE, || async {
         let text = String::from_utf8(member.kvctl(&["doctor"])?.stdout)?;
         let mut lines = text.lines().skip_while(|line| !line.contains("out of space"));
         ensure!(lines.next().is_some_and(|it| it.contains(limit)), "{text}");
@@ -137,7 +134,7 @@ async fn doctor_blames_the_disk_for_as_long_as_it_keeps_the_alarm_active() -> Re
     cluster.start_all().await?;
     let member = &cluster.members[0];
     disk.leave_free(20)?;
-    wait::until("a refusal", SOON, || fill(member, 1, 1)).await?;
+    wait::until("a refusal", DEADLINE, || fill(member, 1, 1)).await?;
     let log = member.log();
     let raised = log.lines().find(|line| line.contains("raising NOSPACE"));
     let raised: serde_json::Value = serde_json::from_str(raised.context("a log line")?)?;
@@ -152,7 +149,7 @@ async fn doctor_blames_the_disk_for_as_long_as_it_keeps_the_alarm_active() -> Re
 async fn a_follower_that_replays_a_compacted_history_raises_no_alarm() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     cluster.members[2].kill()?;
-    wait::until("a leader", SOON, || put(&cluster.members[0], "a", 1)).await?;
+    wait::until("a leader", DEADLINE, || put(&cluster.members[0], "a", 1)).await?;
     for _ in 0..12 {
         put(&cluster.members[0], "a", 1_000_000).await?;
     }
@@ -195,14 +192,14 @@ async fn a_file_system_without_a_size_is_not_full() -> Result<()> {
     let _disk = Tmpfs::mount(&cluster.members[2].data_dir(), 0)?;
     cluster.start_all().await?;
     ensure!(cluster.members[2].status().await?.db_size_quota == 2 << 30);
-    cluster.members[2].terminate(SOON).await?;
+    cluster.members[2].terminate(DEADLINE).await?;
     let leader = &cluster.members[cluster.leader().await?];
     for _ in 0..30 {
         put(leader, "a", 10_000).await?;
     }
-    leader.cut_log(SOON).await?;
+    leader.cut_log(DEADLINE).await?;
     cluster.restart(2).await?;
-    cluster.equal_hashes(SOON).await?;
+    cluster.equal_hashes(DEADLINE).await?;
     for command in [&["compaction", "--physical", "30"][..], &["defrag"]] {
         let output = cluster.members[2].kvctl(command)?;
         ensure!(output.status.success(), "{output:?}");

@@ -1,7 +1,6 @@
 //! Quotas by prefix: what they refuse, and that all members count alike.
 
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::{join_all, try_join_all};
@@ -10,15 +9,15 @@ use kvd_api::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use kvd_client::{Client, Code, DeleteOptions, Op, PutOptions, QuotaUsage, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
-use kvd_tests::{http, programs, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{http, programs};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-pub(super) const SOON: Duration = Duration::from_secs(60);
 const FULL: &str = "etcdserver: mvcc: database space exceeded: ";
 
 pub(super) fn client(member: &Member) -> Result<Client> {
-    Ok(Client::builder([member.client_url()]).request_timeout(SOON).build()?)
+    Ok(Client::builder([member.client_url()]).request_timeout(DEADLINE).build()?)
 }
 
 fn run(member: &Member, line: &str) -> Result<std::process::Output> {
@@ -50,7 +49,7 @@ pub(super) fn enable_users(member: &Member, user: &str, prefix: &str) -> Result<
     kvctl(member, &format!("role grant-permission {user} --prefix readwrite {prefix}"))?;
     kvctl(member, "auth enable")?;
     let login = |name| {
-        Client::builder([member.client_url()]).request_timeout(SOON).user(name, "pw").build()
+        Client::builder([member.client_url()]).request_timeout(DEADLINE).user(name, "pw").build()
     };
     Ok((login("root")?, login(user)?))
 }
@@ -189,7 +188,7 @@ async fn churn(client: &Client, random: &mut StdRng) -> Result<usize> {
 
 /// Waits until all members have the same usage, which must be that of the keys. Returns it.
 async fn equal_usage(cluster: &Cluster) -> Result<Vec<QuotaUsage>> {
-    wait::until("equal usage", SOON, || async {
+    wait::until("equal usage", DEADLINE, || async {
         let first = client(&cluster.members[0])?;
         let expected = first.quota_list(false).await?;
         for quota in &expected {
@@ -210,7 +209,7 @@ async fn equal_usage(cluster: &Cluster) -> Result<Vec<QuotaUsage>> {
 
 /// Runs a command until it succeeds, because a leader may be elected.
 async fn eventually(member: &Member, line: &str) -> Result<String> {
-    wait::until(line, SOON, || async { kvctl(member, line) }).await
+    wait::until(line, DEADLINE, || async { kvctl(member, line) }).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -235,14 +234,14 @@ async fn members_agree_on_usage_after_crashes_and_a_transfer_of_the_store() -> R
         eventually(writer, "limit set --user=batch --requests=1").await?;
         refusals += churn(&writing, &mut random).await?;
         if round == 0 {
-            cluster.members[leader].cut_log(SOON).await?;
+            cluster.members[leader].cut_log(DEADLINE).await?;
         }
         cluster.restart(victim).await?;
     }
     let usage = equal_usage(&cluster).await?;
     ensure!(refusals > 0 && usage.len() == 2, "{refusals} {usage:?}");
     // A member that had decided otherwise would have other revisions.
-    cluster.equal_hashes(SOON).await.map(drop)
+    cluster.equal_hashes(DEADLINE).await.map(drop)
 }
 
 /// Saves a snapshot with limits, and restores it by `restore` for a new member that runs `program`.
@@ -321,7 +320,7 @@ async fn fill_with_leases_and_revoke(engine: &str) -> Result<()> {
         let grants = join_all((0..200).map(async |_| leases.clone().lease_grant(request).await));
         ids.extend(grants.await.iter().flatten().map(|it| it.get_ref().id));
     }
-    wait::until("the leases are in use", SOON, || async {
+    wait::until("the leases are in use", DEADLINE, || async {
         ensure!(member.status().await?.db_size_in_use > 30_000);
         Ok(())
     })
@@ -330,7 +329,7 @@ async fn fill_with_leases_and_revoke(engine: &str) -> Result<()> {
         let requests = ids.iter().map(|id| LeaseRevokeRequest { id: *id });
         try_join_all(requests.map(async |it| leases.clone().lease_revoke(it).await)).await?;
     }
-    wait::until("a put", SOON, || async { kvctl(member, "put a 1").map(drop) }).await
+    wait::until("a put", DEADLINE, || async { kvctl(member, "put a 1").map(drop) }).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

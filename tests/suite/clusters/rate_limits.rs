@@ -4,14 +4,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::join_all;
-use kvd_api::pb::etcdserverpb::{RangeRequest, SnapshotRequest};
+use kvd_api::pb::etcdserverpb::SnapshotRequest;
 use kvd_client::{Client, Code, WatchOptions};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::{http, programs, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{http, programs, requests};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::quotas::{SOON, client, enable_users, fails, kvctl};
+use super::quotas::{client, enable_users, fails, kvctl};
 
 const TOO_MANY: &str = "etcdserver: too many requests";
 
@@ -55,7 +56,7 @@ async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
     limit("set --user=batch --requests=0")?;
     is_refused(batch.value("a/1").await)?;
     is_refused(batch.lease_keep_alive_once(lease).await)?;
-    wait::until("the refused user in `top`", SOON, || async {
+    wait::until("the refused user in `top`", DEADLINE, || async {
         is_refused(batch.value("a/1").await)?;
         let text = kvctl(member, "--user=root:pw top --once --interval=100ms")?;
         ensure!(text.contains("batch"), "{text}");
@@ -68,7 +69,7 @@ async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
     root.set("a/1", "").await?;
     let mut keys = Vec::new();
     while keys.len() < 2 {
-        let events = timeout(SOON, watch.next()).await??.events;
+        let events = timeout(DEADLINE, watch.next()).await??.events;
         keys.extend(events.into_iter().filter_map(|it| Some(it.kv?.key)));
     }
     ensure!(keys == ["a/large", "a/1"] && !later.is_finished());
@@ -101,9 +102,7 @@ async fn a_streamed_range_and_a_snapshot_keep_to_the_rate_of_bytes() -> Result<(
     for key in 'a'..='k' {
         client(member)?.set(key.to_string(), vec![0; 10_000]).await?;
     }
-    let key = "a".into();
-    let range_end = "z".into();
-    let range = RangeRequest { key, range_end, ..RangeRequest::default() };
+    let range = requests::range("a", "z");
     let pause = Duration::from_millis(200);
 
     limit("set --bytes=10")?;
@@ -194,7 +193,7 @@ async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> 
     cluster.spawn(0)?;
     let member = &cluster.members[0];
     let address = member.client_address();
-    wait::until("a health check, which is free", SOON, || async {
+    wait::until("a health check, which is free", DEADLINE, || async {
         ensure!(http::get(&address, "/readyz")?.status == 200);
         Ok(())
     })
@@ -219,20 +218,24 @@ async fn limits_wait_for_the_upgrade_of_all_members() -> Result<()> {
     let new = &cluster.members[0];
     let old = &cluster.members[2];
     ensure!(fails(old, "limit list")?.contains("needs a newer kvd"));
-    wait::until("the name of the old member", SOON, || async {
+    wait::until("the name of the old member", DEADLINE, || async {
         let refusal = fails(new, "quota set a/ --keys=0")?;
         ensure!(refusal.contains("member \"m2\" supports level"), "{refusal}");
         Ok(())
     })
     .await?;
-    Ok(Client::builder([old.client_url()]).request_timeout(SOON).build()?.set("a/1", "").await?)
+    Ok(Client::builder([old.client_url()])
+        .request_timeout(DEADLINE)
+        .build()?
+        .set("a/1", "")
+        .await?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_takes_its_first_limit_while_a_member_is_down() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     let leader = cluster.leader().await?;
-    wait::until("the newest level", SOON, || async {
+    wait::until("the newest level", DEADLINE, || async {
         let level = cluster.members[leader].metric("kvd_protocol_level")?;
         ensure!(level == f64::from(kvd_api::PROTOCOL_LEVEL));
         Ok(())

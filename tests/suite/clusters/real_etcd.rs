@@ -22,14 +22,13 @@ use kvd_tests::ports::Port;
 use kvd_tests::printed;
 use kvd_tests::process::{Process, kvd};
 use kvd_tests::programs::{self, etcd};
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
 
-const SOON: Duration = Duration::from_secs(60);
 const OPERATIONS: u64 = 250;
 const LEASES: i64 = 3;
 /// Flags for a cluster with a single member, which data directories are made for.
@@ -75,7 +74,7 @@ impl Server {
         let process = Process::start(command, folder, &format!("{data}.log"))?;
         let server = Server { process, client, _peer: peer };
         let address = format!("127.0.0.1:{}", server.client.number());
-        let ready = wait::until("it serves", SOON, || async {
+        let ready = wait::until("it serves", DEADLINE, || async {
             let version = http::get(&address, "/version")?;
             ensure!(version.status == 200, "{version:?}");
             Ok(())
@@ -104,7 +103,7 @@ impl Server {
 
     pub(super) async fn stop(mut self) -> Result<()> {
         self.process.signal(rustix::process::Signal::TERM)?;
-        self.process.wait_exit(SOON).await?;
+        self.process.wait_exit(DEADLINE).await?;
         Ok(())
     }
 }
@@ -314,7 +313,7 @@ async fn the_data_of_a_killed_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
     fill(&killed, seed()).await?;
     write_last(&killed).await?;
     killed.process.signal(rustix::process::Signal::KILL)?;
-    killed.process.wait_exit(SOON).await?;
+    killed.process.wait_exit(DEADLINE).await?;
 
     let source = folder.path().join("killed");
     copy_dir(&source, &folder.path().join("theirs"))?;

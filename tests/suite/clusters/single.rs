@@ -3,18 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_tests::cluster::Cluster;
-use kvd_tests::requests::put;
-
-fn all() -> RangeRequest {
-    RangeRequest {
-        key: Bytes::from_static(b"\0"),
-        range_end: Bytes::from_static(b"\0"),
-        ..RangeRequest::default()
-    }
-}
+use kvd_tests::requests::{self, put};
 
 #[tokio::test]
 async fn what_was_put_is_got_by_kvctl() -> Result<()> {
@@ -57,7 +48,7 @@ async fn sigkill_loses_nothing_that_was_acknowledged() -> Result<()> {
                 "{engine}"
             );
             let mut kv = cluster.members[0].kv().await?;
-            let count = kv.range(all()).await?.into_inner().count;
+            let count = kv.range(requests::all_keys()).await?.into_inner().count;
             assert_eq!(count, acknowledged, "{engine}, after round {round}");
         }
     }
@@ -71,7 +62,7 @@ async fn sigterm_ends_it_with_zero_within_five_seconds() -> Result<()> {
     let status = cluster.members[0].terminate(Duration::from_secs(5)).await?;
     assert_eq!(status.code(), Some(0));
     cluster.restart(0).await?;
-    let response = cluster.members[0].kv().await?.range(all()).await?.into_inner();
+    let response = cluster.members[0].kv().await?.range(requests::all_keys()).await?.into_inner();
     assert_eq!(response.count, 1);
     Ok(())
 }
@@ -93,10 +84,10 @@ async fn compaction_survives_sigkill() -> Result<()> {
     let after = cluster.members[0].hash_kv(0).await?;
     assert_eq!((before.hash, before.compact_revision), (after.hash, after.compact_revision));
     let mut kv = cluster.members[0].kv().await?;
-    let old = RangeRequest { revision: 59, ..all() };
+    let old = RangeRequest { revision: 59, ..requests::all_keys() };
     let status = kv.range(old).await.err().context("revision 59 is compacted")?;
     assert_eq!(status.message(), "etcdserver: mvcc: required revision has been compacted");
-    let kept = RangeRequest { revision: 60, ..all() };
+    let kept = RangeRequest { revision: 60, ..requests::all_keys() };
     assert_eq!(kv.range(kept).await?.into_inner().count, 1);
     Ok(())
 }
@@ -121,7 +112,7 @@ async fn a_full_store_refuses_puts_until_the_alarm_is_disarmed() -> Result<()> {
     let listed = String::from_utf8_lossy(&output.stdout).into_owned();
     ensure!(listed.contains("alarm:NOSPACE"), "{listed}");
     // Reading and deleting still work.
-    ensure!(kv.range(all()).await?.into_inner().count > 10, "reads work");
+    ensure!(kv.range(requests::all_keys()).await?.into_inner().count > 10, "reads work");
     let output = member.kvctl(&["del", "k1"])?;
     assert_eq!(String::from_utf8_lossy(&output.stdout), "1\n");
     let output = member.kvctl(&["alarm", "disarm"])?;
@@ -140,7 +131,7 @@ async fn a_member_that_was_idle_for_many_election_timeouts_still_leads() -> Resu
         // The test is about an idle member, so this sleep waits for no condition.
         tokio::time::sleep(Duration::from_millis(300)).await;
         kv.put(put("idle", number.to_string())).await?;
-        assert_eq!(kv.range(all()).await?.into_inner().count, 1);
+        assert_eq!(kv.range(requests::all_keys()).await?.into_inner().count, 1);
     }
     let status = cluster.members[0].status().await?;
     assert_eq!((status.raft_term, status.errors.len()), (1, 0), "{status:?}");

@@ -13,13 +13,13 @@ use kvd_base::seed::env_number;
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::member::Member;
 use kvd_tests::relay::Network;
+use kvd_tests::requests;
 use kvd_tests::tmpfs::Tmpfs;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use rustix::process::Signal;
 
-const AGREE: Duration = Duration::from_secs(60);
 /// Flags for a log that is cut often, so that a member soon needs a snapshot.
 pub(super) const SHORT_LOG: [&str; 4] =
     ["--snapshot-count", "10", "--snapshot-catchup-entries", "5"];
@@ -38,11 +38,7 @@ async fn put(member: &Member, number: u64) -> Result<()> {
 }
 
 async fn has(member: &Member, number: u64) -> Result<()> {
-    let request = RangeRequest {
-        key: Bytes::from(format!("k{number}")),
-        serializable: true,
-        ..RangeRequest::default()
-    };
+    let request = RangeRequest { serializable: true, ..requests::get(format!("k{number}")) };
     let reply = member.kv().await?.range(request).await?.into_inner();
     let pairs = reply.decode_kvs()?;
     let pair = pairs.first().with_context(|| format!("k{number} is gone"))?;
@@ -63,7 +59,7 @@ async fn fall_behind(cluster: &Cluster, at: usize, count: u64) -> Result<()> {
     for number in 0..count {
         put(&cluster.members[at], number).await?;
     }
-    cluster.members[at].cut_log(AGREE).await
+    cluster.members[at].cut_log(DEADLINE).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -75,7 +71,7 @@ async fn a_sender_that_dies_in_the_middle_is_replaced_and_leaves_nothing_behind(
     fall_behind(&cluster, leader, 60).await?;
 
     cluster.spawn(away)?;
-    let end = Instant::now() + AGREE;
+    let end = Instant::now() + DEADLINE;
     let sender = loop {
         // Pause the receiver as soon as it has received some data.
         let some = parts(&cluster.members[away]);
@@ -89,13 +85,13 @@ async fn a_sender_that_dies_in_the_middle_is_replaced_and_leaves_nothing_behind(
     cluster.members[sender].kill()?;
     cluster.members[away].signal(Signal::CONT)?;
     // Without the sender, there is no quorum unless the member that waits for the snapshot votes.
-    cluster.members[away].wait_ready(AGREE).await?;
+    cluster.members[away].wait_ready(DEADLINE).await?;
     cluster.restart(sender).await?;
-    cluster.equal_hashes(AGREE).await?;
+    cluster.equal_hashes(DEADLINE).await?;
     for number in [0, 59] {
         has(&cluster.members[away], number).await?;
     }
-    wait::until("what was received is removed", AGREE, || async {
+    wait::until("what was received is removed", DEADLINE, || async {
         let left = parts(&cluster.members[away]);
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
@@ -121,13 +117,13 @@ async fn a_transfer_resumes_when_its_connection_breaks() -> Result<()> {
         member.wait_ready(READY_DEADLINE).await?;
     }
     fall_behind(&cluster, 0, 16).await?;
-    cluster.members[1].cut_log(AGREE).await?;
+    cluster.members[1].cut_log(DEADLINE).await?;
 
     network.break_after(6 * VALUE_BYTES);
     cluster.members[2].start(&initial)?;
     network.meet(&cluster);
-    cluster.members[2].wait_ready(AGREE).await?;
-    cluster.equal_hashes(AGREE).await?;
+    cluster.members[2].wait_ready(DEADLINE).await?;
+    cluster.equal_hashes(DEADLINE).await?;
     has(&cluster.members[2], 15).await?;
     let logs = cluster.members[0].log() + &cluster.members[1].log();
     ensure!(logs.matches("resuming the transfer").count() >= 2, "{logs}");
@@ -143,15 +139,15 @@ async fn a_stalled_transfer_gives_way_before_the_store_is_full() -> Result<()> {
     for number in 0..20 {
         put(&cluster.members[0], number).await?;
     }
-    cluster.equal_hashes(AGREE).await?;
+    cluster.equal_hashes(DEADLINE).await?;
     let leader = cluster.leader().await?;
     let sender = &cluster.members[leader];
     let receiver = &cluster.members[(leader + 1) % 3];
     let transfers = || sender.log().matches("sending a snapshot\"").count();
     let earlier = transfers();
     receiver.signal(Signal::STOP)?;
-    wait::until("a transfer", AGREE, || async {
-        sender.cut_log(AGREE).await?;
+    wait::until("a transfer", DEADLINE, || async {
+        sender.cut_log(DEADLINE).await?;
         ensure!(transfers() > earlier, "{}", sender.log());
         Ok(())
     })
@@ -164,7 +160,7 @@ async fn a_stalled_transfer_gives_way_before_the_store_is_full() -> Result<()> {
         let request = CompactionRequest { revision: header.revision, physical: false };
         sender.kv().await?.compact(request).await?;
     }
-    wait::until("the space returns", AGREE, || async {
+    wait::until("the space returns", DEADLINE, || async {
         let log = sender.log();
         let size = sender.status().await?.db_size_in_use;
         ensure!(
@@ -177,7 +173,7 @@ async fn a_stalled_transfer_gives_way_before_the_store_is_full() -> Result<()> {
     receiver.signal(Signal::CONT)?;
     // At the compacted revision, a member that has compacted answers with that compaction's hash.
     put(sender, 0).await?;
-    cluster.equal_hashes(AGREE).await?;
+    cluster.equal_hashes(DEADLINE).await?;
     has(receiver, 19).await
 }
 
@@ -195,7 +191,7 @@ async fn a_receiver_whose_disk_is_full_says_so_and_gets_it_when_there_is_room() 
     let leader = cluster.leader().await?;
     fall_behind(&cluster, leader, 40).await?;
     cluster.spawn(0)?;
-    wait::until("it says that its disk is full", AGREE, || async {
+    wait::until("it says that its disk is full", DEADLINE, || async {
         let log = cluster.members[0].log();
         ensure!(log.contains("cannot receive a snapshot"), "{log}");
         ensure!(log.contains("free some space"), "{log}");
@@ -203,7 +199,7 @@ async fn a_receiver_whose_disk_is_full_says_so_and_gets_it_when_there_is_room() 
     })
     .await?;
     for (asked, cause) in [(leader, "m0 cannot catch up"), (0, "its disk is too full")] {
-        wait::until("doctor finds the disk", AGREE, || async {
+        wait::until("doctor finds the disk", DEADLINE, || async {
             let doctor = cluster.members[asked].kvctl(&["doctor"])?;
             let findings = String::from_utf8(doctor.stdout)?;
             ensure!(!doctor.status.success() && findings.contains(cause), "{findings}");
@@ -215,8 +211,8 @@ async fn a_receiver_whose_disk_is_full_says_so_and_gets_it_when_there_is_room() 
     put(&cluster.members[leader], 100).await?;
     ensure!(cluster.members[0].pid().is_some(), "{}", cluster.members[0].log());
     disk.resize(400)?;
-    cluster.members[0].wait_ready(AGREE).await?;
-    cluster.equal_hashes(AGREE).await?;
+    cluster.members[0].wait_ready(DEADLINE).await?;
+    cluster.equal_hashes(DEADLINE).await?;
     has(&cluster.members[0], 0).await?;
     has(&cluster.members[0], 100).await?;
     let failures = cluster.members[0].metric("etcd_network_snapshot_receive_failures")?;
@@ -240,8 +236,8 @@ async fn a_learner_begins_with_a_snapshot_and_its_progress_is_told() -> Result<(
     cluster.members[0].cluster().await?.member_add(request).await?;
     cluster.members[1].add_arguments(&["--initial-cluster-state", "existing"]);
     cluster.spawn(1)?;
-    cluster.members[1].wait_ready(AGREE).await?;
-    wait::until("it has everything", AGREE, || has(&cluster.members[1], 19)).await?;
+    cluster.members[1].wait_ready(DEADLINE).await?;
+    wait::until("it has everything", DEADLINE, || has(&cluster.members[1], 19)).await?;
     has(&cluster.members[1], 0).await?;
     let whole = (20 * VALUE_BYTES) as f64;
     for (place, kind) in [(0, "send"), (1, "receive")] {
@@ -369,7 +365,7 @@ async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
         println!("{line}");
     }
     // A learner does not return a hash.
-    wait::until("it is promoted", AGREE, || async {
+    wait::until("it is promoted", DEADLINE, || async {
         let request = MemberPromoteRequest { id };
         Ok(cluster.members[0].cluster().await?.member_promote(request).await?)
     })

@@ -10,12 +10,11 @@ use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{
-    DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
-    request_op,
+    DeleteRangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, request_op,
 };
 use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
-use kvd_tests::requests::put;
+use kvd_tests::requests::{self, put};
 use kvd_tests::{printed, shim, wait};
 use prost::Message;
 use tokio::time::timeout;
@@ -83,23 +82,21 @@ impl HungDisk {
         })
         .await?;
         timeout(SOON, self.kv().put(put("other", "cold value"))).await??;
-        ensure!(timeout(SOON, self.kv().range(get("other"))).await??.get_ref().count == 1);
+        ensure!(
+            timeout(SOON, self.kv().range(requests::get("other"))).await??.get_ref().count == 1
+        );
         printed::at(&self.cluster.members[0], "kvctl compaction now")?;
         Ok(fs::remove_file(&self.hang_file)?)
     }
 }
 
-fn get(key: &'static str) -> RangeRequest {
-    RangeRequest { key: key.into(), ..RangeRequest::default() }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn gets_and_transactions_wait_for_the_disk_side_by_side() -> Result<()> {
     let disk = HungDisk::start().await?;
-    let request = Some(request_op::Request::RequestRange(get("k11")));
+    let request = Some(request_op::Request::RequestRange(requests::get("k11")));
     let txn = TxnRequest { success: vec![RequestOp { request }], ..TxnRequest::default() };
     let (range, txn, ()) = tokio::try_join!(
-        async { anyhow::Ok(disk.kv().range(get("k10")).await?) },
+        async { anyhow::Ok(disk.kv().range(requests::get("k10")).await?) },
         async { anyhow::Ok(disk.kv().txn(txn).await?) },
         disk.serve_others_while(2),
     )?;
@@ -153,7 +150,7 @@ async fn a_get_does_not_probe_a_file_system_that_lacks_nowait() -> Result<()> {
     member.set_variable("LD_PRELOAD", library.display());
     cluster.restart(0).await?;
     for _ in 0..2 {
-        let answer = cluster.members[0].kv().await?.range(get("a")).await?;
+        let answer = cluster.members[0].kv().await?.range(requests::get("a")).await?;
         ensure!(answer.get_ref().decode_kvs()?[0].value == "cold value");
     }
     Ok(())

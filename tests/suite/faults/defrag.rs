@@ -4,13 +4,12 @@ use anyhow::{Context, Result, ensure};
 use futures_util::{TryStreamExt, stream};
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
-use kvd_api::pb::etcdserverpb::{
-    PutRequest, RangeRequest, SnapshotRequest, WatchCreateRequest, WatchRequest,
-};
+use kvd_api::pb::etcdserverpb::{PutRequest, SnapshotRequest, WatchCreateRequest, WatchRequest};
 use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::printed;
+use kvd_tests::requests;
 use tonic::{Code, Streaming};
 
 /// Number of keys, with 1 MiB each. Together they exceed the buffers between the member and a client.
@@ -108,7 +107,7 @@ async fn defrag_fails_rather_than_end_a_list_and_then_spares_watchers() -> Resul
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     let _watch = paused_watch(member).await?;
-    let range = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
+    let range = requests::range("k", "l");
     let mut list = member.kv().await?.range_stream(range).await?.into_inner();
     compact_a_secret(member)?;
     expect_blocked_defrag(member, "a list for 127.0.0.1:")?;

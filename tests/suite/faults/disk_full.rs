@@ -9,9 +9,9 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, MoveLeaderRequest, PutRequest,
-    RangeRequest,
 };
 use kvd_tests::cluster::Cluster;
+use kvd_tests::requests;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait;
 use rand::rngs::StdRng;
@@ -51,7 +51,7 @@ async fn put(cluster: &Cluster, member: usize, number: u64) -> Result<(), Status
 }
 
 async fn has(cluster: &Cluster, member: usize, number: u64) -> Result<()> {
-    let request = RangeRequest { key: key(number), ..RangeRequest::default() };
+    let request = requests::get(key(number));
     let response = cluster.members[member].kv().await?.range(request).await?;
     let kvs = response.into_inner().decode_kvs()?;
     let pair = kvs.first().with_context(|| format!("k{number} was acknowledged and is gone"))?;

@@ -6,17 +6,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, copy_dir};
-use kvd_tests::{printed, shim, wait};
+use kvd_tests::{printed, requests, shim, wait};
 use rand::RngCore;
 
 const SOON: Duration = Duration::from_secs(30);
 
 async fn get(cluster: &Cluster, member: usize, key: &str) -> Result<Option<Bytes>> {
-    let request =
-        RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..RangeRequest::default() };
+    let request = requests::get(key.to_owned());
     let response = cluster.members[member].kv().await?.range(request).await?;
     let kvs = response.into_inner().decode_kvs()?;
     Ok(kvs.first().map(|pair| pair.value.clone()))

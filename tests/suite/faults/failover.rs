@@ -5,12 +5,10 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kvd_client::{Client, GetOptions, PutOptions, Session, WatchOptions};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use rustix::process::Signal;
 use tokio::time::timeout;
-
-const SOON: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_through_a_follower_fails_when_the_leader_is_killed() -> Result<()> {
@@ -25,10 +23,10 @@ async fn no_request_through_a_follower_fails_when_the_leader_is_killed() -> Resu
         seed: 44,
         operations: 500,
         pause: Duration::ZERO,
-        patience: SOON,
+        patience: DEADLINE,
     };
     let running = Workload::start(&followers, &options)?;
-    let client = Client::builder(&followers).request_timeout(SOON).build()?;
+    let client = Client::builder(&followers).request_timeout(DEADLINE).build()?;
     let lease = client.lease_grant(600, 0).await?.id;
     running.progress(200).await?;
 
@@ -48,7 +46,7 @@ async fn no_request_through_a_follower_fails_when_the_leader_is_killed() -> Resu
 /// for a lock. Pings and time limits are longer than the test, so they cannot be what moves the client on.
 async fn client_leaves_the_leader(signal: Signal) -> Result<()> {
     let cluster = Cluster::start(3, &[]).await?;
-    let never = 10 * SOON;
+    let never = 10 * DEADLINE;
     let client = Client::builder(cluster.client_urls())
         .request_timeout(never)
         .keep_alive(never, never)
@@ -67,7 +65,7 @@ async fn client_leaves_the_leader(signal: Signal) -> Result<()> {
     let held = holder.lock("lock").await?;
     let lease = holder.lease();
     let waiting = tokio::spawn(async move { waiter.lock("lock").await });
-    wait::until("the waiter's key", SOON, || async {
+    wait::until("the waiter's key", DEADLINE, || async {
         ensure!(client.get("lock/", GetOptions::new().prefix()).await?.count == 2);
         Ok(())
     })
@@ -77,20 +75,20 @@ async fn client_leaves_the_leader(signal: Signal) -> Result<()> {
     cluster.members[leader].signal(signal)?;
     // One of three requests in a row goes to the leader.
     for _ in 0..3 {
-        timeout(SOON, client.get("key", GetOptions::new())).await??;
-        ensure!(timeout(SOON, client.lease_renew(lease)).await??.ttl == 600);
+        timeout(DEADLINE, client.get("key", GetOptions::new())).await??;
+        ensure!(timeout(DEADLINE, client.lease_renew(lease)).await??.ttl == 600);
     }
     let survivor = client.only(&cluster.members[(leader + 1) % 3].client_url())?;
     // A busy machine can cause further elections, in which a put may fail.
-    wait::until("a put", SOON, || async {
+    wait::until("a put", DEADLINE, || async {
         Ok(survivor.put("key", "value", PutOptions::new()).await?)
     })
     .await?;
     for watch in &mut watches {
-        ensure!(!timeout(SOON, watch.next()).await??.events.is_empty());
+        ensure!(!timeout(DEADLINE, watch.next()).await??.events.is_empty());
     }
-    timeout(SOON, held.unlock()).await??;
-    let _next = timeout(SOON, waiting).await???;
+    timeout(DEADLINE, held.unlock()).await??;
+    let _next = timeout(DEADLINE, waiting).await???;
     Ok(())
 }
 

@@ -1,16 +1,14 @@
 //! A firewall that admits only some of the connections between two members.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::{printed, wait};
+use kvd_tests::printed;
+use kvd_tests::wait::{self, DEADLINE};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-
-const SOON: Duration = Duration::from_secs(60);
 
 /// Forwards one connection to `target` for each of the `slots`, and closes all others.
 async fn forward(listener: TcpListener, target: String, slots: Arc<Semaphore>) {
@@ -37,10 +35,10 @@ async fn doctor_reports_a_link_that_lacks_one_of_its_four_connections() -> Resul
     let update = format!("kvctl member update m1 --peer-urls={url}");
     printed::at(&cluster.members[0], &update)?;
     // The restart closes the established connections.
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     cluster.spawn(0)?;
     for is_blocked in [true, false] {
-        wait::until("the verdict of doctor", SOON, || async {
+        wait::until("the verdict of doctor", DEADLINE, || async {
             ensure!(slots.available_permits() == 0);
             let output = cluster.members[1].kvctl(&["doctor"])?;
             let text = String::from_utf8([output.stdout, output.stderr].concat())?;

@@ -17,7 +17,7 @@ use kvd_api::pb::mvccpb::Event;
 use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::requests::put;
+use kvd_tests::requests::{self, put};
 use kvd_tests::wait::until;
 use prost::Message;
 use tonic::Streaming;
@@ -57,12 +57,7 @@ fn delete_all() -> DeleteRangeRequest {
 }
 
 async fn count(member: &Member) -> Result<usize> {
-    let request = RangeRequest {
-        key: "things/".into(),
-        range_end: "things0".into(),
-        count_only: true,
-        ..RangeRequest::default()
-    };
+    let request = RangeRequest { count_only: true, ..requests::range("things/", "things0") };
     let response = member.kv().await?.range(request).await?;
     Ok(usize::try_from(response.into_inner().count)?)
 }

@@ -3,18 +3,17 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary, copy_dir};
-use kvd_tests::{http, programs, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{http, programs};
 
-const SOON: Duration = Duration::from_secs(60);
 const VALUE: &str = "acknowledged";
 
 async fn put(member: &Member, key: &str, value: &str) -> Result<()> {
-    wait::until("a put succeeds", SOON, || async {
+    wait::until("a put succeeds", DEADLINE, || async {
         let put = member.kvctl(&["put", key, value])?;
         ensure!(put.status.success(), "{put:?}");
         Ok(())
@@ -23,7 +22,7 @@ async fn put(member: &Member, key: &str, value: &str) -> Result<()> {
 }
 
 async fn assert_has_value(member: &Member) -> Result<()> {
-    let value = wait::until("a get succeeds", SOON, || async {
+    let value = wait::until("a get succeeds", DEADLINE, || async {
         let get = member.kvctl(&["get", "k", "--print-value-only"])?;
         ensure!(get.status.success(), "{get:?}");
         Ok(String::from_utf8(get.stdout)?)
@@ -40,7 +39,7 @@ fn store(member: &Member) -> PathBuf {
 /// not been flushed.
 async fn log_value_and_kill(cluster: &mut Cluster, index: usize) -> Result<()> {
     let copy = cluster.folder().join("store");
-    cluster.members[index].terminate(SOON).await?;
+    cluster.members[index].terminate(DEADLINE).await?;
     copy_dir(&store(&cluster.members[index]), &copy)?;
     cluster.restart(index).await?;
     put(&cluster.members[index], "k", VALUE).await?;
@@ -69,7 +68,7 @@ fn assert_check(member: &Member, problem: Option<&str>) -> Result<()> {
 }
 
 async fn wait_for_page(member: &Member, path: &str, text: &str) -> Result<()> {
-    wait::until(text, SOON, || async {
+    wait::until(text, DEADLINE, || async {
         let page = http::get(&member.client_address(), path)?.body;
         ensure!(page.contains(text), "{page}");
         Ok(())
@@ -80,7 +79,7 @@ async fn wait_for_page(member: &Member, path: &str, text: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_in_doubt_says_so_and_waits_for_the_one_that_has_the_write() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
-    cluster.members[2].terminate(SOON).await?;
+    cluster.members[2].terminate(DEADLINE).await?;
     log_value_and_kill(&mut cluster, 1).await?;
     cluster.members[0].kill()?;
     damage(&cluster.members[1], |bytes, at| bytes.truncate(at))?;
@@ -107,7 +106,7 @@ async fn a_member_in_doubt_says_so_and_waits_for_the_one_that_has_the_write() ->
     assert_check(&cluster.members[1], Some("the write-ahead log is missing"))?;
     cluster.restart(1).await?;
     put(&cluster.members[1], "after", "1").await?;
-    cluster.equal_hashes(SOON).await.map(drop)
+    cluster.equal_hashes(DEADLINE).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,7 +116,7 @@ async fn a_single_member_that_has_lost_a_write_starts_only_by_force() -> Result<
     log_value_and_kill(&mut cluster, 0).await?;
     damage(&cluster.members[0], |bytes, at| bytes[at] ^= 1)?;
     cluster.spawn(0)?;
-    let status = cluster.members[0].wait_exit(SOON).await?;
+    let status = cluster.members[0].wait_exit(DEADLINE).await?;
     let log = cluster.members[0].log();
     ensure!(!status.success() && log.contains("--force-new-cluster"), "{log}");
     cluster.members[0].add_arguments(&["--force-new-cluster"]);
@@ -143,7 +142,7 @@ async fn older_members_catch_up_a_damaged_one() -> Result<()> {
 async fn catch_up_beside(program: &std::path::Path) -> Result<()> {
     let mut cluster = Cluster::start_program(Some(program), 3, &[]).await?;
     let follower = (cluster.leader().await? + 1) % 3;
-    cluster.members[follower].terminate(SOON).await?;
+    cluster.members[follower].terminate(DEADLINE).await?;
     cluster.members[follower].set_program(None);
     cluster.restart(follower).await?;
     log_value_and_kill(&mut cluster, follower).await?;
@@ -155,5 +154,5 @@ async fn catch_up_beside(program: &std::path::Path) -> Result<()> {
     cluster.restart(follower).await?;
     put(&cluster.members[follower], "after", "1").await?;
     assert_eq!(cluster.members[follower].metric("kvd_disk_wal_findings")?, 0.0);
-    cluster.equal_hashes(SOON).await.map(drop)
+    cluster.equal_hashes(DEADLINE).await.map(drop)
 }

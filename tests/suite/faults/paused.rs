@@ -4,20 +4,15 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::{
     LeaseTimeToLiveRequest, MoveLeaderRequest, PutRequest, RangeRequest,
 };
 use kvd_tests::cluster::Cluster;
-use kvd_tests::requests::put;
+use kvd_tests::requests::{self, put};
 use kvd_tests::wait;
 use rustix::process::Signal;
 use tonic::Code;
-
-fn get(key: &str) -> RangeRequest {
-    RangeRequest { key: Bytes::from(key.to_owned()), ..RangeRequest::default() }
-}
 
 /// Puts through `member` until a put is acknowledged.
 async fn put_soon(cluster: &Cluster, member: usize, request: PutRequest) -> Result<()> {
@@ -47,7 +42,7 @@ async fn a_leader_that_was_paused_never_answers_a_read_with_what_is_old() -> Res
         let mut reads = Vec::new();
         for _ in 0..16 {
             let mut kv = kv.clone();
-            reads.push(tokio::spawn(async move { kv.range(get("k")).await }));
+            reads.push(tokio::spawn(async move { kv.range(requests::get("k")).await }));
         }
         tokio::task::yield_now().await;
         cluster.members[leader].signal(Signal::CONT)?;
@@ -60,7 +55,7 @@ async fn a_leader_that_was_paused_never_answers_a_read_with_what_is_old() -> Res
             }
         }
         let now = wait::until("a read", Duration::from_secs(20), || async {
-            let response = cluster.members[leader].kv().await?.range(get("k")).await?;
+            let response = cluster.members[leader].kv().await?.range(requests::get("k")).await?;
             Ok(response.into_inner().decode_kvs()?)
         })
         .await?;
@@ -103,7 +98,7 @@ async fn without_a_quorum_requests_end_in_time_and_with_it_they_work_again() -> 
         (ended.err(), started.elapsed())
     };
     let read = async {
-        let ended = kv.range(get("k")).await;
+        let ended = kv.range(requests::get("k")).await;
         (ended.err(), started.elapsed())
     };
     let mut leases = LeaseClient::new(cluster.members[0].channel().await?);
@@ -124,14 +119,14 @@ async fn without_a_quorum_requests_end_in_time_and_with_it_they_work_again() -> 
         // machine.
         ensure!(took < Duration::from_secs(9), "the {what} took {took:?}");
     }
-    let serializable = RangeRequest { serializable: true, ..get("k") };
+    let serializable = RangeRequest { serializable: true, ..requests::get("k") };
     let mut kv = cluster.members[0].kv().await?;
     let kvs = kv.range(serializable).await?.into_inner().decode_kvs()?;
     assert_eq!(kvs[0].value, &b"before"[..]);
 
     cluster.restart(1).await?;
     put_soon(&cluster, 0, put("k", "after")).await?;
-    let kvs = kv.range(get("k")).await?.into_inner().decode_kvs()?;
+    let kvs = kv.range(requests::get("k")).await?.into_inner().decode_kvs()?;
     assert_eq!(kvs[0].value, &b"after"[..]);
     cluster.restart(2).await?;
     cluster.equal_hashes(Duration::from_secs(20)).await?;
@@ -159,12 +154,7 @@ async fn two_hundred_clients_of_one_member_leave_equal_members() -> Result<()> {
     for client in clients {
         client.await??;
     }
-    let all = RangeRequest {
-        key: Bytes::from_static(b"\0"),
-        range_end: Bytes::from_static(b"\0"),
-        count_only: true,
-        ..RangeRequest::default()
-    };
+    let all = RangeRequest { count_only: true, ..requests::all_keys() };
     for reader in &cluster.members {
         let count = reader.kv().await?.range(all.clone()).await?.into_inner().count;
         assert_eq!(count, (CLIENTS * PUTS) as i64, "on {}", reader.name());

@@ -2,18 +2,16 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
-use kvd_tests::{programs, wait};
+use kvd_tests::programs;
+use kvd_tests::wait::{self, DEADLINE};
 use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
-
-const SOON: Duration = Duration::from_secs(60);
 
 /// Returns the paths of all RPCs between members.
 fn peer_rpcs() -> Vec<String> {
@@ -99,10 +97,10 @@ async fn refused_members_outvote_nobody(programs: [Option<&Path>; 3]) -> Result<
             member.set_program(programs[place]);
             member.start(&initial)?;
         }
-        cluster.members[1].wait_ready(SOON).await?;
+        cluster.members[1].wait_ready(DEADLINE).await?;
     }
     // This line follows the first comparisons.
-    let log = wait::until("it waits for a quorum", SOON, || async {
+    let log = wait::until("it waits for a quorum", DEADLINE, || async {
         let log = cluster.members[0].log();
         ensure!(log.contains("cannot publish this member") || log.contains("found damage"));
         Ok(log)

@@ -1,15 +1,13 @@
 //! The backup also runs while the cluster follows another one. Its command waits for the protocol level.
 
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_client::{Client, PutOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
-use kvd_tests::{http, programs, wait};
-
-const SOON: Duration = Duration::from_secs(60);
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{http, programs};
 
 fn backed_up_revision(member: &Member) -> Result<i64> {
     let status = http::get(&member.client_address(), "/v1/backup")?.json()?;
@@ -20,7 +18,7 @@ fn backed_up_revision(member: &Member) -> Result<i64> {
 async fn write_to_backup(member: &Member) -> Result<i64> {
     let client = Client::builder([member.client_url()]).build()?;
     let revision = put(&client).await?;
-    wait::until("an upload", SOON, || async {
+    wait::until("an upload", DEADLINE, || async {
         ensure!(backed_up_revision(member)? >= revision);
         Ok(revision)
     })
@@ -44,7 +42,7 @@ async fn restored_ttl(command: &[&str]) -> Result<i64> {
         .output()?;
     ensure!(output.status.success(), "{output:?}");
     cluster.start_all().await?;
-    let client = Client::builder(cluster.client_urls()).build()?.with_timeout(SOON);
+    let client = Client::builder(cluster.client_urls()).build()?.with_timeout(DEADLINE);
     let lease = client.lease_time_to_live(7, true).await?;
     ensure!(lease.keys == ["lock"], "{lease:?}");
     Ok(lease.granted_ttl)
@@ -58,8 +56,8 @@ async fn backups_and_snapshots_of_a_copy_have_its_leases() -> Result<()> {
     let url = format!("file://{}", destination.path().display());
     let to = format!("--backup-to={url}");
     let mut cluster = Cluster::start(1, &[&follow, &to, "--backup-interval=100ms"]).await?;
-    let client = Client::builder(cluster.client_urls()).build()?.with_timeout(SOON);
-    wait::until("a backup", SOON, || write_to_backup(&cluster.members[0])).await?;
+    let client = Client::builder(cluster.client_urls()).build()?.with_timeout(DEADLINE);
+    wait::until("a backup", DEADLINE, || write_to_backup(&cluster.members[0])).await?;
     client.lease_grant(3600, 7).await?;
     client.put("lock", "", PutOptions::new().lease(7)).await?;
     write_to_backup(&cluster.members[0]).await?;
@@ -73,7 +71,7 @@ async fn backups_and_snapshots_of_a_copy_have_its_leases() -> Result<()> {
     old.compact(put(&old).await?, true).await?;
     cluster.restart(0).await?;
     let member = &cluster.members[0];
-    wait::until("a backup", SOON, || write_to_backup(member)).await?;
+    wait::until("a backup", DEADLINE, || write_to_backup(member)).await?;
     client.backup_now().await?;
     let file = cluster.folder().join("snapshot.db").display().to_string();
     let gap = Command::new(binary("kvutl")?)
@@ -84,7 +82,8 @@ async fn backups_and_snapshots_of_a_copy_have_its_leases() -> Result<()> {
         "{gap:?}"
     );
 
-    wait::until("the cutover", SOON, || async { Ok(client.take_over(true, false).await?) }).await?;
+    wait::until("the cutover", DEADLINE, || async { Ok(client.take_over(true, false).await?) })
+        .await?;
     client.give_back().await?;
     write_to_backup(member).await?;
     client.verify_backup().await?;
@@ -121,7 +120,7 @@ async fn the_protocol_level_rises_when_it_is_needed_and_all_members_have_confirm
     ensure!(level(&cluster.members[1])? == 0.0);
 
     cluster.restart(2).await?;
-    wait::until("level 1", SOON, || async {
+    wait::until("level 1", DEADLINE, || async {
         write_to_backup(&cluster.members[2]).await?;
         // A founder that was killed before its first flush asks for the newest level.
         ensure!(level(&cluster.members[2])? >= 1.0);
@@ -148,29 +147,29 @@ async fn an_older_member_keeps_the_level_down_and_is_refused_once_it_has_risen()
     let client = Client::builder([cluster.members[0].client_url()]).build()?;
     // The cluster follows no other one, but the gate comes first.
     let refusal = || async { client.finish_follow().await.err().context("a refusal") };
-    wait::until("the name of the old member", SOON, || async {
+    wait::until("the name of the old member", DEADLINE, || async {
         let refusal = refusal().await?.to_string();
         ensure!(refusal.contains("member \"m2\" supports level 0"), "{refusal}");
         Ok(())
     })
     .await?;
 
-    cluster.members[2].terminate(SOON).await?;
+    cluster.members[2].terminate(DEADLINE).await?;
     cluster.members[2].set_program(None);
     cluster.restart(2).await?;
-    wait::until("level 1", SOON, || async {
+    wait::until("level 1", DEADLINE, || async {
         let refusal = refusal().await?.to_string();
         ensure!(refusal.contains("has not taken over"), "{refusal}");
         Ok(())
     })
     .await?;
 
-    cluster.members[2].terminate(SOON).await?;
+    cluster.members[2].terminate(DEADLINE).await?;
     // The release cannot open format 3, so it makes its own store from the log.
     std::fs::remove_dir_all(cluster.members[2].data_dir().join("member/store"))?;
     cluster.members[2].set_program(Some(&released));
     cluster.spawn(2)?;
-    let status = cluster.members[2].wait_exit(SOON).await?;
+    let status = cluster.members[2].wait_exit(DEADLINE).await?;
     let log = cluster.members[2].log();
     ensure!(!status.success() && log.contains("update this member"), "{log}");
     put(&client).await.map(drop)

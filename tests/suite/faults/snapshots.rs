@@ -1,21 +1,20 @@
 //! Clients that ask for many snapshots or hashes, stop reading, or leave.
 
 use std::fs;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::try_join_all;
 use kvd_api::pb::etcdserverpb::{
-    CompactionRequest, HashKvRequest, PutRequest, RangeRequest, SnapshotRequest, SnapshotResponse,
+    CompactionRequest, HashKvRequest, PutRequest, SnapshotRequest, SnapshotResponse,
 };
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::requests;
 use kvd_tests::tmpfs::Tmpfs;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use rand::RngCore;
 use tonic::Streaming;
 
-const SOON: Duration = Duration::from_secs(60);
 /// Size of the store in MiB. It is more than the buffers between the member and a client hold.
 const STORE: u32 = 24;
 
@@ -55,7 +54,7 @@ async fn read_to_end(mut snapshot: Streaming<SnapshotResponse>) -> Result<usize>
 /// Compacts, and waits until the records are removed or a slow client holds them.
 async fn compact(member: &Member, revision: i64) -> Result<()> {
     let request = CompactionRequest { revision, physical: true };
-    tokio::time::timeout(SOON, member.kv().await?.compact(request)).await??;
+    tokio::time::timeout(DEADLINE, member.kv().await?.compact(request)).await??;
     Ok(())
 }
 
@@ -73,7 +72,7 @@ async fn a_client_that_pauses_delays_no_other_snapshot_and_no_compaction() -> Re
     let member = &cluster.members[0];
     fill(member).await?;
     let stalled = open(member).await?;
-    let next = tokio::time::timeout(SOON, open(member)).await??;
+    let next = tokio::time::timeout(DEADLINE, open(member)).await??;
     assert_eq!(copies(member)?, 0);
     ensure!(read_to_end(next).await? > (STORE as usize) << 20);
     compact(member, put_mebibyte(member, 0).await?).await?;
@@ -86,7 +85,7 @@ async fn a_stalled_range_stream_outlasts_a_compaction() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     fill(member).await?;
-    let range = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
+    let range = requests::range("k", "l");
     let mut kv = member.kv().await?.max_decoding_message_size(usize::MAX);
     let mut stalled = kv.range_stream(range).await?.into_inner();
     let revision = put_mebibyte(member, 9).await?;
@@ -127,7 +126,7 @@ async fn history_that_a_slow_client_has_held_raises_no_alarm_after_a_restart() -
     for number in 0..STORE {
         compact(member, put_mebibyte(member, number % 2).await?).await?;
     }
-    wait::until("the advice", SOON, || async {
+    wait::until("the advice", DEADLINE, || async {
         let advice = String::from_utf8(member.kvctl(&["doctor"])?.stdout)?;
         ensure!(advice.contains("is waiting for a slow client"), "{advice}");
         ensure!(!advice.contains("Delete"), "{advice}");
@@ -158,7 +157,7 @@ async fn history_that_waits_for_a_snapshot_does_not_fill_the_quota() -> Result<(
 
     // The quota holds for live data, also right after the compaction.
     drop(stalled);
-    wait::until("the end of the download", SOON, || async {
+    wait::until("the end of the download", DEADLINE, || async {
         ensure!(member.metric("kvd_client_memory_bytes")? == 0.0);
         Ok(())
     })
@@ -196,7 +195,7 @@ async fn a_full_member_sends_snapshots_but_lets_none_hold_back_a_compaction() ->
     ensure!(read_to_end(spared).await? > (STORE as usize) << 20);
     let slow = open(member).await?;
     compact(member, put_mebibyte(member, 0).await?).await?;
-    wait::until("the end of the stream", SOON, || async {
+    wait::until("the end of the stream", DEADLINE, || async {
         ensure!(member.log().contains("closed a slow client's stream"));
         Ok(())
     })

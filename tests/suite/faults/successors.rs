@@ -5,10 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::{programs, wait};
+use kvd_tests::programs;
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
-
-const SOON: Duration = Duration::from_secs(60);
 
 /// Returns the indexes of three members, in the order of their IDs.
 async fn order_by_id(cluster: &Cluster) -> Result<[usize; 3]> {
@@ -24,7 +23,7 @@ async fn order_by_id(cluster: &Cluster) -> Result<[usize; 3]> {
 /// Makes `leader` lead, and waits until all members reach each other and have the same log.
 async fn settle(cluster: &Cluster, leader: usize) -> Result<()> {
     cluster.move_leader(leader).await?;
-    wait::until("a quiet cluster", SOON, || async {
+    wait::until("a quiet cluster", DEADLINE, || async {
         let last = cluster.members[leader].status().await?.raft_index;
         for member in &cluster.members {
             ensure!(member.status().await?.raft_applied_index == last);
@@ -57,7 +56,7 @@ async fn next_leader(member: &Member, term: u64, deadline: Duration) -> Result<(
 async fn a_member_with_a_longer_election_timeout_leads_only_if_no_other_can() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     let [arbiter, first, second] = order_by_id(&cluster).await?;
-    cluster.members[arbiter].terminate(SOON).await?;
+    cluster.members[arbiter].terminate(DEADLINE).await?;
     // Its own timers end after the deadline of each election.
     cluster.members[arbiter].add_arguments(&["--election-timeout=50000"]);
     cluster.restart(arbiter).await?;
@@ -65,7 +64,7 @@ async fn a_member_with_a_longer_election_timeout_leads_only_if_no_other_can() ->
         settle(&cluster, first).await?;
         let term = cluster.members[first].status().await?.raft_term;
         cluster.members[first].signal(signal)?;
-        let (_, leads) = next_leader(&cluster.members[second], term, SOON / 2).await?;
+        let (_, leads) = next_leader(&cluster.members[second], term, DEADLINE / 2).await?;
         ensure!(leads, "the arbiter leads after {signal:?}");
         cluster.members[first].kill()?;
         cluster.restart(first).await?;
@@ -75,7 +74,7 @@ async fn a_member_with_a_longer_election_timeout_leads_only_if_no_other_can() ->
     let term = cluster.members[first].status().await?.raft_term;
     cluster.members[second].kill()?;
     cluster.members[first].signal(Signal::TERM)?;
-    ensure!(next_leader(&cluster.members[arbiter], term, SOON).await?.1);
+    ensure!(next_leader(&cluster.members[arbiter], term, DEADLINE).await?.1);
     Ok(())
 }
 
@@ -88,7 +87,7 @@ async fn this_build_and_a_release_vote_for_each_other_without_a_timeout() -> Res
         let [candidate, _, old] = order_by_id(&cluster).await?;
         for index in 0..3 {
             let member = &mut cluster.members[index];
-            member.terminate(SOON).await?;
+            member.terminate(DEADLINE).await?;
             let is_released = (index == candidate) == is_candidate_released;
             member.set_program(is_released.then_some(&release));
             // A voter that kept its lease would miss the deadline.
@@ -102,7 +101,7 @@ async fn this_build_and_a_release_vote_for_each_other_without_a_timeout() -> Res
         let term = cluster.members[old].status().await?.raft_term;
         cluster.members[old].kill()?;
         let candidate = &cluster.members[candidate];
-        ensure!(next_leader(candidate, term, SOON / 2).await? == (term + 1, true));
+        ensure!(next_leader(candidate, term, DEADLINE / 2).await? == (term + 1, true));
         ensure!(candidate.kvctl(&["put", "key", "value"])?.status.success());
     }
     Ok(())

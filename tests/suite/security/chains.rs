@@ -6,15 +6,15 @@ use std::fs;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::binary;
 use kvd_tests::pki::{Authority, Issued};
 use kvd_tests::ports::Port;
+use kvd_tests::programs;
 use kvd_tests::secure::Identity;
-use kvd_tests::{programs, wait};
+use kvd_tests::wait::{self, DEADLINE};
 use rcgen::ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DnType, GeneralSubtree, IsCa, Issuer,
@@ -25,8 +25,6 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
-
-const SOON: Duration = Duration::from_secs(60);
 
 type Oddity = fn(&mut CertificateParams);
 
@@ -158,7 +156,7 @@ async fn verdicts_of_ports(program: Option<&Path>, chains: &[Chain]) -> Result<V
     cluster.start_all().await?;
     let mut verdicts = vec![Vec::new(); chains.len()];
     for address in addresses {
-        wait::until("the port", SOON, || async {
+        wait::until("the port", DEADLINE, || async {
             ensure!(admits(&address, &ca, &chains[0]).await?);
             Ok(())
         })
@@ -237,7 +235,7 @@ async fn trusts(client: &Path, chain: &Chain) -> Result<bool> {
         .args(["--dial-timeout=60s", "--command-timeout=60s", "get", "a"])
         .stderr(Stdio::null())
         .spawn()?;
-    let verdict = tokio::time::timeout(SOON, async {
+    let verdict = tokio::time::timeout(DEADLINE, async {
         let (stream, _) = listener.accept().await?;
         Ok(TlsAcceptor::from(Arc::new(config)).accept(stream).await.is_ok())
     })

@@ -6,22 +6,20 @@ mod proxy;
 mod scenes;
 mod streams;
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_tests::process::Process;
 use kvd_tests::production::Production;
+use kvd_tests::requests;
 use kvd_tests::secure::Identity;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-const SOON: Duration = Duration::from_secs(60);
 const ALICE: &str = "kvctl certs user alice; kvctl user add alice:first; kvctl role add app
     kvctl role grant-permission app readwrite app/ --prefix; kvctl role grant-permission app write drop
     kvctl user grant-role alice app";
@@ -63,7 +61,7 @@ impl Client {
         stream.write_all(&[head.as_bytes(), body].concat()).await?;
         stream.flush().await?;
         let mut bytes = Vec::new();
-        tokio::time::timeout(SOON, stream.read_to_end(&mut bytes)).await??;
+        tokio::time::timeout(DEADLINE, stream.read_to_end(&mut bytes)).await??;
         let text = String::from_utf8_lossy(&bytes).into_owned();
         ensure!(text.starts_with(&format!("HTTP/1.1 {status}")), "{request}: {text}");
         let head = text.split_once("\r\n\r\n").context("a head")?.0.to_lowercase();
@@ -230,7 +228,7 @@ async fn ttl_keeps_one_lease_for_a_key_and_leaves_others_alone() -> Result<()> {
     let list = root.send(200, "GET app/a?prefix", b"").await?.json()?;
     production.run(&format!("kvctl put guest 1 --lease={}", list["kvs"][0]["lease"]))?;
     root.expect(&[(200, "PUT app/a?ttl=5s")]).await?;
-    wait::until("the key expires", SOON, || root.send(404, "GET app/a", b"")).await?;
+    wait::until("the key expires", DEADLINE, || root.send(404, "GET app/a", b"")).await?;
     root.expect(&[(200, "GET guest")]).await
 }
 
@@ -268,7 +266,7 @@ async fn random_keys_and_values_are_the_same_by_grpc() -> Result<()> {
         let most = if round % 10 == 0 { 150_000 } else { 20 };
         let value = random_bytes(&mut random, most);
         root.send(200, &format!("PUT {path}"), &value).await?;
-        let range = RangeRequest { key: key.clone().into(), ..RangeRequest::default() };
+        let range = requests::get(key.clone());
         assert_eq!(grpc.range(range).await?.get_ref().decode_kvs()?[0].value, value);
 
         let value = random_bytes(&mut random, most);
@@ -333,7 +331,7 @@ async fn a_watch_resumes_at_another_member_behind_any_event() -> Result<()> {
     const END: &str = "\"value\":\"end\",\"version\":1}";
     let production = Production::start(&[]).await?;
     let mut first = watch(&production, 0, "")?;
-    first.wait_log("id: ", SOON).await?;
+    first.wait_log("id: ", DEADLINE).await?;
     // The second transaction is long enough to be sent in pieces.
     production.run(
         r"for v in 1 $(head -c 200000 /dev/zero | tr '\0' x); do
@@ -341,12 +339,12 @@ async fn a_watch_resumes_at_another_member_behind_any_event() -> Result<()> {
           done
           kvctl del app/ --prefix; kvctl put app/z end",
     )?;
-    first.wait_log(END, SOON).await?;
+    first.wait_log(END, DEADLINE).await?;
     let whole = first.log();
     assert_eq!(changes(&whole).len(), 10);
     for id in fields(whole.split_once(END).context("the end")?.0, "id: ") {
         let mut resumed = watch(&production, 1, id)?;
-        resumed.wait_log(END, SOON).await?;
+        resumed.wait_log(END, DEADLINE).await?;
         let (_, rest) = whole.split_once(&format!("id: {id}\n")).context("the ID")?;
         ensure!(changes(&resumed.log()) == changes(rest), "behind {id}");
     }

@@ -1,14 +1,11 @@
 //! Passwords and tokens in flags, variables and the config file reach no log and no page.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::http;
 use kvd_tests::ports::Port;
 use kvd_tests::process::{Process, kvd};
-use kvd_tests::{http, wait};
-
-const SOON: Duration = Duration::from_secs(60);
+use kvd_tests::wait::{self, DEADLINE};
 
 #[tokio::test]
 async fn a_refused_start_repeats_no_secret() -> Result<()> {
@@ -49,7 +46,7 @@ async fn a_refused_start_repeats_no_secret() -> Result<()> {
     for command in commands {
         let line = format!("{command:?}");
         let mut process = Process::start(command, folder.path(), "log")?;
-        let status = process.wait_exit(SOON).await?;
+        let status = process.wait_exit(DEADLINE).await?;
         let log = process.log();
         ensure!(!status.success() && !log.is_empty(), "{line}: {status}");
         ensure!(!log.contains("hush"), "{line}: {log}");
@@ -86,7 +83,7 @@ async fn a_running_member_shows_no_secret() -> Result<()> {
     cluster.start_all().await?;
     let member = &cluster.members[0];
     let page = |path| http::get(&member.client_address(), path).map(|reply| reply.body);
-    wait::until("a failed backup", SOON, || async {
+    wait::until("a failed backup", DEADLINE, || async {
         ensure!(member.metric("kvd_backup_failures_total")? > 0.0);
         Ok(())
     })

@@ -11,6 +11,7 @@ use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::pki::{Authority, Issued, Leaf, Secret, Shift};
+use kvd_tests::requests;
 use kvd_tests::secure::Identity;
 use kvd_tests::wait;
 use rcgen::ExtendedKeyUsagePurpose;
@@ -76,7 +77,7 @@ impl Setup {
 
 async fn range(identity: &Identity, address: &str) -> Result<()> {
     let mut client = KvClient::new(identity.channel(address).await?);
-    let request = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+    let request = requests::get("k");
     tokio::time::timeout(PATIENCE, client.range(request)).await??;
     Ok(())
 }
@@ -285,7 +286,7 @@ async fn files_that_change_are_used_and_bad_ones_are_not() -> Result<()> {
     let address = cluster.members[0].client_address();
     let alice = setup.identity(&Leaf::new("alice", 50))?;
     let mut open = KvClient::new(alice.channel(&address).await?);
-    open.range(RangeRequest { key: "k".into(), ..RangeRequest::default() }).await?;
+    open.range(requests::get("k")).await?;
 
     // A new certificate is not used until its key is there.
     let fresh = setup.authority.issue(&Leaf::new("member", 2))?;
@@ -321,17 +322,14 @@ async fn files_that_change_are_used_and_bad_ones_are_not() -> Result<()> {
     let stream = alice.connect(&address).await?;
     let chain = stream.get_ref().1.peer_certificates().context("a certificate")?;
     ensure!(chain[0].as_ref() == pem_der(&fresh.cert)?, "the new certificate is shown");
-    open.range(RangeRequest { key: "k".into(), ..RangeRequest::default() })
-        .await
-        .context("open connections go on")?;
+    open.range(requests::get("k")).await.context("open connections go on")?;
 
     swap(&revoking)?;
     wait_log(&cluster, "closing a connection: its certificate is no longer").await?;
     wait::until("the end of the revoked client", PATIENCE, || {
         let mut open = open.clone();
         async move {
-            let answer =
-                open.range(RangeRequest { key: "k".into(), ..RangeRequest::default() }).await;
+            let answer = open.range(requests::get("k")).await;
             ensure!(answer.is_err(), "it is served");
             Ok(())
         }

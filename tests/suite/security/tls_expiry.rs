@@ -8,9 +8,9 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::pki::{Authority, Issued, Leaf, Secret, Shift};
 use kvd_tests::secure::Identity;
-use kvd_tests::{http, printed, shim, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{http, printed, shim};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Lifetime of the first certificates.
 const LIFETIME: Duration = Duration::from_secs(3600);
 const CLOSED: &str = "its certificate is no longer accepted";
@@ -50,7 +50,7 @@ impl Peers {
             }
             peers.secrets.push(secret);
             let leaf = Leaf {
-                valid: (Shift::Ago(PATIENCE), Shift::In(LIFETIME)),
+                valid: (Shift::Ago(DEADLINE), Shift::In(LIFETIME)),
                 ..Leaf::new("member", index as u64 + 1)
             };
             certificates.push(peers.install(index, &leaf, &[])?);
@@ -91,7 +91,7 @@ impl Peers {
 }
 
 async fn wait_log(member: &Member, text: &str) -> Result<()> {
-    wait::until(text, PATIENCE, || async {
+    wait::until(text, DEADLINE, || async {
         ensure!(member.log().contains(text), "{}", member.log());
         Ok(())
     })

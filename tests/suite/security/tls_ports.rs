@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::cluster_client::ClusterClient;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
-use kvd_api::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::pki::{Authority, Issued, Leaf};
@@ -223,7 +223,7 @@ async fn a_revoked_certificate_is_refused_on_every_port() -> Result<()> {
         let client = client.clone();
         async move {
             let mut kv = KvClient::new(identity.channel(&client).await?);
-            let request = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+            let request = requests::get("k");
             let answer = tokio::time::timeout(PATIENCE, kv.range(request));
             anyhow::Ok(answer.await??.into_inner().count)
         }
@@ -311,7 +311,7 @@ async fn members_join_over_https_with_certificates_that_are_let_in() -> Result<(
     .await?;
     put(&alice, &joining.client_address(), "after").await?;
     let mut kv = KvClient::new(alice.channel(&joining.client_address()).await?);
-    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
+    let all = requests::all_keys();
     let reply = kv.range(all).await?.into_inner();
     ensure!(reply.count == 2, "{reply:?}");
     Ok(())

@@ -6,19 +6,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
-use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::pki::{Authority, Issued, Leaf, Secret};
+use kvd_tests::requests;
 use kvd_tests::secure::Identity;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 const CHANGED: &str = "the TLS files have changed; new connections use them";
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Clients of each member. Each has its own connection.
 const CLIENTS: u32 = 12;
 /// Requests per second of all clients together, if the machine is fast enough.
@@ -90,7 +90,7 @@ async fn load(
             ..PutRequest::default()
         };
         client.put(put).await.with_context(|| format!("put {turn} at {address}"))?;
-        let range = RangeRequest { key: key.into(), ..RangeRequest::default() };
+        let range = requests::get(key);
         let reply =
             client.range(range).await.with_context(|| format!("get {turn} at {address}"))?;
         let pair = reply.into_inner().kvs.into_iter().next().context("the pair")?;
@@ -103,7 +103,7 @@ async fn load(
 
 /// Waits until both ports of every member have loaded change number `count`.
 async fn wait_taken(cluster: &Cluster, count: usize) -> Result<()> {
-    wait::until("the change of the files", PATIENCE, || async {
+    wait::until("the change of the files", DEADLINE, || async {
         for member in &cluster.members {
             let taken = member.log().matches(CHANGED).count();
             ensure!(taken >= 2 * count, "{} has {taken}", member.name());
@@ -116,7 +116,7 @@ async fn wait_taken(cluster: &Cluster, count: usize) -> Result<()> {
 /// Waits until the load has made `requests` more requests.
 async fn wait_load(done: &AtomicU64, requests: u64) -> Result<()> {
     let target = done.load(Ordering::Relaxed) + requests;
-    wait::until("the load", PATIENCE, || async {
+    wait::until("the load", DEADLINE, || async {
         let done = done.load(Ordering::Relaxed);
         ensure!(done >= target, "{done} of {target} requests");
         Ok(())
@@ -169,7 +169,7 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
     // This client never changes its certificate, and keeps a connection open.
     let late = Identity::new(&both, Some(&old_leaf))?;
     let mut late_client = KvClient::new(late.channel(&cluster.members[0].client_address()).await?);
-    late_client.range(RangeRequest { key: "k".into(), ..RangeRequest::default() }).await?;
+    late_client.range(requests::get("k")).await?;
 
     // First all trust both authorities. Then members and clients get new certificates. At last the
     // old authority is removed.
@@ -192,7 +192,7 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
     wait::until("the end of the old client", Duration::from_secs(10), || {
         let mut client = late_client.clone();
         async move {
-            let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+            let range = requests::get("k");
             let answer = client.range(range).await;
             ensure!(answer.is_err(), "it is still served");
             Ok(())
@@ -201,7 +201,7 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
     .await?;
     ensure!(removed.elapsed() < Duration::from_secs(10), "it took {:?}", removed.elapsed());
     let mut fresh = KvClient::new(late.channel(&cluster.members[0].client_address()).await?);
-    let refused = fresh.range(RangeRequest { key: "k".into(), ..RangeRequest::default() }).await;
+    let refused = fresh.range(requests::get("k")).await;
     ensure!(refused.is_err(), "a new connection of the old client is served");
     wait_load(&done, ENOUGH).await?;
 

@@ -9,14 +9,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::relay::Network;
-use kvd_tests::wait;
-
-/// Longest time for several elections on a busy machine.
-const DEADLINE: Duration = Duration::from_secs(60);
+use kvd_tests::requests;
+use kvd_tests::wait::{self, DEADLINE};
 
 /// Starts members with default flags in a network where an answer takes `round_trip`.
 async fn start(size: usize, round_trip: Duration) -> Result<(Cluster, Network)> {
@@ -43,7 +39,7 @@ async fn start_program(
 
 /// Does a linearizable read of `key`, which an acknowledged write has put.
 async fn get(cluster: &Cluster, member: usize, key: &str) -> Result<()> {
-    let request = RangeRequest { key: Bytes::from(key.to_owned()), ..RangeRequest::default() };
+    let request = requests::get(key.to_owned());
     let mut kv = cluster.members[member].kv().await?;
     let reply = kv.range(request).await?.into_inner();
     ensure!(reply.count == 1, "{key} is missing at member {member}");

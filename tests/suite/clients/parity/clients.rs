@@ -18,7 +18,7 @@ use kvd_api::pb::etcdserverpb::{
     WatchCreateRequest, WatchRequest,
 };
 use kvd_api::wire::WatchResponse;
-use kvd_tests::requests::put;
+use kvd_tests::requests::{self, put};
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
@@ -173,7 +173,7 @@ impl Work {
                 let mut events = watch(channel, key, "").await?;
                 kv.put(put(key, "")).await?;
                 keys.push(key.to_owned());
-                let get = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
+                let get = requests::get(key.to_owned());
                 assert_eq!(kv.range(get).await?.get_ref().count, 1, "a stale read");
                 ensure!(!events.message().await?.context("an event")?.events.is_empty());
             }
@@ -235,12 +235,10 @@ impl Work {
 /// Panics if a put of [`Work::Bulk`] lies between the first and last of `revisions`, and is not among them.
 async fn expect_all_events(kv: &mut KvClient<Channel>, revisions: &[i64]) -> Result<()> {
     let request = RangeRequest {
-        key: "bulk/".into(),
-        range_end: "bulk0".into(),
         keys_only: true,
         min_mod_revision: revisions[0],
         max_mod_revision: revisions[revisions.len() - 1],
-        ..RangeRequest::default()
+        ..requests::range("bulk/", "bulk0")
     };
     let pairs = kv.range(request).await?.get_ref().decode_kvs()?;
     let mut stored = Vec::from_iter(pairs.iter().map(|it| it.mod_revision));

@@ -16,7 +16,7 @@ use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::member::Member;
 use kvd_tests::programs::etcd;
 use kvd_tests::relay::Network;
-use kvd_tests::requests::put;
+use kvd_tests::requests::{self, put};
 use kvd_tests::{http, wait};
 
 use super::clients::Pace::{Paused, Quick, Slow};
@@ -135,12 +135,7 @@ async fn play(
         anyhow::Ok(ending.send_replace(true))
     };
     let (_, tallies) = tokio::try_join!(trouble, async { Ok(join_all(runs).await) })?;
-    let all = RangeRequest {
-        key: "a".into(),
-        range_end: "z".into(),
-        keys_only: true,
-        ..RangeRequest::default()
-    };
+    let all = RangeRequest { keys_only: true, ..requests::range("a", "z") };
     let pairs = kv.range(all).await?.get_ref().decode_kvs()?;
     let stored: HashSet<_> = pairs.into_iter().map(|pair| pair.key).collect();
     for key in tallies.iter().flat_map(|tally| &tally.keys) {

@@ -1,10 +1,10 @@
 //! The paths that each port serves, with and without the page.
 
 use anyhow::{Context, Result, ensure};
-use kvd_tests::browser::PATIENCE;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::http;
 use kvd_tests::ports::Port;
-use kvd_tests::{http, wait};
+use kvd_tests::wait::{self, DEADLINE};
 use serde_json::json;
 
 use super::{look, no_complaints, turn};
@@ -119,14 +119,14 @@ async fn a_quorum_loss_is_told_without_a_login() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     succeed(&cluster.members[0], "user add root:secret")?;
     succeed(&cluster.members[0], "auth enable")?;
-    cluster.members[0].terminate(PATIENCE).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     for member in &mut cluster.members[1..] {
         member.kill()?;
     }
     // The survivor has not seen the others since its start.
     cluster.spawn(0)?;
     let address = cluster.members[0].client_address();
-    wait::until("the refusal", PATIENCE, || async {
+    wait::until("the refusal", DEADLINE, || async {
         ensure!(http::get(&address, "/v1/members")?.status == 400);
         Ok(())
     })

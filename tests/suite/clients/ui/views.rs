@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvd_tests::browser::{Browser, PATIENCE, keys};
+use kvd_tests::browser::{Browser, keys};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use serde_json::json;
 
 use super::{call, encode, get, look, no_complaints, put, turn};
@@ -85,7 +85,7 @@ async fn every_view_shows_what_the_cluster_has() -> Result<()> {
 async fn the_findings_of_doctor(browser: &Browser, member: &Member) -> Result<()> {
     let (is_set, text) = run(member, "quota set /last --keys=1")?;
     ensure!(is_set, "{text}");
-    wait::until("the same findings", PATIENCE, || async {
+    wait::until("the same findings", DEADLINE, || async {
         let (_, text) = run(member, "doctor -w json")?;
         let findings = text.lines().flat_map(serde_json::from_str::<serde_json::Value>);
         let problems = Vec::from_iter(findings.map(|it| it["problem"].clone()));
@@ -476,7 +476,7 @@ async fn the_metrics(browser: &Browser, address: &str) -> Result<()> {
             "{keys}?.querySelectorAll('.line[d^=M]').length === 3 && {keys}.querySelector('time')"
         ))
         .await?;
-    wait::until("the busiest prefix", PATIENCE, || async {
+    wait::until("the busiest prefix", DEADLINE, || async {
         put(address, "/metrics/a/b", "x")?;
         let text = browser.eval("document.querySelector('.busiest').innerText")?;
         ensure!(text.to_string().contains("/metrics/a/"), "{text}");

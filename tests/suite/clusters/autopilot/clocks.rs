@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::shim;
+use kvd_tests::wait::DEADLINE;
 use rustix::process::Signal;
 
-use super::set::{SOON, Set, has, id_of, put};
+use super::set::{Set, has, id_of, put};
 
 /// Removes members that do not answer for six seconds. A busy machine can keep one waiting for two.
 const POLICY: [&str; 3] = [
@@ -53,7 +54,7 @@ async fn wall_clocks_that_jump_change_nothing() -> Result<()> {
     set.members[2].kill()?;
     std::fs::remove_dir_all(set.members[2].data_dir())?;
     set.start(2)?;
-    set.members[2].wait_ready(SOON).await?;
+    set.members[2].wait_ready(DEADLINE).await?;
     let after = set.wait_members(0, &ALL).await?;
     for name in ["db-0", "db-1"] {
         ensure!(id_of(&after, name)? == id_of(&before, name)?, "{after:?}");
@@ -63,7 +64,7 @@ async fn wall_clocks_that_jump_change_nothing() -> Result<()> {
     }
     // Each member logs its end with the time of its own clock.
     for (index, year) in ["206", "201"].into_iter().enumerate() {
-        set.members[index].terminate(SOON).await?;
+        set.members[index].terminate(DEADLINE).await?;
         let log = set.members[index].log();
         let jumped = log.contains(&format!("\"ts\":\"{year}"));
         ensure!(jumped, "the clock has not jumped: {log}");
@@ -155,10 +156,10 @@ async fn monotonic_clocks_that_differ_after_each_start_change_nothing() -> Resul
     let before = set.wait_members(0, &ALL).await?;
     // Each member starts again with the clock of another one, ahead of its own or behind it.
     for member in 0..3 {
-        set.members[member].terminate(SOON).await?;
+        set.members[member].terminate(DEADLINE).await?;
         under(&mut set, member, &clocks[(member + 1) % 3]);
         set.start(member)?;
-        set.members[member].wait_ready(SOON).await?;
+        set.members[member].wait_ready(DEADLINE).await?;
         put(&set.members[member], &format!("after {member}")).await?;
     }
     let after = set.wait_members(0, &ALL).await?;

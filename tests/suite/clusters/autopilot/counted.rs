@@ -4,10 +4,10 @@
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::ports::Port;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 
-use super::set::{SOON, Set, has, id_of, put};
+use super::set::{Set, has, id_of, put};
 use super::wanted::Wanted;
 
 const NAMES: [&str; 5] = ["alpha", "beta", "gamma", "delta", "epsilon"];
@@ -43,7 +43,7 @@ async fn members_without_numbers_or_names_are_found_and_counted() -> Result<()> 
     set.members[2].kill()?;
     set.show(&[0, 1, 3])?;
     set.start(3)?;
-    set.members[3].wait_ready(SOON).await?;
+    set.members[3].wait_ready(DEADLINE).await?;
     let moved = set.wait_members(0, &["alpha", "beta", "delta"]).await?;
     ensure!(has(&set.members[3], "before").await?);
     ensure!(id_of(&moved, "beta")? == id_of(&first, "beta")?);
@@ -52,18 +52,18 @@ async fn members_without_numbers_or_names_are_found_and_counted() -> Result<()> 
     // members are wanted.
     set.show(&[0, 1, 2, 3])?;
     set.start(2)?;
-    let ended = set.members[2].wait_exit(SOON).await?;
+    let ended = set.members[2].wait_exit(DEADLINE).await?;
     ensure!(ended.success(), "{ended}: {}", set.members[2].log());
     set.start(2)?;
     set.wait_reason(2, "joining", "3 members are wanted, and as many answer").await?;
     wanted.set(4);
-    set.members[2].wait_ready(SOON).await?;
+    set.members[2].wait_ready(DEADLINE).await?;
     let four = set.wait_members(0, &["alpha", "beta", "delta", "gamma"]).await?;
 
     // A member that stops while all are wanted stays in the cluster.
-    set.members[1].terminate(SOON).await?;
+    set.members[1].terminate(DEADLINE).await?;
     set.start(1)?;
-    set.members[1].wait_ready(SOON).await?;
+    set.members[1].wait_ready(DEADLINE).await?;
     let again = set.wait_members(0, &["alpha", "beta", "delta", "gamma"]).await?;
     ensure!(again == four, "{again:?}, not {four:?}");
 
@@ -79,14 +79,14 @@ async fn members_without_numbers_or_names_are_found_and_counted() -> Result<()> 
         .collect();
     std::fs::write(set.names_file(), places.join("\n"))?;
     set.start(1)?;
-    set.members[1].wait_ready(SOON).await?;
+    set.members[1].wait_ready(DEADLINE).await?;
     let again = set.wait_members(0, &["alpha", "beta", "delta", "gamma"]).await?;
     ensure!(again == four, "{again:?}, not {four:?}");
 
     // There are two more members than wanted. Those that stop leave, until the wanted number is
     // left.
     wanted.set(2);
-    wait::until("all know", SOON, || async {
+    wait::until("all know", DEADLINE, || async {
         let status = set.status(1)?;
         ensure!(status["desired_replicas"] == 2, "{status:#}");
         Ok(())
@@ -95,15 +95,15 @@ async fn members_without_numbers_or_names_are_found_and_counted() -> Result<()> 
     set.members[0].signal(Signal::TERM)?;
     set.members[3].signal(Signal::TERM)?;
     for index in [0, 3] {
-        let ended = set.members[index].wait_exit(SOON).await?;
+        let ended = set.members[index].wait_exit(DEADLINE).await?;
         ensure!(ended.success(), "{ended}: {}", set.members[index].log());
     }
     set.wait_members(1, &["beta", "gamma"]).await?;
     put(&set.members[2], "after").await?;
     ensure!(has(&set.members[1], "after").await?);
-    set.members[2].terminate(SOON).await?;
+    set.members[2].terminate(DEADLINE).await?;
     set.start(2)?;
-    set.members[2].wait_ready(SOON).await?;
+    set.members[2].wait_ready(DEADLINE).await?;
     set.wait_members(1, &["beta", "gamma"]).await?;
     Ok(())
 }

@@ -2,14 +2,14 @@
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::member::READY;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 
-use super::set::{SOON, Set, has, id_of, put};
+use super::set::{Set, has, id_of, put};
 
 /// Kills a member as soon as its log has `line`.
 async fn kill_at(set: &mut Set, index: usize, line: &str) -> Result<()> {
-    wait::until(line, SOON, || async {
+    wait::until(line, DEADLINE, || async {
         let log = set.members[index].log();
         ensure!(log.contains(line), "{log}");
         Ok(())
@@ -21,13 +21,14 @@ async fn kill_at(set: &mut Set, index: usize, line: &str) -> Result<()> {
 /// Starts a member as an orchestrator would: once more if it ends because it was removed.
 async fn come_back(set: &mut Set, index: usize) -> Result<()> {
     set.start(index)?;
-    let Err(first) = set.members[index].wait_ready(SOON).await else {
+    let Err(first) = set.members[index].wait_ready(DEADLINE).await else {
         return Ok(());
     };
-    let ended = set.members[index].wait_exit(SOON).await.with_context(|| format!("{first:#}"))?;
+    let ended =
+        set.members[index].wait_exit(DEADLINE).await.with_context(|| format!("{first:#}"))?;
     ensure!(ended.success(), "{ended}: {}", set.members[index].log());
     set.start(index)?;
-    set.members[index].wait_ready(SOON).await
+    set.members[index].wait_ready(DEADLINE).await
 }
 
 #[tokio::test]
@@ -49,7 +50,7 @@ async fn a_member_killed_at_each_step_of_joining_gets_there() -> Result<()> {
         kill_at(&mut set, 3, line).await?;
         // The member must join with the state that is on its disk.
         set.start(3)?;
-        let ready = set.members[3].wait_ready(SOON).await;
+        let ready = set.members[3].wait_ready(DEADLINE).await;
         ready.with_context(|| format!("killed at {line:?}"))?;
         // Lose the disk, perhaps before the member has a vote. The next round begins with an empty
         // one.
@@ -57,7 +58,7 @@ async fn a_member_killed_at_each_step_of_joining_gets_there() -> Result<()> {
         std::fs::remove_dir_all(set.members[3].data_dir())?;
     }
     set.start(3)?;
-    set.members[3].wait_ready(SOON).await?;
+    set.members[3].wait_ready(DEADLINE).await?;
     set.wait_members(0, &["db-0", "db-1", "db-2", "db-3"]).await?;
     Ok(())
 }
@@ -88,7 +89,7 @@ async fn killed_while_leaving(rounds: &[[&str; 2]]) -> Result<()> {
     for lines in rounds {
         let before = set.wait_members(0, &all).await?;
         let last = format!("{:x}", id_of(&before, "db-4")?);
-        wait::until("db-4 leads", SOON, || async {
+        wait::until("db-4 leads", DEADLINE, || async {
             let status = set.status(4)?;
             if status["leader"] != last {
                 // Only the current leader does this. If none of them is, the next round tries
@@ -142,14 +143,14 @@ async fn a_member_removed_before_its_first_contact_joins_anew() -> Result<()> {
     let removed = set.members[0].kvctl(&["member", "remove", &format!("{id:x}")])?;
     ensure!(removed.status.success(), "{removed:?}");
     set.start(1)?;
-    let ended = set.members[1].wait_exit(SOON).await?;
+    let ended = set.members[1].wait_exit(DEADLINE).await?;
     let log = set.members[1].log();
     ensure!(ended.success(), "{ended}: {log}");
     ensure!(log.contains("permanently removed from the cluster"), "{log}");
     let listen = set.members[1].peer_url();
     set.members[1].add_arguments(&["--listen-peer-urls", &listen]);
     set.start(1)?;
-    set.members[1].wait_ready(SOON).await?;
+    set.members[1].wait_ready(DEADLINE).await?;
     let both = set.wait_members(0, &["db-0", "db-1"]).await?;
     ensure!(id_of(&both, "db-1")? != id, "{both:?}");
     Ok(())

@@ -18,15 +18,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::MemberRemoveRequest;
 use kvd_base::seed::env_number;
+use kvd_tests::http;
 use kvd_tests::member::{binary, copy_dir};
-use kvd_tests::{http, wait};
+use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use set::{SOON, Set, has, id_of, list, put};
+use set::{Set, has, id_of, list, put};
 
 fn copy(from: &std::path::Path, to: &std::path::Path) -> Result<()> {
     let status = std::process::Command::new("cp").arg("-a").arg(from).arg(to).status()?;
@@ -72,7 +73,7 @@ async fn a_raced_bootstrap_always_makes_one_cluster() -> Result<()> {
             }
         }
         for member in &mut set.members {
-            let ready = member.wait_ready(SOON).await;
+            let ready = member.wait_ready(DEADLINE).await;
             ready.with_context(|| format!("run {run}, seed {seed}"))?;
         }
         let mut clusters = Vec::new();
@@ -102,7 +103,7 @@ async fn a_member_that_lost_its_disk_comes_back_as_another() -> Result<()> {
     let kept = set.folder.path().join("kept");
     std::fs::rename(&data, &kept)?;
     set.start(2)?;
-    set.members[2].wait_ready(SOON).await?;
+    set.members[2].wait_ready(DEADLINE).await?;
     let after = set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
     ensure!(id_of(&after, "db-2")? != lost, "{after:?}");
     ensure!(has(&set.members[2], "before").await?);
@@ -113,10 +114,10 @@ async fn a_member_that_lost_its_disk_comes_back_as_another() -> Result<()> {
     std::fs::remove_dir_all(&data)?;
     std::fs::rename(&kept, &data)?;
     set.start(2)?;
-    let ended = set.members[2].wait_exit(SOON).await?;
+    let ended = set.members[2].wait_exit(DEADLINE).await?;
     ensure!(ended.success(), "{ended}: {}", set.members[2].log());
     set.start(2)?;
-    set.members[2].wait_ready(SOON).await?;
+    set.members[2].wait_ready(DEADLINE).await?;
     ensure!(set.members[2].log().contains("set aside"), "{}", set.members[2].log());
     ensure!(data.join("member.removed").is_dir());
     let last = set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
@@ -136,18 +137,18 @@ async fn a_member_with_an_older_copy_of_its_disk_joins_anew() -> Result<()> {
     let copy = set.folder.path().join("copy");
     copy_dir(&data, &copy)?;
     set.start(2)?;
-    set.members[2].wait_ready(SOON).await?;
+    set.members[2].wait_ready(DEADLINE).await?;
     put(&set.members[2], "since").await?;
     set.members[2].kill()?;
     std::fs::remove_dir_all(&data)?;
     copy_dir(&copy, &data)?;
 
     set.start(2)?;
-    let ended = set.members[2].wait_exit(SOON).await?;
+    let ended = set.members[2].wait_exit(DEADLINE).await?;
     let log = set.members[2].log();
     ensure!(!ended.success() && log.contains("an older copy"), "{ended}: {log}");
     set.start(2)?;
-    set.members[2].wait_ready(SOON).await?;
+    set.members[2].wait_ready(DEADLINE).await?;
     let after = set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
     ensure!(id_of(&after, "db-2")? != restored, "{after:?}");
     ensure!(has(&set.members[2], "since").await?);
@@ -171,7 +172,7 @@ async fn a_member_that_comes_while_the_quorum_is_lost_waits_and_says_so() -> Res
     ensure!(health.status == 503 && health.body.contains("not a member yet"), "{health:?}");
     ensure!(http::get(&set.members[2].client_address(), "/livez")?.status == 200);
     set.start(1)?;
-    set.members[2].wait_ready(SOON).await?;
+    set.members[2].wait_ready(DEADLINE).await?;
     set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
 
     // Checks the three output formats. Followers must report the same as the leader.
@@ -218,13 +219,13 @@ async fn two_members_with_one_name_and_foreign_disks_are_refused() -> Result<()>
     set.members[2].add_arguments(&["--initial-cluster-token=third"]);
     set.start(2)?;
     set.wait_reason(2, "refused", "with the token").await?;
-    set.members[2].terminate(SOON).await?;
+    set.members[2].terminate(DEADLINE).await?;
 
     std::fs::remove_dir_all(&data)?;
     std::fs::rename(&aside, &data)?;
     set.members[2].add_arguments(&["--initial-cluster-token=test"]);
     set.start(2)?;
-    set.members[2].wait_ready(SOON).await?;
+    set.members[2].wait_ready(DEADLINE).await?;
     let after = set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
     ensure!(before == after, "{before:?}, not {after:?}");
     Ok(())
@@ -237,18 +238,18 @@ async fn who_stops_for_good_leaves_and_who_restarts_does_not() -> Result<()> {
     set.start_all(3).await?;
     put(&set.members[0], "before").await?;
     let three = set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
-    set.members[2].terminate(SOON).await?;
+    set.members[2].terminate(DEADLINE).await?;
     set.start(2)?;
-    set.members[2].wait_ready(SOON).await?;
+    set.members[2].wait_ready(DEADLINE).await?;
     ensure!(set.wait_members(0, &["db-0", "db-1", "db-2"]).await? == three, "a restart");
 
     // No member leaves while the number of replicas cannot be read.
     std::fs::write(set.replicas_file(), "three")?;
-    set.members[2].terminate(SOON).await?;
+    set.members[2].terminate(DEADLINE).await?;
     set.start(2)?;
-    set.members[2].wait_ready(SOON).await?;
+    set.members[2].wait_ready(DEADLINE).await?;
     ensure!(set.wait_members(0, &["db-0", "db-1", "db-2"]).await? == three, "unreadable");
-    wait::until("the reason", SOON, || async {
+    wait::until("the reason", DEADLINE, || async {
         let status = set.status(0)?;
         let error = status["desired_error"].as_str().unwrap_or_default();
         ensure!(error.contains("is not a number of members"), "{status:#}");
@@ -261,7 +262,7 @@ async fn who_stops_for_good_leaves_and_who_restarts_does_not() -> Result<()> {
     set.members[1].signal(Signal::TERM)?;
     set.members[2].signal(Signal::TERM)?;
     for index in [1, 2] {
-        let ended = set.members[index].wait_exit(SOON).await?;
+        let ended = set.members[index].wait_exit(DEADLINE).await?;
         ensure!(ended.success(), "{ended}: {}", set.members[index].log());
     }
     set.wait_members(0, &["db-0"]).await?;
@@ -297,14 +298,14 @@ async fn the_dead_are_removed_by_the_policy_and_never_below_the_quorum() -> Resu
     // Autopilot keeps two members, because one alone could not survive any loss.
     set.members[1].kill()?;
     set.start(1)?;
-    set.members[1].wait_ready(SOON).await?;
+    set.members[1].wait_ready(DEADLINE).await?;
     set.wait_members(0, &["db-0", "db-1"]).await?;
     // The member comes back with its disk, learns that it was removed, and joins as a new member at
     // the next start.
     set.start(2)?;
-    ensure!(set.members[2].wait_exit(SOON).await?.success());
+    ensure!(set.members[2].wait_exit(DEADLINE).await?.success());
     set.start(2)?;
-    set.members[2].wait_ready(SOON).await?;
+    set.members[2].wait_ready(DEADLINE).await?;
     set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
     Ok(())
 }
@@ -316,7 +317,7 @@ async fn a_removed_member_joins_anew_when_it_is_started() -> Result<()> {
     set.start_all(3).await?;
     let before = set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
     let id = id_of(&before, "db-1")?;
-    wait::until("the removal", SOON, || async {
+    wait::until("the removal", DEADLINE, || async {
         let mut client = set.members[0].cluster().await?;
         match client.member_remove(MemberRemoveRequest { id }).await {
             Err(error) if error.code() != tonic::Code::NotFound => Err(error.into()),
@@ -324,9 +325,9 @@ async fn a_removed_member_joins_anew_when_it_is_started() -> Result<()> {
         }
     })
     .await?;
-    ensure!(set.members[1].wait_exit(SOON).await?.success());
+    ensure!(set.members[1].wait_exit(DEADLINE).await?.success());
     set.start(1)?;
-    set.members[1].wait_ready(SOON).await?;
+    set.members[1].wait_ready(DEADLINE).await?;
     let after = set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
     ensure!(id_of(&after, "db-1")? != id);
     Ok(())

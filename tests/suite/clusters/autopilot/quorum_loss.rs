@@ -8,10 +8,11 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use kvd_tests::printed;
 use kvd_tests::process::Process;
-use kvd_tests::{printed, wait};
+use kvd_tests::wait::{self, DEADLINE};
 
-use super::set::{SOON, Set, has, put};
+use super::set::{Set, has, put};
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const RUNBOOK: &str = include_str!("../../../../docs/incidents.md");
@@ -51,7 +52,7 @@ async fn empty_members_join_the_survivor_and_never_act_on_its_flag() -> Result<(
     all_have_the_key(&set).await?;
     set.members[0].kill()?;
     set.start(0)?;
-    set.members[0].wait_ready(SOON).await?;
+    set.members[0].wait_ready(DEADLINE).await?;
     ensure!(set.members[0].log().contains("--force-new-cluster is ignored"));
     all_have_the_key(&set).await
 }
@@ -108,7 +109,7 @@ async fn run(set: &mut Set, line: &str) -> Result<String> {
     let mut shell = printed::shell(&script)?;
     shell.env("PODS", set.folder.path());
     let process = Process::start(shell, set.folder.path(), "operator.log")?;
-    let ended = wait::until(line, 2 * SOON, || {
+    let ended = wait::until(line, 2 * DEADLINE, || {
         let recreated = (0..3).try_for_each(|index| recreate_pod(set, index));
         let log = process.log();
         async move {
@@ -121,7 +122,7 @@ async fn run(set: &mut Set, line: &str) -> Result<String> {
 
 /// Checks what `doctor` says at the survivor, and why an empty member waits.
 async fn check_advice(set: &Set, recover: &str) -> Result<()> {
-    wait::until("the advice", SOON, || async {
+    wait::until("the advice", DEADLINE, || async {
         let findings = printed::at(&set.members[2], "! kvctl doctor 2>&1")?;
         ensure!(printed::command(&findings, "deploy/")? == recover, "{findings}");
         ensure!(findings.matches("only a cluster that has a quorum").count() == 2, "{findings}");

@@ -1,9 +1,9 @@
 //! A set that has lost all its disks restores its backup.
 
 use anyhow::{Result, ensure};
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 
-use super::set::{SOON, Set, has, put};
+use super::set::{Set, has, put};
 
 const NAMES: [&str; 3] = ["db-0", "db-1", "db-2"];
 
@@ -16,7 +16,7 @@ fn restorers(set: &Set) -> Vec<&str> {
 /// Deletes all disks after a full backup, and adds `flags` for the next start.
 async fn back_up_and_lose(set: &mut Set, flags: &[&str]) -> Result<()> {
     for command in ["now", "verify"] {
-        wait::until("a backup", SOON, || async {
+        wait::until("a backup", DEADLINE, || async {
             let output = set.members[0].kvctl(&["backup", command])?;
             ensure!(output.status.success(), "{output:?}");
             Ok(())
@@ -42,7 +42,7 @@ async fn an_owner_waits_for_the_destination_and_restores_only_its_own_history() 
     (0..3).try_for_each(|index| set.start(index))?;
     set.wait_reason(0, "refused", "the backup may have").await?;
     std::fs::create_dir(destination)?;
-    set.members[0].wait_ready(SOON).await?;
+    set.members[0].wait_ready(DEADLINE).await?;
     for (key, next_owner) in [("a1", "b"), ("b1", "a"), ("a2", "a")] {
         put(&set.members[0], key).await?;
         back_up_and_lose(&mut set, &["--backup-owner", next_owner]).await?;
@@ -68,7 +68,7 @@ async fn one_founder_restores_and_a_member_that_loses_its_disk_does_not() -> Res
     set.members[0].kill()?;
     std::fs::remove_dir_all(set.members[0].data_dir())?;
     set.start(0)?;
-    set.members[0].wait_ready(SOON).await?;
+    set.members[0].wait_ready(DEADLINE).await?;
     for member in &set.members {
         ensure!(has(member, "saved").await? && has(member, "later").await?);
     }

@@ -3,12 +3,13 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use kvd_tests::http;
 use kvd_tests::pki::{Authority, Leaf, Secret};
-use kvd_tests::{http, wait};
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::set::{SOON, Set};
+use super::set::Set;
 
 /// `kvctl` with the flags that give it access.
 struct Admin {
@@ -35,7 +36,7 @@ impl Admin {
 
     /// Waits until exactly these members are healthy voters, and returns their IDs.
     async fn settled(&self, set: &Set, at: usize, names: &[&str]) -> Result<Vec<String>> {
-        wait::until("the members", SOON, || async {
+        wait::until("the members", DEADLINE, || async {
             let status = self.status(set, at)?;
             let mut members: Vec<(String, String)> = Vec::new();
             for member in status["members"].as_array().context("members")? {
@@ -51,12 +52,14 @@ impl Admin {
     }
 
     async fn put(&self, set: &Set, at: usize, key: &str) -> Result<()> {
-        wait::until("a write", SOON, || async { self.run(set, at, &["put", key, "v"]).map(drop) })
-            .await
+        wait::until("a write", DEADLINE, || async {
+            self.run(set, at, &["put", key, "v"]).map(drop)
+        })
+        .await
     }
 
     async fn has(&self, set: &Set, at: usize, key: &str) -> Result<bool> {
-        let value = wait::until("a read", SOON, || async {
+        let value = wait::until("a read", DEADLINE, || async {
             self.run(set, at, &["get", key, "--print-value-only"])
         })
         .await?;
@@ -73,19 +76,19 @@ impl Admin {
         set.want(4)?;
         set.show(&[0, 1, 2, 3])?;
         set.start(3)?;
-        set.members[3].wait_ready(SOON).await?;
+        set.members[3].wait_ready(DEADLINE).await?;
         let grown = self.settled(set, 0, &four).await?;
         ensure!(self.has(set, 3, "before").await?, "db-3 has joined");
 
         set.members[2].kill()?;
         std::fs::remove_dir_all(set.members[2].data_dir())?;
         set.start(2)?;
-        set.members[2].wait_ready(SOON).await?;
+        set.members[2].wait_ready(DEADLINE).await?;
         let healed = self.settled(set, 1, &four).await?;
         ensure!(healed[2] != before[2] && healed[3] == grown[3], "{healed:?}");
         ensure!(self.has(set, 2, "before").await?, "db-2 is back");
 
-        wait::until("db-3 leads", SOON, || async {
+        wait::until("db-3 leads", DEADLINE, || async {
             let status = self.status(set, 3)?;
             if status["leader"] != healed[3] {
                 // Only the current leader does this; the others refuse.
@@ -99,7 +102,7 @@ impl Admin {
         .await?;
         set.want(3)?;
         set.members[3].signal(Signal::TERM)?;
-        let ended = set.members[3].wait_exit(SOON).await?;
+        let ended = set.members[3].wait_exit(DEADLINE).await?;
         ensure!(ended.success(), "{ended}: {}", set.members[3].log());
         self.settled(set, 0, &three).await?;
         self.put(set, 2, "after").await?;
@@ -174,7 +177,7 @@ async fn members_with_tls_on_both_ports_join_heal_and_leave() -> Result<()> {
     set.members[4].use_tls(false, true);
     set.show(&[0, 1, 2, 4])?;
     set.start(4)?;
-    wait::until("it is seen that nobody answers", SOON, || async {
+    wait::until("it is seen that nobody answers", DEADLINE, || async {
         let status = set.status(4)?;
         let processes = status["seen"].as_array().context("seen")?;
         let is_refused =
@@ -225,7 +228,7 @@ async fn members_of_a_cluster_with_users_join_heal_and_leave() -> Result<()> {
     let reply = http::post(&set.members[0].client_address(), "/v3/auth/authenticate", &who)?;
     let token = reply.json()?["token"].as_str().unwrap_or_default().to_owned();
     ensure!(!token.is_empty(), "{reply:?}");
-    wait::until("the token counts there too", SOON, || async {
+    wait::until("the token counts there too", DEADLINE, || async {
         let reply = http::request_with(
             &address,
             "POST",

@@ -1,18 +1,14 @@
 //! A set of members, and the file that replaces the name server.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::{Member as Record, MemberListRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::{Member as Record, MemberListRequest};
 use kvd_tests::member::Member;
-use kvd_tests::{http, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{http, requests};
 use serde_json::Value;
 use tempfile::TempDir;
-
-/// Longest time until any condition is met.
-pub const SOON: Duration = Duration::from_secs(60);
 
 /// Members `db-0`, `db-1`, … of one set.
 pub struct Set {
@@ -91,7 +87,7 @@ impl Set {
             self.start(index)?;
         }
         for member in &mut self.members[..count] {
-            member.wait_ready(SOON).await?;
+            member.wait_ready(DEADLINE).await?;
         }
         Ok(())
     }
@@ -102,7 +98,7 @@ impl Set {
 
     /// Waits until the status of a member has this `phase`, and a reason that contains `text`.
     pub async fn wait_reason(&self, index: usize, phase: &str, text: &str) -> Result<()> {
-        wait::until(text, SOON, || async {
+        wait::until(text, DEADLINE, || async {
             let status = self.status(index)?;
             let reason = status["reason"].as_str().unwrap_or_default();
             ensure!(reason.contains(text) && status["phase"] == phase, "{status:#}");
@@ -114,7 +110,7 @@ impl Set {
     /// Waits until exactly these are members, all are voters, and the leader reports them as
     /// healthy.
     pub async fn wait_members(&self, at: usize, names: &[&str]) -> Result<Vec<Record>> {
-        wait::until("the members", SOON, || async {
+        wait::until("the members", DEADLINE, || async {
             let members = list(&self.members[at]).await?;
             let mut member_names: Vec<&str> = members.iter().map(|m| m.name.as_str()).collect();
             member_names.sort_unstable();
@@ -138,14 +134,14 @@ pub async fn list(member: &Member) -> Result<Vec<Record>> {
 }
 
 pub async fn put(member: &Member, key: &str) -> Result<()> {
-    wait::until("a write", SOON, || member.put(key, "v")).await?;
+    wait::until("a write", DEADLINE, || member.put(key, "v")).await?;
     Ok(())
 }
 
 /// Reports whether a member has a key. The member may have been a learner until shortly before.
 pub async fn has(member: &Member, key: &str) -> Result<bool> {
-    let request = RangeRequest { key: Bytes::from(key.to_owned()), ..RangeRequest::default() };
-    wait::until("a read", SOON, || async {
+    let request = requests::get(key.to_owned());
+    wait::until("a read", DEADLINE, || async {
         let reply = member.kv().await?.range(request.clone()).await?;
         Ok(reply.into_inner().count == 1)
     })

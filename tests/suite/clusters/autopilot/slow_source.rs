@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 
-use super::set::{SOON, Set, list, put};
+use super::set::{Set, list, put};
 use super::wanted::{Answer, Wanted};
 
 const GAVE_UP: &str = "stopping without leaving the cluster";
@@ -20,7 +20,7 @@ async fn start() -> Result<(Wanted, Set)> {
 }
 
 async fn until_status_has(set: &Set, field: &str, text: &str) -> Result<()> {
-    wait::until(field, SOON, || async {
+    wait::until(field, DEADLINE, || async {
         let status = set.status(0)?;
         ensure!(status[field].to_string().contains(text), "{status:#}");
         Ok(())
@@ -35,14 +35,14 @@ async fn members_leave_although_the_source_fails_and_is_then_slow() -> Result<()
     for index in [1, 2] {
         set.members[index].signal(Signal::TERM)?;
     }
-    wait::until("a failed request", SOON, || async {
+    wait::until("a failed request", DEADLINE, || async {
         ensure!(set.members[2].log().contains("answered 503"));
         Ok(())
     })
     .await?;
     wanted.answer(Answer::After(Duration::from_secs(4), 1));
     for index in [1, 2] {
-        set.members[index].wait_exit(SOON).await?;
+        set.members[index].wait_exit(DEADLINE).await?;
     }
     put(&set.members[0], "alone").await
 }
@@ -63,14 +63,14 @@ async fn nobody_leaves_or_is_removed_while_the_source_is_silent() -> Result<()> 
     let (wanted, mut set) = start().await?;
     wanted.set(2);
     for member in &set.members {
-        wait::until("the lower number", SOON, || async {
+        wait::until("the lower number", DEADLINE, || async {
             ensure!(member.log().contains(r#""desired_replicas":2"#));
             Ok(())
         })
         .await?;
     }
     wanted.answer(Answer::Never);
-    set.members[2].terminate(SOON).await?;
+    set.members[2].terminate(DEADLINE).await?;
     ensure!(set.members[2].log().contains(GAVE_UP));
     until_status_has(&set, "desired_error", "no answer").await?;
     // The leader would remove the member after two seconds of silence.

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::http;
 use kvd_tests::member::Member;
-use kvd_tests::{http, wait};
+use kvd_tests::wait::{self, DEADLINE};
 use serde_json::Value;
 
 use super::bucket::{Behavior, Bucket};
 use super::outages::put_random;
-use super::{SOON, URL, kvctl, kvutl, read, restore, status, wait_fresh, wait_status};
+use super::{URL, kvctl, kvutl, read, restore, status, wait_fresh, wait_status};
 
 /// Starts one member with a backup in `bucket`.
 pub async fn start(bucket: &Bucket, arguments: &[&str]) -> Result<Cluster> {
@@ -23,7 +24,7 @@ pub async fn start(bucket: &Bucket, arguments: &[&str]) -> Result<Cluster> {
 
 /// Waits until status, metrics and health conditions say that nothing can be restored.
 async fn wait_red(member: &Member, cause: &str) -> Result<()> {
-    wait::until("a bad condition", SOON, || async {
+    wait::until("a bad condition", DEADLINE, || async {
         let list: Value = http::get(&member.client_address(), "/v1/conditions")?.json()?;
         let mut conditions = list["conditions"].as_array().context("a list")?.iter();
         let condition =
@@ -153,7 +154,7 @@ async fn a_cleanup_runs_while_every_upload_fails() -> Result<()> {
     member.put("a", "1").await?;
     kvctl(member, &["backup", "now"])?;
     bucket.set(Behavior::RefusesAbove(0));
-    wait::until("a cleanup", SOON, || async {
+    wait::until("a cleanup", DEADLINE, || async {
         ensure!(!bucket.names().contains(&first[0]));
         Ok(())
     })
@@ -171,7 +172,7 @@ async fn a_member_that_stops_uploads_its_last_changes_or_warns() -> Result<()> {
     cluster.members[0].put("a", "first").await?;
     wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].put("a", "last").await?;
-    ensure!(cluster.members[0].terminate(SOON).await?.success());
+    ensure!(cluster.members[0].terminate(DEADLINE).await?.success());
     ensure!(newest_value(&cluster, &bucket)? == "last");
     bucket.set(Behavior::Silent);
     cluster.start_all().await?;
@@ -198,7 +199,7 @@ async fn a_cluster_expires_only_the_history_that_it_was_restored_from() -> Resul
     bucket.give_to(&mut cluster.members[0]);
     cluster.start_all().await?;
     let has = |history: &str| bucket.names().iter().any(|name| name.contains(history));
-    wait::until("the expiry", SOON, || async {
+    wait::until("the expiry", DEADLINE, || async {
         ensure!(!has(&histories[1]));
         Ok(())
     })

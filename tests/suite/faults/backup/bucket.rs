@@ -283,7 +283,9 @@ fn list(content: &Content, query: &str) -> String {
     });
     for (key, object) in listed {
         let rest = &key[prefix.len()..];
-        if let Some((own, _)) = rest.split_once('/').filter(|_| !delimiter.is_empty()) {
+        if !delimiter.is_empty()
+            && let Some((own, _)) = rest.split_once('/')
+        {
             if own != folder {
                 folder = own.to_owned();
                 xml += &format!("<CommonPrefixes><Prefix>{prefix}{own}/</Prefix></CommonPrefixes>");

@@ -7,11 +7,12 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::{shim, wait};
+use kvd_tests::shim;
+use kvd_tests::wait::{self, DEADLINE};
 
 use super::bucket::{Behavior, Bucket};
 use super::restores::quiet_moment;
-use super::{SOON, URL, read, refused, restore, status, wait_fresh, wait_verification};
+use super::{URL, read, refused, restore, status, wait_fresh, wait_verification};
 
 const DAY: i64 = 24 * 3600;
 
@@ -56,7 +57,7 @@ async fn put_after(
 
 /// Waits for a full backup that has a revision.
 async fn wait_full(member: &Member, revision: i64) -> Result<()> {
-    wait::until("a full backup", SOON, || async {
+    wait::until("a full backup", DEADLINE, || async {
         let status = status(member)?;
         let copied = status["full_copy"]["revision"].as_i64();
         ensure!(copied.is_some_and(|copied| copied >= revision), "{status}");
@@ -66,7 +67,7 @@ async fn wait_full(member: &Member, revision: i64) -> Result<()> {
 }
 
 async fn wait_until(is_reached: impl Fn() -> bool) -> Result<()> {
-    wait::until("a cleanup", SOON, || async {
+    wait::until("a cleanup", DEADLINE, || async {
         ensure!(is_reached());
         Ok(())
     })

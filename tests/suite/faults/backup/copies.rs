@@ -5,11 +5,11 @@ use std::collections::HashSet;
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 
 use super::audits::start;
 use super::bucket::Bucket;
-use super::{SOON, URL, kvctl, read, refused, restore, restore_member, wait_fresh, wait_status};
+use super::{URL, kvctl, read, refused, restore, restore_member, wait_fresh, wait_status};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clone_that_alone_takes_writes_is_reported_and_gets_a_branch() -> Result<()> {
@@ -17,7 +17,7 @@ async fn a_clone_that_alone_takes_writes_is_reported_and_gets_a_branch() -> Resu
     let mut production = start(&bucket, &[]).await?;
     production.members[0].put("a", "production").await?;
     wait_fresh(&production.members[0]).await?;
-    production.members[0].terminate(SOON).await?;
+    production.members[0].terminate(DEADLINE).await?;
     let mut clone = Cluster::prepare(1, &["--backup-to", URL, "--backup-interval=200ms"])?;
     copy_dir(&production.members[0].data_dir(), &clone.members[0].data_dir())?;
     bucket.give_to(&mut clone.members[0]);
@@ -28,7 +28,7 @@ async fn a_clone_that_alone_takes_writes_is_reported_and_gets_a_branch() -> Resu
     }
     production.start_all().await?;
     let dir = production.folder().join("restored");
-    wait::until("a question", SOON, || async {
+    wait::until("a question", DEADLINE, || async {
         let scratch = tempfile::tempdir()?;
         let question = refused(URL, &[], scratch.path(), &bucket.variables())?;
         ensure!(question.contains("--branch"), "{question}");
@@ -67,7 +67,7 @@ async fn a_restored_copy_leaves_the_history_of_a_quiet_cluster() -> Result<()> {
     restore_member(&copy, 0, URL, &[], &bucket.variables())?;
     bucket.give_to(&mut copy.members[0]);
     copy.start_all().await?;
-    wait::until("answers to two notices", SOON, || async {
+    wait::until("answers to two notices", DEADLINE, || async {
         ensure!(objects().len() >= before.len() + 2);
         Ok(())
     })

@@ -9,16 +9,14 @@ use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 
 use super::bucket::{Behavior, Bucket, SECRET};
-use super::{
-    SOON, URL, kvutl, open, read, refused, restore, status, wait_fresh, wait_verification,
-};
+use super::{URL, kvutl, open, read, refused, restore, status, wait_fresh, wait_verification};
 
 /// Waits until the member reports a failure that contains `text`.
 pub async fn wait_failure(member: &Member, text: &str) -> Result<()> {
-    wait::until("a failure", SOON, || async {
+    wait::until("a failure", DEADLINE, || async {
         let status = status(member)?;
         let error = status["failure"]["error"].as_str().unwrap_or_default();
         ensure!(error.contains(text), "{status}");
@@ -47,7 +45,7 @@ async fn a_bucket_that_fails_for_a_while_loses_nothing() -> Result<()> {
         }
         wait_failure(member, code).await?;
         ensure!(member.metric("kvd_backup_failures_total")? > 0.0);
-        wait::until("an age", SOON, || async {
+        wait::until("an age", DEADLINE, || async {
             ensure!(member.metric("kvd_backup_age_seconds")? > 0.0);
             Ok(())
         })
@@ -133,7 +131,7 @@ async fn a_verification_finds_planted_damage_and_a_new_full_backup_heals_it() ->
     let status = wait_verification(&cluster.members[0], false).await?;
     let error = status["proof"]["error"].as_str().unwrap_or_default();
     ensure!(error.contains("damaged"), "{status}");
-    wait::until("a new full backup", SOON, || async {
+    wait::until("a new full backup", DEADLINE, || async {
         ensure!(newest(destination.path(), "full")? != copy);
         Ok(())
     })
@@ -207,7 +205,7 @@ async fn a_compaction_that_overtakes_the_upload_leaves_a_gap_with_a_name() -> Re
     let kept = member.put("a", "kept").await?;
     let request = CompactionRequest { revision: kept, physical: true };
     member.kv().await?.compact(request).await?;
-    wait::until("the compaction", SOON, || async {
+    wait::until("the compaction", DEADLINE, || async {
         ensure!(member.log().contains("finished compaction"));
         // Until then, a delta that was read before the compaction could close the gap.
         ensure!(member.log().contains("cannot be restored"));

@@ -5,11 +5,10 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_tests::member::Member;
+use kvd_tests::printed;
 use kvd_tests::production::{Production, ROOT_PASSWORD};
-use kvd_tests::{printed, wait};
+use kvd_tests::wait::{self, DEADLINE};
 use serde_json::Value;
-
-use super::SOON;
 
 const BACKUP: &str = include_str!("../../../../docs/backup.md");
 const INCIDENTS: &str = include_str!("../../../../docs/incidents.md");
@@ -36,7 +35,7 @@ async fn wait_for(
     line: &str,
     text: &str,
 ) -> Result<String> {
-    wait::until(line, SOON, || async {
+    wait::until(line, DEADLINE, || async {
         let output = run(production, member, line)?;
         ensure!(output.contains(text), "{output}");
         Ok(output)
@@ -49,7 +48,7 @@ async fn overwrite(production: &Production) -> Result<()> {
     let member = &production.cluster.members[0];
     write_to_backup(production, 0, "old").await?;
     for _ in 0..30 {
-        wait::until("an overwrite", SOON, || async {
+        wait::until("an overwrite", DEADLINE, || async {
             let revision = member.put("large", "x".repeat(20_000)).await?;
             let compaction = CompactionRequest { revision, physical: false };
             Ok(member.kv().await?.compact(compaction).await?)
@@ -62,8 +61,8 @@ async fn overwrite(production: &Production) -> Result<()> {
 /// Sets the key `last` through a member, and waits until the backup has it.
 async fn write_to_backup(production: &Production, index: usize, value: &str) -> Result<()> {
     let member = &production.cluster.members[index];
-    let revision = wait::until("a put", SOON, || member.put("last", value)).await?;
-    wait::until("the upload", SOON, || async {
+    let revision = wait::until("a put", DEADLINE, || member.put("last", value)).await?;
+    wait::until("the upload", DEADLINE, || async {
         let status: Value =
             serde_json::from_str(&run(production, member, "kvctl backup status -w json")?)?;
         let is_uploaded = status["newest"]["revision"].as_i64() >= Some(revision);
@@ -106,7 +105,7 @@ async fn check_recovered(production: &Production, member: &Member, value: &str) 
     let get = format!("kvctl get last --print-value-only --user=root:{ROOT_PASSWORD}");
     ensure!(run(production, member, &get)?.trim() == value);
     ensure!(run(production, member, "kvctl auth status")?.contains("true"));
-    ensure!(wait::until("a put", SOON, || member.put("after", "1")).await? > BUMP);
+    ensure!(wait::until("a put", DEADLINE, || member.put("after", "1")).await? > BUMP);
     wait_for(production, member, "kvctl doctor 2>&1", "nothing was found").await.map(drop)
 }
 
@@ -129,7 +128,7 @@ async fn two_members_are_lost_and_later_all() -> Result<()> {
     production.cluster.members[0].add_arguments(&["--force-new-cluster=false"]);
     add_others(&mut production, [first, second]).await?;
     check_recovered(&production, &production.cluster.members[2], "survivor").await?;
-    wait::until("a verification of the new history", SOON, || async {
+    wait::until("a verification of the new history", DEADLINE, || async {
         let status: Value = serde_json::from_str(&production.run("kvctl backup status -w json")?)?;
         ensure!(status["proof"]["revision"].as_i64() > Some(BUMP), "{status}");
         Ok(())

@@ -2,17 +2,18 @@
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::{printed, wait};
+use kvd_tests::printed;
+use kvd_tests::wait::{self, DEADLINE};
 
 use super::audits::start;
 use super::bucket::Bucket;
-use super::{SOON, URL, open, read, refused, restore, wait_fresh};
+use super::{URL, open, read, refused, restore, wait_fresh};
 
 /// Writes a key, and stops the member once the backup has it. Returns the name of the history.
 async fn write_and_stop(cluster: &mut Cluster, value: &str) -> Result<String> {
     cluster.members[0].put("a", value).await?;
     let status = wait_fresh(&cluster.members[0]).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     Ok(status["history"].as_str().context("a history")?.to_owned())
 }
 
@@ -24,7 +25,7 @@ async fn force(cluster: &mut Cluster) -> Result<()> {
 async fn wait_next_second() -> Result<()> {
     let now = || std::time::UNIX_EPOCH.elapsed().map(|time| time.as_secs());
     let before = now()?;
-    wait::until("the next second", SOON, || async {
+    wait::until("the next second", DEADLINE, || async {
         ensure!(now()? > before);
         Ok(())
     })
@@ -67,7 +68,7 @@ async fn the_writes_that_a_survivor_lacked_are_reported_and_not_passed_over() ->
     force(&mut cluster).await?;
     wait_fresh(&cluster.members[0]).await?;
     let doctor = || anyhow::Ok(String::from_utf8(cluster.members[0].kvctl(&["doctor"])?.stdout)?);
-    let findings = wait::until("the finding", SOON, || async {
+    let findings = wait::until("the finding", DEADLINE, || async {
         let findings = doctor()?;
         ensure!(findings.contains("revisions 3 to 3"), "{findings}");
         Ok(findings)
@@ -79,7 +80,7 @@ async fn the_writes_that_a_survivor_lacked_are_reported_and_not_passed_over() ->
     run("kvutl snapshot restore lost.db --data-dir=saved")?;
     ensure!(read(&folder.join("saved"), "a")? == (3, Some("lost".to_owned())));
     run(&format!("{} --force", printed::command(&findings, "kvutl backup delete")?))?;
-    wait::until("the end of the finding", SOON, || async {
+    wait::until("the end of the finding", DEADLINE, || async {
         ensure!(!doctor()?.contains(&parent));
         Ok(())
     })
@@ -89,16 +90,16 @@ async fn the_writes_that_a_survivor_lacked_are_reported_and_not_passed_over() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_returns_after_a_mistaken_force_tells_how_to_save_its_writes() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     cluster.members[1].put("a", "only copy").await?;
-    cluster.members[1].terminate(SOON).await?;
+    cluster.members[1].terminate(DEADLINE).await?;
     cluster.members[2].kill()?;
     cluster.members[0].add_arguments(&["--force-new-cluster"]);
     cluster.restart(0).await?;
     // It learns of its removal at the first start, and refuses the second.
     for start in ["first", "second"] {
         cluster.spawn(1)?;
-        cluster.members[1].wait_exit(SOON).await?;
+        cluster.members[1].wait_exit(DEADLINE).await?;
         let log = cluster.members[1].log();
         let save = printed::command(&log, "kvutl snapshot save")?;
         let line = format!("{save} && kvutl snapshot restore removed.db --data-dir={start}");

@@ -7,11 +7,12 @@ use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
-use kvd_tests::{printed, shim, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{printed, shim};
 
 use super::destinations::wait_failure;
 use super::outages::{compare, put_random};
-use super::{SOON, kvctl, wait_fresh};
+use super::{kvctl, wait_fresh};
 
 /// Prepares a member with the library in `hang.c`. Returns the URL of its backup, too.
 fn prepare(arguments: &[&str]) -> Result<(Cluster, String)> {
@@ -47,7 +48,7 @@ async fn compact(member: &Member) -> Result<Duration> {
     let before = count();
     let start = Instant::now();
     kvctl(member, &["compaction", &revision])?;
-    wait::until("the end of the compaction", SOON, || async {
+    wait::until("the end of the compaction", DEADLINE, || async {
         ensure!(count() > before, "{}", member.log());
         Ok(start.elapsed())
     })
@@ -63,7 +64,7 @@ async fn a_hung_folder_blocks_no_stop_no_start_and_only_one_compaction() -> Resu
     fs::write(&trigger, "")?;
     // After the restart, this delta has two chunks, and the timeout of the first is 100 s.
     put_megabytes(&cluster.members[0], 10).await?;
-    ensure!(cluster.members[0].terminate(SOON).await?.success());
+    ensure!(cluster.members[0].terminate(DEADLINE).await?.success());
     cluster.start_all().await?;
     let member = &cluster.members[0];
     kvctl(member, &["compaction", "11"])?;
@@ -116,7 +117,7 @@ async fn a_hung_full_backup_gives_up_its_temporary_file_on_a_short_disk() -> Res
     fs::write(cluster.folder().join("last"), "")?;
     cluster.start_all().await?;
     let member = &cluster.members[0];
-    wait::until("the upload", SOON, || async {
+    wait::until("the upload", DEADLINE, || async {
         let mut listing = printed::shell("ls nfs-mount*/*/full/*.unfinished")?;
         printed::succeed(listing.current_dir(cluster.folder()))
     })

@@ -3,10 +3,11 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use kvd_tests::wait::DEADLINE;
 
 use super::audits::start;
 use super::bucket::Bucket;
-use super::{SOON, URL, read, refused, restore, wait_fresh};
+use super::{URL, read, refused, restore, wait_fresh};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_complete() -> Result<()>
@@ -31,7 +32,7 @@ async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_comp
         // A full backup would otherwise have the older revisions, too.
         let revision = cluster.members[0].put("other", "").await?;
         super::kvctl(&cluster.members[0], &["compaction", &revision.to_string()])?;
-        cluster.members[0].terminate(SOON).await?;
+        cluster.members[0].terminate(DEADLINE).await?;
         cluster.members[0].add_arguments(&[&file(digits)?]);
         cluster.start_all().await?;
         revisions.push(cluster.members[0].put("a", digits).await?);

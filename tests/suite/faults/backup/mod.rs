@@ -24,19 +24,18 @@ mod update;
 
 use std::path::Path;
 use std::process::{Command, Output};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_mvcc::{Options, RangeOptions, Store, Table};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::http;
 use kvd_tests::member::{Member, binary};
-use kvd_tests::{http, wait};
+use kvd_tests::wait::{self, DEADLINE};
 use prost::Message;
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(60);
 /// The destination of the backup in a [`Bucket`](bucket::Bucket).
 const URL: &str = "s3://bucket/some/path";
 
@@ -118,7 +117,7 @@ fn status(member: &Member) -> Result<Value> {
 }
 
 async fn wait_status(member: &Member, is_wanted: impl Fn(&Value) -> bool) -> Result<Value> {
-    wait::until("a status of the backup", SOON, || async {
+    wait::until("a status of the backup", DEADLINE, || async {
         let status = status(member)?;
         ensure!(is_wanted(&status), "{status}");
         Ok(status)

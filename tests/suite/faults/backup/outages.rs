@@ -9,12 +9,12 @@ use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 use rand::RngCore;
 
 use super::bucket::{Behavior, Bucket};
 use super::destinations::wait_failure;
-use super::{SOON, URL, open, read, restore, status, wait_fresh};
+use super::{URL, open, read, restore, status, wait_fresh};
 
 /// Restores the newest state and compares it with the hash that a member had.
 pub async fn compare(cluster: &mut Cluster, url: &str, variables: &[(&str, String)]) -> Result<()> {
@@ -106,7 +106,7 @@ async fn a_bucket_that_lists_late_is_neither_damaged_nor_another_one() -> Result
         cluster.members[left].put("a", number.to_string()).await?;
     }
     wait_fresh(&cluster.members[left]).await?;
-    wait::until("a verification", SOON, || async {
+    wait::until("a verification", DEADLINE, || async {
         let status = status(&cluster.members[left])?;
         ensure!(status["proof"]["ok"] == true, "{status}");
         Ok(())

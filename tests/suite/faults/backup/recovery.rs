@@ -5,11 +5,12 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::{printed, wait};
+use kvd_tests::printed;
+use kvd_tests::wait::{self, DEADLINE};
 
 use super::audits::start;
 use super::bucket::Bucket;
-use super::{SOON, URL, kvctl, wait_fresh};
+use super::{URL, kvctl, wait_fresh};
 
 /// Backs up `a`, and loses the cluster. Returns the name of its history.
 async fn lose_cluster(bucket: &Bucket) -> Result<String> {
@@ -37,7 +38,7 @@ fn lose_disk(member: &mut Member) -> Result<()> {
 /// Starts a member, which must exit with `reason` and leave no data.
 async fn fails_to_start(member: &mut Member, reason: &str) -> Result<()> {
     start_alone(member)?;
-    ensure!(!member.wait_exit(SOON).await?.success());
+    ensure!(!member.wait_exit(DEADLINE).await?.success());
     ensure!(member.log().contains(reason), "{}", member.log());
     ensure!(!member.data_dir().join("member").exists());
     Ok(())
@@ -49,7 +50,7 @@ async fn an_empty_cluster_names_the_flags_that_restore_the_lost_one() -> Result<
     let history = lose_cluster(&bucket).await?;
     let mut cluster = start(&bucket, &[]).await?;
     let flags = [format!("--restore-from={URL}"), format!("--restore-history={history}")];
-    wait::until("the notice", SOON, || async {
+    wait::until("the notice", DEADLINE, || async {
         let said = String::from_utf8(cluster.members[0].kvctl(&["doctor"])?.stdout)?;
         ensure!(flags.iter().all(|flag| said.contains(flag)), "{said}");
         ensure!(cluster.members[0].log().contains(&flags.join(" ")));
@@ -65,7 +66,7 @@ async fn an_empty_cluster_names_the_flags_that_restore_the_lost_one() -> Result<
     ensure!(value(&cluster, 0)? == "saved\n");
     ensure!(cluster.members[0].put("a", "newer").await? > 1_000_000_000);
     // The flags have no effect on a member with data.
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     cluster.start_all().await?;
     ensure!(value(&cluster, 0)? == "newer\n");
     wait_fresh(&cluster.members[0]).await?;
@@ -117,7 +118,7 @@ async fn three_empty_members_are_restored_by_the_printed_command() -> Result<()>
     let mut cluster = Cluster::prepare(3, &["--backup-to", URL, "--backup-interval=200ms"])?;
     cluster.members.iter_mut().for_each(|it| bucket.give_to(it));
     cluster.start_all().await?;
-    let advice = wait::until("the notice", SOON, || async {
+    let advice = wait::until("the notice", DEADLINE, || async {
         let said = String::from_utf8(cluster.members[0].kvctl(&["doctor"])?.stdout)?;
         ensure!(said.contains("has started empty"), "{said}");
         Ok(said)
@@ -187,7 +188,7 @@ async fn a_start_that_cannot_restore_fails() -> Result<()> {
         let member = &mut cluster.members[0];
         bucket.give_to(member);
         member.start(&initial_cluster)?;
-        ensure!(!member.wait_exit(SOON).await?.success());
+        ensure!(!member.wait_exit(DEADLINE).await?.success());
         ensure!(member.log().contains(reason), "{}", member.log());
         ensure!(!member.data_dir().join("member").exists());
     }
@@ -206,12 +207,12 @@ async fn a_member_of_several_that_keeps_the_flag_and_loses_its_disk_does_not_res
     bucket.give_to(first);
     bucket.give_to(second);
     start_alone(first)?;
-    first.wait_ready(SOON).await?;
+    first.wait_ready(DEADLINE).await?;
     wait_fresh(first).await?;
     kvctl(first, &["member", "add", second.name(), "--peer-urls", &second.peer_url()])?;
     second.add_arguments(&["--initial-cluster-state=existing"]);
     second.start(&both)?;
-    second.wait_ready(SOON).await?;
+    second.wait_ready(DEADLINE).await?;
     first.put("a", "newer").await?;
     let status = wait_fresh(first).await?;
     lose_disk(first)?;
@@ -225,7 +226,7 @@ async fn a_member_of_several_that_keeps_the_flag_and_loses_its_disk_does_not_res
     fails_to_start(first, &format!("If all data is lost, add {advice}")).await?;
     first.add_arguments(&[&advice]);
     start_alone(first)?;
-    first.wait_ready(SOON).await?;
+    first.wait_ready(DEADLINE).await?;
     ensure!(value(&cluster, 0)? == "newer\n");
     Ok(())
 }

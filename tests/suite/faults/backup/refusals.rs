@@ -4,10 +4,11 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::{printed, wait};
+use kvd_tests::printed;
+use kvd_tests::wait::{self, DEADLINE};
 
 use super::bucket::{Behavior, Bucket};
-use super::{SOON, URL, wait_fresh};
+use super::{URL, wait_fresh};
 
 fn prepare() -> Result<Cluster> {
     Cluster::prepare(1, &[&format!("--backup-to={URL}"), "--backup-interval=200ms"])
@@ -48,7 +49,7 @@ async fn a_time_after_the_end_is_read_only_if_the_cluster_was_quiet() -> Result<
         printed::shell(&format!("kvctl get color --at=@$(date +%s) --from-backup={URL}"))?;
     get.envs(bucket.variables()).env("KVCTL_ENDPOINTS", member.client_url());
     let written = printed::at(member, "date +%s")?;
-    wait::until("the next second", SOON, || async {
+    wait::until("the next second", DEADLINE, || async {
         ensure!(printed::at(member, "date +%s")? != written);
         Ok(())
     })

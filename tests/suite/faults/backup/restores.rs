@@ -6,11 +6,11 @@ use anyhow::{Context, Result, ensure};
 use kvd_mvcc::Table;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 
 use super::audits::start;
 use super::bucket::{Behavior, Bucket};
-use super::{SOON, URL, kvctl, names, open, read, refused, restore, restore_member, wait_fresh};
+use super::{URL, kvctl, names, open, read, refused, restore, restore_member, wait_fresh};
 
 /// Returns `--at` for a second in which nothing is written.
 pub async fn quiet_moment() -> Result<String> {
@@ -52,7 +52,7 @@ async fn a_key_from_before_a_restart_has_its_lease() -> Result<()> {
     let lease = grant(&cluster)?;
     let revision = cluster.members[0].put_with_lease("lock", "held", lease).await?;
     kvctl(&cluster.members[0], &["lease", "revoke", &format!("{lease:x}")])?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     bucket.set(Behavior::Works);
     cluster.start_all().await?;
     wait_fresh(&cluster.members[0]).await?;
@@ -71,7 +71,7 @@ async fn each_branch_of_a_cloned_member_has_its_own_data() -> Result<()> {
     let mut cluster = start(&bucket, &[]).await?;
     cluster.members[0].put("a", "common").await?;
     wait_fresh(&cluster.members[0]).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     let data = cluster.members[0].data_dir();
     let image = cluster.folder().join("image");
     copy_dir(&data, &image)?;
@@ -130,7 +130,7 @@ async fn members_that_were_restored_from_another_state_or_started_empty_stay_out
     // The empty member is first. Otherwise it would learn that the cluster has begun, and exit.
     let initial_cluster = cluster.initial_cluster().to_owned();
     cluster.members[4].start(&initial_cluster)?;
-    wait::until("the empty member", SOON, || async {
+    wait::until("the empty member", DEADLINE, || async {
         ensure!(cluster.members[4].log().contains("starting a member"));
         Ok(())
     })
@@ -138,10 +138,10 @@ async fn members_that_were_restored_from_another_state_or_started_empty_stay_out
     for member in &mut cluster.members[..4] {
         member.start(&initial_cluster)?;
     }
-    cluster.members[2].wait_ready(SOON).await?;
+    cluster.members[2].wait_ready(DEADLINE).await?;
     ensure!(kvctl(&cluster.members[2], &["get", "a", "--print-value-only"])? == "2\n");
     for member in &cluster.members[3..] {
-        wait::until("a refusal", SOON, || async {
+        wait::until("a refusal", DEADLINE, || async {
             ensure!(member.log().contains("restored from a different state"));
             Ok(())
         })

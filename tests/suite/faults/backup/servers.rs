@@ -10,10 +10,11 @@ use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::ports::Port;
 use kvd_tests::process::Process;
-use kvd_tests::{http, programs, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{http, programs};
 
 use super::bucket::SECRET;
-use super::{SOON, open, restore, wait_fresh};
+use super::{open, restore, wait_fresh};
 
 /// Returns the path of a server's program.
 fn program(name: &str) -> Result<PathBuf> {
@@ -45,7 +46,7 @@ async fn works(url: &str, variables: &[(&str, String)]) -> Result<()> {
     }
     wait_fresh(&cluster.members[0]).await?;
     let member = &cluster.members[0];
-    wait::until("a verification", SOON, || async {
+    wait::until("a verification", DEADLINE, || async {
         ensure!(member.metric("kvd_backup_last_proof_ok")? == 1.0, "{}", super::status(member)?);
         Ok(())
     })
@@ -61,7 +62,7 @@ async fn works(url: &str, variables: &[(&str, String)]) -> Result<()> {
 }
 
 async fn wait_port(port: &Port) -> Result<()> {
-    wait::until("the server", SOON, || async {
+    wait::until("the server", DEADLINE, || async {
         std::net::TcpStream::connect(("127.0.0.1", port.number()))?;
         Ok(())
     })
@@ -141,7 +142,7 @@ async fn seaweedfs_holds_a_backup() -> Result<()> {
     let _weed = Process::start(command, folder.path(), "log")?;
     wait_port(&ports[0]).await?;
     let filer = format!("127.0.0.1:{}", ports[2].number());
-    wait::until("a bucket", SOON, || async {
+    wait::until("a bucket", DEADLINE, || async {
         let made = http::post(&filer, "/buckets/bucket/", "")?;
         ensure!(made.status == 201, "{made:?}");
         Ok(())

@@ -3,8 +3,9 @@
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::programs;
+use kvd_tests::wait::DEADLINE;
 
-use super::{SOON, kvctl, read, restore, wait_fresh, wait_status};
+use super::{kvctl, read, restore, wait_fresh, wait_status};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
@@ -18,7 +19,7 @@ async fn old_and_new_members_continue_and_verify_one_encrypted_history() -> Resu
         ["--backup-to", &url, &key, "--backup-interval=200ms", "--backup-verify-interval=1s"];
     let mut cluster = Cluster::start_program(Some(&old), 3, &arguments).await?;
     wait_fresh(&cluster.members[0]).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     cluster.members[0].set_program(None);
     cluster.restart(0).await?;
     let mut revisions = Vec::new();
@@ -26,7 +27,7 @@ async fn old_and_new_members_continue_and_verify_one_encrypted_history() -> Resu
         // The leader's turn comes last.
         let id = cluster.members[2].status().await?.header.context("a header")?.member_id;
         kvctl(&cluster.members[cluster.leader().await?], &["move-leader", &format!("{id:x}")])?;
-        cluster.members[stopped].terminate(SOON).await?;
+        cluster.members[stopped].terminate(DEADLINE).await?;
         let member = &cluster.members[uploader];
         let revision = member.put("a", turn.to_string()).await?;
         let status = wait_status(member, |status| status["proof"]["revision"] == revision).await?;

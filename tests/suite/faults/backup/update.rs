@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::programs;
+use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Options, Workload};
-use kvd_tests::{programs, wait};
 use serde_json::json;
 
-use super::{SOON, kvctl, open, restore, wait_fresh};
+use super::{kvctl, open, restore, wait_fresh};
 
 const FINALIZED: &str = "finalized: only releases that support protocol level 4";
 
@@ -24,12 +25,12 @@ async fn old_and_new_members_serve_together_and_the_new_ones_back_up() -> Result
     let mut earlier = Histories::new();
     for index in 0..3 {
         let member = &mut cluster.members[index];
-        member.terminate(SOON).await?;
+        member.terminate(DEADLINE).await?;
         member.set_program(None);
         member.add_arguments(&["--backup-to", &url, "--backup-interval=200ms"]);
         cluster.restart(index).await?;
         earlier = serve_under_each_leader(&cluster, &earlier).await?;
-        let hash = cluster.equal_hashes(SOON).await?;
+        let hash = cluster.equal_hashes(DEADLINE).await?;
         wait_fresh(&cluster.members[index]).await?;
         let restored = cluster.folder().join(format!("restored-{index}"));
         restore(&url, &[], &restored, &[])?;
@@ -57,7 +58,7 @@ async fn a_rolling_upgrade_with_a_backup_fails_no_request_and_loses_nothing() ->
         seed: 46,
         operations: 1_000,
         pause: Duration::from_millis(2),
-        patience: SOON,
+        patience: DEADLINE,
     };
     let first = cluster.leader().await?;
     let mut earlier = Histories::new();
@@ -67,7 +68,7 @@ async fn a_rolling_upgrade_with_a_backup_fails_no_request_and_loses_nothing() ->
         let own = others.remove(index);
         let running = Workload::start(&others, &options)?;
         running.progress(100).await?;
-        ensure!(cluster.members[index].terminate(SOON).await?.success());
+        ensure!(cluster.members[index].terminate(DEADLINE).await?.success());
         running.progress(100).await?;
         cluster.members[index].set_program(None);
         cluster.restart(index).await?;
@@ -78,7 +79,7 @@ async fn a_rolling_upgrade_with_a_backup_fails_no_request_and_loses_nothing() ->
         workload::read_back(&mut histories, &own).await?;
         workload::verify(&workload::continued(&histories, &earlier))?;
         earlier = histories;
-        hashes.push(cluster.equal_hashes(SOON).await?);
+        hashes.push(cluster.equal_hashes(DEADLINE).await?);
     }
     let status = wait_fresh(&cluster.members[first]).await?;
     ensure!(status["gaps"] == json!([]), "{status}");
@@ -92,14 +93,14 @@ async fn a_rolling_upgrade_with_a_backup_fails_no_request_and_loses_nothing() ->
 }
 
 async fn restart_with(cluster: &mut Cluster, index: usize, program: Option<&Path>) -> Result<()> {
-    cluster.members[index].terminate(SOON).await?;
+    cluster.members[index].terminate(DEADLINE).await?;
     cluster.members[index].set_program(program);
     cluster.restart(index).await?;
     cluster.members[index].put("key", "value").await.map(drop)
 }
 
 async fn wait_upgrade_status(cluster: &Cluster, text: &str) -> Result<()> {
-    wait::until(text, SOON, || async {
+    wait::until(text, DEADLINE, || async {
         let status = kvctl(&cluster.members[0], &["upgrade", "status"])?;
         ensure!(status.contains(text), "{status}");
         Ok(())
@@ -173,9 +174,9 @@ async fn a_founder_that_starts_empty_during_an_upgrade_does_not_finalize_it() ->
         member.set_program(Some(&old));
         member.start(&founders)?;
     }
-    wait::until("a put", SOON, || cluster.members[0].put("key", "old")).await?;
+    wait::until("a put", DEADLINE, || cluster.members[0].put("key", "old")).await?;
     for index in 0..2 {
-        cluster.members[index].terminate(SOON).await?;
+        cluster.members[index].terminate(DEADLINE).await?;
         cluster.members[index].set_program(None);
         cluster.restart(index).await?;
     }

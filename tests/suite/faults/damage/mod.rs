@@ -14,12 +14,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
 use kvd_client::{Client, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::requests;
 use kvd_tests::wait;
 use prost::Message;
 
@@ -98,8 +98,7 @@ fn decode(answer: RangeResponse) -> Result<Vec<KeyValue>> {
 ///
 /// Panics at a wrong answer.
 async fn read_all(member: &Member) -> Result<()> {
-    let request =
-        RangeRequest { key: "key".into(), range_end: "kez".into(), ..RangeRequest::default() };
+    let request = requests::range("key", "kez");
     let reading = async { anyhow::Ok(member.kv().await?.range(request).await?) };
     let answer = tokio::time::timeout(Duration::from_secs(5), reading).await??;
     let pairs = decode(answer.into_inner())?;

@@ -6,15 +6,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_base::seed::env_number;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::{damage, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{damage, requests};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{SOON, decode, filled, read_all};
+use super::{decode, filled, read_all};
 
 const SCRUBBED: &str = "the scrub found no damage";
 
@@ -22,14 +23,14 @@ const SCRUBBED: &str = "the scrub found no damage";
 async fn write_seed(member: &Member, seed: u64) -> Result<()> {
     let put =
         PutRequest { key: "seed".into(), value: seed.to_string().into(), ..PutRequest::default() };
-    wait::until("a write", SOON, || async { Ok(member.kv().await?.put(put.clone()).await?) })
+    wait::until("a write", DEADLINE, || async { Ok(member.kv().await?.put(put.clone()).await?) })
         .await?;
     Ok(())
 }
 
 /// Panics at a wrong answer.
 async fn read_seed(member: &Member, seed: u64) -> Result<()> {
-    let get = RangeRequest { key: "seed".into(), ..RangeRequest::default() };
+    let get = requests::get("seed");
     let pairs = decode(member.kv().await?.range(get).await?.into_inner())?;
     assert!(pairs[0].value == seed.to_string(), "a write is lost");
     Ok(())
@@ -38,13 +39,13 @@ async fn read_seed(member: &Member, seed: u64) -> Result<()> {
 /// Damages one member, and waits until it has passed a whole scrub. Returns what the damage has caused.
 async fn round(cluster: &mut Cluster, seed: u64) -> Result<&'static str> {
     let mut random = StdRng::seed_from_u64(seed);
-    let leader = wait::until("a leader", SOON, || cluster.leader()).await?;
+    let leader = wait::until("a leader", DEADLINE, || cluster.leader()).await?;
     let victim = (leader + [0, 0, 1, 2][random.random_range(0..4)]) % 3;
     write_seed(&cluster.members[victim], seed).await?;
     let member = &mut cluster.members[victim];
     let state = ["stopped", "killed", "running"][random.random_range(0..3)];
     match state {
-        "stopped" => drop(member.terminate(SOON).await?),
+        "stopped" => drop(member.terminate(DEADLINE).await?),
         "killed" => member.kill()?,
         _ => {}
     }
@@ -60,7 +61,7 @@ async fn round(cluster: &mut Cluster, seed: u64) -> Result<&'static str> {
     let member = &cluster.members[victim];
     // The first scrub of a running member may have begun before the damage.
     let scrubs = if state == "running" { 2 } else { 1 };
-    let is_back = wait::until("the member is back", SOON, || async {
+    let is_back = wait::until("the member is back", DEADLINE, || async {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let served = read_all(member).await.and(read_seed(member, seed).await);
         let log = member.log().split_off(logged);
@@ -89,7 +90,7 @@ async fn damage_at_random(engine: &str) -> Result<()> {
         *outcomes.entry(round(&mut cluster, seed).await?).or_default() += 1;
         println!("{engine}: {outcomes:?}");
     }
-    cluster.equal_hashes(SOON).await.map(drop)
+    cluster.equal_hashes(DEADLINE).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

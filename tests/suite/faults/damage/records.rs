@@ -6,11 +6,11 @@ use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_client::{Client, Compare, DeleteOptions, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::{damage, printed, shim, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{damage, printed, shim};
 
 use super::{
-    NEEDLE, SOON, filled, key, pad, read_all, stop_all, store_dir, until_logged, until_repaired,
-    value,
+    NEEDLE, filled, key, pad, read_all, stop_all, store_dir, until_logged, until_repaired, value,
 };
 
 /// Flips a bit in the value of key 100 on the first member, of key 200 on the second, and so on.
@@ -37,15 +37,15 @@ async fn reads_and_entries_get_damaged_records_from_peers_without_a_restart() ->
     pad(&cluster, 5).await?;
     restart_with_a_bit_each(&mut cluster).await?;
     for member in &mut cluster.members {
-        member.wait_ready(SOON).await?;
+        member.wait_ready(DEADLINE).await?;
     }
     let client = Client::builder(cluster.client_urls()).build()?;
-    wait::until("the transaction", SOON, || async { Ok(client.txn(comparing(100)).await?) })
+    wait::until("the transaction", DEADLINE, || async { Ok(client.txn(comparing(100)).await?) })
         .await?;
     until_logged(&cluster.members[0], "fetched copies").await?;
-    cluster.equal_hashes(SOON).await?;
+    cluster.equal_hashes(DEADLINE).await?;
     for member in &cluster.members {
-        wait::until("all keys", SOON, || read_all(member)).await?;
+        wait::until("all keys", DEADLINE, || read_all(member)).await?;
         until_repaired(member, 1).await?;
         ensure!(!member.log().contains("restarting to repair"), "{}", member.log());
     }
@@ -71,7 +71,7 @@ async fn a_leader_whose_entry_waits_for_a_record_hands_over() -> Result<()> {
     let mut cluster = filled(3, &[]).await?;
     stop_all(&mut cluster).await?;
     cluster.start_all().await?;
-    let leader = &cluster.members[wait::until("a leader", SOON, || cluster.leader()).await?];
+    let leader = &cluster.members[wait::until("a leader", DEADLINE, || cluster.leader()).await?];
     for member in &cluster.members {
         damage::flip(&store_dir(member), NEEDLE)?;
     }
@@ -101,7 +101,7 @@ async fn members_go_on_with_their_own_files_after_an_outage_of_their_storage() -
     }
     fs::remove_file(&outage)?;
     for member in &cluster.members {
-        wait::until("all keys", SOON, || read_all(member)).await?;
+        wait::until("all keys", DEADLINE, || read_all(member)).await?;
     }
     Ok(())
 }
@@ -120,7 +120,7 @@ async fn a_single_member_rewrites_damaged_garbage() -> Result<()> {
         let member = &mut cluster.members[0];
         let revision = member.status().await?.header.unwrap_or_default().revision;
         member.kv().await?.compact(CompactionRequest { revision, physical: true }).await?;
-        member.terminate(SOON).await?;
+        member.terminate(DEADLINE).await?;
         damage::zero_pages(&store_dir(member), b"forgotten")?;
         cluster.restart(0).await?;
         until_repaired(&cluster.members[0], count).await?;
@@ -142,13 +142,13 @@ async fn reads_of_the_engine_and_the_log_are_repeated() -> Result<()> {
     let member = &cluster.members[0];
     ensure!(!garble.exists());
     fs::write(&garble, "")?;
-    wait::until("a wrong read", SOON, || async {
+    wait::until("a wrong read", DEADLINE, || async {
         ensure!(!garble.exists());
         Ok(())
     })
     .await?;
     let logged = member.log().len();
-    wait::until("a scrub", SOON, || async {
+    wait::until("a scrub", DEADLINE, || async {
         ensure!(member.log()[logged..].contains("the scrub found no damage"));
         Ok(())
     })
@@ -176,7 +176,7 @@ async fn a_single_member_rewrites_footers_and_headers_and_small_files() -> Resul
     let wal_dir = checks.with_file_name("wal-dir");
     fs::remove_file(&checks)?;
     fs::write(&wal_dir, [0; 4])?;
-    wait::until("both files", SOON, || async {
+    wait::until("both files", DEADLINE, || async {
         ensure!(fs::read_to_string(&wal_dir)? == "wal\n");
         ensure!(fs::read_to_string(&checks)?.contains("\"repairs\": 2"));
         Ok(())
@@ -187,7 +187,7 @@ async fn a_single_member_rewrites_footers_and_headers_and_small_files() -> Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_member_starts_without_several_pages_of_garbage() -> Result<()> {
     let mut cluster = filled(1, &[]).await?;
-    let client = Client::builder(cluster.client_urls()).request_timeout(SOON).build()?;
+    let client = Client::builder(cluster.client_urls()).request_timeout(DEADLINE).build()?;
     for number in 0..25 {
         client.set("dead", format!("dead-{number}-{}", "x".repeat(1000))).await?;
     }

@@ -7,11 +7,10 @@ use kvd_api::health::check_remedy;
 use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType, MemberListRequest, MemberRemoveRequest};
 use kvd_client::{Client, Compare, Op, PutOptions, Txn, WatchOptions};
 use kvd_tests::member::binary;
-use kvd_tests::{damage, printed, shim, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{damage, printed, shim};
 
-use super::{
-    NEEDLE, SOON, break_structure, filled, read_all, store_dir, transfers, until_repaired,
-};
+use super::{NEEDLE, break_structure, filled, read_all, store_dir, transfers, until_repaired};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
@@ -20,8 +19,9 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
     let mut cluster = filled(1, &["--backup-to", &url]).await?;
     let snapshot = cluster.folder().join("snapshot").display().to_string();
     let saving = format!("kvctl backup now; kvctl snapshot save {snapshot}");
-    wait::until("a backup", SOON, || async { printed::at(&cluster.members[0], &saving) }).await?;
-    cluster.members[0].terminate(SOON).await?;
+    wait::until("a backup", DEADLINE, || async { printed::at(&cluster.members[0], &saving) })
+        .await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     let store = store_dir(&cluster.members[0]);
     let remedy = check_remedy(&cluster.members[0].data_dir(), None);
     let check = || anyhow::Ok(printed::shell(printed::command(&remedy, "kvutl check")?)?.output()?);
@@ -30,7 +30,7 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
     let report = String::from_utf8_lossy(&output.stdout);
     ensure!(!output.status.success() && report.contains("store: DAMAGED"), "{output:?}");
     cluster.spawn(0)?;
-    let status = cluster.members[0].wait_exit(SOON).await?;
+    let status = cluster.members[0].wait_exit(DEADLINE).await?;
     let log = cluster.members[0].log();
     ensure!(status.code() == Some(1), "{status}");
     ensure!(log.contains("the record of revision") && log.contains("kvutl restore"), "{log}");
@@ -56,14 +56,14 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
 async fn kvutl_check_names_a_truncated_file_of_sled_and_a_damaged_spare_file() -> Result<()> {
     let mut cluster = filled(1, &["--storage-engine=sled"]).await?;
     let member = &mut cluster.members[0];
-    member.terminate(SOON).await?;
+    member.terminate(DEADLINE).await?;
     for slab in damage::files(&store_dir(member).join("db/1/slabs"))? {
         fs::write(slab, "")?;
     }
     fs::write(member.data_dir().join("member/spare"), "damage")?;
     let mut check = tokio::process::Command::new(binary("kvutl")?);
     check.arg("check").arg(member.data_dir()).kill_on_drop(true);
-    let output = tokio::time::timeout(SOON, check.output()).await??;
+    let output = tokio::time::timeout(DEADLINE, check.output()).await??;
     let report = String::from_utf8_lossy(&output.stdout);
     ensure!(
         report.contains("store: DAMAGED") && report.contains("spare cannot be read"),
@@ -86,7 +86,7 @@ async fn damage_that_is_met_while_an_entry_is_applied_stops_the_member() -> Resu
             |number| Op::put(format!("more{batch}-{number}"), "x".repeat(900), PutOptions::new());
         client.txn(Txn::new().and_then((0..100).map(put))).await?;
     }
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     cluster.restart(0).await?;
     damage::zero_pages(&store_dir(&cluster.members[0]), NEEDLE)?;
     let txn = Txn::new().when([Compare::value("key00500").equal("v")]).or_else([Op::put(
@@ -95,7 +95,7 @@ async fn damage_that_is_met_while_an_entry_is_applied_stops_the_member() -> Resu
         PutOptions::new(),
     )]);
     ensure!(client.txn(txn).await.is_err());
-    let status = cluster.members[0].wait_exit(SOON).await?;
+    let status = cluster.members[0].wait_exit(DEADLINE).await?;
     let log = cluster.members[0].log();
     ensure!(!status.success() && log.contains("the record of revision"), "{log}");
     Ok(())
@@ -104,14 +104,14 @@ async fn damage_that_is_met_while_an_entry_is_applied_stops_the_member() -> Resu
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tie_between_members_that_pass_their_checks_raises_the_alarm() -> Result<()> {
     let mut cluster = filled(2, &[]).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     damage::falsify(&cluster.members[0].data_dir())?;
     let other = Client::builder([cluster.members[1].client_url()]).build()?;
     let mut watch = other.watch("key", WatchOptions::new()).await?;
     cluster.restart(0).await?;
-    let end = tokio::time::timeout(SOON, watch.next()).await?;
+    let end = tokio::time::timeout(DEADLINE, watch.next()).await?;
     ensure!(end.is_err_and(|error| error.to_string().contains("corrupt cluster")));
-    wait::until("the alarm", SOON, || async {
+    wait::until("the alarm", DEADLINE, || async {
         let mut maintenance = cluster.members[1].maintenance().await?;
         let alarms = maintenance.alarm(AlarmRequest::default()).await?.into_inner().alarms;
         ensure!(alarms.iter().any(|it| it.alarm == AlarmType::Corrupt as i32));
@@ -131,7 +131,7 @@ async fn a_tie_between_members_that_pass_their_checks_raises_the_alarm() -> Resu
 async fn a_member_gives_up_on_a_disk_that_spoils_three_repairs() -> Result<()> {
     let mut cluster = filled(3, &[]).await?;
     let library = shim::compile(cluster.folder(), "bad-disk", include_str!("bad_disk.c"))?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     let store = store_dir(&cluster.members[0]);
     break_structure(&cluster.members[0])?;
     let files = damage::files(&store)?;
@@ -140,10 +140,10 @@ async fn a_member_gives_up_on_a_disk_that_spoils_three_repairs() -> Result<()> {
     for tries in [3, 0] {
         let before = transfers(&cluster);
         cluster.spawn(0)?;
-        let status = cluster.members[0].wait_exit(SOON).await?;
+        let status = cluster.members[0].wait_exit(DEADLINE).await?;
         let log = cluster.members[0].log();
         ensure!(!status.success() && log.contains("the disk of this member is bad"), "{log}");
-        wait::until("the senders' log lines", SOON, || async {
+        wait::until("the senders' log lines", DEADLINE, || async {
             ensure!(transfers(&cluster) >= before + tries);
             Ok(())
         })
@@ -162,13 +162,13 @@ async fn a_damaged_member_that_was_removed_exits_at_each_start() -> Result<()> {
     let mut cluster = filled(3, &["--strict-reconfig-check=false"]).await?;
     let header = cluster.members[0].status().await?.header;
     let id = header.context("a header")?.member_id;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     damage::flip(&store_dir(&cluster.members[0]), NEEDLE)?;
     let mut others = Vec::new();
     for other in &cluster.members[1..] {
         others.push(other.cluster().await?);
     }
-    wait::until("the removal", SOON, || async {
+    wait::until("the removal", DEADLINE, || async {
         let removed = others[0].clone().member_remove(MemberRemoveRequest { id }).await;
         let list = others[1].clone().member_list(MemberListRequest::default()).await?;
         ensure!(list.into_inner().members.len() == 2, "{removed:?}");
@@ -177,7 +177,7 @@ async fn a_damaged_member_that_was_removed_exits_at_each_start() -> Result<()> {
     .await?;
     for _ in 0..2 {
         cluster.spawn(0)?;
-        cluster.members[0].wait_exit(SOON).await?;
+        cluster.members[0].wait_exit(DEADLINE).await?;
         let log = cluster.members[0].log();
         ensure!(log.contains("member was removed from"), "{log}");
     }

@@ -8,11 +8,11 @@ use kvd_api::pb::etcdserverpb::{AlarmRequest, MemberListRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::relay::Network;
-use kvd_tests::{damage, http, printed, programs, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{damage, http, printed, programs};
 
 use super::{
-    FLAGS, NEEDLE, SOON, break_structure, fill, filled, read_all, store_dir, until_logged,
-    until_repaired,
+    FLAGS, NEEDLE, break_structure, fill, filled, read_all, store_dir, until_logged, until_repaired,
 };
 
 async fn member_ids(member: &Member) -> Result<Vec<u64>> {
@@ -24,7 +24,7 @@ async fn member_ids(member: &Member) -> Result<Vec<u64>> {
 async fn a_start_finds_damage_and_the_member_repairs_itself_as_the_same_member() -> Result<()> {
     let mut cluster = filled(3, &[]).await?;
     let victim = cluster.leader().await?;
-    cluster.members[victim].cut_log(SOON).await?;
+    cluster.members[victim].cut_log(DEADLINE).await?;
     let ids = member_ids(&cluster.members[victim]).await?;
     let store = store_dir(&cluster.members[victim]);
     let identity = store.with_file_name("identity");
@@ -35,12 +35,12 @@ async fn a_start_finds_damage_and_the_member_repairs_itself_as_the_same_member()
         }];
     // The first stop changes the leader, so the new store is of a term that the member's log lacks.
     for (count, damage) in (1..).zip(damages) {
-        cluster.members[victim].terminate(SOON).await?;
+        cluster.members[victim].terminate(DEADLINE).await?;
         damage()?;
         cluster.spawn(victim)?;
         until_repaired(&cluster.members[victim], count).await?;
     }
-    cluster.equal_hashes(SOON).await?;
+    cluster.equal_hashes(DEADLINE).await?;
     let member = &cluster.members[victim];
     ensure!(member_ids(member).await? == ids);
     let conditions = http::get(&member.client_address(), "/v1/conditions")?.body;
@@ -55,7 +55,7 @@ async fn a_scrub_finds_what_no_client_reads() -> Result<()> {
     let member = &cluster.members[victim];
     until_logged(member, "the scrub found no damage").await?;
     ensure!(member.metric("kvd_scrub_last_timestamp_seconds")? > 0.0);
-    wait::until("the value is on the disk", SOON, || async {
+    wait::until("the value is on the disk", DEADLINE, || async {
         damage::flip(&store_dir(member), NEEDLE)
     })
     .await?;
@@ -74,7 +74,7 @@ async fn a_scrub_finds_what_no_client_reads() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_whose_data_differs_is_outvoted_and_repairs_itself() -> Result<()> {
     let mut cluster = filled(3, &[]).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     damage::falsify(&cluster.members[0].data_dir())?;
     cluster.spawn(0)?;
     until_logged(&cluster.members[0], "differs from that of the majority").await?;
@@ -90,7 +90,7 @@ async fn a_member_whose_data_differs_is_outvoted_and_repairs_itself() -> Result<
 async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -> Result<()> {
     let mut cluster = filled(3, &[]).await?;
     for member in &mut cluster.members {
-        member.terminate(SOON).await?;
+        member.terminate(DEADLINE).await?;
     }
     for index in [0, 1] {
         damage::flip(&store_dir(&cluster.members[index]), NEEDLE)?;
@@ -107,19 +107,20 @@ async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -
         ensure!(ready.status == 503 && ready.body.contains("repairs"), "{ready:?}");
         ensure!(read_all(member).await.is_err());
     }
-    wait::until("the advice", SOON, || async {
+    wait::until("the advice", DEADLINE, || async {
         let advice = printed::at(&cluster.members[0], "! kvctl get key00500 2>&1")?;
         ensure!(advice.contains("start the others, and point --endpoints at one"), "{advice}");
         Ok(())
     })
     .await?;
     cluster.members[0].kill()?;
-    ensure!(cluster.members[1].terminate(SOON).await?.success());
+    ensure!(cluster.members[1].terminate(DEADLINE).await?.success());
     for index in 0..3 {
         cluster.spawn(index)?;
     }
     let get = format!("kvctl get key00500 --endpoints={}", cluster.members[2].client_url());
-    let pair = wait::until("the remedy", SOON, || async { printed::at(&cluster.members[0], &get) });
+    let pair =
+        wait::until("the remedy", DEADLINE, || async { printed::at(&cluster.members[0], &get) });
     ensure!(pair.await?.contains("value-00500-"));
     until_repaired(&cluster.members[0], 1).await?;
     until_repaired(&cluster.members[1], 1).await
@@ -134,11 +135,11 @@ async fn the_doctor_names_a_member_in_repair_and_its_remedy_ends_the_repair() ->
     }
     network.meet(&cluster);
     for member in &mut cluster.members {
-        member.wait_ready(SOON).await?;
+        member.wait_ready(DEADLINE).await?;
     }
     fill(&cluster).await?;
     // m0 reaches no healthy member, but m1 reaches m0.
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     cluster.members[2].kill()?;
     network.stop_relay(Some(1));
     damage::flip(&store_dir(&cluster.members[0]), NEEDLE)?;
@@ -146,7 +147,7 @@ async fn the_doctor_names_a_member_in_repair_and_its_remedy_ends_the_repair() ->
     network.meet(&cluster);
     let mut again = String::new();
     for member in &cluster.members[..2] {
-        let findings = wait::until("the finding", SOON, || async {
+        let findings = wait::until("the finding", DEADLINE, || async {
             let findings = printed::at(member, "! kvctl doctor --command-timeout=1s")?;
             ensure!(findings.contains("repairs its damaged store"), "{findings}");
             Ok(findings)
@@ -161,7 +162,7 @@ async fn the_doctor_names_a_member_in_repair_and_its_remedy_ends_the_repair() ->
     network.meet(&cluster);
     network.stop_relay(None);
     until_repaired(&cluster.members[0], 1).await?;
-    wait::until("the end of the finding", SOON, || async {
+    wait::until("the end of the finding", DEADLINE, || async {
         let findings = printed::at(&cluster.members[0], &again)?;
         ensure!(findings.contains("and repaired it at"), "{findings}");
         Ok(())
@@ -176,9 +177,9 @@ async fn an_older_member_abstains_and_another_one_sends_its_store() -> Result<()
     cluster.members[1].set_program(Some(&programs::older()?.join("kvd")));
     cluster.start_all().await?;
     fill(&cluster).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     break_structure(&cluster.members[0])?;
     cluster.spawn(0)?;
     until_repaired(&cluster.members[0], 1).await?;
-    cluster.equal_hashes(SOON).await.map(drop)
+    cluster.equal_hashes(DEADLINE).await.map(drop)
 }

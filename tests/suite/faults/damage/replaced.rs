@@ -1,16 +1,17 @@
 //! A compaction keeps a key that its revision has deleted and put again.
 
 use anyhow::{Result, ensure};
-use kvd_api::pb::etcdserverpb::{CompactionRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_client::{Client, DeleteOptions, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::{programs, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{programs, requests};
 
-use super::{SOON, decode, until_logged};
+use super::{decode, until_logged};
 
 async fn replace_and_compact(cluster: &Cluster) -> Result<()> {
-    let client = Client::builder(cluster.client_urls()).request_timeout(SOON).build()?;
+    let client = Client::builder(cluster.client_urls()).request_timeout(DEADLINE).build()?;
     client.set("config", "old").await?;
     let delete = Op::delete("a", DeleteOptions::new().from_key());
     let put = Op::put("config", "new", PutOptions::new());
@@ -24,8 +25,8 @@ async fn replace_and_compact(cluster: &Cluster) -> Result<()> {
 }
 
 async fn until_key_is_read(member: &Member) -> Result<()> {
-    let read = wait::until("the key", SOON, || async {
-        let request = RangeRequest { key: "config".into(), ..RangeRequest::default() };
+    let read = wait::until("the key", DEADLINE, || async {
+        let request = requests::get("config");
         let pairs = decode(member.kv().await?.range(request).await?.into_inner())?;
         ensure!(pairs.len() == 1 && pairs[0].value == "new", "{pairs:?}");
         Ok(())
@@ -37,7 +38,7 @@ async fn until_key_is_read(member: &Member) -> Result<()> {
 async fn a_replaced_key_survives_a_compaction_and_a_restart() -> Result<()> {
     let mut cluster = Cluster::start(1, &[]).await?;
     replace_and_compact(&cluster).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     cluster.restart(0).await?;
     until_key_is_read(&cluster.members[0]).await
 }
@@ -55,17 +56,17 @@ async fn older_members_that_lose_the_key_outvote_nobody_and_get_it_with_their_up
     replace_and_compact(&cluster).await?;
     // The older members forget the key at their start.
     for member in &mut cluster.members {
-        member.terminate(SOON).await?;
+        member.terminate(DEADLINE).await?;
         member.add_arguments(&["--corrupt-check-time=100ms"]);
     }
     cluster.start_all().await?;
-    let client = Client::builder(cluster.client_urls()).request_timeout(SOON).build()?;
+    let client = Client::builder(cluster.client_urls()).request_timeout(DEADLINE).build()?;
     for leader in [0, 2] {
         cluster.move_leader(leader).await?;
         client.set("other", "").await?;
         let checks = cluster.members[leader].log().matches(CHECKED).count();
         // These last longer than the pause between two comparisons of digests.
-        wait::until("25 checks", SOON, || async {
+        wait::until("25 checks", DEADLINE, || async {
             let log = cluster.members[leader].log();
             assert!(!log.contains("raising CORRUPT"), "{log}");
             ensure!(log.matches(CHECKED).count() >= checks + 25);
@@ -74,7 +75,7 @@ async fn older_members_that_lose_the_key_outvote_nobody_and_get_it_with_their_up
         .await?;
     }
     for index in 0..2 {
-        cluster.members[index].terminate(SOON).await?;
+        cluster.members[index].terminate(DEADLINE).await?;
         cluster.members[index].set_program(None);
         cluster.spawn(index)?;
         until_key_is_read(&cluster.members[index]).await?;

@@ -8,9 +8,10 @@ use std::time::SystemTime;
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
-use kvd_tests::{damage, http, printed, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{damage, http, printed};
 
-use super::{KEYS, SOON, fill, filled, pad, read_all, store_dir, until_logged};
+use super::{KEYS, fill, filled, pad, read_all, store_dir, until_logged};
 
 fn run(line: &str) -> Result<String> {
     printed::succeed(&mut printed::shell(line)?)
@@ -31,11 +32,11 @@ async fn the_error_names_the_key_and_its_ways_out_work() -> Result<()> {
     )?;
     pad(&cluster, 5).await?;
     printed::at(&cluster.members[0], "kvctl put b precious")?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     let store = store_dir(&cluster.members[0]);
     damage::flip(&store, b"precious")?;
     cluster.spawn(0)?;
-    cluster.members[0].wait_exit(SOON).await?;
+    cluster.members[0].wait_exit(DEADLINE).await?;
     let log = cluster.members[0].log();
     ensure!(
         log.replace('\\', "").contains("of key \"b\"") && log.contains("The log is complete"),
@@ -66,16 +67,16 @@ async fn a_copy_of_a_running_member_starts_unless_its_backup_is_ahead() -> Resul
     let mut cluster = filled(1, &[&url]).await?;
     let data_dir = cluster.members[0].data_dir();
     let copy = cluster.folder().join("copy");
-    wait::until("a backup", SOON, || async {
+    wait::until("a backup", DEADLINE, || async {
         printed::at(&cluster.members[0], "kvctl backup now")
     })
     .await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     copy_dir(&data_dir, &copy)?;
     let earlier_bucket = cluster.folder().join("bucket");
     copy_dir(bucket.path(), &earlier_bucket)?;
     cluster.restart(0).await?;
-    wait::until("a backup", SOON, || async {
+    wait::until("a backup", DEADLINE, || async {
         printed::at(&cluster.members[0], "kvctl put late 1 && kvctl backup now")
     })
     .await?;
@@ -85,7 +86,7 @@ async fn a_copy_of_a_running_member_starts_unless_its_backup_is_ahead() -> Resul
     fs::remove_dir_all(&data_dir)?;
     fs::rename(&copy, &data_dir)?;
     cluster.spawn(0)?;
-    cluster.members[0].wait_exit(SOON).await?;
+    cluster.members[0].wait_exit(DEADLINE).await?;
     let log = cluster.members[0].log();
     ensure!(log.contains("its backup is ahead") && log.contains("--force-new-cluster"), "{log}");
 
@@ -95,7 +96,7 @@ async fn a_copy_of_a_running_member_starts_unless_its_backup_is_ahead() -> Resul
     let member = &cluster.members[0];
     let conditions = http::get(&member.client_address(), "/v1/conditions")?.body;
     ensure!(conditions.contains("writes may be lost"), "{conditions}");
-    wait::until("a second history", SOON, || async {
+    wait::until("a second history", DEADLINE, || async {
         ensure!(fs::read_dir(bucket.path())?.count() > fs::read_dir(&earlier_bucket)?.count());
         Ok(())
     })
@@ -106,7 +107,7 @@ async fn a_copy_of_a_running_member_starts_unless_its_backup_is_ahead() -> Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn offline_tools_write_nothing_and_a_start_notices_a_stray_snapshot() -> Result<()> {
     let mut cluster = filled(1, &[]).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     cluster.restart(0).await?;
     cluster.members[0].kill()?;
     let data_dir = cluster.members[0].data_dir();
@@ -130,7 +131,7 @@ async fn tools_that_root_runs_keep_the_owner() -> Result<()> {
     let mut cluster = filled(1, &[]).await?;
     let member = &mut cluster.members[0];
     printed::at(member, "kvctl del key00001 && kvctl compact 22 --physical")?;
-    member.terminate(SOON).await?;
+    member.terminate(DEADLINE).await?;
     let data_dir = member.data_dir();
     run(&format!(
         "cd {} && kvutl snapshot save --data-dir=. db && mkdir new && chown -R 4711 . && \
@@ -147,7 +148,7 @@ async fn tools_that_root_runs_keep_the_owner() -> Result<()> {
 async fn a_salvage_does_without_any_file() -> Result<()> {
     let mut cluster = filled(1, &[]).await?;
     pad(&cluster, 5).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     let data_dir = cluster.members[0].data_dir();
     for (file, loss) in [
         ("FORMAT", None),
@@ -174,18 +175,18 @@ async fn a_damaged_value_can_be_overwritten_and_compacted_as_the_error_says() ->
     let mut cluster = filled(1, &[]).await?;
     printed::at(&cluster.members[0], "kvctl put a precious")?;
     pad(&cluster, 5).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     damage::flip(&store_dir(&cluster.members[0]), b"precious")?;
     cluster.restart(0).await?;
     printed::at(&cluster.members[0], "! kvctl get a")?;
-    cluster.members[0].wait_exit(SOON).await?;
+    cluster.members[0].wait_exit(DEADLINE).await?;
     let log = cluster.members[0].log();
 
     cluster.restart(0).await?;
     let member = &mut cluster.members[0];
     printed::at(member, &printed::command(&log, "kvctl put")?.replace("KEY", "a"))?;
     printed::at(member, printed::command(&log, "kvctl compaction")?)?;
-    member.terminate(SOON).await?;
+    member.terminate(DEADLINE).await?;
     member.add_arguments(&["--scrub-interval=1s"]);
     cluster.restart(0).await?;
     let member = &cluster.members[0];

@@ -5,9 +5,9 @@ use std::fs;
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::pki::Authority;
-use kvd_tests::wait;
+use kvd_tests::wait::{self, DEADLINE};
 
-use super::{SOON, break_structure, fill, until_repaired};
+use super::{break_structure, fill, until_repaired};
 
 /// Lets a member repair itself twice. Its key comes from a pipe, and its other files are changed.
 async fn repair_with(config_file: &str) -> Result<()> {
@@ -36,7 +36,7 @@ async fn repair_with(config_file: &str) -> Result<()> {
         break_structure(member)?;
         until_repaired(member, count).await?;
     }
-    wait::until("the report of the empty certificate", SOON, || async {
+    wait::until("the report of the empty certificate", DEADLINE, || async {
         ensure!(member.metric("kvd_tls_reload_failing")? == 1.0);
         Ok(())
     })

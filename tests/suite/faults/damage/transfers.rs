@@ -8,10 +8,11 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::binary;
 use kvd_tests::relay::Network;
 use kvd_tests::tmpfs::Tmpfs;
-use kvd_tests::{damage, printed, programs, wait};
+use kvd_tests::wait::{self, DEADLINE};
+use kvd_tests::{damage, printed, programs};
 
 use super::{
-    FLAGS, NEEDLE, SOON, break_structure, fill, filled, pad, stop_all, store_dir, transfers,
+    FLAGS, NEEDLE, break_structure, fill, filled, pad, stop_all, store_dir, transfers,
     until_logged, until_repaired,
 };
 
@@ -25,7 +26,7 @@ async fn a_repair_resumes_after_breaks_and_the_process_keeps_its_name() -> Resul
     pad(&cluster, 12).await?;
     let link = cluster.folder().join("etcd");
     std::os::unix::fs::symlink(binary("kvd")?, &link)?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     cluster.members[0].set_program(Some(&link));
     break_structure(&cluster.members[0])?;
     network.break_after(5 << 20);
@@ -44,13 +45,13 @@ async fn a_repair_resumes_after_breaks_and_the_process_keeps_its_name() -> Resul
 async fn a_repair_without_room_fetches_nothing_and_the_doctor_names_the_disk() -> Result<()> {
     let mut cluster = filled(3, &[]).await?;
     pad(&cluster, 5).await?;
-    cluster.members[0].terminate(SOON).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
     let store = store_dir(&cluster.members[0]);
     let disk = Tmpfs::mount(&store, 2)?;
     fs::create_dir(store.join("db"))?;
     cluster.spawn(0)?;
     for member in &cluster.members[..2] {
-        wait::until("the finding", SOON, || async {
+        wait::until("the finding", DEADLINE, || async {
             let findings = printed::at(member, "! kvctl doctor --command-timeout=2s")?;
             ensure!(findings.contains("Free some space on its disk"), "{findings}");
             Ok(())
@@ -75,7 +76,7 @@ async fn repairs_pause_longer_until_a_comparison_agrees() -> Result<()> {
         cluster.spawn(0)?;
         until_logged(&cluster.members[0], text).await?;
         fs::write(&current, &whole)?;
-        wait::until("the start", SOON, || async {
+        wait::until("the start", DEADLINE, || async {
             ensure!(
                 kvd_tests::http::get(&cluster.members[0].client_address(), "/version")?.status
                     == 200
@@ -86,7 +87,7 @@ async fn repairs_pause_longer_until_a_comparison_agrees() -> Result<()> {
         cluster.members[0].kill()?;
     }
     cluster.start_all().await?;
-    wait::until("the comparison", SOON, || async {
+    wait::until("the comparison", DEADLINE, || async {
         let checks = fs::read_to_string(cluster.members[0].data_dir().join("member/checks"))?;
         ensure!(checks.contains("\"unconfirmed_repairs\": 0"), "{checks}");
         Ok(())
@@ -102,7 +103,7 @@ async fn a_released_member_sends_its_store_and_gets_one() -> Result<()> {
     cluster.start_all().await?;
     fill(&cluster).await?;
     for index in 0..2 {
-        cluster.members[index].terminate(SOON).await?;
+        cluster.members[index].terminate(DEADLINE).await?;
         damage::flip(&store_dir(&cluster.members[index]), NEEDLE)?;
         cluster.spawn(index)?;
         until_repaired(&cluster.members[index], 1).await?;

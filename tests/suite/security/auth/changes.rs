@@ -7,11 +7,12 @@ use kvd_api::pb::authpb::permission::Type;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{
-    AuthRoleDeleteRequest, LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest,
-    WatchCreateRequest, WatchRequest,
+    AuthRoleDeleteRequest, LeaseGrantRequest, LeaseKeepAliveRequest, WatchCreateRequest,
+    WatchRequest,
 };
 use kvd_api::pb::v3lockpb::lock_client::LockClient;
 use kvd_api::pb::v3lockpb::{LockRequest, UnlockRequest};
+use kvd_tests::requests;
 
 use super::session::{Session, one_member};
 
@@ -30,7 +31,7 @@ async fn change_roles(root: &Session) -> Result<()> {
 async fn work(user: &Session, lease: i64) -> Result<()> {
     user.put("k", "v").await?;
     assert_eq!(user.get("k").await?, 1);
-    let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+    let range = requests::get("k");
     let mut chunks = user.kv().range_stream(user.with(range)).await?;
     while chunks.get_mut().message().await?.is_some() {}
 

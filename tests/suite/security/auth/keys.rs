@@ -14,6 +14,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 
 use kvd_tests::cluster::Cluster;
+use kvd_tests::requests;
 
 use super::session::{Session, one_member, refusal};
 
@@ -44,7 +45,7 @@ async fn transactions_are_checked_in_every_branch_and_depth() -> Result<()> {
     let (_cluster, root, alice) = one_member().await?;
     root.permit("staff", Type::Readwrite, "mine", "").await?;
     root.put("secret", "s").await?;
-    let secret = RangeRequest { key: bytes("secret"), ..RangeRequest::default() };
+    let secret = requests::get("secret");
     let read = || op(request_op::Request::RequestRange(secret.clone()));
     let refused = [
         TxnRequest {

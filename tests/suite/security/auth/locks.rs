@@ -1,7 +1,5 @@
 //! Locks and elections by users who may access only one prefix.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvd_api::pb::authpb::permission::Type;
@@ -11,13 +9,13 @@ use kvd_api::pb::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest,
 use kvd_api::pb::v3lockpb::lock_client::LockClient;
 use kvd_api::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::wait::DEADLINE;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::session::{CHEAP, Session, refusal};
 
 const DENIED: &str = "etcdserver: permission denied";
-const PATIENCE: Duration = Duration::from_secs(60);
 
 async fn grant(session: &Session, id: i64) -> Result<()> {
     let grant = LeaseGrantRequest { ttl: 600, id };
@@ -28,7 +26,7 @@ async fn grant(session: &Session, id: i64) -> Result<()> {
 async fn lock(session: &Session, name: &'static str, lease: i64) -> Result<LockResponse, Status> {
     let mut request =
         session.with(LockRequest { name: Bytes::from_static(name.as_bytes()), lease });
-    request.set_timeout(PATIENCE);
+    request.set_timeout(DEADLINE);
     let mut locks = LockClient::new(session.channel.clone());
     Ok(locks.lock(request).await?.into_inner())
 }
@@ -79,13 +77,13 @@ async fn a_lock_needs_its_prefix_and_no_more() -> Result<()> {
     // A waiting request keeps the permissions of its user.
     let second = locker.at(&cluster.members[0]).await?;
     let waiting = tokio::spawn(async move { lock(&second, "l", 3).await });
-    let queued = kvd_tests::wait::until("the queue", PATIENCE, || async {
+    let queued = kvd_tests::wait::until("the queue", DEADLINE, || async {
         ensure!(locker.get("l/3").await? == 1, "it does not wait yet");
         Ok(())
     });
     queued.await?;
     unlock(&locker, first.key.clone()).await?;
-    let second = tokio::time::timeout(PATIENCE, waiting).await???;
+    let second = tokio::time::timeout(DEADLINE, waiting).await???;
     assert_eq!(second.key, "l/3");
     ensure!(second.fencing_token > first.fencing_token, "{second:?}");
     unlock(&locker, second.key).await?;
@@ -119,7 +117,7 @@ async fn an_election_needs_its_prefix_and_no_more() -> Result<()> {
     // A user who may read can ask for the leader and observe its proclamations.
     let ask = |name: &'static str| LeaderRequest { name: Bytes::from_static(name.as_bytes()) };
     let mut observed = election(&reader).observe(reader.with(ask("e"))).await?.into_inner();
-    let response = tokio::time::timeout(PATIENCE, observed.message()).await??;
+    let response = tokio::time::timeout(DEADLINE, observed.message()).await??;
     let pair = response.and_then(|it| it.kv).context("the leader")?;
     assert_eq!(&pair.value[..], b"one");
     let proclaim = |value: &'static str| ProclaimRequest {
@@ -129,7 +127,7 @@ async fn an_election_needs_its_prefix_and_no_more() -> Result<()> {
     let refused = election(&reader).proclaim(reader.with(proclaim("mine"))).await;
     ensure!(refusal(refused) == DENIED, "a reader proclaims");
     election(&locker).proclaim(locker.with(proclaim("two"))).await?;
-    let response = tokio::time::timeout(PATIENCE, observed.message()).await??;
+    let response = tokio::time::timeout(DEADLINE, observed.message()).await??;
     let pair = response.and_then(|it| it.kv).context("the new value")?;
     assert_eq!(&pair.value[..], b"two");
     let hidden = election(&reader).leader(reader.with(ask("f"))).await;

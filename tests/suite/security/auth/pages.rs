@@ -1,16 +1,14 @@
 //! Pages tell callers without a login nothing about the members.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::http;
 use kvd_tests::member::Member;
 use kvd_tests::ports::Port;
-use kvd_tests::{http, wait};
+use kvd_tests::wait::{self, DEADLINE};
 
 use super::session::{CHEAP, Session};
 
-const SOON: Duration = Duration::from_secs(60);
 /// A part of the members' names that no other text has.
 const NAME: &str = "walrus";
 
@@ -41,7 +39,7 @@ async fn only_users_see_names_and_urls_of_members() -> Result<()> {
     member.add_arguments(&CHEAP);
     member.add_arguments(&["--enable-pprof", &format!("--listen-metrics-urls=http://{metrics}")]);
     member.start(&format!("{NAME}={}", member.peer_url()))?;
-    member.wait_ready(SOON).await?;
+    member.wait_ready(DEADLINE).await?;
     let root = Session::enable(&member).await?;
     let clients = member.client_address();
     for path in FOR_USERS.into_iter().chain(OTHERS.split(' ')) {
@@ -72,7 +70,7 @@ async fn only_users_see_names_and_urls_of_members() -> Result<()> {
     ensure!(reply.body == member.client_url(), "{reply:?}");
     let status = member.kvctl(&["--user=root:pw", "autopilot", "status"])?;
     ensure!(names_a_member(&String::from_utf8(status.stdout)?));
-    wait::until("a healthy cluster", SOON, || async {
+    wait::until("a healthy cluster", DEADLINE, || async {
         ensure!(http::get(&metrics, "/v1/autopilot")?.body == r#"{"healthy":true}"#);
         ensure!(member.kvctl(&["autopilot", "status"])?.stdout == b"healthy: true\n");
         Ok(())
@@ -91,7 +89,7 @@ async fn a_process_that_waits_beside_a_cluster_with_users_names_no_member() -> R
         &format!("--discovery-dns={}", cluster.members[0].peer_address()),
     ]);
     waiting.start(&format!("{NAME}={}", waiting.peer_url()))?;
-    wait::until("an answer with the health alone", SOON, || async {
+    wait::until("an answer with the health alone", DEADLINE, || async {
         let reply = http::get(&waiting.client_address(), "/v1/autopilot")?;
         ensure!(reply.body == r#"{"healthy":false}"#, "{reply:?}");
         Ok(())

@@ -1,15 +1,13 @@
 //! `ETCD_ROOT_PASSWORD` closes a new cluster, and no other.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::http;
 use kvd_tests::member::Member;
-use kvd_tests::{http, wait};
+use kvd_tests::wait::{self, DEADLINE};
 
 use super::session::{CHEAP, PASSWORD, Session};
 
-const SOON: Duration = Duration::from_secs(60);
 const VARIABLE: &str = "ETCD_ROOT_PASSWORD";
 
 fn run(member: &Member, line: &str) -> Result<String> {
@@ -30,8 +28,8 @@ async fn three_new_members_serve_no_client_without_a_login() -> Result<()> {
         let address = member.client_address();
         first_requests.push(tokio::spawn(async move {
             let put = r#"{"key":"YQ=="}"#;
-            let send = || http::request_within(SOON, &address, "POST", "/v3/kv/put", "", put);
-            wait::until("an answer", SOON, || async { tokio::task::block_in_place(send) }).await
+            let send = || http::request_within(DEADLINE, &address, "POST", "/v3/kv/put", "", put);
+            wait::until("an answer", DEADLINE, || async { tokio::task::block_in_place(send) }).await
         }));
     }
     for request in first_requests {

@@ -15,6 +15,7 @@ use kvd_api::pb::v3electionpb::{
 use kvd_api::pb::v3lockpb::{LockRequest, UnlockRequest};
 use kvd_api::wire::WatchResponse;
 use kvd_tests::member::Member;
+use kvd_tests::requests;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -101,7 +102,7 @@ fn row(rpc: &str) -> Option<(May, Vec<u8>)> {
 }
 
 fn kv_row(method: &str) -> Option<(May, Vec<u8>)> {
-    let range = RangeRequest { key: bytes("k"), ..RangeRequest::default() };
+    let range = requests::get("k");
     let put = PutRequest {
         key: bytes("k"),
         value: bytes("v"),

@@ -11,7 +11,7 @@ use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-    AuthUserGrantRoleRequest, AuthenticateRequest, RangeRequest,
+    AuthUserGrantRoleRequest, AuthenticateRequest,
 };
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
@@ -84,8 +84,7 @@ impl Session {
     }
 
     pub async fn get(&self, key: &str) -> Result<usize, Status> {
-        let request =
-            RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..RangeRequest::default() };
+        let request = requests::get(key.to_owned());
         let reply = self.kv().range(self.with(request)).await?;
         Ok(reply.into_inner().kvs.len())
     }

@@ -5,10 +5,11 @@ use std::net::TcpStream;
 
 use anyhow::{Context, Result, bail, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::wait::DEADLINE;
 use serde_json::Value;
 
 use super::curl::Curl;
-use super::{SOON, bytes_in, fields};
+use super::{bytes_in, fields};
 
 #[tokio::test]
 #[ignore = "needs curl"]
@@ -40,7 +41,7 @@ async fn values_that_span_pieces_arrive_whole() -> Result<()> {
     ensure!(values_of(page["kvs"].as_array().context("pairs")?)? == values);
     for start in ["initial", "revision=1"] {
         let mut stream = curl.open(&format!("?prefix&watch&{start}"))?;
-        stream.wait_log(&format!("id: {revision}\n"), SOON).await?;
+        stream.wait_log(&format!("id: {revision}\n"), DEADLINE).await?;
         let array = format!("[{}]", fields(&stream.log(), "data: ").join(","));
         let mut events: Vec<Value> = serde_json::from_str(&array)?;
         events.retain(|event| event["type"] == "put");
@@ -61,7 +62,7 @@ async fn clients_that_pause_in_the_initial_keys_do_not_displace_each_other() -> 
     let mut streams = Vec::new();
     for _ in 0..12 {
         let mut socket = TcpStream::connect(curl.url.trim_start_matches("http://"))?;
-        socket.set_read_timeout(Some(SOON))?;
+        socket.set_read_timeout(Some(DEADLINE))?;
         socket.write_all(b"GET /v1/kv?prefix&watch&initial HTTP/1.0\r\n\r\n")?;
         let mut stream = BufReader::new(socket);
         count_puts_before(&mut stream, "event: reset")?;

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::ports::Port;
+use kvd_tests::printed;
 use kvd_tests::process::Process;
-use kvd_tests::{printed, wait};
+use kvd_tests::wait::{self, DEADLINE};
 use serde_json::{Value, json};
 
 use super::curl::{Curl, escape};
-use super::{SOON, event_names, fields, proxy};
+use super::{event_names, fields, proxy};
 
 /// In the order of a list.
 const AWKWARD_KEYS: [&str; 12] = [
@@ -54,7 +55,7 @@ async fn play_through(start: fn(&Cluster, &str) -> Result<Process>) -> Result<()
     let proxy = start(&cluster, &address)?;
     let mut curl = Curl::new(&cluster);
     curl.url = format!("http://{address}");
-    wait::until("the proxy", SOON, || async { curl.put("long", [b'x'; 5000]) })
+    wait::until("the proxy", DEADLINE, || async { curl.put("long", [b'x'; 5000]) })
         .await
         .with_context(|| proxy.log())?;
     curl.get(200, "/long")?.header("content-encoding")?;
@@ -202,11 +203,11 @@ async fn the_loop_of_the_manual_prints_each_change(cluster: &Cluster, curl: &Cur
     let mut shell = printed::shell(block.context("the loop")?.trim_start_matches("sh"))?;
     shell.env("URL", &curl.url).env("no_proxy", "*");
     let mut script = Process::start(shell, cluster.folder(), "loop")?;
-    script.wait_log("\"kvs\":[]", SOON).await?;
+    script.wait_log("\"kvs\":[]", DEADLINE).await?;
     for value in ["blue", "green"] {
         curl.put("other", value)?;
         curl.put("/app/color", value)?;
-        script.wait_log(value, SOON).await?;
+        script.wait_log(value, DEADLINE).await?;
     }
     assert_eq!(script.log().lines().count(), 3);
     Ok(())
@@ -216,9 +217,9 @@ async fn a_watch_begins_with_the_current_keys(cluster: &Cluster, curl: &Curl) ->
     const WATCH: &str = "?key=/s//&prefix&watch&initial|Accept: text/event-stream";
     let listed = curl.put("/s//a", "Zürich\u{2028}")?;
     let mut stream = curl.open(WATCH)?;
-    stream.wait_log("event: synced", SOON).await?;
+    stream.wait_log("event: synced", DEADLINE).await?;
     let changed = curl.put("/s//b", "2")?;
-    stream.wait_log(&format!("id: {changed}\n"), SOON).await?;
+    stream.wait_log(&format!("id: {changed}\n"), DEADLINE).await?;
     let text = stream.log();
     assert_eq!(fields(&text, "event: "), ["reset", "put", "synced", "put"]);
     assert_eq!(fields(&text, "id: ").join(" "), format!("reset {listed} {changed}"));
@@ -234,7 +235,7 @@ async fn a_watch_begins_with_the_current_keys(cluster: &Cluster, curl: &Curl) ->
         ("999999".into(), all_keys),
     ] {
         let mut stream = curl.open(&format!("{WATCH}|Last-Event-ID: {id}"))?;
-        stream.wait_log(&format!("id: {last}\n"), SOON).await?;
+        stream.wait_log(&format!("id: {last}\n"), DEADLINE).await?;
         assert_eq!(event_names(&stream.log()), events, "{id}");
     }
     Ok(())

@@ -3,11 +3,12 @@
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::{printed, wait};
+use kvd_tests::printed;
+use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 
 use super::curl::Curl;
-use super::{SOON, basic, event_names};
+use super::{basic, event_names};
 
 #[tokio::test]
 #[ignore = "needs curl"]
@@ -15,9 +16,9 @@ async fn an_event_source_gets_an_outage_as_an_event() -> Result<()> {
     let mut cluster = Cluster::start(2, &[]).await?;
     let curl = Curl::new(&cluster);
     let mut stream = curl.open("/a?watch")?;
-    stream.wait_log("id: 1\n", SOON).await?;
+    stream.wait_log("id: 1\n", DEADLINE).await?;
     cluster.members[1].kill()?;
-    stream.wait_exit(SOON).await?;
+    stream.wait_exit(DEADLINE).await?;
     assert_eq!(event_names(&stream.log()), "error");
     let answer = curl.get(200, "/a?watch|Accept: text/event-stream|Last-Event-ID: 1")?;
     assert_eq!(answer.header("content-type")?, "text/event-stream; charset=utf-8");
@@ -37,9 +38,9 @@ async fn a_quiet_watch_resumes_after_a_compaction() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let curl = Curl::new(&cluster);
     let mut stream = curl.open("/quiet?watch")?;
-    stream.wait_log("id: 1\n", SOON).await?;
+    stream.wait_log("id: 1\n", DEADLINE).await?;
     printed::at(&cluster.members[0], "kvctl put a 1; kvctl put a 2; kvctl compaction now")?;
-    stream.wait_log("id: 3\n", SOON).await?;
+    stream.wait_log("id: 3\n", DEADLINE).await?;
     // Node's eventsource ignores an ID without data.
     for revision in [1, 3] {
         let event = format!("event: progress\ndata: {{\"revision\":{revision}}}\nid: {revision}\n");
@@ -47,7 +48,7 @@ async fn a_quiet_watch_resumes_after_a_compaction() -> Result<()> {
     }
     curl.get(410, "/quiet?watch|Accept: text/event-stream|Last-Event-ID: 1")?;
     curl.put("quiet", "1")?;
-    curl.open("/quiet?watch|Last-Event-ID: 3")?.wait_log("event: put", SOON).await
+    curl.open("/quiet?watch|Last-Event-ID: 3")?.wait_log("event: put", DEADLINE).await
 }
 
 #[tokio::test]
@@ -57,7 +58,7 @@ async fn frequent_progress_does_not_suppress_the_heartbeat() -> Result<()> {
     let curl = Curl::new(&cluster);
     let revision = curl.put("a", "1")?;
     let mut stream = curl.open(&format!("/a?watch&revision={revision}"))?;
-    stream.wait_log("\n\n:\n\n", SOON).await
+    stream.wait_log("\n\n:\n\n", DEADLINE).await
 }
 
 #[tokio::test]
@@ -66,7 +67,7 @@ async fn a_stream_that_a_compaction_overtakes_starts_over() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let curl = Curl::new(&cluster);
     let mut stream = curl.open("/a?watch&initial")?;
-    stream.wait_log("event: synced", SOON).await?;
+    stream.wait_log("event: synced", DEADLINE).await?;
     stream.signal(Signal::STOP)?;
     // More than the sockets and the watcher's outbox hold.
     for _ in 0..40 {
@@ -75,14 +76,14 @@ async fn a_stream_that_a_compaction_overtakes_starts_over() -> Result<()> {
     let last = curl.put("a", "last")?;
     printed::at(&cluster.members[0], "kvctl compaction now")?;
     stream.signal(Signal::CONT)?;
-    stream.wait_log(&format!("id: {last}\n"), SOON).await?;
+    stream.wait_log(&format!("id: {last}\n"), DEADLINE).await?;
     let events = event_names(&stream.log());
     ensure!(events.ends_with("put reset put synced"), "{events}");
     Ok(())
 }
 
 async fn wait_for_watchers(member: &Member, count: u8) -> Result<()> {
-    wait::until("the number of watchers", SOON, || async {
+    wait::until("the number of watchers", DEADLINE, || async {
         ensure!(member.metric("etcd_debugging_mvcc_watcher_total")? == f64::from(count));
         Ok(())
     })
@@ -110,7 +111,7 @@ async fn a_wait_ends_with_its_client_but_outlives_its_token() -> Result<()> {
         member,
         "export KVCTL_USER=root:pw; echo pw | kvctl user passwd root --interactive=false; kvctl put a new",
     )?;
-    waiting.wait_exit(SOON).await?;
+    waiting.wait_exit(DEADLINE).await?;
     assert_eq!(waiting.log(), "new");
     Ok(())
 }
