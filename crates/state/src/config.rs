@@ -1,4 +1,4 @@
-//! The settings of one member. The program resolves and checks them.
+//! The settings of one member, after the program has parsed and validated its flags.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,10 +12,10 @@ use kvd_raft::wal::StallLimits;
 
 use crate::limits;
 
-/// Automatic compaction. etcd: `--auto-compaction-mode`.
+/// When the history is compacted automatically (`--auto-compaction-mode`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// Never.
+    /// Compact only when a client asks for it.
     Off,
     /// Keep revisions that are younger than this.
     Periodic(Duration),
@@ -23,23 +23,19 @@ pub enum AutoCompaction {
     Revision(i64),
 }
 
-/// The answer of a running cluster to a member that joins it.
+/// What a new member learns from the running cluster that it joins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Join {
-    /// The cluster's ID.
     pub cluster_id: u64,
-    /// The ID of the joining member.
     pub member_id: MemberId,
     /// The peer URLs of the other members.
     pub peers: Vec<String>,
 }
 
-/// The settings of a member.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The member's name, unique in its cluster.
     pub name: String,
-    /// The data directory.
     pub data_dir: PathBuf,
     /// The directory of the write-ahead log, if it is not in the data directory.
     pub wal_dir: Option<PathBuf>,
@@ -47,23 +43,24 @@ pub struct Config {
     pub peer_urls: Vec<String>,
     /// The URLs at which clients reach this member.
     pub client_urls: Vec<String>,
-    /// The peer URLs of the first members, by name.
+    /// The peer URLs of the founding members, by name (`--initial-cluster`).
     pub initial_cluster: BTreeMap<String, Vec<String>>,
-    /// A text that distinguishes clusters with the same URLs.
+    /// A string that gives different IDs to clusters with the same URLs.
     pub initial_cluster_token: String,
-    /// True if the user has set the token.
+    /// True if the operator set `--initial-cluster-token`, rather than leaving the default.
     pub token_is_explicit: bool,
-    /// Refuses changes of the membership that would endanger the quorum.
+    /// Whether to reject membership changes that would endanger the quorum.
     pub strict_reconfig_check: bool,
-    /// Most learners in the cluster.
+    /// Maximum number of learners in the cluster.
     pub learners_max: usize,
     /// The running cluster that a member without data joins. `None` if it founds a new one.
     pub join: Option<Join>,
-    /// True if the member sets outdated data aside at its next start, and joins the cluster again by itself.
+    /// True if a member whose data is outdated moves it aside at the next start and rejoins the cluster
+    /// unaided.
     pub rejoins_by_itself: bool,
-    /// Makes a new cluster of this member alone from its data.
+    /// Whether to start a new single-member cluster from the existing data, dropping all other members.
     pub force_new_cluster: bool,
-    /// The number by which that cluster raises its revision.
+    /// How much to raise the revision when `force_new_cluster` takes effect.
     pub force_bump_revision: u64,
     /// Time between two heartbeats of the leader.
     pub heartbeat_interval: Duration,
@@ -71,57 +68,55 @@ pub struct Config {
     pub election_timeout: Duration,
     /// Lets a candidate ask the voters if it could win before it starts an election.
     pub pre_vote: bool,
-    /// Applied entries between two snapshots.
+    /// Number of entries applied between Raft snapshots.
     pub snapshot_count: u64,
-    /// Entries that stay in the log for slow followers.
+    /// Number of entries kept in the log after a snapshot, so that slow followers can catch up.
     pub catchup_entries: u64,
     /// The quota in bytes. 0 means the default of 2 GiB, and a negative number means no quota.
     pub quota_backend_bytes: i64,
-    /// Clears the alarm NOSPACE that this member has raised when it has room again.
+    /// Whether the member clears its own NOSPACE alarm once it has room again.
     pub disarms_no_space: bool,
     /// Largest encoded request in bytes.
     pub request_bytes_max: usize,
-    /// Most operations of a transaction.
+    /// Maximum number of operations in a transaction.
     pub txn_ops_max: usize,
-    /// Bytes of memory above which long requests and answers wait.
+    /// The memory budget in bytes. When it is used up, large requests and responses wait.
     pub memory_limit: u64,
     /// The memory of the container or the machine, in bytes.
     pub memory_available: u64,
-    /// Time after its start at which the member agrees to finalize an upgrade. `None` waits for an operator.
+    /// How long the member must have run before it agrees to finalize an upgrade. With `None`, only an
+    /// operator can finalize it.
     pub auto_finalize_after: Option<Duration>,
-    /// Automatic compaction.
     pub auto_compaction: AutoCompaction,
     /// Time between two progress notifications of a watcher.
     pub watch_progress_interval: Duration,
-    /// Most watchers of one stream.
+    /// Maximum number of watchers on one stream.
     pub watchers_per_stream_max: usize,
-    /// Most leases that a user without the role root may hold through this member.
+    /// Maximum number of leases that a non-root user may hold through this member.
     pub leases_per_user_max: Option<usize>,
     /// Compares this member's data with that of its peers before it serves clients.
     pub initial_corrupt_check: bool,
     /// Time between two comparisons of the members' data. `None` disables them.
     pub corrupt_check_interval: Option<Duration>,
-    /// Time between two comparisons of compactions. `None` disables them.
+    /// Interval at which members compare the hashes of their compactions. `None` disables the check.
     pub compact_hash_check_interval: Option<Duration>,
-    /// Time between two scrubs. `None` disables them, and the comparison of digests.
+    /// Interval between scrubs, which reread the stored data to verify its checksums. `None` disables both
+    /// the scrubs and the comparison of state digests between members.
     pub scrub_interval: Option<Duration>,
-    /// Free bytes in the store above which it is defragmented at the start. 0 disables that.
+    /// The store is defragmented at startup if that would free more than this many bytes. 0 disables this.
     pub bootstrap_defrag_bytes: u64,
-    /// Settings of auth.
     pub auth: crate::auth::Settings,
-    /// Settings of the audit log.
     pub audit: kvd_telemetry::audit::Settings,
     /// Limits above which the disk under the write-ahead log counts as stalled.
     pub wal_stall: StallLimits,
-    /// The disk under the write-ahead log. Tests use one that fails.
+    /// The file system interface of the write-ahead log. Tests substitute one that injects failures.
     pub wal_disk: Arc<dyn Disk>,
     /// Size of a file of the write-ahead log in bytes.
     pub wal_segment_bytes: u64,
-    /// Shows the keys of the v2 tree in ranges and watches of the v3 API.
+    /// Whether ranges and watches of the v3 API show the keys in which the v2 API stores its data.
     pub v2_keys_visible: bool,
     /// Opens connections to other members.
     pub dialer: Arc<dyn Dialer>,
-    /// Settings of the store.
     pub store: kvd_mvcc::Options,
     /// The version of kvd, for logs and metrics.
     pub version: &'static str,
@@ -141,7 +136,7 @@ impl Config {
         limits::REQUEST_TIMEOUT_BASE + 2 * self.election_timeout
     }
 
-    /// Returns the bytes of memory that the index may take.
+    /// Returns how many bytes of the memory limit the in-memory key index may use.
     pub fn index_bytes_max(&self) -> u64 {
         self.memory_limit - limits::MEMORY_WITHOUT_INDEX.min(self.memory_limit / 2)
     }
@@ -155,17 +150,18 @@ impl Config {
         i64::try_from(millis.div_ceil(1000)).unwrap_or(i64::MAX)
     }
 
-    /// Returns the largest message of a client. etcd leaves the same room around a request.
+    /// Returns the size limit for a client's gRPC message: the request limit plus the same overhead as in
+    /// etcd.
     pub fn message_bytes_max(&self) -> usize {
         self.request_bytes_max + limits::REQUEST_OVERHEAD_BYTES
     }
 
-    /// Returns the directory of the write-ahead log.
     pub fn wal_path(&self) -> PathBuf {
         self.wal_dir.clone().unwrap_or_else(|| self.member_dir().join("wal"))
     }
 
-    /// Returns the directory of everything except a separate write-ahead log.
+    /// Returns the directory that contains all of the member's files, except a log placed elsewhere by
+    /// `--wal-dir`.
     pub fn member_dir(&self) -> PathBuf {
         self.data_dir.join("member")
     }

@@ -7,7 +7,6 @@ use kvd_base::ids::MemberId;
 use kvd_raft::ProposeFailure;
 use tonic::{Code, Status};
 
-/// The result of a server operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// An error of a member. Errors that only a start or a restore can raise are in [`StartError`].
@@ -16,89 +15,83 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// occurs, and is meant for people.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An error that etcd's clients know by its text.
+    /// An error that etcd's clients recognize by its exact text.
     #[error(transparent)]
     Wire(#[from] WireError),
-    /// The store refused or failed.
+    /// The store rejected the request, or failed.
     #[error(transparent)]
     Store(#[from] kvd_mvcc::Error),
-    /// Consensus refused or failed.
+    /// Raft rejected the request, or failed.
     #[error(transparent)]
     Raft(#[from] kvd_raft::Error),
-    /// The proposal got no result. It may or may not be applied.
+    /// The proposal's outcome is unknown: it may or may not be applied.
     #[error("proposal failed: {0:?}")]
     Proposal(ProposeFailure),
-    /// A snapshot file or a backup cannot be written, is damaged or cannot be restored with these options.
-    /// Code Internal. Unlike [`Error::Internal`], it makes a verification count as failed.
+    /// A snapshot file or backup cannot be written, is damaged, or cannot be restored with these options.
+    /// Maps to gRPC code Internal. Unlike [`Error::Internal`], it counts as a failed backup verification.
     #[error("{0}")]
     Backup(String),
     /// The continuous backup cannot be written or read.
     #[error(transparent)]
     Repository(#[from] kvd_backup::Error),
-    /// The cluster is not in the state that the request needs. Code FailedPrecondition.
+    /// The cluster is not in the state that the request requires. Maps to gRPC code FailedPrecondition.
     #[error("{0}")]
     Refused(String),
     /// A write would exceed the quota of a prefix.
     #[error("{}: {reason}", WireError::NoSpace)]
     OverQuota {
-        /// The prefix.
         prefix: bytes::Bytes,
-        /// The limit and its usage.
+        /// Describes which limit was reached, and the current usage.
         reason: String,
     },
-    /// A field of the request is wrong. The text has the remedy. Code InvalidArgument.
+    /// A field of the request is invalid, and the text says how to fix it. Maps to gRPC code InvalidArgument.
     #[error("kvd: {0}")]
     Invalid(String),
-    /// The member cannot serve the request for a while. Code Unavailable.
+    /// The member temporarily cannot serve the request. Maps to gRPC code Unavailable.
     #[error("{0}")]
     Unavailable(&'static str),
-    /// An answer that etcd gives with code Unknown.
+    /// An error that etcd returns with gRPC code Unknown.
     #[error("{0}")]
     Unknown(String),
-    /// The error of another member that handled the request.
+    /// The error returned by another member to which the request was forwarded.
     #[error("{}", .0.message())]
     Peer(Box<Status>),
     /// A file could not be read or written.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The file.
         path: PathBuf,
-        /// The error of the operating system.
         #[source]
         source: std::io::Error,
     },
-    /// This member has failed at its own work, or one of its invariants does not hold. Code Internal.
+    /// An operation failed inside this member, or an invariant was violated. Maps to gRPC code Internal.
     #[error("{0}")]
     Internal(String),
-    /// The member cannot start.
     #[error(transparent)]
     Start(#[from] StartError),
 }
 
-/// A reason why a member cannot start with its settings and its data. The texts address the operator.
+/// Why a member cannot start with its settings and data. The messages are written for the operator.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data directory holds the data of another cluster or member.
+    /// The data directory cannot be used by this member: for example, it belongs to another member or
+    /// cluster.
     #[error("{}: {what}", path.display())]
     Identity {
-        /// The file that shows it.
+        /// The file or directory in which the problem was found.
         path: PathBuf,
-        /// The difference, and what to do.
+        /// What is wrong, and what the operator can do about it.
         what: String,
     },
     /// The data of this member differs from that of its peers. The text is etcd's.
     #[error("{member:x} found data inconsistency with peers")]
-    Inconsistent {
-        /// The ID of this member.
-        member: MemberId,
-    },
+    Inconsistent { member: MemberId },
     /// The data is damaged, and the next start repairs it.
     #[error("{0}")]
     Damaged(String),
-    /// The data is damaged, and the member cannot repair it. The text has the remedy.
+    /// The data is damaged, and the member cannot repair it. The text tells the operator what to do.
     #[error("{0}")]
     Unrepairable(String),
-    /// A setting is wrong.
+    /// A flag or configuration value is invalid.
     #[error("{0}")]
     Config(String),
 }
@@ -108,7 +101,9 @@ impl From<kvd_bbolt::Error> for Error {
         match error {
             kvd_bbolt::Error::File { path, source } => Error::Io { path, source },
             kvd_bbolt::Error::Snapshot(message) => Error::Backup(message),
-            _ => Error::Backup(format!("the database in the snapshot file: {error}")),
+            _ => {
+                Error::Backup(format!("cannot process the database in the snapshot file: {error}"))
+            }
         }
     }
 }
@@ -152,7 +147,7 @@ fn store_status(error: &kvd_mvcc::Error) -> Status {
     match error {
         kvd_mvcc::Error::Compacted { .. } => WireError::Compacted.into(),
         kvd_mvcc::Error::FutureRevision { .. } => WireError::FutureRevision.into(),
-        // With this code clients repeat a read at another member.
+        // Unavailable makes clients retry the read on another member.
         kvd_mvcc::Error::Corrupt { .. } => passed_on(
             Code::Unavailable,
             "kvd: the store of this member is damaged; use another member".to_owned(),

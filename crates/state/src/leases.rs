@@ -1,7 +1,11 @@
 //! The leases: the replicated set and, on the leader, their deadlines.
 //!
-//! Applying entries grants, revokes and attaches keys. The expiry loop and renewals
-//! (`member/lease`) set deadlines by this member's clock, and nothing replicated depends on those.
+//! Applying log entries grants and revokes leases, and attaches keys to them. The expiry loop and renewals
+//! (`member/cluster/lease`) set deadlines by this member's clock, and nothing replicated depends on those.
+//!
+//! Renewals are not written to the log. Instead, a quorum *notes* the time of each renewal in memory before
+//! it is acknowledged. A new leader *recalls* those times from a quorum, so that leases keep their remaining
+//! time across a failover.
 
 mod clock;
 pub mod memory;
@@ -28,28 +32,30 @@ use crate::limits;
 use clock::LeaseClock;
 use memory::{Memory, Recalled, Reigns};
 
-/// The leases of this member.
+/// All leases of the cluster and, while this member is the leader, their deadlines.
 #[derive(Default)]
 pub struct Leases {
     state: Mutex<LeaseState>,
-    /// Locked from the choice of checkpoints until they are applied. A renewal must not clear a
-    /// checkpoint before that is applied.
+    /// Held from when lease checkpoints are selected until they are applied, so that a renewal cannot clear a
+    /// checkpoint that is still in flight.
     pub checkpoints: tokio::sync::Mutex<()>,
-    /// The term of the last entry, for a comparison without a lock.
+    /// The term of the last applied entry, cached so that a term change can be detected without the lock.
     term: AtomicU64,
 }
 
 struct LeaseState {
     lessor: Lessor,
-    /// This member's notes about renewals.
+    /// When each lease was last renewed, as far as this member has been told.
     memory: Memory,
-    /// The latest term whose leader asked for the notes. Renewals of earlier leaders are refused.
+    /// The highest term whose leader has collected this member's renewal times. Renewals from earlier terms
+    /// are rejected, because that leader would not learn of them.
     asked_by: Term,
     reigns: Reigns,
-    /// The deadlines. Set while this member leads and manages the leases.
+    /// The lease deadlines. Set only while this member is the leader and manages the leases.
     primary: Option<Primary>,
-    /// The permits for further leases of each user, and those that leases have taken.
+    /// One semaphore per user, which enforces `--max-leases-per-user`.
     free_permits: HashMap<Arc<str>, Arc<Semaphore>>,
+    /// The permit that each lease holds until it is revoked, by lease ID.
     permits: HashMap<i64, OwnedSemaphorePermit>,
 }
 
@@ -69,9 +75,9 @@ impl Default for LeaseState {
 
 struct Primary {
     term: Term,
-    /// True if a quorum notes each renewal before it is answered.
+    /// True if a quorum must record each renewal before the client gets its response.
     has_notes: bool,
-    /// The deadlines, in the time of `clock`.
+    /// The lease deadlines, measured by `clock` rather than by the system's monotonic clock.
     expiry: Expiry,
     clock: LeaseClock,
     /// Renewals of expired leases wait here until the lease is revoked. Dropping the sender wakes
@@ -80,53 +86,51 @@ struct Primary {
 }
 
 impl Primary {
-    /// Gives a lease the time `left` from `now` on.
+    /// Sets the lease to expire `left` after `now`.
     fn set(&mut self, id: i64, left: Duration, now: Instant) {
         let now = self.clock.at(now);
         self.expiry.set(id, now + left, now);
     }
 
-    /// Returns the time that a lease has at `now`: zero if it has expired, `None` if it is unknown.
+    /// Returns a lease's remaining time at `now`: zero if it has expired, or `None` if it is unknown.
     fn left(&self, id: i64, now: Instant) -> Option<Duration> {
         let deadline = self.expiry.deadline(id)?;
         Some(deadline.saturating_duration_since(self.clock.at(now)))
     }
 }
 
-/// The result of a renewal.
+/// The result of trying to renew a lease on this member.
 pub enum Renewal {
     /// This member does not manage the leases in this term.
     NotPrimary,
-    /// The lease does not exist.
     Unknown,
-    /// The lease has expired and will be revoked. The receiver fails when that is done.
+    /// The lease has expired and is about to be revoked. The receiver's channel closes when that has
+    /// happened.
     Expired(watch::Receiver<()>),
-    /// The caller must clear the lease's checkpoint first.
+    /// The lease's remaining time was checkpointed in the log. The caller must clear that checkpoint and
+    /// retry.
     Checkpointed,
-    /// The lease was renewed.
     Renewed {
         /// The TTL in seconds.
         ttl: i64,
-        /// True if a quorum must note the renewal before it is answered.
+        /// True if a quorum must record the renewal before the client gets its response.
         to_note: bool,
     },
 }
 
-/// The remaining time of a lease.
+/// The result of asking this member for a lease's remaining time.
 #[derive(Debug, PartialEq, Eq)]
 pub enum TimeToLive {
     /// This member does not manage the leases in this term.
     NotPrimary,
-    /// The lease does not exist.
     Unknown,
-    /// The lease exists.
     Known {
         /// The remaining time in whole seconds. Negative if the lease has expired and waits to be
         /// revoked.
         ttl: i64,
         /// The granted TTL in seconds.
         granted_ttl: i64,
-        /// The keys in byte order, if the caller wants them.
+        /// The attached keys in byte order. Empty unless the caller asked for them.
         keys: Vec<Bytes>,
     },
 }
@@ -138,18 +142,15 @@ impl LeaseKeys for Leases {
 }
 
 impl Leases {
-    /// Reads the leases from `store`.
-    ///
-    /// Errors: [`Error::Internal`] if a stored lease cannot be decoded.
+    /// Reads the leases from `store`. Fails if a stored lease cannot be decoded.
     pub fn restore(store: &Store) -> Result<Leases> {
         let leases = Leases::default();
         leases.reload(store)?;
         Ok(leases)
     }
 
-    /// Replaces the leases by those in `store`.
-    ///
-    /// Errors: [`Error::Internal`] if a stored lease cannot be decoded.
+    /// Replaces the leases with those in `store`, and forgets all renewal times and deadlines. Fails if a
+    /// stored lease cannot be decoded.
     pub(crate) fn reload(&self, store: &Store) -> Result<()> {
         let mut lessor = Lessor::default();
         let is_managed_here = !is_copy(store)?;
@@ -165,8 +166,8 @@ impl Leases {
         }
         let position = store.applied().map(|position| position.bytes);
         let term = match position.map(kvd_raft::read_position) {
-            Some(Ok(place)) => place.term,
-            // Raft reports a damaged position. Without a term every lease gets its whole TTL.
+            Some(Ok(position)) => position.term,
+            // Raft will report a damaged position. Without a known term, every lease gets its full TTL.
             Some(Err(_)) | None => Term(0),
         };
         let mut state = self.state.lock();
@@ -175,7 +176,7 @@ impl Leases {
         state.memory = Memory::new(Instant::now());
         state.reigns.enter(term);
         self.term.store(term.0, Ordering::Relaxed);
-        // Only followers install snapshots, and the next leader makes its own deadlines.
+        // Only followers install snapshots, and a new leader computes its own deadlines.
         state.primary = None;
         Ok(())
     }
@@ -186,7 +187,7 @@ impl Leases {
         let LeaseState { lessor, primary, memory, .. } = &mut *state;
         let granted = lessor.grant(id, ttl, 0);
         if granted {
-            // Nothing replicated depends on this clock.
+            // Reading the clock while applying is safe here, because no replicated state depends on it.
             let now = Instant::now();
             memory.renew(id, now);
             if let Some(primary) = primary {
@@ -196,20 +197,21 @@ impl Leases {
         granted
     }
 
-    /// Records the term of an entry that is about to be applied.
+    /// Records the term of an entry that is about to be applied, to track which leader preceded which.
     pub fn enter(&self, term: Term) {
         if self.term.swap(term.0, Ordering::Relaxed) != term.0 {
             self.state.lock().reigns.enter(term);
         }
     }
 
-    /// Restarts the notes after a change of the members, because a quorum of the new members may
-    /// lack notes that a quorum of the old ones had.
+    /// Discards the recorded renewal times after a membership change, because a quorum of the new members may
+    /// not know of renewals that a quorum of the old members recorded.
     pub(crate) fn members_changed(&self) {
         self.state.lock().memory = Memory::new(Instant::now());
     }
 
-    /// Records the declaration of the leader of `term` about the notes on its renewals.
+    /// Applies a leader's announcement, made through the log in `term`, of whether a quorum records its
+    /// renewals.
     pub fn declare(&self, term: Term, renewals: Renewals) {
         let mut state = self.state.lock();
         match renewals {
@@ -223,8 +225,8 @@ impl Leases {
         }
     }
 
-    /// Notes renewals by the leader of `term`. Returns false if a later leader has asked for the
-    /// notes.
+    /// Records that the leader of `term` renewed the leases `ids`. Returns false, and records nothing, if a
+    /// later leader has already collected this member's renewal times.
     pub fn note(&self, term: Term, ids: &[i64], now: Instant) -> bool {
         let mut state = self.state.lock();
         if term < state.asked_by {
@@ -232,7 +234,7 @@ impl Leases {
         }
         let LeaseState { lessor, memory, .. } = &mut *state;
         for id in ids {
-            // A lease that is not granted here yet gets its note when it is.
+            // Skip a lease whose grant has not been applied here yet. Applying it records a later time.
             if lessor.get(*id).is_some() {
                 memory.renew(*id, now);
             }
@@ -240,7 +242,8 @@ impl Leases {
         true
     }
 
-    /// Returns the notes for the leader of `term`, or `None` if a later leader has asked for them.
+    /// Returns this member's renewal times for the new leader of `term`, and rejects renewals from earlier
+    /// terms from then on. Returns `None` if a later leader has already asked.
     pub fn recall(&self, term: Term, now: Instant) -> Option<(LeaseRecallReply, Reigns)> {
         let mut state = self.state.lock();
         if term < state.asked_by {
@@ -252,14 +255,13 @@ impl Leases {
         Some((reply, state.reigns))
     }
 
-    /// Returns the term in which this member manages the leases, if a quorum notes its renewals.
+    /// Returns this member's term if it manages the leases and has a quorum record each renewal.
     pub fn noting_term(&self) -> Option<Term> {
         let state = self.state.lock();
-        let primary = state.primary.as_ref().filter(|primary| primary.has_notes);
-        primary.map(|primary| primary.term)
+        state.primary.as_ref().filter(|primary| primary.has_notes).map(|primary| primary.term)
     }
 
-    /// Sets if a quorum must note each renewal before it is answered. Does nothing unless this
+    /// Sets whether a quorum must record each renewal before it is acknowledged. Does nothing unless this
     /// member manages the leases in `term`.
     pub fn set_notes(&self, term: Term, has_notes: bool) {
         let primary = &mut self.state.lock().primary;
@@ -268,9 +270,8 @@ impl Leases {
         }
     }
 
-    /// Removes the keys from a lease and returns them in byte order, or `None` for an unknown
-    /// lease. The caller deletes them and then calls [`Self::revoke`]. There may be many, so that
-    /// happens without the lock.
+    /// Detaches all keys from a lease and returns them, or `None` for an unknown lease. The caller deletes
+    /// the keys without holding the lock, since there may be many, and then calls [`Self::revoke`].
     pub(crate) fn take_keys(&self, id: i64) -> Option<BTreeSet<Box<[u8]>>> {
         self.state.lock().lessor.take_keys(id)
     }
@@ -288,14 +289,13 @@ impl Leases {
         state.lessor.get(id).map_or(0, |lease| lease.keys().len())
     }
 
-    /// Returns true if the lease is the TTL of a node in the v2 tree.
+    /// Returns true if the lease implements the TTL of a v2 API node.
     pub(crate) fn is_v2(&self, id: i64) -> bool {
         let state = self.state.lock();
-        let lease = state.lessor.get(id);
-        lease.is_some_and(|lease| lease.keys().next().is_some_and(v2::is_reserved))
+        state.lessor.get(id).is_some_and(|lease| lease.keys().next().is_some_and(v2::is_reserved))
     }
 
-    /// Removes a lease whose keys are deleted.
+    /// Removes a lease from memory, and wakes any renewals that wait for that. Does not delete its keys.
     pub fn revoke(&self, id: i64) {
         let mut state = self.state.lock();
         state.lessor.revoke(id);
@@ -307,15 +307,15 @@ impl Leases {
         }
     }
 
-    /// Sets the remaining time of a lease. Returns its record to store, or `None` for an unknown
-    /// lease.
+    /// Applies a checkpoint of a lease's remaining TTL, in seconds. Returns the record that the caller must
+    /// store, or `None` for an unknown lease.
     pub fn checkpoint(&self, id: i64, remaining_ttl: i64) -> Option<LeaseRecord> {
         let mut state = self.state.lock();
         let lease = state.lessor.checkpoint(id, remaining_ttl)?;
         Some(LeaseRecord { id, ttl: lease.granted_ttl(), remaining_ttl })
     }
 
-    /// Moves keys between leases.
+    /// Attaches keys to leases and detaches them, to reflect a transaction's puts and deletions.
     pub fn change(&self, changes: &[LeaseChange]) {
         if changes.is_empty() {
             return;
@@ -326,17 +326,14 @@ impl Leases {
         }
     }
 
-    /// Returns true if the lease exists.
     pub fn contains(&self, id: i64) -> bool {
         self.state.lock().lessor.get(id).is_some()
     }
 
-    /// Returns the number of leases.
     pub fn len(&self) -> usize {
         self.state.lock().lessor.len()
     }
 
-    /// Returns true if there are no leases.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -359,15 +356,15 @@ impl Leases {
         ids.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Begins to manage the leases as the leader of `term`.
+    /// Starts managing the lease deadlines as the leader of `term`.
     ///
-    /// If the notes in `recalled` are complete, a lease keeps its remaining time since the last
-    /// renewal, but at least a third of its TTL. Clients renew once in that time, and they could
-    /// not while there was no leader. Without notes a lease gets its TTL, or the remaining time of
-    /// its last checkpoint. Every lease gets `extend` in addition.
+    /// If `recalled` has complete renewal times, each lease keeps the time that remains since its last
+    /// renewal, but at least a third of its TTL. That is how often clients renew, and they could not do so
+    /// while there was no leader. Otherwise, a lease gets its full TTL, or the remaining time from its last
+    /// checkpoint. `extend` is added in every case.
     ///
-    /// Leases never expire faster than [`limits::LEASE_EXPIRIES_AFTER_ELECTION`] a second; the rest
-    /// live longer.
+    /// Deadlines are then postponed so that at most [`limits::LEASE_EXPIRIES_AFTER_ELECTION`] leases expire
+    /// per second.
     pub fn promote(&self, term: Term, now: Instant, extend: Duration, recalled: Option<&Recalled>) {
         let mut state = self.state.lock();
         let lessor = &state.lessor;
@@ -376,7 +373,7 @@ impl Leases {
             .map(|(id, lease)| {
                 let ttl = seconds(lease.granted_ttl());
                 let whole = now + seconds(lease.ttl_to_grant());
-                // The recalled notes lack a lease that was granted while they were collected.
+                // Also consult the local times, because a lease may have been granted after the recall began.
                 let renewed = recalled
                     .and_then(|recalled| recalled.renewed(id))
                     .map(|renewed| renewed.max(state.memory.renewed(id)));
@@ -385,9 +382,9 @@ impl Leases {
             })
             .collect();
         deadlines.sort_unstable();
-        let a_second = limits::LEASE_EXPIRIES_AFTER_ELECTION;
-        for at in a_second..deadlines.len() {
-            let earliest = deadlines[at - a_second].0 + Duration::from_secs(1);
+        let per_second = limits::LEASE_EXPIRIES_AFTER_ELECTION;
+        for at in per_second..deadlines.len() {
+            let earliest = deadlines[at - per_second].0 + Duration::from_secs(1);
             deadlines[at].0 = deadlines[at].0.max(earliest);
         }
         let mut expiry = Expiry::new(limits::LEASE_CHECKPOINT_INTERVAL);
@@ -403,17 +400,19 @@ impl Leases {
         });
     }
 
-    /// Winds the [`clock`] of leases. Returns the length of the stall that ends at `now`, or zero.
+    /// Ticks the lease [`clock`], which stops if it is not ticked regularly. Returns how long it had been
+    /// stopped, or zero.
     pub fn wind_clock(&self, now: Instant) -> Duration {
         let mut state = self.state.lock();
         let LeaseState { lessor, primary: Some(primary), memory, .. } = &mut *state else {
             return Duration::ZERO;
         };
-        let stall = primary.clock.wind(now);
+        let stall = primary.clock.tick(now);
         if stall < limits::LEASE_STALL_LONG {
             return stall;
         }
-        // Clients of the v2 API were told the time of day at which a node expires.
+        // A stall must not extend v2 TTLs, because v2 clients were told the wall-clock time at which a node
+        // expires.
         for (id, lease) in lessor.iter() {
             if lease.keys().next().is_some_and(v2::is_reserved) {
                 let expires = memory.renewed(id) + seconds(lease.granted_ttl());
@@ -426,7 +425,7 @@ impl Leases {
         stall
     }
 
-    /// Stops managing the leases and wakes the renewals that wait.
+    /// Drops the deadlines when this member stops leading, and wakes any renewals that are waiting.
     pub fn demote(&self) {
         self.state.lock().primary = None;
     }
@@ -442,8 +441,7 @@ impl Leases {
             return Renewal::Unknown;
         };
         if primary.left(id, now).is_none_or(|left| left.is_zero()) {
-            let waiting = primary.waiting.entry(id);
-            let sender = waiting.or_insert_with(|| watch::channel(()).0);
+            let sender = primary.waiting.entry(id).or_insert_with(|| watch::channel(()).0);
             return Renewal::Expired(sender.subscribe());
         }
         if lease.remaining_ttl() > 0 || primary.expiry.is_checkpointed(id) {
@@ -456,7 +454,7 @@ impl Leases {
         Renewal::Renewed { ttl, to_note }
     }
 
-    /// Gives a lease at least the time `left` from `now` on, also if it has expired.
+    /// Extends a lease so that at least `left` remains at `now`, even if it has already expired.
     pub fn prolong(&self, id: i64, left: Duration, now: Instant) {
         if let Some(primary) = &mut self.state.lock().primary
             && primary.left(id, now).is_some_and(|before| before < left)
@@ -466,7 +464,7 @@ impl Leases {
         }
     }
 
-    /// Records that the lease has no checkpoint any more, after the caller has applied that.
+    /// Records that the lease's checkpoint was cleared through the log, so that renewals can proceed.
     pub fn cleared(&self, id: i64) {
         if let Some(primary) = &mut self.state.lock().primary {
             primary.expiry.cleared(id);
@@ -489,12 +487,9 @@ impl Leases {
         } else {
             -whole_seconds(now - deadline)
         };
-        let keys = lease.keys().filter(|_| want_keys);
-        TimeToLive::Known {
-            ttl,
-            granted_ttl: lease.granted_ttl(),
-            keys: keys.map(Bytes::copy_from_slice).collect(),
-        }
+        let keys =
+            if want_keys { lease.keys().map(Bytes::copy_from_slice).collect() } else { Vec::new() };
+        TimeToLive::Known { ttl, granted_ttl: lease.granted_ttl(), keys }
     }
 
     /// Returns at most `limit` leases that have expired at `now`, or none if this member does not
@@ -535,7 +530,7 @@ impl Leases {
 }
 
 fn seconds(ttl: i64) -> Duration {
-    // Applying a grant refuses TTLs that an instant cannot hold.
+    // The cap prevents `Instant` arithmetic from overflowing. Grants with a longer TTL are rejected anyway.
     Duration::from_secs(u64::try_from(ttl).unwrap_or(0).min(limits::LEASE_TTL_MAX_SECONDS))
 }
 

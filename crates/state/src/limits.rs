@@ -1,4 +1,4 @@
-//! The limits of the state, with etcd's default where etcd has one.
+//! Limits and timeouts for the replicated state, with etcd's default where etcd has one.
 
 use std::time::Duration;
 
@@ -9,37 +9,38 @@ pub const REQUEST_OVERHEAD_BYTES: usize = 512 * 1024;
 pub const QUOTA_BYTES: i64 = 2 * 1024 * 1024 * 1024;
 /// Size of one file of the write-ahead log, in bytes.
 pub const WAL_SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
-/// Most keys that a request visits on the thread that it arrives on, deleted ones included. A larger request
-/// leaves the thread.
+/// Maximum number of keys, including deleted ones, that a request may visit on the thread where it arrives. A
+/// larger request moves to another thread.
 pub const INLINE_RANGE_KEYS: usize = 2_000;
-/// Most bytes of pairs that a request reads on that thread.
+/// Maximum number of bytes that a request may read before it has to move to another thread.
 pub const INLINE_RANGE_BYTES: usize = 1024 * 1024;
-/// Most events for watchers that a command may cause on the thread of consensus.
+/// Maximum number of watch events that a command may trigger while it runs on the consensus thread.
 pub const INLINE_DELIVERIES: usize = 100_000;
-/// Size of the pieces in which a long answer is sent, in bytes.
+/// Size of the pieces in which a large response is sent, in bytes.
 pub const PIECE_BYTES: usize = 4 * 1024 * 1024;
-/// Memory of a busy member besides its index, in bytes.
+/// Estimated memory use of a busy member in bytes, excluding its key index.
 pub const MEMORY_WITHOUT_INDEX: u64 = 128 << 20;
 /// Longest TTL of a lease, in seconds. etcd: `MaxLeaseTTL`.
 pub const LEASE_TTL_MAX_SECONDS: u64 = 9_000_000_000;
-/// Time for which the clock of leases runs after a winding. The rest of a stall does not count.
+/// The lease clock advances at most this far per tick, so a stalled leader does not expire leases.
 pub const LEASE_CLOCK_RUN: Duration = Duration::from_millis(250);
-/// Shortest stall that is logged, and that the TTLs of the v2 tree make up for.
+/// A leader stall of at least this length is logged, and v2 TTLs are corrected so that it does not extend
+/// them.
 pub const LEASE_STALL_LONG: Duration = Duration::from_secs(1);
 /// Time after which the leader tries again to revoke an expired lease. etcd: 3 s.
 pub const LEASE_EXPIRY_RETRY: Duration = Duration::from_secs(3);
-/// Most leases that expire in one second under a new leader. etcd: three quarters of the rate.
+/// Maximum number of leases that expire per second after an election. etcd uses 3/4 of its revocation rate.
 pub const LEASE_EXPIRIES_AFTER_ELECTION: usize = 750;
-/// Time between two checkpoints of a lease. etcd: 5 minutes.
+/// Interval at which a long lease's remaining TTL is written to the log. etcd: 5 minutes.
 pub const LEASE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
-/// Most learners in the cluster. etcd: `--max-learners`.
+/// Default for the maximum number of learners in the cluster. etcd: `--max-learners`.
 pub const LEARNERS_MAX: usize = 1;
-/// Most watchers of one stream (`--max-watches-per-stream`). etcd has no limit.
+/// Default for the maximum number of watchers on one stream (`--max-watches-per-stream`). etcd has no limit.
 pub const WATCHERS_PER_STREAM_MAX: usize = 250_000;
 /// Time between the progress notifications of a watcher. etcd:
 /// `--watch-progress-notify-interval`.
 pub const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
-/// Time for which a client may save up its rate, and then use it at once.
+/// A rate-limited client may save up this much time's worth of its rate, and spend it in one burst.
 pub const RATE_BURST: Duration = Duration::from_secs(1);
 /// Time limit of a request, in addition to two election timeouts. etcd: 5 s.
 pub const REQUEST_TIMEOUT_BASE: Duration = Duration::from_secs(5);

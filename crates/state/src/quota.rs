@@ -10,13 +10,13 @@ use kvd_api::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
 use kvd_api::pb::kvdcommandpb::V2Request;
 use kvd_api::pb::kvdcommandpb::v2_request::Method;
 
-/// Cost of the metadata of one pair, in bytes.
+/// Bytes charged against the space quota for the metadata of each key-value pair.
 const KV_OVERHEAD: u64 = 256;
-/// Cost of a lease, in bytes.
+/// Bytes charged against the space quota for each lease.
 pub const LEASE_COST: u64 = 64;
 
-/// Returns the cost of a request to the v2 tree. The node and the event both hold the path and the
-/// value.
+/// Estimates the bytes that a v2 request adds to the store. The path and value count twice, because both the
+/// node and its event contain them.
 pub fn v2_cost(request: &V2Request) -> u64 {
     if request.method == Method::Delete as i32 {
         return 0;
@@ -25,12 +25,12 @@ pub fn v2_cost(request: &V2Request) -> u64 {
     2 * (KV_OVERHEAD + request.path.len() as u64 + request.value.len() as u64) + lease
 }
 
-/// Returns the cost of a put: key, value and metadata.
+/// Estimates the bytes that a put adds to the store: its key, value and metadata.
 pub fn put_cost(put: &PutRequest) -> u64 {
     KV_OVERHEAD + put.key.len() as u64 + put.value.len() as u64
 }
 
-/// Returns the cost of a transaction, which is that of the more expensive branch.
+/// Estimates the bytes that a transaction adds to the store, assuming that the larger branch runs.
 pub fn txn_cost(txn: &TxnRequest) -> u64 {
     branch_cost(&txn.success).max(branch_cost(&txn.failure))
 }

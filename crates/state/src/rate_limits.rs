@@ -1,6 +1,6 @@
 //! The rate limits of users and addresses, and how much of them each has used on this member.
 //!
-//! The limits are replicated. The usage is not, so each member grants the whole rate.
+//! The limits are replicated but the usage is not, so a client gets the full rate on each member.
 //!
 //! | Table | Key | Value |
 //! |---|---|---|
@@ -22,16 +22,16 @@ use prost::Message;
 use crate::error::{Error, Result};
 use crate::limits::RATE_BURST;
 
-/// The client of a request. The limits of both its names apply.
+/// The client that sent a request. The rate limits for both its user and its address apply.
 #[derive(Clone, Debug, Default)]
 pub struct Sender {
-    /// The user, or else the name in the certificate.
+    /// The authenticated user, or else the common name of the client certificate.
     pub user: Option<Arc<str>>,
     /// `None` on a Unix socket.
     pub address: Option<IpAddr>,
 }
 
-/// A name that can have a limit.
+/// A user or an address to which a rate limit can apply.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Name {
     User(Arc<str>),
@@ -45,16 +45,16 @@ impl Sender {
     }
 }
 
-/// The work that is charged.
+/// What a client is charged against its rate limits.
 #[derive(Clone, Copy, Debug)]
 pub enum Cost {
-    /// A request of so many bytes.
+    /// One request of this many bytes.
     Request(u64),
-    /// So many bytes of an answer. Only the rate of bytes delays them.
+    /// This many bytes of a response, which count only against the byte rate.
     Answer(u64),
 }
 
-/// The rates of a name. `None` means no limit.
+/// The token buckets of one user or address. `None` means that the rate is unlimited.
 #[derive(Clone, Copy, Debug)]
 struct Buckets {
     requests: Option<TokenBucket>,
@@ -62,8 +62,8 @@ struct Buckets {
 }
 
 impl Buckets {
-    /// Returns the buckets that `cost` takes from, each with the units.
-    fn paying(&mut self, cost: Cost) -> impl Iterator<Item = (&mut TokenBucket, u64)> {
+    /// Returns each bucket that `cost` is charged to, with the number of tokens to take from it.
+    fn charged_by(&mut self, cost: Cost) -> impl Iterator<Item = (&mut TokenBucket, u64)> {
         let (requests, bytes) = match cost {
             Cost::Request(bytes) => (Some(1), bytes),
             Cost::Answer(bytes) => (None, bytes),
@@ -73,22 +73,23 @@ impl Buckets {
     }
 }
 
-/// Returns the bucket for `rate`, which is the `previous` one if that has the same rate.
+/// Returns a token bucket for `rate`. Reuses `previous` if the rate is unchanged, so that its usage carries
+/// over.
 fn bucket(previous: Option<TokenBucket>, rate: Option<u64>) -> Option<TokenBucket> {
     let rate = rate?;
     let same = previous.filter(|it| it.rate() == rate);
     Some(same.unwrap_or(TokenBucket::new(rate, RATE_BURST)))
 }
 
-/// All rate limits.
+/// The rate limits of all users and addresses, with their current usage on this member.
 #[derive(Debug, Default)]
 pub struct RateLimits {
-    /// True if there is a limit. Requests read only this otherwise.
+    /// True if any limit exists. While it is false, requests do not need to lock `buckets`.
     is_any: AtomicBool,
     buckets: Mutex<BTreeMap<Name, Buckets>>,
 }
 
-/// Returns the key of a limit in its table.
+/// Returns the key under which a rate limit is stored: `user/NAME` or `address/IP`.
 pub fn key(limit: &RateLimit) -> Bytes {
     if limit.user.is_empty() {
         format!("address/{}", limit.address).into()
@@ -97,27 +98,25 @@ pub fn key(limit: &RateLimit) -> Bytes {
     }
 }
 
-/// Returns the limits in the store.
-///
-/// Errors: [`Error::Internal`] if one cannot be decoded.
+/// Reads all rate limits from the store. Fails if one cannot be decoded.
 pub fn stored(store: &Store) -> Result<Vec<RateLimit>> {
-    let records = store.table_scan(Table::RateLimits).into_iter();
-    let limits = records.map(|(_, record)| RateLimit::decode(record));
-    let limits: Result<_, _> = limits.collect();
-    limits.map_err(|error| Error::Internal(format!("a stored rate limit: {error}")))
+    store
+        .table_scan(Table::RateLimits)
+        .into_iter()
+        .map(|(_, record)| RateLimit::decode(record))
+        .collect::<Result<_, _>>()
+        .map_err(|error| Error::Internal(format!("a stored rate limit is damaged: {error}")))
 }
 
 impl RateLimits {
-    /// Reads the limits from the store.
-    ///
-    /// Errors: [`Error::Internal`] if one cannot be decoded.
+    /// Loads the stored rate limits, with no usage so far. Fails if one cannot be decoded.
     pub fn restore(store: &Store) -> Result<RateLimits> {
         let limits = RateLimits::default();
         limits.replace(&stored(store)?);
         Ok(limits)
     }
 
-    /// Replaces all limits. Only a rate that stays the same keeps its usage.
+    /// Replaces all limits. The recorded usage is kept only for rates that have not changed.
     pub fn replace(&self, limits: &[RateLimit]) {
         let mut buckets = self.buckets.lock();
         let previous = std::mem::take(&mut *buckets);
@@ -139,15 +138,19 @@ impl RateLimits {
         self.is_any.load(Ordering::Relaxed)
     }
 
-    /// Returns true if one of the sender's rates is 0.
+    /// Returns true if the sender is blocked entirely, because one of its rate limits is 0.
     pub fn shuts_out(&self, sender: &Sender) -> bool {
         let buckets = self.buckets.lock();
-        let own = sender.names().filter_map(|name| buckets.get(&name));
-        own.flat_map(|it| [it.requests, it.bytes]).flatten().any(|it| it.rate() == 0)
+        sender
+            .names()
+            .filter_map(|name| buckets.get(&name))
+            .flat_map(|it| [it.requests, it.bytes])
+            .flatten()
+            .any(|it| it.rate() == 0)
     }
 
-    /// Charges `cost`, and returns its delay. Returns `None` and charges nothing if the delay would be above
-    /// `delay_max`.
+    /// Charges `cost` to the sender, and returns how long the sender must wait first. Returns `None` and
+    /// charges nothing if that wait would exceed `delay_max`.
     pub fn reserve(
         &self,
         sender: &Sender,
@@ -157,8 +160,7 @@ impl RateLimits {
     ) -> Option<Duration> {
         let mut buckets = self.buckets.lock();
         let delays = sender.names().filter_map(|name| {
-            let paying = buckets.get_mut(&name)?.paying(cost);
-            paying.map(|(bucket, _)| bucket.delay(now)).max()
+            buckets.get_mut(&name)?.charged_by(cost).map(|(bucket, _)| bucket.delay(now)).max()
         });
         let delay = delays.max().unwrap_or_default();
         if delay > delay_max {
@@ -166,7 +168,7 @@ impl RateLimits {
         }
         for name in sender.names() {
             if let Some(own) = buckets.get_mut(&name) {
-                own.paying(cost).for_each(|(bucket, units)| bucket.charge(units, now));
+                own.charged_by(cost).for_each(|(bucket, units)| bucket.charge(units, now));
             }
         }
         Some(delay)

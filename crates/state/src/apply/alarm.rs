@@ -1,17 +1,18 @@
-//! Alarms, and the requests that they refuse.
+//! Alarms, and the requests that they block.
 //!
-//! An alarm is a pair of member and kind. Log entries raise and clear it, and it is in force from
-//! the entry that raised it. As in etcd, [`Table::Alarm`] stores the encoded `AlarmMember` as a key
-//! without a value.
+//! An alarm consists of a member ID and a kind. Log entries raise and clear it, and it is in force from the
+//! entry that raised it. As in etcd, [`Table::Alarm`] stores the encoded `AlarmMember` as a key without a
+//! value.
 //!
 //! | Kind | Refused while any member has it |
 //! |---|---|
 //! | NOSPACE | puts, transactions with a put in either branch, new leases |
 //! | CORRUPT | puts, deletes, transactions that write, compactions, new and revoked leases |
 //!
-//! If a member raises NOSPACE for itself, [`Table::Cluster`] has the encoded [`Shortage`] at `shortage/` and
-//! the member's ID, until the alarm is cleared or an operator raises it too. Older versions keep no such
-//! record. That is safe, because it changes the result of no entry, and members do not compare that table.
+//! When a member raises NOSPACE for itself, the reason is stored as a [`Shortage`] in [`Table::Cluster`],
+//! under `shortage/` and the member's ID. The record stays until the alarm is cleared or an operator raises
+//! it too. Older versions keep no such record. That is safe, because the record does not affect the result of
+//! any entry, and members do not compare that table.
 //!
 //! Source: etcd `server/etcdserver/api/v3alarm/alarms.go`,
 //! `server/etcdserver/apply/{capped,corrupt}.go`.
@@ -36,30 +37,25 @@ use crate::error::{Error, Result};
 /// The active alarms. Only the applier changes them.
 #[derive(Debug, Default)]
 pub struct Alarms {
-    /// Pairs of kind and member ID, in the order of listings.
+    /// The kind and member ID of each alarm, sorted in the order in which they are listed to clients.
     active: RwLock<BTreeSet<(i32, u64)>>,
-    /// Bit `n` is set while an alarm of kind `n` is active. Every write reads this.
+    /// Bit `n` is set while an alarm of kind `n` is active, so that every write can check without a lock.
     kinds: AtomicU32,
 }
 
 impl Alarms {
-    /// Lists the active alarms of all kinds.
     pub fn active(&self) -> Vec<AlarmMember> {
         self.list(AlarmType::None)
     }
 
-    /// Reads the alarms from `store`.
-    ///
-    /// Errors: [`Error::Internal`] if a stored alarm cannot be decoded.
+    /// Reads the alarms from `store`. Fails if a stored alarm cannot be decoded.
     pub fn restore(store: &Store) -> Result<Alarms> {
         let alarms = Alarms::default();
         alarms.reload(store)?;
         Ok(alarms)
     }
 
-    /// Replaces the alarms by those in `store`.
-    ///
-    /// Errors: [`Error::Internal`] if a stored alarm cannot be decoded.
+    /// Replaces the alarms with those in `store`. Fails if a stored alarm cannot be decoded.
     pub(super) fn reload(&self, store: &Store) -> Result<()> {
         let mut active = BTreeSet::new();
         for (key, _) in store.table_scan(Table::Alarm) {
@@ -91,13 +87,14 @@ impl Alarms {
 
     fn list_number(&self, kind: i32) -> Vec<AlarmMember> {
         let active = self.active.read();
-        let wanted = active.iter().filter(|(alarm, _)| kind == 0 || *alarm == kind);
-        wanted.map(|&(alarm, member_id)| AlarmMember { member_id, alarm }).collect()
+        active
+            .iter()
+            .filter(|(alarm, _)| kind == 0 || *alarm == kind)
+            .map(|&(alarm, member_id)| AlarmMember { member_id, alarm })
+            .collect()
     }
 
-    /// Refuses a request that must not be applied during an active alarm.
-    ///
-    /// Errors: [`WireError::CorruptCluster`], [`WireError::NoSpace`].
+    /// Rejects changes to keys and leases during a CORRUPT alarm, and requests that add data during NOSPACE.
     pub(super) fn admit(&self, request: &Request) -> std::result::Result<(), WireError> {
         if self.kinds.load(Ordering::Acquire) == 0 {
             return Ok(());
@@ -111,7 +108,7 @@ impl Alarms {
         Ok(())
     }
 
-    /// Lists, raises or clears alarms. The response holds the listed or changed ones.
+    /// Lists, raises or clears alarms. The response contains the alarms that were listed or changed.
     pub(super) fn apply(&self, writer: &mut Writer, request: &Alarm) -> AlarmResponse {
         let alarm = AlarmMember { member_id: request.member_id, alarm: request.alarm };
         let alarms = match AlarmAction::try_from(request.action) {
@@ -122,7 +119,8 @@ impl Alarms {
                 if is_new {
                     writer.table_put(Table::Alarm, alarm.encode_to_vec().into(), Bytes::new());
                 }
-                // A member does not take over the alarm of an operator.
+                // Only an alarm with a shortage record clears itself, so a member must not add that record to
+                // an alarm that an operator raised.
                 if is_new || request.shortage.is_none() {
                     set_shortage(writer, &alarm, request.shortage);
                 }
@@ -143,8 +141,8 @@ impl Alarms {
     }
 }
 
-/// Returns the situation in which a member has raised its NOSPACE. Returns `None` if it has not, or if an
-/// operator or an older version has.
+/// Returns the reason that a member recorded when it raised NOSPACE for itself. Returns `None` if the member
+/// has no such alarm, or if an operator or an older version raised it.
 pub fn shortage(store: &Store, member_id: MemberId) -> Option<Shortage> {
     Shortage::decode(store.table_get(Table::Cluster, &shortage_key(member_id))?).ok()
 }
@@ -164,7 +162,7 @@ fn shortage_key(member_id: MemberId) -> Bytes {
     format!("shortage/{member_id:x}").into()
 }
 
-/// Returns the bit of a kind of alarm. An unknown kind has none, so it refuses nothing.
+/// Returns the bit for an alarm kind in `Alarms::kinds`, or 0 if the kind is out of range.
 fn bit(kind: i32) -> u32 {
     u32::try_from(kind).ok().and_then(|kind| 1_u32.checked_shl(kind)).unwrap_or(0)
 }

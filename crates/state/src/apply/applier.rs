@@ -1,4 +1,4 @@
-//! The state machine: applies committed entries and answers the callers that wait.
+//! The Raft state machine: applies committed entries and delivers the results to waiting callers.
 
 use std::sync::Arc;
 
@@ -25,23 +25,23 @@ use crate::error::Error;
 use crate::leases::Leases;
 use crate::rate_limits::{self, RateLimits};
 
-/// Receives the results of commands.
+/// Delivers the results of applied commands to the callers that are waiting on this member.
 pub trait Answers: Send + Sync {
     /// Takes all results out of `results` and passes each to the caller with its request ID.
     ///
-    /// [`StateMachine::apply`] calls this once if it has results, after readers can see the
-    /// changes.
+    /// [`StateMachine::apply`] calls this at most once per batch, after the changes have become visible to
+    /// readers.
     fn answer(&self, results: &mut Vec<(u64, Result<Reply, Error>)>);
 
-    /// Returns false if no caller on this member waits for the request. Its result is then
-    /// incomplete: the reads of a transaction are left out.
+    /// Returns false if no caller on this member is waiting for the request. The applier then skips the reads
+    /// that only the response needs, such as the ranges of a transaction.
     fn is_awaited(&self, request_id: u64) -> bool {
         let _ = request_id;
         true
     }
 }
 
-/// The parts of an [`Applier`].
+/// The state that an [`Applier`] changes, and the callbacks through which it reports progress.
 pub struct ApplierParts {
     /// The only writer of the store.
     pub writer: Writer,
@@ -49,7 +49,7 @@ pub struct ApplierParts {
     pub store: Store,
     /// The active alarms. Only the applier changes them.
     pub alarms: Arc<Alarms>,
-    /// The state of following another cluster.
+    /// Tracks the migration from a source cluster, which decides whether client writes are applied here.
     pub following: Arc<Following>,
     /// The leases. Only the applier adds and removes them.
     pub leases: Arc<Leases>,
@@ -57,29 +57,30 @@ pub struct ApplierParts {
     pub auth: Arc<Auth>,
     /// The rate limits. Only the applier changes them.
     pub rate_limits: Arc<RateLimits>,
-    /// The receiver of the results.
+    /// Delivers each command's result to the caller that is waiting for it.
     pub answers: Arc<dyn Answers>,
     /// Called with the last applied log index, once readers can see everything up to it.
     pub on_applied: Arc<dyn Fn(LogIndex) + Send + Sync>,
-    /// Measures durations. No result depends on them.
+    /// Only written to: the result of a command never depends on a metric.
     pub metrics: Arc<Metrics>,
 }
 
-/// Makes all changes of the replicated state, in the order of the log.
+/// Applies committed log entries in order. Nothing else changes the replicated state.
 pub struct Applier {
     pub(super) parts: ApplierParts,
-    /// The number by which a forced cluster raises its revision, and the time of that revision.
+    /// How much `--force-new-cluster` raises the revision (`--force-bump-revision`).
     forced_bump: u64,
+    /// The Unix time, in seconds, that is recorded for the raised revision.
     forced_seconds: i64,
     durations: Durations,
-    /// The work of the commands in one call of [`StateMachine::apply`].
+    /// The total work in the current call of [`StateMachine::apply`]. Once it grows large, the remaining
+    /// commands run off the consensus thread.
     work: Work,
     /// Results of one call of [`StateMachine::apply`]. Reused to save allocations.
     results: Vec<(u64, Result<Reply, Error>)>,
 }
 
 impl Applier {
-    /// Makes an applier that continues at the position of the store.
     pub fn new(parts: ApplierParts) -> Applier {
         if let Some(position) = parts.store.applied() {
             (parts.on_applied)(LogIndex(position.index));
@@ -95,18 +96,18 @@ impl Applier {
         }
     }
 
-    /// Applies one command and keeps its result for the caller.
+    /// Applies one command, and queues its result if a caller is waiting for it.
     fn command(&mut self, entry: &Committed, request_id: u64, command: Bytes) -> Result<(), Fault> {
         let index = entry.index;
         let command = Command::decode(command).map_err(|error| {
             Fault::with_source(
-                format!("log entry {index} holds a command that cannot be decoded"),
+                format!("log entry {index} contains a command that cannot be decoded"),
                 error,
             )
         })?;
         let Some(request) = command.request else {
             return Err(Fault::new(format!(
-                "log entry {index} holds a command that this version does not know: update this member"
+                "log entry {index} contains a command that this version does not know: update this member"
             )));
         };
         let time = command.time;
@@ -124,7 +125,7 @@ impl Applier {
         };
         let result = match result {
             Ok(applied) => Ok(applied),
-            Err(Failure::Answer(error)) => Err(error),
+            Err(Failure::Rejected(error)) => Err(error),
             Err(Failure::Fault(fault)) => return Err(fault),
         };
         if time > 0 {
@@ -150,7 +151,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Returns when a command reads for its caller, and true if it may stay on the thread of consensus.
+    /// Decides when the command performs the reads for its response, and whether it is quick enough to run on
+    /// the consensus thread.
     fn plan(&mut self, request: &Request, is_awaited: bool) -> (Reads, bool) {
         let ApplierParts { store, leases, .. } = &self.parts;
         let mut work = Work::new(is_awaited);
@@ -185,7 +187,7 @@ impl Applier {
             Payload::Commands(commands) => {
                 let mut commands = commands.into_iter();
                 while let Some((request_id, command)) = commands.next() {
-                    // Many small commands add up.
+                    // Each command may be quick while the batch as a whole would delay heartbeats.
                     if !self.work.is_brief(&self.parts.store) {
                         let mut rest = [(request_id, command)].into_iter().chain(commands);
                         return kvd_raft::let_others_run(|| {
@@ -199,12 +201,12 @@ impl Applier {
             Payload::Membership(members) => {
                 self.parts.leases.members_changed();
                 cluster::set_members(&mut self.parts.writer, &self.parts.store, members)
-                    .map_err(|error| Fault::with_source("setting the members failed", error))
+                    .map_err(|error| Fault::with_source("cannot update the member records", error))
             }
         }
     }
 
-    /// Makes a forced cluster raise its revision by `bump`, at the time `seconds`.
+    /// Sets how much `--force-new-cluster` raises the revision, and the Unix time recorded for that revision.
     pub fn set_forced_bump(&mut self, bump: u64, seconds: i64) {
         self.forced_bump = bump;
         self.forced_seconds = seconds;
@@ -246,9 +248,11 @@ impl StateMachine for Applier {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, Fault> {
-        let reader = self.parts.store.snapshot();
-        let reader =
-            reader.map_err(|error| Fault::with_source("reading a snapshot failed", error))?;
+        let reader = self
+            .parts
+            .store
+            .snapshot()
+            .map_err(|error| Fault::with_source("reading a snapshot failed", error))?;
         Ok(Box::new(Snapshot(reader)))
     }
 
@@ -277,8 +281,8 @@ impl StateMachine for Applier {
         writer
             .switch_to(*loaded.downcast().expect("a result of the loader"))
             .map_err(|error| Fault::with_source("installing a snapshot failed", error))?;
-        // Users and roles come first, because reads that do not wait for the position see the new
-        // content at once. The leases come last, because they read all keys.
+        // Reload users and roles first, because serializable reads see the new data immediately and must be
+        // checked against the new permissions. Leases come later, because reloading them scans all keys.
         auth.reload(store)
             .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
         following
@@ -300,13 +304,13 @@ impl StateMachine for Applier {
     }
 }
 
-/// Converts a position to the form that the store saves.
+/// Converts Raft's log position to the store's equivalent type.
 pub(crate) fn store_position(position: Position) -> kvd_mvcc::Position {
     kvd_mvcc::Position { index: position.index.0, bytes: position.bytes }
 }
 
-/// Counts the operations of a command. As in etcd, a transaction counts by its operations, and once
-/// more if it has several.
+/// Updates the operation counters for an applied command. As in etcd, each operation of a transaction is
+/// counted, and the transaction itself only if it has more than one.
 fn count(metrics: &Metrics, applied: &Applied) {
     match applied {
         Applied::Put(_) => metrics.mvcc_put.inc(),
@@ -320,7 +324,7 @@ fn count(metrics: &Metrics, applied: &Applied) {
         Applied::Unread(applied, _) => count(metrics, applied),
         Applied::LeaseGranted { ttl, .. } => {
             metrics.lease_granted.inc();
-            // A histogram needs no exact seconds.
+            // The cast may round a huge TTL, which does not matter in a histogram.
             metrics.lease_ttl.observe(*ttl as f64);
         }
         Applied::LeaseRevoked => metrics.lease_revoked.inc(),
@@ -352,7 +356,7 @@ fn count_operations(metrics: &Metrics, responses: &[ResponseOp]) {
     }
 }
 
-/// Reads a snapshot of the store for Raft.
+/// Lets Raft stream a snapshot of the store to another member.
 pub struct Snapshot(pub SnapshotReader);
 
 impl SnapshotSource for Snapshot {

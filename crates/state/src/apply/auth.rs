@@ -1,4 +1,4 @@
-//! Changes of users, roles and tokens, and the permission check of every command.
+//! Applies changes to users, roles and tokens, and checks the caller's permission for every command.
 //!
 //! Source: etcd `server/auth/store.go`, `server/etcdserver/apply/auth.go`.
 
@@ -23,15 +23,13 @@ use crate::auth::{
 use crate::error::Error;
 use crate::leases::Leases;
 
-/// etcd's text for a hash that cannot be decoded.
+/// etcd's error text for a password hash that cannot be decoded.
 const BAD_HASH: &str = "auth: authentication failed, password was given for no password user";
 
 /// Checks that the caller has permission for a request at this position in the log.
 ///
-/// Requests that members make by themselves have no caller and pass. Requests about keys or users
-/// need a caller.
-///
-/// Answers: those of [`View`].
+/// Commands that a member proposes on its own behalf have no caller and pass. Requests that touch keys or
+/// users require a caller. Fails with the errors of [`View`].
 pub(super) fn admit(
     auth: &Auth,
     leases: &Leases,
@@ -45,7 +43,7 @@ pub(super) fn admit(
     commands::permit(&auth.view(), leases, request, caller.as_ref())
 }
 
-/// Replaces all users and roles by those of another cluster.
+/// Replaces all users and roles with those copied from the source cluster of a migration.
 pub(super) fn replace(
     writer: &mut Writer,
     store: &Store,
@@ -72,8 +70,8 @@ pub(super) fn replace(
     auth.reload(store).map_err(Failure::fault)
 }
 
-/// A change of users and roles. It is made on a copy of the view and written to the tables, and
-/// published when it is complete.
+/// A change to users or roles in progress. It edits the tables and a copy of the view, and requests see the
+/// copy only once it is published.
 struct Change<'a> {
     writer: &'a mut Writer,
     auth: &'a Auth,
@@ -113,7 +111,7 @@ impl<'a> Change<'a> {
         self.next.set_enabled(enabled);
     }
 
-    /// Raises the auth revision and publishes the change.
+    /// Increments the auth revision, and makes the changed users and roles visible to requests.
     fn publish_next(mut self) -> Outcome<Applied> {
         let revision = self.next.revision() + 1;
         let value = Bytes::copy_from_slice(&revision.to_be_bytes());
@@ -128,16 +126,13 @@ impl<'a> Change<'a> {
     }
 }
 
-/// Enables auth. Does nothing if it is enabled.
-///
-/// Answers: [`WireError::RootUserDoesNotExist`], [`WireError::RootUserDoesNotHaveRootRole`].
+/// Enables authentication, unless it is already on. Requires a user `root` that has the role `root`.
 pub(super) fn enable(writer: &mut Writer, auth: &Auth) -> Outcome<Applied> {
     let mut change = Change::new(writer, auth);
     if change.next.is_enabled() {
         return Ok(Applied::AuthChanged);
     }
-    let root = change.next.user(ROOT_USER);
-    let root = root.ok_or(WireError::RootUserDoesNotExist)?;
+    let root = change.next.user(ROOT_USER).ok_or(WireError::RootUserDoesNotExist)?;
     if !root.record().roles.iter().any(|role| role == ROOT_ROLE) {
         return Err(WireError::RootUserDoesNotHaveRootRole.into());
     }
@@ -145,7 +140,7 @@ pub(super) fn enable(writer: &mut Writer, auth: &Auth) -> Outcome<Applied> {
     change.publish()
 }
 
-/// Disables auth and drops all tokens. Does nothing if auth is disabled.
+/// Disables authentication and invalidates all tokens. Does nothing if it is already off.
 pub(super) fn disable(writer: &mut Writer, auth: &Auth) -> Outcome<Applied> {
     let mut change = Change::new(writer, auth);
     if !change.next.is_enabled() {
@@ -156,11 +151,10 @@ pub(super) fn disable(writer: &mut Writer, auth: &Auth) -> Outcome<Applied> {
     change.publish_next()
 }
 
-/// Assigns a token to a user. A member has compared the password at the auth revision of the
-/// request.
+/// Registers a login token for a user. The proposing member has already checked the password, at the auth
+/// revision given in the request.
 ///
-/// Answers: [`WireError::AuthenticationIsNotEnabled`], [`WireError::AuthFailed`];
-/// [`WireError::RevisionOfAuthStoreIsOld`] if users or roles have changed since then.
+/// Fails with [`WireError::RevisionOfAuthStoreIsOld`] if users or roles have changed since that check.
 pub(super) fn authenticate(
     auth: &Auth,
     request: &Authenticate,
@@ -187,9 +181,7 @@ pub(super) fn authenticate(
     Ok(Applied::TokenAssigned { index })
 }
 
-/// Adds a user.
-///
-/// Answers: [`WireError::UserNameIsEmpty`], [`WireError::UserNameAlreadyExists`].
+/// Adds a user without roles. Fails if the name is empty or already taken.
 pub(super) fn user_add(
     writer: &mut Writer,
     auth: &Auth,
@@ -214,10 +206,7 @@ pub(super) fn user_add(
     change.publish_next()
 }
 
-/// Deletes a user and the user's tokens.
-///
-/// Answers: [`WireError::InvalidAuthManagement`] for `root` while auth is enabled,
-/// [`WireError::UserNameNotFound`].
+/// Deletes a user and invalidates their tokens. `root` cannot be deleted while authentication is on.
 pub(super) fn user_delete(writer: &mut Writer, auth: &Auth, name: &str) -> Outcome<Applied> {
     let mut change = Change::new(writer, auth);
     if change.next.is_enabled() && name == ROOT_USER {
@@ -230,9 +219,7 @@ pub(super) fn user_delete(writer: &mut Writer, auth: &Auth, name: &str) -> Outco
     change.publish_next()
 }
 
-/// Changes a user's password and drops the user's tokens.
-///
-/// Answers: [`WireError::UserNameNotFound`].
+/// Changes a user's password and invalidates their tokens. Fails if the user does not exist.
 pub(super) fn change_password(
     writer: &mut Writer,
     auth: &Auth,
@@ -251,13 +238,13 @@ pub(super) fn change_password(
 }
 
 fn hashed(text: &str) -> Result<Bytes, Failure> {
-    let decoded = password::decode(text).ok_or_else(|| Error::Unknown(BAD_HASH.to_owned()));
-    Ok(decoded.map_err(Failure::Answer)?.into())
+    let hash = password::decode(text)
+        .ok_or_else(|| Failure::Rejected(Error::Unknown(BAD_HASH.to_owned())))?;
+    Ok(hash.into())
 }
 
-/// Grants a role to a user. Does nothing if the user has it.
-///
-/// Answers: [`WireError::UserNameNotFound`], [`WireError::RoleNameNotFound`].
+/// Grants a role to a user, unless the user already has it. Both must exist, except for the role `root`,
+/// which needs no record.
 pub(super) fn user_grant_role(
     writer: &mut Writer,
     auth: &Auth,
@@ -278,10 +265,8 @@ pub(super) fn user_grant_role(
     }
 }
 
-/// Revokes a role from a user.
-///
-/// Answers: [`WireError::InvalidAuthManagement`] for the role `root` of the user `root` while auth
-/// is enabled, [`WireError::UserNameNotFound`], [`WireError::RoleIsNotGrantedToTheUser`].
+/// Revokes a role from a user. Fails if the user does not have the role. While authentication is on, the user
+/// `root` cannot lose the role `root`.
 pub(super) fn user_revoke_role(
     writer: &mut Writer,
     auth: &Auth,
@@ -306,9 +291,7 @@ fn without_role(user: &mut authpb::User, role: &str) -> bool {
     user.roles.len() != before
 }
 
-/// Adds a role without permissions.
-///
-/// Answers: [`WireError::RoleNameIsEmpty`], [`WireError::RoleNameAlreadyExists`].
+/// Adds a role without permissions. Fails if the name is empty or already taken.
 pub(super) fn role_add(writer: &mut Writer, auth: &Auth, name: String) -> Outcome<Applied> {
     if name.is_empty() {
         return Err(WireError::RoleNameIsEmpty.into());
@@ -321,10 +304,7 @@ pub(super) fn role_add(writer: &mut Writer, auth: &Auth, name: String) -> Outcom
     change.publish_next()
 }
 
-/// Deletes a role and revokes it from all users.
-///
-/// Answers: [`WireError::InvalidAuthManagement`] for `root` while auth is enabled,
-/// [`WireError::RoleNameNotFound`].
+/// Deletes a role and revokes it from all users. `root` cannot be deleted while authentication is on.
 pub(super) fn role_delete(writer: &mut Writer, auth: &Auth, name: &str) -> Outcome<Applied> {
     let mut change = Change::new(writer, auth);
     if change.next.is_enabled() && name == ROOT_ROLE {
@@ -342,10 +322,8 @@ pub(super) fn role_delete(writer: &mut Writer, auth: &Auth, name: &str) -> Outco
     change.publish_next()
 }
 
-/// Grants a permission to a role. Replaces the type if the role has one for the same range.
-///
-/// Answers: [`WireError::PermissionNotGiven`], [`WireError::InvalidAuthManagement`] for an empty
-/// range, [`WireError::RoleNameNotFound`].
+/// Grants a permission to a role. If the role already has a permission for the same range, only its type
+/// (read or write) changes. Fails if the range is empty or the role does not exist.
 pub(super) fn role_grant_permission(
     writer: &mut Writer,
     auth: &Auth,
@@ -372,9 +350,7 @@ pub(super) fn role_grant_permission(
     change.publish_next()
 }
 
-/// Revokes a permission from a role. The range must equal the granted one.
-///
-/// Answers: [`WireError::RoleNameNotFound`], [`WireError::PermissionIsNotGrantedToTheRole`].
+/// Revokes a permission from a role. The range must match the granted one exactly.
 pub(super) fn role_revoke_permission(
     writer: &mut Writer,
     auth: &Auth,

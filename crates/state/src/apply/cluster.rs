@@ -1,7 +1,7 @@
 //! Member records and the cluster version, as clients see them.
 //!
-//! Raft's membership entries decide which members vote, and each of them sets the member records
-//! here. A member then publishes its name and client URLs, which Raft does not know.
+//! Raft's membership entries decide which members vote, and applying one updates the member records here.
+//! Each member then publishes its name and client URLs, which Raft does not know.
 //!
 //! | Table | Key | Value |
 //! |---|---|---|
@@ -28,19 +28,19 @@ const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 
 /// Returns the members in order of ID.
 ///
-/// Errors: [`Error::Internal`] if a stored record cannot be decoded.
+/// Fails with [`Error::Internal`] if a stored record cannot be decoded.
 pub fn members(store: &Store) -> Result<Vec<Member>> {
     store.table_scan(Table::Members).into_iter().map(|(_, record)| decode(record)).collect()
 }
 
 /// Returns one member, or `None` if the cluster does not have it.
 ///
-/// Errors: [`Error::Internal`] if its stored record cannot be decoded.
+/// Fails with [`Error::Internal`] if its stored record cannot be decoded.
 pub fn member(store: &Store, id: MemberId) -> Result<Option<Member>> {
     member_record(store, id)
 }
 
-/// Returns true if the member was removed from the cluster. A removed ID never comes back.
+/// Returns true if the member was removed from the cluster. Member IDs are never reused.
 pub fn is_removed(store: &Store, id: MemberId) -> bool {
     store.table_get(Table::MembersRemoved, &key(id)).is_some()
 }
@@ -63,10 +63,10 @@ pub fn storage_version(store: &Store) -> String {
     cluster_version(store).unwrap_or_else(|| STORAGE_VERSION.to_owned())
 }
 
-/// Sets the member records to `wanted`. Keeps published names and client URLs. Members that are
-/// missing in `wanted` are recorded as removed.
+/// Makes the member records match `wanted`, keeping the names and client URLs that members have published.
+/// Members that are not in `wanted` are recorded as removed.
 ///
-/// Errors: [`Error::Internal`] if a stored record cannot be decoded.
+/// Fails with [`Error::Internal`] if a stored record cannot be decoded.
 pub(super) fn set_members(
     writer: &mut Writer,
     store: &Store,
@@ -100,7 +100,7 @@ pub(super) fn set_members(
 
 /// Sets the name and client URLs of a member. Ignores a member that is not in the cluster.
 ///
-/// Errors: [`Error::Internal`] if a stored record cannot be decoded.
+/// Fails with [`Error::Internal`] if a stored record cannot be decoded.
 pub(super) fn publish(
     writer: &mut Writer,
     store: &Store,
@@ -115,13 +115,12 @@ pub(super) fn publish(
         None => tracing::warn!(
             member_id = format!("{:x}", request.member_id),
             name = request.name,
-            "a member that is not in this cluster published its name"
+            "ignoring the name published by a member that is not in this cluster"
         ),
     }
     Ok(Applied::Published)
 }
 
-/// Sets the cluster version.
 pub(super) fn set_version(writer: &mut Writer, version: String) -> Applied {
     writer.table_put(
         Table::Cluster,

@@ -1,4 +1,4 @@
-//! The table of commands: one row for each kind of log command, with all that the member decides about it.
+//! The command table: one row per kind of log command, with every rule that a member applies to it.
 //!
 //! | Column | Meaning |
 //! |---|---|
@@ -6,13 +6,13 @@
 //! | `level` | the protocol level that all members need before it is proposed |
 //! | `scope` | the part of the state that it changes: see [`Scope`] |
 //! | `timed` | true if it carries the proposer's time for its revision |
-//! | `cost` | the bytes that it may add to the store. With 0 it passes a full store |
-//! | `small` | true if it takes little [`Work`]. Others are applied off the thread of consensus |
+//! | `cost` | the bytes that it may add to the store. With 0, it is accepted by a full store |
+//! | `small` | true if it takes little [`Work`]. Others are applied off the consensus thread |
 //! | `permit` | the caller's permission while authentication is on, checked at admission and at apply |
 //! | `apply` | the change |
 //!
-//! No column has a default, and each function matches all commands. So a command in `command.proto` does not
-//! compile until its row is complete.
+//! No column has a default, and every generated function matches exhaustively, so a new command in
+//! `command.proto` does not compile until its row is complete.
 
 use std::time::Duration;
 
@@ -37,38 +37,37 @@ use crate::quota;
 /// The part of the state that a command changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Keys or leases, by a request of etcd's API. An upstream cluster can carry it out instead.
+    /// Keys or leases, through etcd's API. During a migration the request can be forwarded to the source
+    /// cluster.
     Data,
-    /// Keys or leases, in a way that only this cluster can carry out.
+    /// Keys or leases, in a way that cannot be forwarded to another cluster, such as a lease expiry.
     LocalData,
-    /// Users and roles.
     Users,
-    /// The cluster's own records. It is applied during any alarm, and while another cluster owns the data.
+    /// The cluster's own bookkeeping. Such commands are applied even during an alarm or a migration.
     Cluster,
 }
 
 impl Scope {
-    /// Returns true if the alarm CORRUPT refuses the command.
+    /// Returns true if the command changes keys or leases, in which case a CORRUPT alarm blocks it.
     pub(crate) fn is_data(self) -> bool {
         matches!(self, Scope::Data | Scope::LocalData)
     }
 }
 
-/// The columns of a row that do not depend on the message.
+/// The fixed properties of one kind of command, which do not depend on the message's contents.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
     kind: Kind,
-    /// The name in metrics and logs.
     pub name: &'static str,
-    /// The protocol level that all members need.
+    /// The protocol level that all members must support before the command may be proposed.
     pub level: u32,
-    /// The part of the state that the command changes.
     pub scope: Scope,
-    /// True if the command carries the proposer's time.
+    /// True if the proposer adds its clock time, which is recorded for the revision that the command creates.
     pub is_timed: bool,
 }
 
-/// Makes one function for each column. The first line names the values that the columns may use.
+/// Generates lookup functions from the command table. The table's first line names the variables that its
+/// expressions may use.
 macro_rules! commands {
     (
         |$message:ident, $view:ident, $caller:ident, $writer:ident, $store:ident, $leases:ident,
@@ -85,18 +84,18 @@ macro_rules! commands {
             kind: Kind::$command, name: $name, level: $level, scope: Scope::$scope, is_timed: $timed,
         },)*];
 
-        /// Returns the row of a command.
+        /// Looks up the fixed properties of a command, such as its name and protocol level.
         pub fn row(request: &Request) -> &'static Row {
             match request { $(Request::$command(_) => &ROWS[Kind::$command as usize],)* }
         }
 
-        /// Returns the bytes that a command may add to the store.
+        /// Estimates how many bytes a command may add to the store, for the space quota.
         #[allow(unused_variables, reason = "each row uses other values")]
         pub fn cost(request: &Request) -> u64 {
             match request { $(Request::$command($message) => $cost,)* }
         }
 
-        /// Returns true if applying a command takes little work, and adds that to `work`.
+        /// Adds the command's estimated work to `work`. Returns true if it is small enough to run inline.
         #[allow(unused_variables, reason = "each row uses other values")]
         pub fn is_small(
             $store: &Store,
@@ -108,8 +107,6 @@ macro_rules! commands {
         }
 
         /// Checks that the caller has permission for a command. The member's own commands have no caller.
-        ///
-        /// Errors: those of [`View`].
         #[allow(unused_variables, reason = "each row uses other values")]
         pub fn permit(
             $view: &View,
@@ -120,7 +117,7 @@ macro_rules! commands {
             match request { $(Request::$command($message) => $permit,)* }
         }
 
-        /// Applies a command that was admitted.
+        /// Applies a command that has passed the alarm, permission and migration checks.
         #[allow(unused_variables, reason = "each row uses other values")]
         pub(super) fn apply(
             $state: &mut ApplierParts,
@@ -206,12 +203,12 @@ commands! {
         name: "ClusterVersionSet", level: 0, scope: Cluster, timed: false,
         cost: 0, small: true, permit: Ok(()),
         apply: match &message.backup {
-            // The version beside it is for members that know no backups.
+            // The message also carries the version, for older members that ignore the backup field.
             Some(next) => backup::set(writer, store, next),
             None => Ok(cluster::set_version(writer, message.version)),
         },
     }
-    // Its proposer has asked all members, because it is the command that raises the level.
+    // Level 0, because this command raises the level. Its proposer asks every member for support instead.
     SetProtocolLevel {
         name: "ProtocolLevelSet", level: 0, scope: Cluster, timed: false,
         cost: 0, small: true, permit: Ok(()),
@@ -286,7 +283,7 @@ commands! {
 
     V2 {
         name: "V2", level: 0, scope: LocalData, timed: true,
-        // A change of a folder may reach all nodes below it.
+        // Never small, because changing a directory may affect every node below it.
         cost: quota::v2_cost(message), small: false, permit: view.admin(caller),
         apply: v2::apply_counted(writer, leases, &state.metrics, message),
     }
@@ -333,21 +330,20 @@ commands! {
     }
 }
 
-/// Permits administrators, and the member itself.
+/// Permits administrators, and commands without a caller, which the member proposes on its own behalf.
 fn admin_or_member(view: &View, caller: Option<&Caller>) -> Verdict {
     caller.map_or(Ok(()), |_| view.admin(caller))
 }
 
-/// Histograms of durations, one for each command.
+/// Histograms of the time taken to apply commands, one for each kind of command.
 pub struct Durations([Outcomes; ROWS.len()]);
 
 impl Durations {
-    /// Makes the histograms. `outcomes` gets the name of each command.
+    /// Creates the histograms by calling `outcomes` with each command's name.
     pub fn new(outcomes: impl Fn(&'static str) -> Outcomes) -> Durations {
         Durations(std::array::from_fn(|kind| outcomes(ROWS[kind].name)))
     }
 
-    /// Records one duration.
     pub fn observe(&self, row: &Row, ok: bool, took: Duration) {
         self.0[row.kind as usize].observe(ok, took);
     }

@@ -1,7 +1,8 @@
-//! Reads that a command leaves to the member that answers it.
+//! Reads that are postponed until after their command has been applied.
 //!
-//! Applying is serial, so a long read in it would hold up all writes. Instead the command pins its place in
-//! the history, and the service reads from there afterwards. The result is the same.
+//! Commands are applied one at a time, so a long read would hold up all writes. Instead, the command pins its
+//! position in the store's history, and the service that responds reads from that pin afterwards. The result
+//! is the same.
 
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::request_op::Request;
@@ -11,30 +12,30 @@ use kvd_mvcc::{Pin, WriteTxn};
 use super::outcome::{Applied, Outcome};
 use super::v2;
 
-/// The time at which a command reads what only its caller wants: ranges and previous pairs.
+/// When a command performs the reads that only its response needs: ranges and previous values (`prev_kv`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reads {
-    /// Never, because no caller on this member waits.
+    /// The reads are skipped, because no caller on this member is waiting for the response.
     Never,
-    /// While it is applied.
+    /// The reads are small, and run while the command is applied.
     Now,
-    /// After it was applied.
+    /// The reads may be large, so the service runs them after the command has been applied.
     Later,
 }
 
-/// Pairs that are missing in a response.
+/// A postponed read, whose key-value pairs must be added to a response before it is sent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Deferred {
-    /// The number of the operation in the response, counted depth first from 0.
+    /// The index of the operation that receives the pairs, counted depth first through nested transactions.
     pub op: usize,
-    /// The pairs.
+    /// Selects the key-value pairs to read.
     pub request: RangeRequest,
-    /// The state that they are read from.
+    /// Keeps the state that the operation saw readable until the read has run.
     pub pin: Pin,
 }
 
 impl Deferred {
-    /// Defers `request` at the current place of `txn`.
+    /// Postpones `request`, pinning the state that `txn` sees at this moment.
     pub(super) fn new(txn: &WriteTxn<'_>, op: usize, request: RangeRequest) -> Outcome<Deferred> {
         let pin = txn.pin(request.revision)?;
         let request = without_v2(&request);
@@ -42,17 +43,17 @@ impl Deferred {
     }
 }
 
-/// Adds the `reads` that `applied` lacks.
-pub(super) fn lacking(applied: Applied, reads: Vec<Deferred>) -> Applied {
+/// Wraps `applied` in [`Applied::Unread`] if its response still needs postponed `reads`.
+pub(super) fn with_deferred(applied: Applied, reads: Vec<Deferred>) -> Applied {
     if reads.is_empty() { applied } else { Applied::Unread(Box::new(applied), reads) }
 }
 
-/// Returns the read of the pairs that a put or a deletion replaces.
+/// Builds the range request that fetches `prev_kv` for a put or a deletion.
 pub fn previous_pairs(key: &Bytes, range_end: &Bytes) -> RangeRequest {
     RangeRequest { key: key.clone(), range_end: range_end.clone(), ..RangeRequest::default() }
 }
 
-/// Adds every read to `reads` that the response to `txn` may have.
+/// Appends to `reads` every read that the response to `txn` could need, in either branch and at any depth.
 pub fn possible_reads(txn: &TxnRequest, reads: &mut Vec<RangeRequest>) {
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
@@ -62,7 +63,7 @@ pub fn possible_reads(txn: &TxnRequest, reads: &mut Vec<RangeRequest>) {
     }
 }
 
-/// Returns the read whose pairs are in the response to an operation, unless that is a transaction.
+/// Returns the read that an operation's response needs, if any. Does not look into nested transactions.
 pub(super) fn read_of(request: &Request) -> Option<RangeRequest> {
     match request {
         Request::RequestRange(range) => Some(range.clone()),
@@ -74,8 +75,8 @@ pub(super) fn read_of(request: &Request) -> Option<RangeRequest> {
     }
 }
 
-/// Hides the v2 tree from a range. Transactions ignore the flag that shows the tree, because
-/// members with different flags must compute the same result.
+/// Narrows a range so that it excludes the keys of the v2 API. Transactions ignore the flag that makes those
+/// keys visible, because members with different flags must compute the same result.
 pub(super) fn without_v2(request: &RangeRequest) -> RangeRequest {
     let mut request = request.clone();
     v2::hide(&request.key, &mut request.range_end);

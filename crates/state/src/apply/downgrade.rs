@@ -1,12 +1,11 @@
-//! The downgrade job: the older version for which an operator prepares the cluster.
+//! The downgrade job, which records the older version that an operator is preparing the cluster for.
 //!
 //! | Table | Key | Value |
 //! |---|---|---|
 //! | [`Table::Cluster`] | `downgrade` | JSON, as etcd stores it: `{"target-version":"3.6.0","enabled":true}` |
 //!
-//! The job sets the cluster version at once. etcd's leader does that some seconds later. The format
-//! of kvd's store does not depend on the version, but backups carry it, and an older etcd checks it
-//! there.
+//! The job sets the cluster version immediately, whereas etcd's leader does so a few seconds later. kvd's
+//! storage format does not depend on that version, but snapshots contain it, and an older etcd checks it.
 //!
 //! Source: etcd `server/etcdserver/version`.
 
@@ -21,19 +20,18 @@ use crate::error::{Error, Result};
 
 const KEY: &[u8] = b"downgrade";
 
-/// A downgrade job.
+/// An operator's request to prepare the cluster for an older version, in etcd's JSON format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Downgrade {
     /// The target version as `major.minor.0`. Empty if there is no job.
     #[serde(rename = "target-version")]
     pub target_version: String,
-    /// True while there is a job.
     pub enabled: bool,
 }
 
-/// Returns the stored job. It is disabled if there never was one.
+/// Returns the stored downgrade job, or a disabled one if none was ever started.
 ///
-/// Errors: [`Error::Internal`] if the stored job cannot be decoded.
+/// Fails with [`Error::Internal`] if the stored job cannot be decoded.
 pub fn downgrade(store: &Store) -> Result<Downgrade> {
     let Some(stored) = store.table_get(Table::Cluster, KEY) else {
         return Ok(Downgrade::default());
@@ -42,7 +40,7 @@ pub fn downgrade(store: &Store) -> Result<Downgrade> {
         .map_err(|error| Error::Internal(format!("the stored downgrade is damaged: {error}")))
 }
 
-/// Starts or ends a job.
+/// Starts or cancels a downgrade job, and sets the cluster version to match.
 pub(super) fn set(writer: &mut Writer, request: DowngradeInfoSet) -> Result<Applied> {
     let DowngradeInfoSet { enabled, version } = request;
     let job = Downgrade { target_version: if enabled { version } else { String::new() }, enabled };

@@ -1,23 +1,24 @@
-//! Following another cluster: its records, and the steps from the first copy to the take-over.
+//! The replicated side of a migration: the records copied from the source cluster, and the phases from the
+//! initial copy to the cutover.
 //!
 //! ```text
 //! NONE ──► COPYING ──► FOLLOWING ──► FENCING ──► OPEN
 //!             ▲────────────┤  ▲          │        │
 //!                          │  └─ LIFTING ◄────────┘ while this cluster has changed nothing
-//!                          └──────┴────────────► OPEN, if the old cluster is lost
+//!                          └──────┴────────────► OPEN, if the source cluster is lost
 //! ```
 //!
-//! The state is in the log, so members cannot disagree about who takes writes. Until it is OPEN, no
-//! client's change is applied here. Each state has a number, and only the next one is accepted: of two
-//! members that propose at the same time, one wins.
+//! The phase changes through the log, so members cannot disagree about which cluster accepts writes. No
+//! client write is applied here before OPEN. States are numbered and only the next number is accepted, so if
+//! two members propose a state at the same time, exactly one wins.
 //!
 //! | Table | Key | Value |
 //! |---|---|---|
 //! | [`Table::Cluster`] | `follow` | encoded `FollowState`, if the cluster has ever followed another |
 //! | [`Table::Lease`] | lease ID | until the cutover, a copy of the source cluster's lease |
 //!
-//! The copied leases are there for snapshots, backups, and a cutover from a lost cluster. [`Leases`] learns
-//! of them only at the cutover, so they do not expire before.
+//! The copied leases are needed for snapshots, backups, and a cutover after the source cluster is lost. They
+//! are added to [`Leases`] only at the cutover, so they cannot expire here before then.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -46,81 +47,80 @@ use crate::leases::Leases;
 use crate::limits;
 
 const KEY: &[u8] = b"follow";
-/// Number of arrivals that wait to be taken. Above it, the oldest ones are dropped.
+/// Maximum number of copied revisions queued for [`Following::take_arrivals`]. The oldest are dropped first.
 const ARRIVALS_MAX: usize = 1 << 16;
-/// Most bytes of a prefix.
+/// [`key_prefix`] truncates its result to this many bytes.
 const PREFIX_BYTES_MAX: usize = 128;
 
-/// A revision that was just copied.
+/// Summarizes a revision that was just copied from the source cluster, so that the migration can detect
+/// clients that still write to the source directly.
 pub struct Arrival {
-    /// Its number.
     pub revision: i64,
-    /// The [prefix](key_prefix) of its first key.
+    /// The [folder](key_prefix) of the first key that the revision changed.
     pub prefix: String,
-    /// Its first key, if it only deleted keys of one lease, as an expiry does.
+    /// The revision's first key, if the revision looks like a lease expiry: it only deleted keys of one
+    /// lease.
     pub leased_key: Option<Bytes>,
 }
 
-/// Returns the folder of a key, or the key if it is in none. It helps an operator to find the writer.
+/// Returns the key up to its last slash, or the whole key if it is in no folder. Reports show this to help an
+/// operator identify the client that wrote the key.
 pub fn key_prefix(key: &[u8]) -> String {
     let slash = key.iter().rposition(|byte| *byte == b'/');
     let end = slash.filter(|at| *at > 0).map_or(key.len(), |at| at + 1);
     String::from_utf8_lossy(&key[..end.min(PREFIX_BYTES_MAX)]).into_owned()
 }
 
-/// Returns the stored state.
-///
-/// Errors: [`Error::Internal`] if it cannot be decoded.
+/// Reads the migration state from the store. Fails if it cannot be decoded.
 fn stored_state(store: &Store) -> Result<FollowState> {
     let record = store.table_get(Table::Cluster, KEY).unwrap_or_default();
     FollowState::decode(record)
-        .map_err(|error| Error::Internal(format!("the stored state of following: {error}")))
+        .map_err(|error| Error::Internal(format!("the stored migration state is damaged: {error}")))
 }
 
-/// Returns true if the cluster of `store` follows another one, or has done so.
-///
-/// Errors: [`Error::Internal`] if the state cannot be decoded.
+/// Returns true if this cluster is following a source cluster, or has done so in the past.
 pub fn has_followed(store: &Store) -> Result<bool> {
     Ok(stored_state(store)?.phase() != Phase::None)
 }
 
-/// Returns true if a cutover from a lost source cluster has skipped revisions after `revision`.
-///
-/// Errors: [`Error::Internal`] if the state cannot be decoded.
+/// Returns true if there is a gap in the revisions after `revision`, because a cutover skipped ahead when the
+/// source cluster was lost.
 pub fn has_skipped_after(store: &Store, revision: i64) -> Result<bool> {
     let state = stored_state(store)?;
     Ok(state.skipped_revisions > 0 && revision < state.revision)
 }
 
-/// Returns true if `store` is a copy, whose leases another cluster manages.
-///
-/// Errors: [`Error::Internal`] if the state cannot be decoded.
+/// Returns true if `store` is a copy of a source cluster that still owns the data and manages the leases.
 pub(crate) fn is_copy(store: &Store) -> Result<bool> {
     let phase = stored_state(store)?.phase();
     Ok(!matches!(phase, Phase::None | Phase::Open))
 }
 
-/// Returns true if `tables` are those of a store that has only a part of its source cluster's keys.
+/// Returns true if `tables` come from a store whose initial copy of the source cluster is unfinished.
 pub(crate) fn is_partial_copy(tables: &[(Table, Bytes, Bytes)]) -> bool {
     let entry = tables.iter().find(|(table, key, _)| *table == Table::Cluster && key == KEY);
     let state = entry.and_then(|(.., record)| FollowState::decode(record.clone()).ok());
     state.is_some_and(|state| state.phase() == Phase::Copying)
 }
 
-/// Returns the stored leases in order of ID. A store with a damaged one does not open.
+/// Returns the stored leases in order of ID. Decoding errors are ignored, because a damaged lease would have
+/// stopped the member from starting.
 pub fn stored_leases(store: &Store) -> Vec<LeaseRecord> {
-    let records = store.table_scan(Table::Lease).into_iter();
-    records.filter_map(|(_, record)| LeaseRecord::decode(record).ok()).collect()
+    store
+        .table_scan(Table::Lease)
+        .into_iter()
+        .filter_map(|(_, record)| LeaseRecord::decode(record).ok())
+        .collect()
 }
 
-/// The cluster that takes the writes.
+/// Which cluster accepts client writes: this one, or the source cluster of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// This cluster, for good.
+    /// This cluster, permanently.
     Here,
-    /// This cluster. It has changed nothing since the cutover, so it can still be given back.
+    /// This cluster, but nothing has changed since the cutover, so the cutover can still be undone.
     HereUnchanged,
-    /// The source cluster.
+    /// The source cluster, to which this cluster forwards writes.
     Source {
         /// False while this cluster's copy is incomplete.
         has_copy: bool,
@@ -128,31 +128,33 @@ pub enum Owner {
 }
 
 impl Owner {
-    /// Returns true if the source cluster takes the writes.
     pub fn is_source(self) -> bool {
         matches!(self, Owner::Source { .. })
     }
 }
 
-/// The state of following another cluster. Only the applier changes it.
+/// The state of a migration from a source cluster. Only the applier changes it.
 pub struct Following {
     state: watch::Sender<FollowState>,
-    /// False if every request may pass, as in nearly all clusters. Every request reads this.
-    is_checked: Arc<AtomicBool>,
-    /// True if this member was started to follow another cluster. No command depends on it.
+    /// False if this cluster permanently owns its data, which lets requests skip all migration checks.
+    needs_checks: Arc<AtomicBool>,
+    /// True if this member was started with `--follow`. Flags differ between members, so the result of a
+    /// command must not depend on this.
     is_wanted: bool,
-    /// The last copied revisions. No command depends on them.
+    /// Recently copied revisions. They are local to this member, so the result of a command must not depend
+    /// on them.
     arrivals: Mutex<VecDeque<Arrival>>,
 }
 
 impl Following {
-    /// Reads the state from `store`. With `is_wanted`, clients wait until this cluster follows another one.
+    /// Reads the migration state from `store`. `is_wanted` means that the member was started with `--follow`,
+    /// so it treats the source cluster as the owner even before the copy has begun.
     ///
-    /// Errors: [`Error::Internal`] if it cannot be decoded.
+    /// Fails with [`Error::Internal`] if it cannot be decoded.
     pub fn restore(store: &Store, is_wanted: bool) -> Result<Following> {
         let following = Following {
             state: watch::Sender::new(FollowState::default()),
-            is_checked: Arc::default(),
+            needs_checks: Arc::default(),
             is_wanted,
             arrivals: Mutex::default(),
         };
@@ -160,9 +162,7 @@ impl Following {
         Ok(following)
     }
 
-    /// Replaces the state by that in `store`.
-    ///
-    /// Errors: [`Error::Internal`] if it cannot be decoded.
+    /// Reloads the migration state from `store`. Fails if it cannot be decoded.
     pub(super) fn reload(&self, store: &Store) -> Result<()> {
         self.replace(stored_state(store)?);
         Ok(())
@@ -170,7 +170,7 @@ impl Following {
 
     fn replace(&self, state: FollowState) {
         let is_free = self.owner_in(&state) == Owner::Here;
-        self.is_checked.store(!is_free, Ordering::Release);
+        self.needs_checks.store(!is_free, Ordering::Release);
         self.state.send_replace(state);
     }
 
@@ -180,12 +180,10 @@ impl Following {
         self.replace(state);
     }
 
-    /// Returns the state.
     pub fn state(&self) -> FollowState {
         self.state.borrow().clone()
     }
 
-    /// Subscribes to the state.
     pub fn subscribe(&self) -> watch::Receiver<FollowState> {
         self.state.subscribe()
     }
@@ -194,12 +192,12 @@ impl Following {
         self.state.borrow().phase()
     }
 
-    /// Returns a flag that is false while the owner is [`Owner::Here`]. Every request reads it.
+    /// Returns a shared flag that is false while the owner is [`Owner::Here`], as a cheap check for every
+    /// request.
     pub fn may_be_upstream(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.is_checked)
+        Arc::clone(&self.needs_checks)
     }
 
-    /// Returns the owner of the data.
     pub fn owner(&self) -> Owner {
         self.owner_in(&self.state.borrow())
     }
@@ -215,14 +213,14 @@ impl Following {
         }
     }
 
-    /// Waits until `is_reached` accepts the owner.
+    /// Waits until the cluster that owns the data satisfies `is_reached`.
     pub async fn wait_for_owner(&self, is_reached: impl Fn(Owner) -> bool) {
         let mut states = self.state.subscribe();
-        // `self` has the sender, so this cannot fail.
+        // This cannot fail, because `self` keeps the sender alive.
         drop(states.wait_for(|state| is_reached(self.owner_in(state))).await);
     }
 
-    /// Returns true if the store has all keys and leases, as a backup needs.
+    /// Returns true unless keys or leases of the source cluster are still missing. A backup waits for this.
     pub fn is_complete(&self) -> bool {
         self.is_complete_in(&self.state.borrow())
     }
@@ -237,44 +235,43 @@ impl Following {
     /// Waits until [`Following::is_complete`] returns `is_complete`.
     pub async fn wait_for_complete(&self, is_complete: bool) {
         let mut states = self.state.subscribe();
-        let reached = states.wait_for(|state| self.is_complete_in(state) == is_complete);
-        // `self` has the sender, so this cannot fail.
-        drop(reached.await);
+        // This cannot fail, because `self` keeps the sender alive.
+        drop(states.wait_for(|state| self.is_complete_in(state) == is_complete).await);
     }
 
-    /// Returns true while the log accepts steps of the copy. Unlike the owner, it depends on no flag.
-    fn takes_copy(&self) -> bool {
+    /// Returns true from the start of a migration until its cutover, while copied data is accepted. Unlike
+    /// [`Following::owner`], this depends on no flag, so commands may use it.
+    fn accepts_copies(&self) -> bool {
         !matches!(self.phase(), Phase::None | Phase::Open)
     }
 
-    /// Takes the revisions that were copied since the last call. Returns them with the revision of `store` at
-    /// that moment.
+    /// Drains the revisions that were copied since the last call, and returns them with the store's revision
+    /// at that moment.
     pub fn take_arrivals(&self, store: &Store) -> (VecDeque<Arrival>, i64) {
         let mut arrivals = self.arrivals.lock();
         (std::mem::take(&mut arrivals), store.current_revision())
     }
 
-    /// Refuses a client's change while another cluster takes the writes. Notes the first one afterwards.
-    ///
-    /// Errors: [`WireError::NotWhileFollowing`].
+    /// Rejects a client write while the source cluster owns the data. After the cutover, records that a write
+    /// has happened.
     pub(super) fn admit(
         &self,
         writer: &mut Writer,
         request: &Request,
     ) -> std::result::Result<(), WireError> {
-        if !self.is_checked.load(Ordering::Acquire)
+        if !self.needs_checks.load(Ordering::Acquire)
             || commands::row(request).scope == Scope::Cluster
         {
             return Ok(());
         }
-        if self.takes_copy() {
+        if self.accepts_copies() {
             return Err(WireError::NotWhileFollowing);
         }
         self.note_change(writer);
         Ok(())
     }
 
-    /// Notes a change after the cutover, so that the source cluster cannot continue.
+    /// Records the first change after the cutover, from which point the cutover can no longer be undone.
     pub(super) fn note_change(&self, writer: &mut Writer) {
         let mut state = self.state();
         if state.phase() == Phase::Open && !state.changed {
@@ -283,7 +280,8 @@ impl Following {
         }
     }
 
-    /// Applies a step. One that came too late has no effect, and its proposer learns that.
+    /// Applies one migration step: copied records, copied users, or a new phase. An outdated step has no
+    /// effect, and is reported to its proposer as not accepted.
     pub(super) fn apply(
         &self,
         writer: &mut Writer,
@@ -294,7 +292,7 @@ impl Following {
     ) -> Outcome<Applied> {
         let accepted = match follow.step {
             Some(Step::Copy(copy)) => self.copy(writer, store, &copy)?,
-            Some(Step::Users(_)) if !self.takes_copy() => false,
+            Some(Step::Users(_)) if !self.accepts_copies() => false,
             Some(Step::Users(users)) if self.has_newer(auth, &users) => true,
             Some(Step::Users(users)) => {
                 auth::replace(writer, store, auth, users)?;
@@ -306,7 +304,8 @@ impl Following {
                 match (state.phase(), next.phase()) {
                     (Phase::Copying, _) => writer.end_copy(),
                     (phase, Phase::Open) => {
-                        // Without a fence the source cluster is lost, and has listed no leases.
+                        // Opening without a fence means that the source cluster is lost and could not list
+                        // its leases, so use the copied ones.
                         let listed = match phase {
                             Phase::Fencing => follow.leases,
                             _ => [follow.leases, stored_leases(store)].concat(),
@@ -329,21 +328,22 @@ impl Following {
             }
             None => {
                 return Err(Failure::broken(
-                    "a step of following that this version does not know: update this member",
+                    "the log has a migration step that this version does not know: update this member",
                 ));
             }
         };
         Ok(Applied::Followed { accepted })
     }
 
-    /// Records a divergence while the source cluster owns the data. Afterwards records writes that slipped
-    /// through the fence, or finishes the migration.
+    /// Updates the migration state without changing its phase. Before the cutover, this records that the copy
+    /// has diverged from the source. Afterwards, it records writes that got past the fence on the source, or
+    /// finishes the migration.
     pub(super) fn amend(&self, writer: &mut Writer, amendment: AmendFollowState) -> Applied {
         let mut state = self.state();
         let accepted = if amendment.finish || amendment.slipped_revision > 0 {
             state.phase() == Phase::Open
         } else {
-            self.takes_copy() && state.divergence.is_empty()
+            self.accepts_copies() && state.divergence.is_empty()
         };
         if accepted {
             if amendment.finish {
@@ -358,9 +358,9 @@ impl Following {
         Applied::Followed { accepted }
     }
 
-    /// Changes the copied leases while the source cluster owns the data.
+    /// Adds and removes copies of the source cluster's leases. Has no effect after the cutover.
     pub(super) fn copy_leases(&self, writer: &mut Writer, copy: &CopyLeases) -> Applied {
-        let accepted = self.takes_copy();
+        let accepted = self.accepts_copies();
         if accepted {
             for record in &copy.granted {
                 lease::store(writer, record);
@@ -377,17 +377,18 @@ impl Following {
         Applied::Followed { accepted }
     }
 
-    /// Returns true if a later snapshot's users were copied before these. Several members may copy at once.
+    /// Returns true if the users already copied are newer than `users`, which can happen because several
+    /// members may copy at the same time.
     fn has_newer(&self, auth: &Auth, users: &FollowUsers) -> bool {
         self.phase() != Phase::Copying && auth.view().revision() > users.revision.max(1)
     }
 
-    /// Returns true if `next` may follow the current state.
+    /// Returns true if the migration may move from its current state to `next`.
     fn may_become(&self, next: &FollowState, store: &Store) -> bool {
         let state = self.state();
         let revision = store.current_revision();
         let is_allowed = match (state.phase(), next.phase()) {
-            // The copy would not fit to data of this cluster.
+            // The copy needs an empty store, because it keeps the source cluster's revisions.
             (Phase::None, Phase::Copying) => revision == 1,
             (Phase::Copying | Phase::Lifting, Phase::Following)
             | (Phase::Following, Phase::Copying | Phase::Fencing)
@@ -398,17 +399,19 @@ impl Following {
             (Phase::Open, Phase::Lifting) => !state.changed,
             _ => false,
         };
-        // Only a cluster whose source is lost opens with another history.
+        // A copy that has diverged from its source may open only if the source is lost, never through a
+        // fence.
         let has_fence = state.phase() == Phase::Fencing && next.phase() == Phase::Open
             || next.phase() == Phase::Fencing;
         let is_allowed = is_allowed && (state.divergence.is_empty() || !has_fence);
         is_allowed && next.number == state.number + 1
     }
 
-    /// Adds records of the old cluster. Returns false if others were added since the proposal.
+    /// Writes records copied from the source cluster. Returns false, without writing, if the store's revision
+    /// has moved since they were proposed or the migration is not running.
     fn copy(&self, writer: &mut Writer, store: &Store, copy: &FollowCopy) -> Outcome<bool> {
         let is_next = copy.after == 0 || copy.after == store.current_revision();
-        if !self.takes_copy() || !is_next {
+        if !self.accepts_copies() || !is_next {
             return Ok(false);
         }
         let is_partial = self.state().phase() == Phase::Copying;
@@ -421,7 +424,7 @@ impl Following {
             writer.copy_gap(&records, copy.compacted)?;
             return Ok(true);
         }
-        // Locked first, so that the store has no revision whose arrival is still to be noted.
+        // Lock before writing, so that `take_arrivals` never sees a revision whose arrival is not queued yet.
         let mut arrivals = (!is_partial).then(|| self.arrivals.lock());
         let expired = writer.copy(&records, is_partial)?;
         if let Some(mut arrivals) = arrivals.take() {
@@ -435,14 +438,15 @@ impl Following {
     }
 }
 
-/// Notes copied revisions. Those in `expired` end a lease.
+/// Queues one [`Arrival`] per revision in `records`. `expired` lists, in order, the revisions that look like
+/// lease expiries.
 fn note_arrivals(arrivals: &mut VecDeque<Arrival>, records: &[(RevKey, Bytes)], expired: &[i64]) {
     for (key, pair) in records {
         let revision = key.revision().main;
         if arrivals.back().is_some_and(|last| last.revision == revision) {
             continue;
         }
-        // The store has just decoded it.
+        // This cannot fail, because the store has just decoded the same bytes.
         let pair = KeyValue::decode(pair.clone()).unwrap_or_default();
         arrivals.push_back(Arrival {
             revision,
@@ -457,13 +461,14 @@ fn note_arrivals(arrivals: &mut VecDeque<Arrival>, records: &[(RevKey, Bytes)], 
     arrivals.drain(..surplus);
 }
 
-/// Returns true if a step touches few keys. A cutover visits all keys with leases.
+/// Returns true if a migration step touches few keys. A phase change never counts as small, because a cutover
+/// visits every key that has a lease.
 pub(super) fn is_small(follow: &Follow) -> bool {
     matches!(&follow.step, Some(Step::Copy(copy)) if copy.records.len() <= limits::INLINE_RANGE_KEYS)
 }
 
-/// Grants the leases of the old cluster with their whole TTL, as after an election, and attaches their
-/// keys. A lease that is missing in `listed` gets `unknown_ttl` seconds.
+/// At the cutover, grants the source cluster's leases here with their full TTL and attaches their keys. A
+/// lease that a key refers to but that is not in `listed` gets `unknown_ttl` seconds.
 fn take_leases(
     writer: &mut Writer,
     store: &Store,
@@ -488,7 +493,7 @@ fn take_leases(
     leases.change(&changes);
 }
 
-/// Leaves the leases to the old cluster again, and keeps their records as the copy.
+/// Stops managing the leases when a cutover is undone. Their records stay, as copies of the source's leases.
 fn release_leases(writer: &mut Writer, store: &Store, leases: &Leases) {
     for mut record in stored_leases(store) {
         leases.revoke(record.id);

@@ -1,5 +1,5 @@
-//! The changes with which a forced cluster departs from the old one. They are in no log entry: the member is
-//! alone, and later members get its store.
+//! The changes that `--force-new-cluster` makes to the store. They bypass the log, which is safe because the
+//! member is alone, and members that join later receive a copy of its store.
 
 use bytes::Bytes;
 use kvd_base::ids::LogIndex;
@@ -9,10 +9,10 @@ use super::applier::ApplierParts;
 use super::{backup, follow};
 use crate::error::{Result, StartError};
 
-/// Leaves the history of the backup, and raises the revision by `bump` at the time `seconds`. Returns false
-/// if nothing has changed.
+/// Detaches the store from its backup history, and raises the revision by `bump`, recording the Unix time
+/// `seconds` for it. Returns false if there was nothing to change.
 ///
-/// Errors: the revision would overflow; those of the store.
+/// Fails if the revision would become too large, or on a storage error.
 pub(super) fn fork(
     parts: &mut ApplierParts,
     mut bump: u64,
@@ -21,20 +21,25 @@ pub(super) fn fork(
 ) -> Result<bool> {
     let ApplierParts { writer, store, following, on_applied, .. } = parts;
     let is_copy = follow::is_copy(store)?;
-    // A copy gets the revisions that it lacks from its source again.
+    // A standby has no writes of its own: it fetches any missing revisions from its source cluster again.
     let shared_revision = if is_copy { i64::MAX } else { store.current_revision() };
     if bump > 0 && is_copy {
         tracing::warn!(
-            "--force-bump-revision is ignored, because the revisions are those of the source cluster"
+            "--force-bump-revision is ignored, because this cluster must keep the revisions of its source cluster"
         );
         bump = 0;
     }
     if bump > 0 {
-        let revision = store.current_revision().checked_add_unsigned(bump);
-        let revision = revision.filter(|it| *it < i64::MAX / 2).ok_or_else(|| {
-            StartError::Config(format!("--force-bump-revision={bump} is too large: use 1000000000"))
-        })?;
-        // As in a restore, a record without a key takes the new revision.
+        let revision = store
+            .current_revision()
+            .checked_add_unsigned(bump)
+            .filter(|it| *it < i64::MAX / 2)
+            .ok_or_else(|| {
+                StartError::Config(format!(
+                    "--force-bump-revision={bump} is too large: use 1000000000"
+                ))
+            })?;
+        // As in a restore, a record with an empty key marks the new revision.
         let marker = Revision::new(revision, 0).key();
         writer.copy_gap(&[(marker, Bytes::new())], revision)?;
         writer.note_time(seconds);

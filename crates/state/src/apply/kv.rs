@@ -11,17 +11,17 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_mvcc::{Store, Table, WriteTxn, Writer};
 use kvd_telemetry::metrics::Metrics;
 
-use super::deferred::{Deferred, Reads, lacking, previous_pairs};
+use super::deferred::{Deferred, Reads, previous_pairs, with_deferred};
 use super::outcome::{Applied, Failure, Outcome};
 use super::quotas::{self, Write};
 use super::range::decode;
 use super::v2;
 use crate::leases::Leases;
 
-/// Writes one pair at a revision of its own.
+/// Applies a put outside a transaction, which creates one new revision.
 ///
-/// Answers: [`WireError::RequestedLeaseNotFound`]; [`WireError::KeyNotFound`] if the request keeps
-/// the value or the lease of a key that does not exist; those of [`quotas::admit`].
+/// Rejects the put if its lease does not exist, if it keeps the value or lease of a missing key, or if it
+/// exceeds a prefix quota.
 pub(super) fn put(
     writer: &mut Writer,
     store: &Store,
@@ -31,14 +31,14 @@ pub(super) fn put(
 ) -> Outcome<Applied> {
     check_lease(store, &request)?;
     if store.is_metered() {
-        if keeps_something(&request) && writer.txn().head(&request.key).is_none() {
+        if keeps_value_or_lease(&request) && writer.txn().head(&request.key).is_none() {
             return Err(WireError::KeyNotFound.into());
         }
         quotas::admit(writer, store, metrics, &[Write::Put(&request)])?;
     }
     let mut txn = writer.txn();
     let previous = previous(&txn, &request)?;
-    if keeps_something(&request) && previous.is_none() {
+    if keeps_value_or_lease(&request) && previous.is_none() {
         txn.end();
         return Err(WireError::KeyNotFound.into());
     }
@@ -48,9 +48,7 @@ pub(super) fn put(
     Ok(Applied::Put(response))
 }
 
-/// Checks that the lease of a put exists.
-///
-/// Answers: [`WireError::RequestedLeaseNotFound`].
+/// Fails with [`WireError::RequestedLeaseNotFound`] if the put names a lease that does not exist.
 pub(super) fn check_lease(store: &Store, request: &PutRequest) -> Result<(), WireError> {
     if request.lease != 0 && !lease_exists(store, request.lease) {
         return Err(WireError::RequestedLeaseNotFound);
@@ -63,17 +61,22 @@ fn lease_exists(store: &Store, lease: i64) -> bool {
     store.table_get(Table::Lease, &lease.to_be_bytes()).is_some()
 }
 
-/// Returns true if the put keeps the value or the lease of the pair that it replaces.
-pub(super) fn keeps_something(request: &PutRequest) -> bool {
+/// Returns true if the put keeps the key's current value or lease, in which case the key must exist.
+pub(super) fn keeps_value_or_lease(request: &PutRequest) -> bool {
     request.ignore_value || request.ignore_lease
 }
 
-/// Returns the pair that the put replaces, if the put needs it.
+/// Reads the key-value pair that the put replaces. Skips the read and returns `None` unless the put returns
+/// that pair or keeps part of it.
 pub(super) fn previous(txn: &WriteTxn<'_>, request: &PutRequest) -> Outcome<Option<KeyValue>> {
-    if request.prev_kv || keeps_something(request) { Ok(txn.get(&request.key)?) } else { Ok(None) }
+    if request.prev_kv || keeps_value_or_lease(request) {
+        Ok(txn.get(&request.key)?)
+    } else {
+        Ok(None)
+    }
 }
 
-/// Writes one pair as a part of `txn`. `previous` is the result of [`previous`].
+/// Writes one key as part of `txn`. `previous` must be the result of [`previous`] for this request.
 pub(super) fn put_in(
     txn: &mut WriteTxn<'_>,
     request: PutRequest,
@@ -84,7 +87,7 @@ pub(super) fn put_in(
     if request.ignore_value || request.ignore_lease {
         let Some(kept) = &previous else {
             return Err(Failure::broken(
-                "a put keeps the value of a missing pair although it was checked",
+                "a put with ignore_value or ignore_lease passed its check, but the key does not exist",
             ));
         };
         if request.ignore_value {
@@ -97,11 +100,11 @@ pub(super) fn put_in(
     txn.put(request.key, value, lease)?;
     Ok(PutResponse {
         header: Some(header(txn.main())),
-        prev_kv: previous.filter(|_| request.prev_kv),
+        prev_kv: if request.prev_kv { previous } else { None },
     })
 }
 
-/// Deletes a range of keys at one revision. An empty range takes no revision.
+/// Deletes a range of keys in one revision. If no key matches, the revision does not change.
 pub(super) fn delete_range(
     writer: &mut Writer,
     leases: &Leases,
@@ -117,10 +120,10 @@ pub(super) fn delete_range(
     request.prev_kv &= reads == Reads::Now;
     let response = delete_range_in(&mut txn, leases, &request)?;
     txn.end();
-    Ok(lacking(Applied::DeleteRange(response), deferred))
+    Ok(with_deferred(Applied::DeleteRange(response), deferred))
 }
 
-/// Deletes a range of keys as a part of `txn`. Passes the transaction's lease changes so far to `leases`.
+/// Deletes a range of keys as part of `txn`. Also passes the transaction's pending lease changes to `leases`.
 pub(super) fn delete_range_in(
     txn: &mut WriteTxn<'_>,
     leases: &Leases,
@@ -149,8 +152,8 @@ pub(super) fn revision_in(txn: &WriteTxn<'_>) -> i64 {
 
 /// Schedules a compaction. The store removes the records later.
 ///
-/// Answers: [`WireError::Compacted`] at or below the compacted revision,
-/// [`WireError::FutureRevision`] above the current one.
+/// Fails with [`WireError::Compacted`] at or below the compacted revision, [`WireError::FutureRevision`]
+/// above the current one.
 pub(super) fn compact(
     writer: &mut Writer,
     store: &Store,
@@ -160,7 +163,7 @@ pub(super) fn compact(
     Ok(Applied::Compacted { revision: store.current_revision() })
 }
 
-/// Makes a header that holds only a revision.
+/// Creates a response header with only the revision set. The service fills in the other fields.
 pub(super) fn header(revision: i64) -> ResponseHeader {
     ResponseHeader { revision, ..ResponseHeader::default() }
 }

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | [`Table::Lease`] | lease ID, 8 bytes, big endian | encoded `LeaseRecord` |
 //!
-//! The record holds no keys, because every pair names its lease.
+//! The record does not list the lease's keys, because every key-value pair stores its lease ID.
 //!
 //! Source: etcd `server/lease/lessor.go`.
 
@@ -22,9 +22,8 @@ use super::v2;
 use crate::leases::Leases;
 use crate::limits;
 
-/// Grants a lease. The proposer has chosen the ID and raised the TTL to the minimum.
-///
-/// Answers: [`WireError::TooLargeLeaseTtl`], [`WireError::LeaseAlreadyExists`].
+/// Grants a lease, unless its ID is in use or its TTL is too large. The proposer has already chosen the ID
+/// and raised the TTL to the minimum.
 pub(super) fn grant(
     writer: &mut Writer,
     leases: &Leases,
@@ -45,9 +44,7 @@ pub(super) fn grant(
     Ok(Applied::LeaseGranted { id, ttl })
 }
 
-/// Revokes a lease for a client of the v3 API. Leases of the v2 tree count as missing.
-///
-/// Answers: [`WireError::RequestedLeaseNotFound`].
+/// Revokes a lease for a v3 client. A lease that implements a v2 TTL is reported as not found.
 pub(super) fn revoke(writer: &mut Writer, leases: &Leases, id: i64) -> Outcome<Applied> {
     if leases.is_v2(id) {
         Err(WireError::RequestedLeaseNotFound.into())
@@ -56,8 +53,8 @@ pub(super) fn revoke(writer: &mut Writer, leases: &Leases, id: i64) -> Outcome<A
     }
 }
 
-/// Deletes a lease and its keys, in order, at one revision. A node of the v2 tree expires with all
-/// nodes below it.
+/// Deletes a lease and all its keys, in key order and in a single revision. If the lease belongs to a v2
+/// directory, everything below that directory expires too.
 ///
 /// A lease with very many keys delays later writes, but neither reads nor renewals.
 fn end(writer: &mut Writer, leases: &Leases, id: i64) -> Outcome<Applied> {
@@ -70,7 +67,7 @@ fn end(writer: &mut Writer, leases: &Leases, id: i64) -> Outcome<Applied> {
         v2_keys.extend(keys.pop_last());
     }
     let mut txn = writer.txn();
-    // The set is freed as the deletion proceeds.
+    // Pass the set by value, so that its memory is freed as the deletion proceeds.
     txn.delete_keys(keys);
     let mut gone = vec![id];
     if !v2_keys.is_empty() {
@@ -91,16 +88,16 @@ fn end(writer: &mut Writer, leases: &Leases, id: i64) -> Outcome<Applied> {
     Ok(Applied::LeaseRevoked)
 }
 
-/// Removes the record of a lease whose keys are deleted.
+/// Removes a lease from the store and from memory, without deleting any keys.
 pub(super) fn forget(writer: &mut Writer, leases: &Leases, id: i64) {
     writer.table_delete(Table::Lease, &id.to_be_bytes());
     leases.revoke(id);
 }
 
-/// Revokes a lease that expired by the clock of the leader of `term`.
+/// Revokes a lease that has expired according to the leader's clock.
 ///
-/// Answers: [`WireError::RequestedLeaseNotFound`]; [`WireError::LeaderChanged`] if the leader of
-/// another term proposed the expiry.
+/// Fails with [`WireError::LeaderChanged`] if the expiry was proposed in a term other than the entry's
+/// `term`, because the new leader may have renewed the lease.
 pub(super) fn expire(
     writer: &mut Writer,
     leases: &Leases,
@@ -117,9 +114,9 @@ pub(super) fn expire(
     end(writer, leases, request.id)
 }
 
-/// Stores the remaining times of leases. Skips leases that no longer exist.
+/// Stores the remaining TTL of each listed lease that still exists.
 ///
-/// Answers: [`WireError::LeaderChanged`] if the leader of another term proposed the checkpoint.
+/// Fails with [`WireError::LeaderChanged`] if the checkpoint was proposed in a term other than the entry's.
 pub(super) fn checkpoint(
     writer: &mut Writer,
     leases: &Leases,
@@ -138,7 +135,7 @@ pub(super) fn checkpoint(
     Ok(Applied::LeasesCheckpointed)
 }
 
-/// Writes the record of a lease.
+/// Writes a lease's record to the store, without changing the in-memory [`Leases`].
 pub(super) fn store(writer: &mut Writer, record: &LeaseRecord) {
     let key = Bytes::copy_from_slice(&record.id.to_be_bytes());
     writer.table_put(Table::Lease, key, record.encode_to_vec().into());

@@ -4,7 +4,7 @@
 //! kvd_raft ── entries, in order ──► Applier ── by its row in `commands` ► kv, txn, auth, ...
 //!                                      │                                      │ kvd_mvcc::Writer
 //!                                      │ after the last entry of the call     ▼
-//!                                      ├── Writer::commit(position)     one unit of write-back
+//!                                      ├── Writer::commit(position)     one flush unit
 //!                                      ├── on_applied(index)            wakes reads that wait
 //!                                      └── Answers::answer(results)     wakes the callers
 //! ```
@@ -13,10 +13,10 @@
 //! random number, and `.ci/tidy` checks that.
 //!
 //! A command can fail in two ways:
-//! - An *answer* refuses it, such as compacted, lease not found or no space. It is the same on
-//!   every member. The caller gets it, and the command counts as applied.
-//! - A *fault* is this member's own, such as a failing disk, a broken invariant or a command that
-//!   cannot be decoded. It stops the member.
+//! - A *rejection*, such as "compacted", "lease not found" or "no space", is the same on every member. The
+//!   caller receives it, and the command counts as applied.
+//! - A *fault*, such as a failing disk, a broken invariant or an undecodable command, affects only this
+//!   member and stops it.
 //!
 //! [`range()`] and [`read_only_txn`] also serve reads outside of the log.
 

@@ -9,28 +9,26 @@ use kvd_raft::Fault;
 use super::deferred::Deferred;
 use crate::error::Error;
 
-/// The answer to a command that succeeded.
+/// What the caller of a successful command receives.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reply {
     /// The revision right after the command, for the header of the response. A service must not ask
     /// the store for it, because later commands may have been applied by then.
     pub revision: i64,
-    /// The result.
     pub applied: Applied,
 }
 
 /// The result of a command that succeeded.
 ///
-/// Headers in it hold only the revision. The service that answers adds the rest.
+/// Its response headers contain only the revision. The service fills in the other fields.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Applied {
-    /// A pair was written.
     Put(PutResponse),
     /// A range was deleted. It may have had no keys.
     DeleteRange(DeleteRangeResponse),
-    /// A transaction was run.
     Txn(TxnResponse),
-    /// A deletion or a transaction was run, and its response lacks these pairs.
+    /// The result of a deletion or transaction whose response is incomplete until the postponed reads have
+    /// run.
     Unread(Box<Applied>, Vec<Deferred>),
     /// A compaction was scheduled. Reads below its revision fail at once, and space is freed later.
     Compacted {
@@ -39,83 +37,80 @@ pub enum Applied {
     },
     /// Alarms were listed, raised or cleared.
     Alarm(AlarmResponse),
-    /// A lease was granted.
     LeaseGranted {
-        /// The lease's ID.
         id: i64,
         /// The TTL in seconds.
         ttl: i64,
     },
-    /// A lease and its keys were deleted.
     LeaseRevoked,
-    /// Remaining times of leases were stored.
+    /// The remaining TTLs of some leases were stored.
     LeasesCheckpointed,
     /// Users or roles were changed, or auth was enabled or disabled.
     AuthChanged,
-    /// A token was assigned to a user.
     TokenAssigned {
-        /// The log index from which members know the token.
+        /// The index of the log entry that created the token. A member must apply it before it accepts the
+        /// token.
         index: LogIndex,
     },
     /// A member's name and client URLs were stored.
     Published,
     /// The cluster version or the protocol level was set.
     ClusterVersionSet,
-    /// A state of the continuous backup was proposed.
+    /// An update of the continuous backup's state was processed.
     BackupNoted {
-        /// False if another member had replaced the state before, so that nothing changed.
+        /// False if the update was ignored, because another member had updated the state first.
         is_next: bool,
     },
-    /// A downgrade job was started or ended.
+    /// A downgrade job was started or cancelled.
     DowngradeSet,
-    /// A step of following another cluster was proposed.
+    /// A step of a migration from a source cluster was processed.
     Followed {
-        /// False if it came too late and had no effect.
+        /// False if the step was outdated and had no effect.
         accepted: bool,
     },
-    /// More keys of a prefix were counted.
+    /// Another batch of keys was counted in preparation for a prefix quota.
     PrefixCounted,
     /// A quota or a rate limit was set or deleted.
     LimitChanged {
-        /// True if there was one before.
+        /// True if the quota or rate limit existed before this command.
         existed: bool,
     },
-    /// The v2 tree answered, perhaps with a refusal.
+    /// The result of a v2 API request, which may be a v2 error.
     V2(V2Reply),
 }
 
 /// The reason why a command failed.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// An error for the caller, the same on every member.
-    Answer(Error),
-    /// A fault of this member, which must stop.
+    /// The command was rejected. Every member reaches the same verdict, and the caller receives the error.
+    Rejected(Error),
+    /// Something went wrong on this member alone, so it must stop rather than diverge from the others.
     Fault(Fault),
 }
 
 impl Failure {
-    /// Makes a fault from the error that caused it.
+    /// Wraps a local error, such as a failed disk read, as a fault that stops the member.
     pub(super) fn fault(error: impl std::error::Error + Send + Sync + 'static) -> Failure {
         Failure::Fault(Fault::with_source("applying a command failed", error))
     }
 
-    /// Makes a fault for a broken invariant.
+    /// Reports a broken invariant as a fault that stops the member.
     pub(super) fn broken(invariant: &str) -> Failure {
         Failure::Fault(Fault::new(invariant))
     }
 }
 
-/// The result of one command.
+/// The result of applying a command: success, a rejection for the caller, or a fault that stops the member.
 pub(super) type Outcome<T> = Result<T, Failure>;
 
 impl From<WireError> for Failure {
     fn from(error: WireError) -> Failure {
-        Failure::Answer(error.into())
+        Failure::Rejected(error.into())
     }
 }
 
 impl From<kvd_mvcc::Error> for Failure {
     fn from(error: kvd_mvcc::Error) -> Failure {
-        if error.is_answer() { Failure::Answer(error.into()) } else { Failure::fault(error) }
+        if error.is_answer() { Failure::Rejected(error.into()) } else { Failure::fault(error) }
     }
 }

@@ -15,21 +15,19 @@ use crate::error::{Result, StartError};
 
 const KEY: &[u8] = b"protocolLevel";
 
-/// Returns the cluster's protocol level.
+/// Returns the protocol level that all members are known to support, or 0 if none was ever recorded.
 pub fn protocol_level(store: &Store) -> u32 {
     let record = store.table_get(Table::Cluster, KEY);
     record.map_or(0, |record| record.first_chunk().map_or(0, |level| u32::from_be_bytes(*level)))
 }
 
-/// Returns the entry that gives a new store this level.
+/// Returns the table, key and value that record `level` as the cluster's protocol level.
 pub(crate) fn level_entry(level: u32) -> (Table, Bytes, Bytes) {
     let record = Bytes::copy_from_slice(&level.to_be_bytes());
     (Table::Cluster, Bytes::from_static(KEY), record)
 }
 
-/// Refuses a store whose cluster uses a level that this version does not support.
-///
-/// Errors: [`StartError::Config`].
+/// Fails with [`StartError::Config`] if the cluster uses a higher protocol level than this version supports.
 pub fn check_supported(store: &Store) -> Result<()> {
     match protocol_level(store) {
         level if level > PROTOCOL_LEVEL => Err(StartError::Config(format!(
@@ -41,7 +39,8 @@ pub fn check_supported(store: &Store) -> Result<()> {
     }
 }
 
-/// Raises the level, unless a member was added since the proposer asked all members.
+/// Raises the protocol level, unless the cluster has gained a member whose support the proposer did not
+/// check.
 pub(super) fn set(
     writer: &mut Writer,
     store: &Store,

@@ -1,7 +1,7 @@
 //! Range requests on the store, on a pinned revision or inside a transaction.
 //!
-//! Pairs stay in their stored encoding up to the wire. They are decoded only if the request sorts
-//! or filters by something other than the key.
+//! Key-value pairs are sent in their stored encoding. They are decoded only if the request sorts or filters
+//! by something other than the key.
 //!
 //! Source: etcd `server/etcdserver/txn/range.go`.
 
@@ -17,11 +17,10 @@ use kvd_mvcc::{
 };
 use prost::Message;
 
-/// A source of keys.
+/// Something that ranges can be read from: the store, a pinned revision or an open transaction.
 pub trait View {
-    /// Reads `[key, range_end)` in order of keys.
-    ///
-    /// Errors: [`Error::Compacted`] and [`Error::FutureRevision`]; faults of the store.
+    /// Reads `[key, range_end)` in key order. Fails if the requested revision is compacted or in the future,
+    /// or on a storage error.
     fn range(&self, key: &[u8], range_end: &[u8], options: &RangeOptions) -> Result<RangeResult>;
 }
 
@@ -38,7 +37,7 @@ impl View for WriteTxn<'_> {
     }
 }
 
-/// Ignores the revision of a request, because the pin was made for it.
+/// Ignores the revision in `options`, because the pin was created for that revision.
 impl View for Pin {
     fn range(&self, key: &[u8], range_end: &[u8], options: &RangeOptions) -> Result<RangeResult> {
         Pin::range(self, key, range_end, options)
@@ -52,12 +51,10 @@ pub struct Pinned<'a> {
 }
 
 impl<'a> Pinned<'a> {
-    /// Pins the current revision.
     pub fn new(store: &'a Store) -> Pinned<'a> {
         Pinned { store, revision: store.current_revision() }
     }
 
-    /// The pinned revision.
     pub fn revision(&self) -> i64 {
         self.revision
     }
@@ -79,20 +76,20 @@ impl View for Pinned<'_> {
     }
 }
 
-/// Answers `request` from `view`. The header holds the current revision of the view.
+/// Executes a range request against `view`. The response header contains the view's current revision.
 ///
 /// [`RangeResponse::count`] ignores the limit and the filters. If the request names a sort target
 /// but no order, the limit applies before sorting, else after it.
 ///
-/// Errors: [`Error::Compacted`], [`Error::FutureRevision`]; faults of the store.
+/// Fails if the requested revision is compacted or in the future, or on a storage error.
+///
 /// Source: etcd `KV.Range`; `server/etcdserver/txn/range.go`, `executeRange`.
 pub fn range(view: &(impl View + ?Sized), request: &RangeRequest) -> Result<RangeResponse> {
     range_within(view, request, RangeOptions::default())
 }
 
-/// Answers `request` like [`range`], within the `count_max` and `bytes_max` of `bounds`.
-///
-/// Errors: also [`Error::TooLong`].
+/// Like [`range`], but applies the `count_max` and `bytes_max` of `bounds`, and can therefore also fail with
+/// [`Error::TooLong`].
 pub fn range_within(
     view: &(impl View + ?Sized),
     request: &RangeRequest,
@@ -125,7 +122,7 @@ pub fn range_within(
     Ok(RangeResponse { header, kvs, more, count })
 }
 
-/// Returns true if the request wants the pairs in the order of the store.
+/// Returns true if the limit can be applied while reading the store in ascending key order.
 ///
 /// That includes a request with a sort target but no order: like etcd, kvd applies the limit to it
 /// first and sorts afterwards.
@@ -147,7 +144,7 @@ fn filter(request: &RangeRequest) -> RevisionFilter {
     }
 }
 
-/// Returns the options that select the pairs which `request` reads from the store.
+/// Translates a range request into the options for reading the store.
 pub fn options_at_store(request: &RangeRequest) -> RangeOptions {
     RangeOptions {
         revision: request.revision,
@@ -158,14 +155,15 @@ pub fn options_at_store(request: &RangeRequest) -> RangeOptions {
     }
 }
 
-/// Returns true if the answer is pairs as they are stored, in the order of their keys.
+/// Returns true if the stored key-value pairs can be sent unchanged: in key order, unfiltered and with
+/// values.
 pub fn is_plain(request: &RangeRequest) -> bool {
     let is_sorted = is_default_order(request) && request.sort_target == SortTarget::Key as i32;
     is_sorted && !has_revision_filters(request) && !request.count_only && !request.keys_only
 }
 
-/// Returns the number of pairs to read from the store; 0 means all. It is one more than the
-/// request's limit, which shows if there are more.
+/// Returns how many key-value pairs to read from the store, or 0 for all. Reading one more than the request's
+/// limit reveals whether the response must set `more`.
 fn limit_at_store(request: &RangeRequest) -> usize {
     if request.limit <= 0 || !is_default_order(request) || has_revision_filters(request) {
         return 0;
@@ -173,9 +171,10 @@ fn limit_at_store(request: &RangeRequest) -> usize {
     usize::try_from(request.limit).unwrap_or(usize::MAX).saturating_add(1)
 }
 
-/// Returns the bytes of the pairs that `request` reads from a range of this `size`.
+/// Estimates how many bytes `request` reads from a range of the given `size`, omitting values it does not
+/// need.
 pub fn pair_bytes(request: &RangeRequest, size: RangeSize) -> u64 {
-    /// Most bytes of the numbers in a pair.
+    /// Upper bound on the encoded size of a key-value pair's revisions, version and lease ID.
     const NUMBERS: u64 = 48;
     if request.keys_only && request.sort_target != SortTarget::Value as i32 {
         size.key_bytes + NUMBERS * size.pairs
@@ -184,16 +183,15 @@ pub fn pair_bytes(request: &RangeRequest, size: RangeSize) -> u64 {
     }
 }
 
-/// Returns the first key after that of an encoded pair.
-///
-/// Errors: those of [`decode`].
+/// Returns the smallest key after that of an encoded key-value pair, where the next page of a range starts.
 pub fn key_after(encoded: &Bytes) -> Result<Bytes> {
     let mut key = BytesMut::from(&decode(encoded)?.key[..]);
     key.put_u8(0);
     Ok(key.freeze())
 }
 
-/// Filters and sorts encoded pairs. They come in order of keys.
+/// Applies the request's revision filters and sort order to encoded key-value pairs, which arrive in key
+/// order.
 fn arrange(kvs: Vec<Bytes>, request: &RangeRequest) -> Result<Vec<Bytes>> {
     let target = SortTarget::try_from(request.sort_target).unwrap_or(SortTarget::Key);
     let order = match SortOrder::try_from(request.sort_order).unwrap_or(SortOrder::None) {
@@ -212,7 +210,7 @@ fn arrange(kvs: Vec<Bytes>, request: &RangeRequest) -> Result<Vec<Bytes>> {
             pairs.push((kv, encoded));
         }
     }
-    // Equal pairs stay in order of their keys in both directions.
+    // The sort is stable, so ties stay in ascending key order in both directions.
     match order {
         SortOrder::Descend => pairs.sort_by(|(a, _), (b, _)| compare(b, a, target)),
         SortOrder::Ascend | SortOrder::None if !is_sorted => {
@@ -238,12 +236,10 @@ fn without_value(encoded: &Bytes) -> Result<Bytes> {
     Ok(kv.encode_to_vec().into())
 }
 
-/// Decodes a stored pair.
-///
-/// Errors: [`Error::Corrupt`] if the bytes are not a `KeyValue`.
+/// Decodes a stored key-value pair. Fails with [`Error::Corrupt`] if the bytes are invalid.
 pub(super) fn decode(encoded: &Bytes) -> Result<KeyValue> {
     KeyValue::decode(encoded.clone()).map_err(|error| Error::Corrupt {
-        place: "a stored pair".to_owned(),
+        place: "a stored key-value pair".to_owned(),
         problem: error.to_string(),
     })
 }

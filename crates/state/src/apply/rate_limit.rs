@@ -7,7 +7,7 @@ use prost::Message;
 use super::outcome::{Applied, Failure, Outcome};
 use crate::rate_limits::{self, RateLimits};
 
-/// Sets a limit, or deletes it if it has no rate.
+/// Sets a rate limit, or deletes it if `limit` specifies neither a request rate nor a byte rate.
 pub(super) fn change(
     writer: &mut Writer,
     store: &Store,

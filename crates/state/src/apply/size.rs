@@ -1,38 +1,38 @@
-//! Tells requests that take little work from those that may take long.
+//! Estimates whether a request is small enough to run inline.
 //!
-//! The first run on the thread that they arrive on. The others leave it, so that other requests, and
-//! heartbeats, need not wait for them. The work is what a request visits, not what it returns: deleted keys
-//! count, and all parts of a transaction add up.
+//! A small request runs on the thread where it arrives. A larger one moves to another thread, so that it does
+//! not delay other requests or heartbeats. What counts is what a request visits, not what it returns: deleted
+//! keys are included, and all parts of a transaction add up.
 
 use kvd_api::pb::etcdserverpb::compare::CompareTarget;
 use kvd_api::pb::etcdserverpb::request_op::Request;
 use kvd_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use kvd_mvcc::{RangeOptions, Store};
 
-use super::kv::keeps_something;
+use super::kv::keeps_value_or_lease;
 use super::range::{options_at_store, pair_bytes};
 use crate::leases::Leases;
 use crate::limits;
 
-/// The work of a request. Each method adds a part, and returns true while the sum is small. It looks into the
-/// index, and there no further than that answer needs.
+/// A running estimate of the keys and bytes that a request touches. Each method adds one operation and
+/// returns true while the total is small enough to run inline. It stops scanning the index once the total is
+/// too large.
 #[derive(Clone, Copy, Debug)]
 pub struct Work {
-    /// False if the work leaves out what only a caller would read.
+    /// Whether to include reads that only the response needs, such as ranges and previous values.
     is_awaited: bool,
-    /// Number of visited keys.
+    /// Number of keys visited in the index, including deleted ones.
     pub keys: usize,
-    /// Size of the pairs that are read.
+    /// Total size of the key-value pairs that are read.
     pub bytes: u64,
 }
 
 impl Work {
-    /// Begins with no work.
     pub fn new(is_awaited: bool) -> Work {
         Work { is_awaited, keys: 0, bytes: 0 }
     }
 
-    /// Adds visited keys and read bytes.
+    /// Adds to the totals, and returns true if the work is still small enough to run inline.
     pub(super) fn add(&mut self, keys: usize, bytes: u64) -> bool {
         self.keys += keys;
         self.bytes += bytes;
@@ -43,25 +43,26 @@ impl Work {
         self.keys <= limits::INLINE_RANGE_KEYS && self.bytes <= limits::INLINE_RANGE_BYTES as u64
     }
 
-    /// Returns true if the work is small even if each key changes, and each watcher watches it.
+    /// Returns true if the work fits on the consensus thread even in the worst case, where every key changes
+    /// and every watcher receives every event.
     pub(super) fn is_brief(&self, store: &Store) -> bool {
         self.keys == 0
             || (self.is_small() && self.keys * store.synced_watchers() <= limits::INLINE_DELIVERIES)
     }
 
-    /// Adds a range request.
+    /// Adds the work of a range request, and returns true if the total is still small.
     pub fn range(&mut self, store: &Store, request: &RangeRequest) -> bool {
         let options = options_at_store(request);
         let left = limits::INLINE_RANGE_KEYS.saturating_sub(self.keys);
         let weight = store.weigh(&request.key, &request.range_end, &options, left);
         weight.is_some_and(|it| {
-            // Even without its value, a pair that has changed since is read for its lease.
+            // At a past revision, even a keys-only request may read whole records to get their leases.
             let read = if request.revision > 0 { it.size.bytes } else { 0 };
             self.add(it.visited.max(1), pair_bytes(request, it.size).max(read))
         })
     }
 
-    /// Adds a visit of all keys in a range, and perhaps of their values.
+    /// Adds the work of visiting every key in a range. Values count only if `reads_values` is set.
     fn keys(&mut self, store: &Store, key: &[u8], range_end: &[u8], reads_values: bool) -> bool {
         if range_end.is_empty() && !reads_values {
             return self.add(1, 0);
@@ -77,19 +78,18 @@ impl Work {
         })
     }
 
-    /// Adds a put.
     pub(super) fn put(&mut self, store: &Store, put: &PutRequest) -> bool {
-        let reads_value = keeps_something(put) || (put.prev_kv && self.is_awaited);
+        let reads_value = keeps_value_or_lease(put) || (put.prev_kv && self.is_awaited);
         self.keys(store, &put.key, &[], reads_value)
     }
 
-    /// Adds a deletion.
     pub(super) fn delete(&mut self, store: &Store, delete: &DeleteRangeRequest) -> bool {
         let reads_values = delete.prev_kv && self.is_awaited;
         self.keys(store, &delete.key, &delete.range_end, reads_values)
     }
 
-    /// Adds all comparisons of a transaction, and the operations of both branches.
+    /// Adds the work of a transaction's comparisons and of both branches. Returns true if the total is still
+    /// small.
     pub fn txn(&mut self, store: &Store, txn: &TxnRequest) -> bool {
         let is_small = txn.compare.iter().all(|compare| {
             let reads_values =
@@ -107,7 +107,7 @@ impl Work {
             })
     }
 
-    /// Adds the deletion of the keys of a lease.
+    /// Adds the work of deleting all keys attached to lease `id`.
     pub(super) fn lease(&mut self, leases: &Leases, id: i64) -> bool {
         self.add(leases.keys_count(id), 0)
     }

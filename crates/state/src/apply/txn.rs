@@ -32,9 +32,9 @@ use kvd_api::wire::RangeResponse;
 use kvd_mvcc::{Error, RangeOptions, Store, WriteTxn, Writer};
 use kvd_telemetry::metrics::Metrics;
 
-use super::deferred::{Deferred, Reads, lacking, previous_pairs, read_of, without_v2};
+use super::deferred::{Deferred, Reads, previous_pairs, read_of, with_deferred, without_v2};
 use super::kv::{
-    check_lease, delete_range_in, header, keeps_something, previous, put_in, revision_in,
+    check_lease, delete_range_in, header, keeps_value_or_lease, previous, put_in, revision_in,
 };
 use super::outcome::{Applied, Failure, Outcome};
 use super::quotas::{self, Write};
@@ -43,8 +43,7 @@ use super::v2;
 use crate::leases::Leases;
 use crate::limits;
 
-/// Most revisions that a read-only transaction tries, because a compaction may overtake a pinned
-/// one.
+/// How often a read-only transaction is attempted if compactions keep removing the revision that it reads.
 const PINS_MAX: usize = 8;
 
 /// Returns true if the transaction only reads and so needs no log entry.
@@ -67,17 +66,16 @@ fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     request.success.iter().chain(&request.failure)
 }
 
-/// Answers a read-only transaction (see [`is_read_only`]) from one pinned revision.
+/// Executes a read-only transaction (see [`is_read_only`]) against a single revision.
 ///
-/// Errors: [`Error::Compacted`] and [`Error::FutureRevision`] for the revision of a range; faults
-/// of the store.
+/// Fails if one of its ranges requests a compacted or future revision, or on a storage error.
 pub fn read_only_txn(store: &Store, request: &TxnRequest) -> Result<TxnResponse, Error> {
     let mut pins = 1;
     loop {
         let pinned = Pinned::new(store);
         let read = |request: &RangeRequest| range(&pinned, &without_v2(request));
         match read_at(&pinned, pinned.revision(), store, request, read) {
-            // The pinned revision was compacted, not a revision that the request names.
+            // Retry only if the revision chosen here was compacted, not one that the client asked for.
             Err(Error::Compacted { requested, .. })
                 if requested == pinned.revision() && pins < PINS_MAX =>
             {
@@ -88,9 +86,7 @@ pub fn read_only_txn(store: &Store, request: &TxnRequest) -> Result<TxnResponse,
     }
 }
 
-/// Answers a read-only transaction without the pairs of its ranges, and returns where they are.
-///
-/// Errors: those of [`read_only_txn`].
+/// Like [`read_only_txn`], but leaves the ranges in the response empty and returns them as postponed reads.
 pub fn deferred_txn(
     store: &Store,
     request: &TxnRequest,
@@ -110,9 +106,8 @@ pub fn deferred_txn(
     Ok((response, deferred))
 }
 
-/// Adds the reads to `reads` that the response to `request` would have if it were applied at once.
-///
-/// Errors: faults of the store.
+/// Appends to `reads` the reads that the response would need if the transaction were applied right now. Fails
+/// on a storage error.
 pub fn likely_reads(
     store: &Store,
     request: &TxnRequest,
@@ -128,7 +123,8 @@ pub fn likely_reads(
     Ok(())
 }
 
-/// Answers a read-only transaction from a `view` at `revision`. `read` answers its ranges.
+/// Evaluates a read-only transaction against `view`, which is at `revision`, calling `read` for each range in
+/// the chosen branch.
 fn read_at(
     view: &impl View,
     revision: i64,
@@ -155,10 +151,10 @@ fn select_ranges(branch: &[RequestOp]) -> impl Iterator<Item = &RangeRequest> {
     })
 }
 
-/// Runs a transaction at one revision.
+/// Applies a transaction. All its writes share one revision.
 ///
-/// Answers: [`Error::Compacted`] and [`Error::FutureRevision`] of ranges;
-/// [`WireError::RequestedLeaseNotFound`] and [`WireError::KeyNotFound`] of puts; those of [`quotas::admit`].
+/// Nothing is written if a range requests a compacted or future revision, if a put refers to a missing lease
+/// or key, or if a prefix quota would be exceeded.
 pub(super) fn txn(
     writer: &mut Writer,
     store: &Store,
@@ -185,10 +181,11 @@ pub(super) fn txn(
     leases.change(run.txn.lease_changes());
     let revision = run.txn.end();
     response.header = Some(header(revision));
-    Ok(lacking(Applied::Txn(response), run.deferred))
+    Ok(with_deferred(Applied::Txn(response), run.deferred))
 }
 
-/// The chosen branches, in order. Each later step consumes them in the same order.
+/// Whether each transaction's comparisons succeeded, in depth-first order. Checking and running the
+/// transaction both consume the results in that order.
 type Choices<'a> = slice::Iter<'a, bool>;
 
 fn next(choices: &mut Choices<'_>) -> Outcome<bool> {
@@ -209,13 +206,14 @@ fn choose(view: &Store, request: &TxnRequest, choices: &mut Vec<bool>) -> Result
     Ok(())
 }
 
+/// Walks the chosen branches before anything is written, looking for an operation that would fail.
 struct Check<'a> {
     store: &'a Store,
     revision: i64,
     compacted: i64,
-    /// Ranges that earlier operations delete.
+    /// The ranges deleted by earlier operations of this transaction.
     deleted: Vec<(&'a [u8], &'a [u8])>,
-    /// The writes so far. `None` if there is no quota.
+    /// The writes seen so far, collected for the quota check. `None` if no prefix has a quota.
     writes: Option<Vec<Write<'a>>>,
 }
 
@@ -248,13 +246,13 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// Checks a put.
+    /// Checks that the put's lease exists, and that the key exists if the put keeps its value or lease.
     ///
     /// Differs from etcd: refuses a put that keeps the value of a key which the same transaction
     /// deletes first. etcd panics.
     fn put(&self, put: &PutRequest) -> Outcome<()> {
         check_lease(self.store, put)?;
-        if !keeps_something(put) {
+        if !keeps_value_or_lease(put) {
             return Ok(());
         }
         let options = RangeOptions { keys_only: true, ..RangeOptions::default() };
@@ -276,10 +274,10 @@ fn covers(begin: &[u8], end: &[u8], key: &[u8]) -> bool {
     }
 }
 
-/// Refuses a range at a revision that cannot be read.
+/// Fails if the range requests a compacted or future revision.
 ///
-/// As in etcd, this compares a negative revision with the compacted one like any other. Outside of
-/// a transaction a negative revision means the current one.
+/// As in etcd, a negative revision is compared with the compacted revision like any other, although outside a
+/// transaction it means the current revision.
 fn check_range(request: &RangeRequest, current: i64, compacted: i64) -> Result<(), Error> {
     let requested = request.revision;
     if requested == 0 {
@@ -293,11 +291,12 @@ fn check_range(request: &RangeRequest, current: i64, compacted: i64) -> Result<(
     }
 }
 
+/// Executes the chosen branches of a transaction that has passed its checks.
 struct Run<'a> {
     txn: WriteTxn<'a>,
     leases: &'a Leases,
     reads: Reads,
-    /// Number of operations that have begun.
+    /// Number of operations started so far, including the current one and those of nested transactions.
     ops: usize,
     deferred: Vec<Deferred>,
 }
@@ -342,11 +341,11 @@ impl Run<'_> {
         })
     }
 
-    /// Returns true if the current operation must read its pairs at once. Defers the `read` if it is for
-    /// later.
+    /// Returns true if the current operation must read the data for its response immediately. Otherwise the
+    /// read is skipped, or queued in `deferred` to run after the transaction.
     fn reads_now(&mut self, read: impl FnOnce() -> RangeRequest) -> Outcome<bool> {
         if self.reads == Reads::Later {
-            (self.deferred).push(Deferred::new(&self.txn, self.ops - 1, read())?);
+            self.deferred.push(Deferred::new(&self.txn, self.ops - 1, read())?);
         }
         Ok(self.reads == Reads::Now)
     }
@@ -362,7 +361,7 @@ impl Run<'_> {
     }
 }
 
-/// Returns true if all compares hold, also if there are none.
+/// Returns true if every comparison succeeds, or if there are none.
 fn holds(view: &(impl View + ?Sized), compares: &[Compare]) -> Result<bool, Error> {
     for compare in compares {
         if !compare_holds(view, compare)? {
@@ -374,12 +373,12 @@ fn holds(view: &(impl View + ?Sized), compares: &[Compare]) -> Result<bool, Erro
 
 /// Returns true if a compare holds for every key in its range.
 ///
-/// A range without keys compares like one key whose fields are zero. A compare of values never
-/// holds there.
+/// An empty range is compared as if it were one key whose fields are all zero, except that a value comparison
+/// always fails.
 fn compare_holds(view: &(impl View + ?Sized), compare: &Compare) -> Result<bool, Error> {
     let target = CompareTarget::try_from(compare.target).ok();
     let mut options = RangeOptions {
-        // A long range is read in pages.
+        // Read a range in pages, to limit memory use.
         limit: if compare.range_end.is_empty() { 0 } else { limits::INLINE_RANGE_KEYS },
         count_max: 1,
         // The index has revisions and versions. Values and leases must be fetched.
@@ -416,8 +415,8 @@ fn compare_holds(view: &(impl View + ?Sized), compare: &Compare) -> Result<bool,
     }
 }
 
-/// Compares one pair. A missing operand counts as zero or empty. An unknown target compares as
-/// equal, and an unknown result holds.
+/// Evaluates a comparison for one key-value pair. A missing operand counts as zero or empty. An unknown
+/// target compares as equal, and an unknown operator always succeeds.
 fn kv_matches(compare: &Compare, target: Option<CompareTarget>, kv: &KeyValue) -> bool {
     let wanted = compare.target_union.as_ref();
     let ordering = match target {

@@ -1,4 +1,4 @@
-//! The credentials of a request, and the caller that they stand for.
+//! The credentials of a request, and the user that they identify.
 //!
 //! Source: etcd `server/auth/store.go`, `AuthInfoFromCtx`, `AuthInfoFromTLS`.
 
@@ -13,25 +13,25 @@ const TOKEN: &str = "token";
 /// Header in which HTTP clients send their token. gRPC clients may use it too.
 const AUTHORIZATION: &str = "authorization";
 
-/// A user that was identified at an auth revision.
+/// The user who sent a request, and the auth revision at which they were identified.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Caller {
     /// The user's name. The user may have been deleted since.
     pub user: Arc<str>,
-    /// The auth revision. A change of users or roles to a higher one makes the caller outdated.
+    /// Permission checks reject the caller as outdated once users or roles have changed after this revision.
     pub revision: u64,
-    /// The caller's token, if the cluster that this one follows has made it.
+    /// The caller's token, if it was issued by the source cluster of a migration.
     pub adopted_token: Option<Arc<str>>,
 }
 
 impl Caller {
-    /// Makes a caller that this cluster has identified by itself.
+    /// Creates a caller from credentials of this cluster, as opposed to a token issued by a source cluster.
     pub fn new(user: Arc<str>, revision: u64) -> Caller {
         Caller { user, revision, adopted_token: None }
     }
 
-    /// Makes a caller that no change of users or roles outdates, such as the name in a certificate. Each
-    /// check uses the permissions that the user has at that moment.
+    /// Creates a caller that never becomes outdated, such as one identified by a certificate. Each check uses
+    /// the permissions that the user has at that moment.
     pub fn lasting(user: Arc<str>) -> Caller {
         Caller::new(user, u64::MAX)
     }
@@ -44,32 +44,30 @@ impl fmt::Debug for Caller {
     }
 }
 
-/// The credentials of a request.
+/// What a request presents to identify its user, before it is checked against the known users.
 #[derive(Clone, Default)]
 pub struct Credentials {
-    /// The token, if the request has one.
     pub token: Option<Arc<str>>,
-    /// The common name of a verified client certificate, if it may stand for a user.
+    /// The common name of the verified client certificate, if it may be used as a user name.
     pub common_name: Option<Arc<str>>,
 }
 
 impl Credentials {
-    /// Returns the token in the headers of a request.
+    /// Extracts the token from the `token` or `authorization` header, without any `Bearer` prefix.
     pub fn token(headers: &HeaderMap) -> Option<Arc<str>> {
         let header = headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION))?;
-        // No issued token has such bytes, so the empty text is refused like a wrong token.
+        // A header that is not ASCII becomes an empty token, which is rejected like any other invalid one.
         let text = header.to_str().unwrap_or_default();
         Some(Arc::from(text.strip_prefix("Bearer ").unwrap_or(text)))
     }
 
-    /// Returns the name in a client's certificate, if it may stand for a user.
+    /// Returns the common name of the client's certificate, if it may be used as a user name.
     ///
-    /// It counts only with `--client-cert-auth`. Through the gateway it counts only under `/v1/kv`, because
-    /// the certificate may belong to a proxy for etcd's routes.
+    /// That requires `--client-cert-auth`. Through the HTTP gateway it applies only under `/v1/kv`, because
+    /// on etcd's routes the certificate may belong to a proxy.
     pub fn name(peer: &PeerInfo, by_certificate: bool) -> Option<Arc<str>> {
-        let name = peer.common_name.as_ref();
-        let counts = by_certificate && (!peer.gateway || peer.logs_in_by_certificate);
-        name.filter(|name| counts && !name.is_empty()).cloned()
+        let is_user_name = by_certificate && (!peer.gateway || peer.logs_in_by_certificate);
+        peer.common_name.as_ref().filter(|name| is_user_name && !name.is_empty()).cloned()
     }
 }
 

@@ -8,17 +8,16 @@ use super::caller::Caller;
 use super::store::Auth;
 use super::view::{User, Verdict, View};
 
-/// A permitted read that is under way.
+/// A read in progress whose permission was checked at the start, and must be confirmed when it ends.
 #[must_use = "a read is permitted only if `finish` succeeds"]
 pub struct PermittedRead {
-    /// The caller's name, and the user at the beginning. `None` if auth is disabled.
+    /// The caller's name, and their user record when the read began. `None` if authentication is off.
     user: Option<(Arc<str>, Arc<User>)>,
 }
 
 impl Auth {
-    /// Begins a read for `caller` if `check` permits it.
-    ///
-    /// Errors: those of `check`.
+    /// Runs the permission `check` for a read that is about to start. The caller must call
+    /// [`PermittedRead::finish`] before it returns any data.
     pub fn reading(
         &self,
         caller: Option<Caller>,
@@ -38,10 +37,8 @@ impl Auth {
 }
 
 impl PermittedRead {
-    /// Refuses the result if the user or its roles have changed during the read. It may hold data that
-    /// was written after the permission was revoked.
-    ///
-    /// Errors: [`WireError::RevisionOfAuthStoreIsOld`].
+    /// Fails with [`WireError::RevisionOfAuthStoreIsOld`] if the user or their roles changed during the read,
+    /// because the result could contain data that was written after a permission was revoked.
     pub fn finish(self, auth: &Auth) -> Verdict {
         let Some((name, before)) = self.user else {
             return Ok(());
@@ -63,8 +60,8 @@ pub struct Held {
 #[derive(Clone)]
 struct HeldUser {
     name: Arc<str>,
-    /// The hash of the password at the beginning. A hash differs even if the same password is set
-    /// again. `None` if the user does not exist.
+    /// The password hash when the stream began, or `None` if the user did not exist. Hashes are salted, so
+    /// setting the same password again also counts as a change.
     password: Option<bytes::Bytes>,
 }
 
@@ -76,15 +73,15 @@ impl std::fmt::Debug for HeldUser {
 }
 
 impl Held {
-    /// Returns the name of the user, if there is one.
+    /// Returns the name of the user who opened the stream, or `None` for an anonymous stream.
     pub fn user(&self) -> Option<Arc<str>> {
         self.user.as_ref().map(|user| user.name.clone())
     }
 
-    /// Holds `caller` for a stream.
+    /// Remembers `caller` and their current password hash for the lifetime of a stream.
     ///
-    /// Errors: those of [`View::fresh`], because the password may have changed since the caller was
-    /// identified.
+    /// Fails if users or roles have changed since the caller was identified, because the password may be
+    /// different.
     pub fn new(auth: &Auth, caller: Option<Caller>) -> Result<Held, WireError> {
         let view = auth.view();
         view.fresh(caller.as_ref())?;
@@ -100,8 +97,8 @@ impl Held {
 
     /// Checks that the caller still has permission to read a range.
     ///
-    /// Errors: [`WireError::InvalidAuthToken`] if the user is gone or has another password;
-    /// [`WireError::UserNameIsEmpty`] if auth was enabled after the stream began; those of
+    /// Fails with [`WireError::InvalidAuthToken`] if the user is gone or has another password, and with
+    /// [`WireError::UserNameIsEmpty`] if auth was enabled after the stream began, and with the errors of
     /// [`View::read`].
     pub fn check(&self, auth: &Auth, key: &[u8], range_end: &[u8]) -> Verdict {
         if !auth.is_enabled() {

@@ -1,8 +1,7 @@
 //! JSON web tokens, signed and verified with the keys of `--auth-token=jwt,...`.
 //!
-//! A token holds its user, the auth revision at which it was made and its expiry. Any change of
-//! users or roles makes it outdated. Members store no tokens, so a member with only the public key
-//! can check them.
+//! A token contains its user, the auth revision at which it was issued, and its expiry time. Any change to
+//! users or roles makes it outdated. Members store no tokens, so the public key is enough to verify one.
 //!
 //! Source: etcd `server/auth/{jwt,options}.go`.
 
@@ -22,60 +21,58 @@ use super::signing::{Algorithm, KeyFile, Keys};
 use super::simple::{Digest, digest_of};
 use crate::error::{Error, Result};
 
-/// Number of verified tokens to remember, because checking a signature is slow.
-const REMEMBERED_MAX: usize = 4_096;
+/// Number of verified tokens to cache, because checking a signature is slow.
+const CACHED_MAX: usize = 4_096;
 
 /// The value of `--auth-token=jwt,...`.
 #[derive(Clone, Debug)]
 pub struct JwtSettings {
     /// `sign-method`, such as `RS256`.
     pub sign_method: String,
-    /// `pub-key`: a file.
+    /// `pub-key`: the file with the key that verifies tokens.
     pub public_key: Option<PathBuf>,
-    /// `priv-key`: a file.
+    /// `priv-key`: the file with the key that signs tokens.
     pub private_key: Option<PathBuf>,
-    /// `ttl`.
+    /// `ttl`: how long a token is valid after it is issued.
     pub lifetime: Duration,
 }
 
-/// Makes and checks tokens.
+/// Issues and verifies JSON web tokens.
 pub struct Jwt {
     algorithm: Algorithm,
     keys: Keys,
     lifetime: Duration,
-    remembered: Mutex<HashMap<Digest, Claims>>,
+    cached: Mutex<HashMap<Digest, Claims>>,
 }
 
-/// The claims of a valid token.
 #[derive(Clone)]
 struct Claims {
     user: Arc<str>,
     revision: u64,
     /// Expiry in seconds since 1970. `None` if the token never expires.
-    ends: Option<f64>,
+    expires_at: Option<f64>,
 }
 
 impl Jwt {
-    /// Reads the keys of the settings.
+    /// Loads the key files named in `settings`.
     ///
-    /// Errors: [`crate::StartError::Config`] for an unknown method, and for keys that are missing, unusable
-    /// or do not match; [`Error::Io`].
+    /// Fails if the signing method is unknown, or if the keys are missing, unreadable, unusable or
+    /// mismatched.
     pub fn load(settings: &JwtSettings) -> Result<Jwt> {
         let algorithm = Algorithm::parse(&settings.sign_method)?;
         let private = settings.private_key.as_deref().map(read).transpose()?;
         let public = settings.public_key.as_deref().map(read).transpose()?;
         let keys = Keys::new(algorithm, private, public)?;
-        Ok(Jwt { algorithm, keys, lifetime: settings.lifetime, remembered: Mutex::default() })
+        Ok(Jwt { algorithm, keys, lifetime: settings.lifetime, cached: Mutex::default() })
     }
 
-    /// Makes a token for `user` at an auth revision.
-    ///
-    /// Errors: [`Error::Unknown`] without a private key.
+    /// Issues a token for `user` at the given auth revision. Fails if this member has no private key.
     pub fn sign(&self, user: &str, revision: u64) -> Result<String> {
         let header = json!({"alg": self.algorithm.name(), "typ": "JWT"});
-        let ends = seconds_since_1970() + self.lifetime.as_secs_f64();
-        // Whole seconds, as etcd has them.
-        let claims = json!({"exp": ends.trunc() as i64, "revision": revision, "username": user});
+        let expires_at = seconds_since_1970() + self.lifetime.as_secs_f64();
+        // etcd writes the expiry in whole seconds.
+        let claims =
+            json!({"exp": expires_at.trunc() as i64, "revision": revision, "username": user});
         let mut token = URL_SAFE_NO_PAD.encode(header.to_string());
         token.push('.');
         token.push_str(&URL_SAFE_NO_PAD.encode(claims.to_string()));
@@ -88,21 +85,22 @@ impl Jwt {
     /// Returns the caller of a token, or `None` if the token is not valid.
     pub fn caller(&self, token: &str) -> Option<Caller> {
         let digest = digest_of(token)?;
-        let remembered = self.remembered.lock().get(&digest).cloned();
-        let claims = match remembered {
+        let cached = self.cached.lock().get(&digest).cloned();
+        let claims = match cached {
             Some(claims) => claims,
             None => {
                 let claims = self.verified(token)?;
-                let mut remembered = self.remembered.lock();
-                if remembered.len() >= REMEMBERED_MAX {
-                    remembered.clear();
+                let mut cached = self.cached.lock();
+                if cached.len() >= CACHED_MAX {
+                    cached.clear();
                 }
-                remembered.insert(digest, claims.clone());
+                cached.insert(digest, claims.clone());
                 claims
             }
         };
-        let has_ended = claims.ends.is_some_and(|ends| seconds_since_1970() >= ends);
-        (!has_ended).then_some(Caller::new(claims.user, claims.revision))
+        let is_expired =
+            claims.expires_at.is_some_and(|expires_at| seconds_since_1970() >= expires_at);
+        (!is_expired).then_some(Caller::new(claims.user, claims.revision))
     }
 
     fn verified(&self, token: &str) -> Option<Claims> {
@@ -123,9 +121,9 @@ impl Jwt {
         }
         Some(Claims {
             user: claims.get("username")?.as_str()?.into(),
-            // As in etcd, which takes any number and drops its fraction.
+            // Like etcd, accept any number and drop its fraction.
             revision: claims.get("revision")?.as_f64()? as u64,
-            ends: read_time(&claims, "exp")?,
+            expires_at: read_time(&claims, "exp")?,
         })
     }
 }
@@ -138,11 +136,11 @@ fn read_time(claims: &Value, name: &str) -> Option<Option<f64>> {
     }
 }
 
-/// Returns true if `token` is a web token whose time is over. Does not verify it.
+/// Returns true if `token` is a JWT whose expiry time has passed. Does not verify the signature.
 pub(super) fn has_expired(token: &str) -> bool {
     let claims = token.split('.').nth(1).and_then(decode);
-    let ends = claims.and_then(|claims| claims.get("exp")?.as_f64());
-    ends.is_some_and(|ends| seconds_since_1970() >= ends)
+    let expires_at = claims.and_then(|claims| claims.get("exp")?.as_f64());
+    expires_at.is_some_and(|expires_at| seconds_since_1970() >= expires_at)
 }
 
 fn read(path: &Path) -> Result<KeyFile> {

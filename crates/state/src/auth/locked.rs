@@ -1,8 +1,8 @@
-//! The users of a *locked* copy: one that cannot learn the current users of its source cluster.
+//! The users of a *locked* standby: one that cannot learn the current users of its source cluster.
 //!
-//! Authentication is on and the table of users is empty, so members of every release refuse all clients. The
-//! last known users wait in the record of a role that no user has. A cutover, a snapshot and a restore put
-//! them back.
+//! Authentication is on and the user table is empty, so members of every release reject all clients. The last
+//! known users are kept in the record of a special role that nobody has. A cutover, a snapshot or a restore
+//! puts them back.
 
 use bytes::Bytes;
 use kvd_api::pb::authpb::{Permission, Role, User};
@@ -13,25 +13,31 @@ use prost::Message;
 use super::store::ENABLED;
 use super::view::{ROOT_ROLE, View};
 
-/// The name of that role. The key of each permission is an encoded user.
+/// The name of the role in which a locked standby keeps its last known users. The key of each permission in
+/// that role is an encoded user.
 const HOLDER: &str = "\0locked users";
 
-/// Returns the users in the holder's record, or `None` if none of them has the role root.
+/// Decodes the users that a locked standby keeps in the role `holder`. Returns `None` if one cannot be
+/// decoded, or if none has the role `root`.
 fn held_users(holder: &Role) -> Option<Vec<User>> {
-    let records = holder.key_permission.iter();
-    let users: Vec<User> =
-        records.map(|it| User::decode(it.key.clone()).ok()).collect::<Option<_>>()?;
+    let users: Vec<User> = holder
+        .key_permission
+        .iter()
+        .map(|it| User::decode(it.key.clone()).ok())
+        .collect::<Option<_>>()?;
     let has_root = users.iter().flat_map(|user| &user.roles).any(|role| role == ROOT_ROLE);
     has_root.then_some(users)
 }
 
 impl View {
-    /// Returns true for a locked copy. No other cluster has authentication on without root.
+    /// Returns true if this is a standby that rejects all clients because it cannot learn its source
+    /// cluster's current users. Only such a cluster has authentication on and no users.
     pub fn is_locked(&self) -> bool {
         self.is_enabled() && self.users().next().is_none()
     }
 
-    /// Returns the records that lock a copy with this view.
+    /// Returns the auth records that lock all clients out of a standby: no users, and an extra role that
+    /// preserves the current users for later.
     pub fn locked(&self) -> FollowUsers {
         let users = self.users().map(|user| Permission {
             key: user.record().encode_to_vec().into(),
@@ -42,13 +48,18 @@ impl View {
         records
     }
 
-    /// Returns the records that unlock it, or `None` if it is not locked or knows no root.
+    /// Returns the auth records that restore a locked standby's last known users. Returns `None` if the view
+    /// is not locked, or if none of those users has the role `root`.
     pub fn unlocked(&self) -> Option<FollowUsers> {
-        let holder = self.role(HOLDER).filter(|_| self.is_locked())?;
+        let holder = self.role(HOLDER)?;
+        if !self.is_locked() {
+            return None;
+        }
         Some(self.records_with(held_users(holder)?))
     }
 
-    /// Returns the view of a locked copy's last known administrators, or `None` as [`View::unlocked`] does.
+    /// Returns a view with only the last known administrators of a locked standby, who may still log in.
+    /// Returns `None` in the same cases as [`View::unlocked`].
     pub(super) fn last_admins(&self) -> Option<View> {
         let mut users = self.unlocked()?.users;
         users.retain(|user| user.roles.iter().any(|role| role == ROOT_ROLE));
@@ -66,16 +77,16 @@ impl View {
     }
 }
 
-/// Puts the last known users back into the tables of a locked copy. Returns false if the tables stay locked,
-/// because they know no root.
+/// If `entries` come from a locked standby, moves its last known users back into the user table. Returns
+/// false if the tables remain locked, because none of those users has the role `root`.
 pub fn unlock_tables(entries: &mut Vec<(Table, Bytes, Bytes)>) -> bool {
     let is_enabled = entries.contains(&(Table::Auth, ENABLED.into(), Bytes::from_static(&[1])));
     if !is_enabled || entries.iter().any(|(table, ..)| *table == Table::AuthUsers) {
         return true;
     }
-    let place =
+    let position =
         entries.iter().position(|(table, name, _)| *table == Table::AuthRoles && name == HOLDER);
-    let holder = place.and_then(|place| Role::decode(entries.remove(place).2).ok());
+    let holder = position.and_then(|position| Role::decode(entries.remove(position).2).ok());
     let Some(users) = holder.as_ref().and_then(held_users) else {
         return false;
     };

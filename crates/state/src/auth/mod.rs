@@ -11,9 +11,8 @@
 //!            users, roles ─► apply/auth: the tables of mvcc, a new View ─► Auth::publish
 //! ```
 //!
-//! [`Auth`] holds the tokens and the current [`View`] of users and roles. A view never changes. The
-//! applier publishes a new one for each change. While auth is disabled, a request costs one load of
-//! a flag.
+//! [`Auth`] holds the tokens and the current [`View`] of users and roles. Views are immutable: the applier
+//! publishes a new one for each change. While authentication is off, a request costs one atomic load.
 //!
 //! The checks before a request is replicated keep requests without permission out of the log. The
 //! check while applying it is the one that counts, because permissions may have changed in between.
@@ -27,7 +26,7 @@
 //! | [`kvd_mvcc::Table::AuthUsers`] | name | encoded `authpb.User` |
 //! | [`kvd_mvcc::Table::AuthRoles`] | name | encoded `authpb.Role` |
 //!
-//! The member that gets a request hashes the [`passwords`](password) in it. Applying never hashes.
+//! The member that receives a request hashes any [`password`] in it, so applying a command never has to.
 
 mod caller;
 mod held;

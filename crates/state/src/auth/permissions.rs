@@ -12,12 +12,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kvd_api::pb::authpb::Permission;
 use kvd_api::pb::authpb::permission::Type;
 
-/// An access to a key.
+/// The kind of access to a key that a request needs permission for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Reads the pair or checks that it exists.
+    /// Reading the key's value, or checking whether the key exists.
     Read,
-    /// Changes the pair.
+    /// Writing or deleting the key.
     Write,
 }
 
@@ -29,7 +29,6 @@ pub struct Permissions {
 }
 
 impl Permissions {
-    /// Merges the permissions of roles.
     pub fn merge<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Permissions {
         let mut read = Vec::new();
         let mut write = Vec::new();
@@ -59,7 +58,7 @@ impl Permissions {
     }
 }
 
-/// Returns true if etcd accepts this range for a permission.
+/// Returns true if a permission may be granted for this range. As in etcd, it must not be empty.
 pub fn is_valid_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (range_end.is_empty() || is_open(range_end) || key < range_end)
 }
@@ -69,7 +68,7 @@ fn is_open(range_end: &[u8]) -> bool {
     range_end == [0]
 }
 
-/// The keys from `begin` on, and below `end` if there is one.
+/// The key range `[begin, end)`. It has no upper bound if `end` is `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Span {
     begin: Bytes,
@@ -100,7 +99,7 @@ fn successor(key: &[u8]) -> Bytes {
     next.freeze()
 }
 
-/// Spans in order. Any two have keys between them.
+/// Sorted key ranges that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Spans(Vec<Span>);
 
@@ -129,13 +128,12 @@ impl Spans {
         let Some(end) = &span.end else {
             return true;
         };
-        // A range that ends before it begins has no keys. As in etcd, it needs the permission for
-        // its first key.
+        // An inverted range contains no keys. As in etcd, it still requires permission for its first key.
         key < &end[..] && !is_open(range_end) && range_end <= &end[..]
     }
 }
 
-/// Compares upper ends. `None` is above all others.
+/// Compares the upper bounds of two ranges, where `None` means unbounded.
 fn compare_ends(a: &Option<Bytes>, b: &Option<Bytes>) -> Ordering {
     match (a, b) {
         (None, None) => Ordering::Equal,
@@ -207,7 +205,7 @@ mod tests {
         }
     }
 
-    /// Keys of up to two letters out of three: few enough to try all of them.
+    /// All keys of up to two letters from a three-letter alphabet, which is few enough to test exhaustively.
     fn all_keys() -> Vec<Vec<u8>> {
         let letters = [0_u8, 1, 2];
         let mut keys: Vec<Vec<u8>> = letters.iter().map(|a| vec![*a]).collect();
@@ -268,7 +266,7 @@ mod tests {
                         .iter()
                         .any(|p| types.contains(&p.perm_type) && holds(key, &p.key, &p.range_end))
                 };
-                // An open range holds keys beyond those tried: the largest stands for them.
+                // An open-ended range also covers keys after those tested. This key represents them.
                 let beyond = [9_u8];
                 let naive = touched.iter().all(|key| permitted(key))
                     && (end != [0] || permitted(&beyond));

@@ -1,7 +1,8 @@
-//! The permissions that RPCs need. `serve/rpcs` has the one of each RPC.
+//! The permissions that an RPC can require. `serve/rpcs` assigns one to each RPC.
 //!
-//! Admission checks it before a service gets the call. If the permission depends on the
-//! request, the service also asks [`super::View`], and applying the request checks it again.
+//! The rule is checked before the call reaches its service. If the permission depends on the request's
+//! contents, the service also consults [`super::View`], and the check is repeated when the request is
+//! applied.
 
 use super::Caller;
 use super::view::{Verdict, View};
@@ -9,21 +10,22 @@ use super::view::{Verdict, View};
 /// The permission that an RPC needs while auth is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// None, also while the users are unknown. The credentials are ignored.
+    /// Needs no permission and ignores credentials. Works even on a standby that does not know its users yet.
     Public,
-    /// None. The credentials are ignored.
+    /// Needs no permission, and ignores credentials.
     Open,
-    /// None, but a token must be valid if there is one.
+    /// Needs no permission, but a token must be valid if one is sent.
     Anyone,
-    /// Any user. The service checks permissions for the keys.
+    /// Requires any authenticated user. The service checks their permissions for the keys.
     User,
-    /// Any user, checked again for each message of the stream.
+    /// Requires any authenticated user, and is checked for each message of the stream.
     Messages,
-    /// A user with the role `root`.
+    /// Requires a user with the role `root`.
     Admin,
-    /// The same, but none while the users are unknown.
+    /// Like `Admin`, but open to everyone while a standby does not know its users yet.
     AdminIfKnown,
-    /// The same, by the last known users of a locked copy.
+    /// Like `Admin`, but a standby that has locked its clients out still accepts its last known
+    /// administrators.
     LastAdmin,
 }
 
@@ -33,8 +35,7 @@ impl Rule {
     /// Differs from etcd: refuses an administrator's JSON web token that was made before the last
     /// change of users or roles. etcd refuses it only for requests about keys.
     ///
-    /// Errors: those of [`View::somebody`] and [`View::admin`], and
-    /// [`kvd_api::error::WireError::RevisionOfAuthStoreIsOld`].
+    /// Fails with the errors of [`View::somebody`], [`View::admin`] and [`View::fresh`].
     pub fn check(self, view: &View, caller: Option<&Caller>) -> Verdict {
         match self {
             Rule::Public | Rule::Open | Rule::Anyone | Rule::Messages => Ok(()),

@@ -25,7 +25,7 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::error::{Error, Result, StartError};
 
-/// A signature method.
+/// A JWT signing method, as named by `sign-method` in `--auth-token`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Algorithm {
     /// HMAC.
@@ -34,20 +34,16 @@ pub enum Algorithm {
     Rs(Hash),
     /// RSA with PSS.
     Ps(Hash),
-    /// ECDSA on the curve of the hash's size.
+    /// ECDSA, on the curve that corresponds to the hash: P-256, P-384 or P-521.
     Es(Hash),
-    /// Ed25519.
     Ed,
 }
 
-/// The hash that a method signs.
+/// The hash function of a signing method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hash {
-    /// SHA-256.
     Sha256,
-    /// SHA-384.
     Sha384,
-    /// SHA-512.
     Sha512,
 }
 
@@ -68,15 +64,13 @@ const ALGORITHMS: [(&str, Algorithm); 13] = [
 ];
 
 impl Algorithm {
-    /// Returns the method with this name.
-    ///
-    /// Errors: [`StartError::Config`] if there is none.
+    /// Looks up a signing method by its JWT name, such as `RS256`. The error lists the valid names.
     pub fn parse(name: &str) -> Result<Algorithm> {
         let row = ALGORITHMS.iter().find(|row| row.0 == name);
         row.map(|row| row.1).ok_or_else(|| {
             let names: Vec<_> = ALGORITHMS.iter().map(|row| row.0).collect();
             StartError::Config(format!(
-                "auth: invalid auth signature method: --auth-token=jwt takes sign-method={}, not \
+                "auth: invalid auth signature method: --auth-token=jwt accepts sign-method={}, not \
                  {name:?}",
                 names.join("|")
             ))
@@ -84,18 +78,16 @@ impl Algorithm {
         })
     }
 
-    /// Returns the name of the method in tokens.
+    /// Returns the name for a token's `alg` header, such as `RS256`.
     pub fn name(self) -> &'static str {
         let row = ALGORITHMS.iter().find(|row| row.1 == self);
         row.map_or("none", |row| row.0)
     }
 }
 
-/// A key file that was read.
+/// The contents of a key file, with its path for error messages.
 pub struct KeyFile {
-    /// The path, for error messages.
     pub path: PathBuf,
-    /// The content.
     pub content: Vec<u8>,
 }
 
@@ -105,33 +97,25 @@ impl KeyFile {
     }
 }
 
-/// The keys of one method.
+/// The keys with which this member signs and verifies tokens.
 pub enum Keys {
-    /// One key that signs and verifies.
+    /// An HMAC secret, which both signs and verifies.
     Secret(Box<hmac::Key>),
     /// A public key, and the private key if this member may sign.
-    Pair {
-        /// Signs.
-        private: Option<Box<Private>>,
-        /// Verifies.
-        public: UnparsedPublicKey<Vec<u8>>,
-    },
+    Pair { private: Option<Box<Private>>, public: UnparsedPublicKey<Vec<u8>> },
 }
 
-/// A private key.
+/// A private key that signs tokens.
 pub enum Private {
     /// RSA, with its padding.
     Rsa(rsa::KeyPair, &'static dyn signature::RsaEncoding),
-    /// ECDSA.
     Ecdsa(EcdsaKeyPair),
-    /// Ed25519.
     Ed(Ed25519KeyPair),
 }
 
 impl Keys {
-    /// Reads the keys in the files. An empty file counts as missing.
-    ///
-    /// Errors: [`StartError::Config`].
+    /// Parses the key files. An empty file counts as missing. Fails if a required key is missing or invalid,
+    /// or if the two keys do not match.
     pub fn new(
         algorithm: Algorithm,
         private: Option<KeyFile>,
@@ -161,9 +145,7 @@ impl Keys {
         })
     }
 
-    /// Signs `message`.
-    ///
-    /// Errors: [`Error::Unknown`] without a private key.
+    /// Signs `message`. Fails if this member has only the public key.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>> {
         match self {
             Keys::Secret(key) => Ok(hmac::sign(key, message).as_ref().to_vec()),
@@ -188,12 +170,12 @@ impl Keys {
 
 impl Private {
     fn read(algorithm: Algorithm, file: &KeyFile) -> Result<Private> {
-        let der = unarmoured(file)?;
+        let der = decode_pem(file)?;
         match algorithm {
             Algorithm::Rs(_) | Algorithm::Ps(_) => {
-                let key = rsa::KeyPair::from_pkcs8(&der).or_else(|_| rsa::KeyPair::from_der(&der));
-                let key =
-                    key.map_err(|error| file.refused(format_args!("no usable RSA key ({error})")))?;
+                let key = rsa::KeyPair::from_pkcs8(&der)
+                    .or_else(|_| rsa::KeyPair::from_der(&der))
+                    .map_err(|error| file.refused(format_args!("no usable RSA key ({error})")))?;
                 Ok(Private::Rsa(key, algorithm.padding()?))
             }
             Algorithm::Es(hash) => {
@@ -201,7 +183,7 @@ impl Private {
                     EcdsaKeyPair::from_private_key_der(hash.curve(), &der).map_err(|error| {
                         let method = algorithm.name();
                         let what =
-                            format!("no EC key of this curve, which {method} needs ({error})");
+                            format!("no EC key on the curve that {method} requires ({error})");
                         file.refused(what)
                     })?;
                 Ok(Private::Ecdsa(key))
@@ -293,7 +275,7 @@ fn unsupported() -> Error {
 }
 
 /// Returns the content of the first PEM block that holds a key.
-fn unarmoured(file: &KeyFile) -> Result<Vec<u8>> {
+fn decode_pem(file: &KeyFile) -> Result<Vec<u8>> {
     for block in Pem::iter_from_buffer(&file.content) {
         match block {
             // `openssl ecparam` writes this block before the key.
@@ -305,9 +287,10 @@ fn unarmoured(file: &KeyFile) -> Result<Vec<u8>> {
     Err(file.refused("no key in PEM form"))
 }
 
-/// Finds the public key in a SubjectPublicKeyInfo, a certificate or PKCS#1.
+/// Extracts the public key from a PEM file that contains a SubjectPublicKeyInfo, a certificate or a PKCS#1
+/// key.
 fn public_key(file: &KeyFile) -> Result<Vec<u8>> {
-    let der = unarmoured(file)?;
+    let der = decode_pem(file)?;
     if let Ok((_, info)) = SubjectPublicKeyInfo::from_der(&der) {
         return Ok(info.subject_public_key.data.to_vec());
     }
@@ -315,7 +298,7 @@ fn public_key(file: &KeyFile) -> Result<Vec<u8>> {
         return Ok(certificate.public_key().subject_public_key.data.to_vec());
     }
     if RSAPublicKey::from_der(&der).is_ok() {
-        // Verification takes PKCS#1 as it is.
+        // The verifier accepts PKCS#1 directly.
         return Ok(der);
     }
     Err(file.refused("no usable public key"))

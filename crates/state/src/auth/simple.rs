@@ -1,8 +1,8 @@
-//! Simple tokens: random texts that members map to users.
+//! Simple tokens: random strings that each member maps to a user.
 //!
-//! A token is `SECRET.INDEX`: 16 random letters, and the log index from which members know it. A
-//! member that has not applied this index waits. The log and the members store only the SHA-256 of
-//! the secret, so neither files nor memory reveal a token.
+//! A token is `SECRET.INDEX`: 16 random letters, and the index of the log entry that created it. A member
+//! that has not applied that entry yet waits for it. The log and the members store only the SHA-256 of the
+//! secret, so neither files nor memory reveal a token.
 //!
 //! A token expires when it has not been used for its lifetime, by the clock of each member. It also
 //! ends when the user's password changes, the user is deleted or auth is disabled.
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use crate::error::{Error, Result};
 
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
-/// Length of the secret part.
+/// Number of random letters in a token.
 const SECRET_LETTERS: usize = 16;
 /// Number of shards, so that requests on different cores seldom wait for each other.
 const SHARDS: usize = 16;
@@ -33,7 +33,7 @@ pub type Digest = [u8; SHA256_OUTPUT_LEN];
 
 struct Token {
     user: Arc<str>,
-    ends: Instant,
+    expires_at: Instant,
 }
 
 /// The tokens that this member knows.
@@ -42,23 +42,23 @@ pub struct SimpleTokens {
     shards: [Mutex<HashMap<Digest, Token>>; SHARDS],
 }
 
-/// A token as a client sends it.
+/// A token received from a client, parsed but not yet validated.
 pub struct SentToken {
-    /// The log index from which members know it.
+    /// The index of the log entry that created the token.
     pub index: LogIndex,
-    /// The hash of its secret.
+    /// The SHA-256 of the token's random part, by which it is looked up.
     pub digest: Digest,
 }
 
 impl SimpleTokens {
-    /// Makes an empty table. Tokens expire after `lifetime` without use.
+    /// Creates an empty token table. A token expires once it has been unused for `lifetime`.
     pub fn new(lifetime: Duration) -> SimpleTokens {
         SimpleTokens { lifetime, shards: std::array::from_fn(|_| Mutex::default()) }
     }
 
-    /// Adds a token of `user`.
+    /// Registers a new token for `user`, valid for one lifetime from `now`.
     pub fn assign(&self, digest: Digest, user: &str, now: Instant) {
-        let token = Token { user: user.into(), ends: now + self.lifetime };
+        let token = Token { user: user.into(), expires_at: now + self.lifetime };
         self.shard(&digest).lock().insert(digest, token);
     }
 
@@ -67,41 +67,37 @@ impl SimpleTokens {
     pub fn user(&self, digest: &Digest, now: Instant) -> Option<Arc<str>> {
         let mut shard = self.shard(digest).lock();
         let token_state = shard.get_mut(digest)?;
-        if token_state.ends < now {
+        if token_state.expires_at < now {
             shard.remove(digest);
             return None;
         }
-        token_state.ends = now + self.lifetime;
+        token_state.expires_at = now + self.lifetime;
         Some(Arc::clone(&token_state.user))
     }
 
-    /// Removes the tokens of a user.
     pub fn forget_user(&self, user: &str) {
         for shard in &self.shards {
             shard.lock().retain(|_, token| &*token.user != user);
         }
     }
 
-    /// Removes all tokens.
     pub fn clear(&self) {
         for shard in &self.shards {
             shard.lock().clear();
         }
     }
 
-    /// Removes expired tokens.
+    /// Frees the tokens that have expired by `now`.
     pub fn sweep(&self, now: Instant) {
         for shard in &self.shards {
-            shard.lock().retain(|_, token| token.ends >= now);
+            shard.lock().retain(|_, token| token.expires_at >= now);
         }
     }
 
-    /// Returns the number of tokens.
     pub fn len(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().len()).sum()
     }
 
-    /// Returns true if there are no tokens.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -112,7 +108,7 @@ impl SimpleTokens {
 }
 
 impl SentToken {
-    /// Reads a token. Returns `None` if the text does not have the form of one.
+    /// Parses a token of the form `SECRET.INDEX`. Returns `None` if `text` has any other form.
     pub fn parse(text: &str) -> Option<SentToken> {
         let (secret, index) = text.split_once('.')?;
         let digest = digest_of(secret)?;
@@ -120,9 +116,7 @@ impl SentToken {
     }
 }
 
-/// Makes a new secret.
-///
-/// Errors: [`Error::Internal`] if the system has no random numbers.
+/// Generates the random part of a new token. Fails if the system's random number generator does.
 pub fn new_secret() -> Result<String> {
     let random = SystemRandom::new();
     let mut secret = String::with_capacity(SECRET_LETTERS);
@@ -130,16 +124,18 @@ pub fn new_secret() -> Result<String> {
     while secret.len() < SECRET_LETTERS {
         random
             .fill(&mut bytes)
-            .map_err(|_| Error::Internal("the system has no random numbers".into()))?;
+            .map_err(|_| Error::Internal("the system's random number generator failed".into()))?;
         // Bytes above the last multiple of 52 would make some letters more likely.
-        let fit = bytes.iter().filter(|byte| **byte < 4 * 52);
-        let letters = fit.map(|byte| char::from(LETTERS[usize::from(*byte % 52)]));
+        let letters = bytes
+            .iter()
+            .filter(|byte| **byte < 4 * 52)
+            .map(|byte| char::from(LETTERS[usize::from(*byte % 52)]));
         secret.extend(letters.take(SECRET_LETTERS - secret.len()));
     }
     Ok(secret)
 }
 
-/// Returns the hash of a secret. It always has this length, so the result is never `None`.
+/// Returns the SHA-256 of a token's secret. The result is never `None`, because the length is fixed.
 pub fn digest_of(secret: &str) -> Option<Digest> {
     digest(&SHA256, secret.as_bytes()).as_ref().try_into().ok()
 }

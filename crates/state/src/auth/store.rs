@@ -29,22 +29,20 @@ pub const REVISION: &[u8] = b"authRevision";
 pub enum TokenKind {
     /// No tokens. Only certificates identify users.
     None,
-    /// Random texts that members map to users.
+    /// Random strings that every member maps to a user in memory.
     Simple,
-    /// JSON web tokens.
     Jwt(JwtSettings),
 }
 
-/// Settings of auth.
+/// The authentication settings from the member's flags.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The kind of tokens.
     pub tokens: TokenKind,
     /// Time without use after which a simple token expires (`--auth-token-ttl`).
     pub token_lifetime: Duration,
     /// Cost of hashing a password (`--bcrypt-cost`).
     pub bcrypt_cost: u32,
-    /// Takes the common name of a certificate for a user (`--client-cert-auth`).
+    /// Whether a client certificate's common name identifies a user (`--client-cert-auth`).
     pub by_certificate: bool,
 }
 
@@ -66,12 +64,10 @@ enum Tokens {
     Jwt(Jwt),
 }
 
-/// The reason why a caller could not be identified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unidentified {
-    /// The token is not valid.
     Invalid,
-    /// Members know the token from this log index on, and this member has not applied it.
+    /// The token claims to come from the log entry at this index, which this member has not applied yet.
     NotApplied(LogIndex),
 }
 
@@ -79,19 +75,17 @@ pub enum Unidentified {
 pub struct Auth {
     enabled: AtomicBool,
     view: ArcSwap<View>,
-    /// Number of the current view. Subscribers see each change.
+    /// Counts the views published so far. Subscribers wake whenever users or roles change.
     changes: watch::Sender<u64>,
     tokens: Tokens,
-    /// Tokens of any kind that the cluster that this one follows has made. Unset in most clusters.
+    /// Tokens that were issued by the source cluster of a migration. Unset until the first one is adopted.
     adopted: OnceLock<SimpleTokens>,
     token_lifetime: Duration,
     by_certificate: bool,
 }
 
 impl Settings {
-    /// Checks that the keys for tokens can be used.
-    ///
-    /// Errors: those of [`Jwt::load`].
+    /// Checks that the JWT key files, if any, can be loaded.
     pub fn check_keys(&self) -> Result<()> {
         if let TokenKind::Jwt(settings) = &self.tokens {
             Jwt::load(settings)?;
@@ -101,10 +95,8 @@ impl Settings {
 }
 
 impl Auth {
-    /// Reads the users and roles from `store`, and the keys that `settings` names.
-    ///
-    /// Errors: [`Error::Internal`] if a stored user or role cannot be decoded; those of
-    /// [`Jwt::load`].
+    /// Reads the users and roles from `store`, and loads the JWT keys if `settings` names any. Fails if a
+    /// record cannot be decoded or the keys are unusable.
     pub fn restore(store: &Store, settings: &Settings) -> Result<Auth> {
         let tokens = match &settings.tokens {
             TokenKind::None => Tokens::None,
@@ -124,10 +116,10 @@ impl Auth {
         Ok(auth)
     }
 
-    /// Replaces users and roles by those in `store`. Drops the tokens of users that are gone or
-    /// have another password.
+    /// Replaces the users and roles with those in `store`. Invalidates the tokens of users who were deleted
+    /// or whose password has changed.
     ///
-    /// Errors: [`Error::Internal`] if a stored user or role cannot be decoded.
+    /// Fails with [`Error::Internal`] if a stored user or role cannot be decoded.
     pub(crate) fn reload(&self, store: &Store) -> Result<()> {
         let enabled = store.table_get(Table::Auth, ENABLED);
         let revision = store.table_get(Table::Auth, REVISION);
@@ -155,33 +147,33 @@ impl Auth {
         Ok(())
     }
 
-    /// Returns true if auth is enabled. Every request calls this.
+    /// Returns true if authentication is on. This is a single atomic load, because every request calls it.
     pub fn is_enabled(&self) -> bool {
         self.enabled.load(Ordering::Acquire)
     }
 
-    /// Returns the current users and roles.
     pub fn view(&self) -> Guard<Arc<View>> {
         self.view.load()
     }
 
-    /// Returns the users who may log in: the current ones, or the last known administrators of a locked copy.
+    /// Returns the users who may log in. These are normally the current users, but a standby that has locked
+    /// its clients out admits its last known administrators.
     pub fn login_view(&self) -> Arc<View> {
         let view = self.view.load_full();
         view.last_admins().map_or(view, Arc::new)
     }
 
-    /// Returns the number of the current view.
+    /// Returns a counter that increases whenever a new view of the users and roles is published.
     pub fn generation(&self) -> u64 {
         *self.changes.borrow()
     }
 
-    /// Subscribes to new views.
+    /// Returns a receiver that wakes whenever users or roles change.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// Publishes a new view. Only the applier calls this.
+    /// Makes `view` the current users and roles, and wakes the subscribers. Only the applier calls this.
     pub fn publish(&self, view: View) {
         let enabled = view.is_enabled();
         self.view.store(Arc::new(view));
@@ -189,9 +181,8 @@ impl Auth {
         self.changes.send_modify(|generation| *generation += 1);
     }
 
-    /// Resolves credentials to a user. Returns `None` if the request carries none.
-    ///
-    /// Errors: [`Unidentified`].
+    /// Resolves credentials to a user, or to `None` if the request carries none. `applied` is this member's
+    /// last applied index, which distinguishes an invalid token from one that is too new.
     pub fn identify(
         &self,
         credentials: &Credentials,
@@ -219,7 +210,8 @@ impl Auth {
         }
     }
 
-    /// Returns the caller of an adopted token, or `None` if it is none or has expired.
+    /// Identifies the user of a token that was issued by the source cluster of a migration. Returns `None` if
+    /// the token is unknown or has expired.
     fn identify_adopted(&self, token: &Arc<str>) -> Option<Caller> {
         let tokens = self.adopted.get()?;
         let revision = self.view().revision();
@@ -236,9 +228,8 @@ impl Auth {
         self.by_certificate
     }
 
-    /// Returns true if a new token must be replicated before it is valid.
-    ///
-    /// Errors: [`WireError::AuthFailed`] if tokens are disabled, as in etcd.
+    /// Returns true if a new token must go through the log before it is valid, which simple tokens do and
+    /// JWTs do not. As in etcd, fails with [`WireError::AuthFailed`] if tokens are disabled.
     pub fn tokens_are_replicated(&self) -> Result<bool, WireError> {
         match &self.tokens {
             Tokens::None => Err(WireError::AuthFailed),
@@ -247,9 +238,7 @@ impl Auth {
         }
     }
 
-    /// Makes a token that needs no replication.
-    ///
-    /// Errors: those of signing.
+    /// Issues a JWT for `user`. Fails if this member does not use JWTs, or has no private key.
     pub fn sign(&self, user: &str, revision: u64) -> Result<String> {
         match &self.tokens {
             Tokens::Jwt(jwt) => jwt.sign(user, revision),
@@ -265,7 +254,7 @@ impl Auth {
         }
     }
 
-    /// Adds a token of the cluster that this one follows. It expires like a simple one.
+    /// Accepts a token that was issued by the source cluster of a migration. It expires like a simple token.
     pub(crate) fn adopt_token(&self, digest: Digest, user: &str) {
         let tokens = self.adopted.get_or_init(|| SimpleTokens::new(self.token_lifetime));
         tokens.assign(digest, user, Instant::now());
@@ -300,8 +289,10 @@ impl From<Unidentified> for Error {
 }
 
 fn read_all<T: Message + Default>(store: &Store, table: Table, what: &str) -> Result<Vec<T>> {
-    let stored = store.table_scan(table);
-    let read = stored.into_iter().map(|(_, bytes)| T::decode(bytes));
-    read.collect::<Result<_, _>>()
+    store
+        .table_scan(table)
+        .into_iter()
+        .map(|(_, bytes)| T::decode(bytes))
+        .collect::<Result<_, _>>()
         .map_err(|error| Error::Internal(format!("a stored {what} is damaged: {error}")))
 }

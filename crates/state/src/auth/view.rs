@@ -19,19 +19,18 @@ use super::permissions::{Access, Permissions};
 
 /// The user that must exist while auth is enabled.
 pub const ROOT_USER: &str = "root";
-/// The role that permits everything. It needs no record.
+/// The role that permits everything. It can be granted without being created first.
 pub const ROOT_ROLE: &str = "root";
 
-/// The result of a permission check.
 pub type Verdict = Result<(), WireError>;
 
-/// Looks up the keys of leases.
+/// Lets permission checks find the keys attached to a lease.
 pub trait LeaseKeys {
     /// Returns the keys of lease `id`, or none for an unknown lease.
     fn lease_keys(&self, id: i64) -> Vec<Bytes>;
 }
 
-/// A user's record, with the permissions of all roles.
+/// A user's record, with the merged permissions of all their roles.
 #[derive(Clone, Debug)]
 pub struct User {
     record: authpb::User,
@@ -40,7 +39,6 @@ pub struct User {
 }
 
 impl User {
-    /// The record.
     pub fn record(&self) -> &authpb::User {
         &self.record
     }
@@ -65,7 +63,7 @@ pub struct View {
 }
 
 impl View {
-    /// Makes a view from stored records.
+    /// Builds a view from the stored user and role records, merging each user's permissions.
     pub fn new(
         enabled: bool,
         revision: u64,
@@ -87,7 +85,6 @@ impl View {
         view
     }
 
-    /// Returns true if auth is enabled.
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }
@@ -97,12 +94,12 @@ impl View {
         self.revision
     }
 
-    /// Returns a user by name.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name).map(|user| &**user)
     }
 
-    /// Returns a user by name. A change of the user or of its roles replaces it by another one.
+    /// Like [`View::user`], but returns the `Arc`. Any change to the user or their roles creates a new one,
+    /// so comparing pointers detects changes.
     pub(super) fn shared_user(&self, name: &str) -> Option<&Arc<User>> {
         self.users.get(name)
     }
@@ -112,7 +109,6 @@ impl View {
         self.users.keys().map(|name| name.to_string()).collect()
     }
 
-    /// Returns a role by name.
     pub fn role(&self, name: &str) -> Option<&authpb::Role> {
         self.roles.get(name).map(|role| &**role)
     }
@@ -127,7 +123,7 @@ impl View {
         self.users.values().map(|user| &**user)
     }
 
-    // Changes. The applier makes them on a copy and publishes it as a whole.
+    // The applier calls these setters on a private copy, and then publishes that copy as a whole.
 
     pub(crate) fn set_enabled(&mut self, enabled: bool) {
         self.enabled = enabled;
@@ -137,10 +133,9 @@ impl View {
         self.revision = revision;
     }
 
-    /// Adds or replaces a user.
+    /// Adds or replaces a user, and recomputes their permissions from their roles.
     pub fn set_user(&mut self, record: authpb::User) {
-        let roles = record.roles.iter();
-        let roles = roles.filter_map(|role| self.roles.get(role.as_str()));
+        let roles = record.roles.iter().filter_map(|role| self.roles.get(role.as_str()));
         let permissions = Permissions::merge(roles.flat_map(|role| &role.key_permission));
         let user = User {
             is_root: record.roles.iter().any(|role| role == ROOT_ROLE),
@@ -157,31 +152,35 @@ impl View {
     pub(crate) fn set_role(&mut self, record: authpb::Role) {
         let name = name(&record.name);
         self.roles.insert(Arc::clone(&name), Arc::new(record));
-        self.merge_again(&name);
+        self.recompute_permissions(&name);
     }
 
     /// Removes a role. Users keep its name in their records until [`View::set_user`] changes them.
     pub(crate) fn remove_role(&mut self, name: &str) {
         self.roles.remove(name);
-        self.merge_again(name);
+        self.recompute_permissions(name);
     }
 
-    fn merge_again(&mut self, role: &str) {
-        let users = self.users.values().filter(|user| user.has_role(role));
-        let records: Vec<_> = users.map(|user| user.record.clone()).collect();
+    fn recompute_permissions(&mut self, role: &str) {
+        let records: Vec<_> = self
+            .users
+            .values()
+            .filter(|user| user.has_role(role))
+            .map(|user| user.record.clone())
+            .collect();
         for record in records {
             self.set_user(record);
         }
     }
 
-    // Checks. They permit everything while auth is disabled.
+    // The permission checks below allow everything while authentication is off.
 
-    /// Checks that the caller is a user.
+    /// Checks that the caller is an existing user, identified since the last change to users or roles.
     ///
     /// Differs from etcd: refuses a name without a user, such as the name in a certificate or that
     /// of a deleted user. etcd does not look the name up here.
     ///
-    /// Errors: [`WireError::UserNameIsEmpty`], [`WireError::RevisionOfAuthStoreIsOld`],
+    /// Fails with [`WireError::UserNameIsEmpty`], [`WireError::RevisionOfAuthStoreIsOld`],
     /// [`WireError::PermissionDenied`].
     pub fn somebody(&self, caller: Option<&Caller>) -> Verdict {
         if !self.enabled {
@@ -193,7 +192,7 @@ impl View {
 
     /// Checks that the caller is an administrator, that is, has the role `root`.
     ///
-    /// Errors: [`WireError::UserNameIsEmpty`], [`WireError::UserNameNotFound`],
+    /// Fails with [`WireError::UserNameIsEmpty`], [`WireError::UserNameNotFound`],
     /// [`WireError::PermissionDenied`].
     pub fn admin(&self, caller: Option<&Caller>) -> Verdict {
         if !self.enabled {
@@ -209,7 +208,7 @@ impl View {
 
     /// Checks that no user or role has changed since the caller was identified.
     ///
-    /// Errors: [`WireError::RevisionOfAuthStoreIsOld`].
+    /// Fails with [`WireError::RevisionOfAuthStoreIsOld`].
     pub fn fresh(&self, caller: Option<&Caller>) -> Verdict {
         match caller {
             Some(caller) if caller.revision < self.revision => {
@@ -219,9 +218,7 @@ impl View {
         }
     }
 
-    /// Checks that the caller may see a user's record: an administrator or the user.
-    ///
-    /// Errors: those of [`View::admin`].
+    /// Checks that the caller may see the user `name`, which requires being that user or an administrator.
     pub fn see_user(&self, caller: Option<&Caller>, name: &str) -> Verdict {
         match self.admin(caller) {
             Err(_) if caller.is_some_and(|caller| &*caller.user == name) => Ok(()),
@@ -229,9 +226,7 @@ impl View {
         }
     }
 
-    /// Checks that the caller may see a role's record: an administrator or a user with the role.
-    ///
-    /// Errors: those of [`View::admin`].
+    /// Checks that the caller may see a role, which requires having that role or being an administrator.
     pub fn see_role(&self, caller: Option<&Caller>, role: &str) -> Verdict {
         match self.admin(caller) {
             Err(_) if caller.is_some_and(|caller| self.has_role(caller, role)) => Ok(()),
@@ -240,20 +235,15 @@ impl View {
     }
 
     fn has_role(&self, caller: &Caller, role: &str) -> bool {
-        let user = self.users.get(&*caller.user);
-        user.is_some_and(|user| user.has_role(role))
+        self.users.get(&*caller.user).is_some_and(|user| user.has_role(role))
     }
 
-    /// Checks that the caller may read all keys of a range.
-    ///
-    /// Errors: those of [`View::somebody`].
+    /// Checks that the caller may read every key in a range.
     pub fn read(&self, caller: Option<&Caller>, key: &[u8], range_end: &[u8]) -> Verdict {
         self.keys(caller, Access::Read, key, range_end)
     }
 
-    /// Checks that the caller has `access` to all keys of a range.
-    ///
-    /// Errors: those of [`View::somebody`].
+    /// Checks that the caller has `access` to every key in a range.
     pub fn keys(
         &self,
         caller: Option<&Caller>,
@@ -272,8 +262,6 @@ impl View {
     }
 
     /// Checks that the caller has `access` to each of `keys`.
-    ///
-    /// Errors: those of [`View::somebody`].
     pub fn each_key<'a>(
         &self,
         caller: Option<&Caller>,
@@ -286,10 +274,8 @@ impl View {
         keys.into_iter().try_for_each(|key| self.keys(caller, access, key, &[]))
     }
 
-    /// Checks a put. If it names a lease, the caller must have permission to write all keys of the
-    /// lease.
-    ///
-    /// Errors: those of [`View::somebody`].
+    /// Checks that the caller may write the key, and read it if `prev_kv` is set. If the put attaches a
+    /// lease, the caller must also be allowed to write every key of that lease.
     pub fn put(
         &self,
         caller: Option<&Caller>,
@@ -309,9 +295,8 @@ impl View {
         Ok(())
     }
 
-    /// Checks that the caller may revoke or renew a lease, or attach keys to it.
-    ///
-    /// Errors: those of [`View::somebody`].
+    /// Checks that the caller may revoke, renew or attach keys to a lease, which requires write permission
+    /// for every key that is already attached.
     pub fn lease(&self, caller: Option<&Caller>, id: i64, leases: &impl LeaseKeys) -> Verdict {
         if !self.enabled || self.admin(caller).is_ok() {
             return Ok(());
@@ -319,9 +304,7 @@ impl View {
         self.each_key(caller, Access::Write, &leases.lease_keys(id))
     }
 
-    /// Checks a deletion.
-    ///
-    /// Errors: those of [`View::somebody`].
+    /// Checks that the caller may write the whole range, and read it if `prev_kv` is set.
     pub fn delete_range(&self, caller: Option<&Caller>, request: &DeleteRangeRequest) -> Verdict {
         self.keys(caller, Access::Write, &request.key, &request.range_end)?;
         if request.prev_kv {
@@ -330,9 +313,7 @@ impl View {
         Ok(())
     }
 
-    /// Checks a transaction: all compares and both branches, those of nested transactions included.
-    ///
-    /// Errors: those of [`View::somebody`].
+    /// Checks the caller's permission for every comparison and both branches, including nested transactions.
     pub fn txn(
         &self,
         caller: Option<&Caller>,
@@ -359,16 +340,16 @@ impl View {
         }
     }
 
-    /// Returns the caller's user. Refuses an outdated caller.
+    /// Looks up the caller's user. Fails if there is none, or if users or roles changed after they were
+    /// identified.
     fn known(&self, caller: Option<&Caller>) -> Result<&User, WireError> {
         let caller = caller.ok_or(WireError::UserNameIsEmpty)?;
         self.fresh(Some(caller))?;
-        let user = self.users.get(&*caller.user);
-        user.map(|user| &**user).ok_or(WireError::PermissionDenied)
+        self.users.get(&*caller.user).map(|user| &**user).ok_or(WireError::PermissionDenied)
     }
 }
 
-/// Converts a stored name to text.
+/// Converts a stored user or role name to a string, replacing invalid UTF-8.
 fn name(bytes: &[u8]) -> Arc<str> {
     String::from_utf8_lossy(bytes).into()
 }

@@ -1,34 +1,35 @@
-//! Finds the records of a plan that were compacted at its point, so that a restore does not write them.
+//! Finds the backup records that were already compacted at the restore point, so that a restore skips them.
 //!
-//! A compaction comes long after the records that it removes, so the plan is read twice. The first pass
-//! numbers the records. It needs a byte of memory for each, and some more for those that the store had.
+//! A compaction appears in the backup long after the records that it removes, so the backup is read twice.
+//! The first pass numbers the records. It needs one byte of memory per record, and somewhat more for each
+//! record that has not been compacted yet.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 
 use kvd_mvcc::RevKey;
 
-/// The records that compactions have removed.
+/// Replays a backup's records and compactions, to work out which records a restore can skip.
 #[derive(Default)]
 pub(super) struct CompactedRecords {
     is_removed: Vec<bool>,
-    /// The number of the last record of each existing key, by a hash of 128 bits. A tree, because a hash
-    /// table would grow by more at once than the memory limit allows.
+    /// The position of each live key's latest record, by a 128-bit hash of the key. This is a tree because
+    /// resizing a hash table could allocate more at once than the memory limit allows.
     latest: BTreeMap<[u64; 2], usize>,
     hashers: [RandomState; 2],
-    /// The numbers of replaced puts, each after the revision that has replaced it.
+    /// Overwritten or deleted puts, as (revision that replaced the put, its position in `is_removed`).
     replaced: VecDeque<(i64, usize)>,
-    /// The numbers of tombstones, each after its revision.
+    /// Deletions, as (revision, position in `is_removed`).
     tombstones: VecDeque<(i64, usize)>,
 }
 
 impl CompactedRecords {
     /// Adds the next record, which changes `key`.
-    pub(super) fn add(&mut self, place: RevKey, key: &[u8]) {
+    pub(super) fn add(&mut self, record: RevKey, key: &[u8]) {
         let number = self.is_removed.len();
-        let revision = place.revision().main;
+        let revision = record.revision().main;
         let hash = self.hashers.each_ref().map(|hasher| hasher.hash_one(key));
-        let previous = if place.is_tombstone() {
+        let previous = if record.is_tombstone() {
             self.tombstones.push_back((revision, number));
             self.latest.remove(&hash)
         } else {
@@ -38,7 +39,8 @@ impl CompactedRecords {
         self.is_removed.push(false);
     }
 
-    /// Compacts at `revision`. As in the store, its own tombstones stay, because a watch can begin there.
+    /// Marks the records that a compaction at `revision` removes. As in the store, tombstones at exactly that
+    /// revision stay, because a watch can start there.
     pub(super) fn compact(&mut self, revision: i64) {
         for (records, last) in
             [(&mut self.replaced, revision), (&mut self.tombstones, revision - 1)]
@@ -50,7 +52,7 @@ impl CompactedRecords {
         }
     }
 
-    /// Also removes all records that later ones have replaced.
+    /// Marks every record as removed, except for the latest put of each live key.
     pub(super) fn keep_latest(&mut self) {
         self.compact(i64::MAX);
     }

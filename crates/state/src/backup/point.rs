@@ -1,4 +1,4 @@
-//! A point of the continuous backup, as the source of a restore.
+//! Restores a data directory from one point in time of the continuous backup.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -18,13 +18,14 @@ use crate::datadir::snapshot::{
 };
 use crate::error::{Error, Result};
 
-/// Seconds to live of a lease that a key has and the backup lacks.
+/// The TTL in seconds for a lease that a restored key refers to, but whose record is not in the backup.
 const UNKNOWN_TTL: i64 = 10;
 
-/// Restores a point of `history` to the directory that `restore` names. `runtime` does the requests. Blocks.
-/// The output is the small tables as the backup has them.
+/// Restores the `target` point of `history` into the data directory that `restore` describes. Blocks, using
+/// `runtime` for requests to the destination. The result contains the backup's non-key tables, such as leases
+/// and users.
 ///
-/// Errors: those of [`History::restore`] and [`Restore::run_from`].
+/// Fails with the errors of [`History::restore`] and [`Restore::run_from`].
 pub fn restore(
     history: &History,
     target: Target,
@@ -34,8 +35,8 @@ pub fn restore(
     restore_chosen(history, target, restore, runtime, "", 0)
 }
 
-/// As [`restore`]. The store keeps `choice`, the flags that have chosen the point, with the history's name.
-/// A bump counts from `highest` if the point has a lower revision.
+/// Like [`restore`], but records `choice`, the flags that selected the restore point, in the new store. If
+/// the revision is bumped, the bump starts from `highest` when that is above the restored revision.
 pub fn restore_chosen(
     history: &History,
     target: Target,
@@ -61,7 +62,8 @@ pub fn restore_chosen(
     Ok(restored)
 }
 
-/// Reads all objects that the restore of a point needs. Blocks. The output is as in [`restore`].
+/// Performs a dry run of [`restore`]: downloads and decodes everything that it needs, but writes nothing.
+/// Blocks.
 pub fn rehearse(history: &History, target: Target, runtime: &Handle) -> Result<Restored<Tables>> {
     history.restore(target, runtime, cause, |plan| {
         let mut point = Point::new(&history.repository, &history.name, &plan, runtime.clone());
@@ -82,25 +84,27 @@ fn cause(error: &Error) -> Option<&kvd_backup::Error> {
     }
 }
 
-/// A point that is read while it is restored.
+/// A point in time of the backup, which is downloaded page by page as it is restored or hashed.
 pub struct Point {
     history: String,
     choice: String,
-    /// The plan's pages for the first pass, which writes nothing, and for the second.
+    /// The first pass over the backup, which only finds compacted records. `pages` is the second pass.
     preview: Pages,
     pages: Pages,
-    /// Runs before each page, and fails if there is no memory for it.
+    /// Called for each page, so that a running member can abort the read when it is short of memory.
     check_memory: Box<dyn Fn() -> Result<()>>,
     runtime: Handle,
     revision: i64,
-    /// The tables and positions that have been read.
+    /// Accumulates the non-key tables and the position reached as the pages are read.
     pub replay: Replay,
-    /// The number of leases that keys have and the point's tables lack.
+    /// Number of leases that had to be recreated, because restored keys refer to them but the backup had no
+    /// record of them at this point.
     added_leases: usize,
 }
 
 impl Point {
-    /// Reads the segments of `plan`. `runtime` does the requests.
+    /// Prepares to read the backup segments listed in `plan`, using `runtime` for requests to the
+    /// destination.
     pub fn new(repository: &Repository, history: &str, plan: &Plan, runtime: Handle) -> Point {
         Point {
             history: history.to_owned(),
@@ -115,7 +119,8 @@ impl Point {
         }
     }
 
-    /// As [`Point::new`], within the memory of a serving member.
+    /// Like [`Point::new`], but limits its memory use so that it can run inside a member that is serving
+    /// clients.
     pub fn in_member(
         repository: &Repository,
         history: &str,
@@ -131,7 +136,7 @@ impl Point {
         }
     }
 
-    /// Reads the plan once. Returns the records of the point that are compacted.
+    /// Makes a first pass over the backup to find the records that were already compacted at this point.
     fn find_compacted(&mut self) -> Result<CompactedRecords> {
         let mut replay = self.replay.clone();
         let mut records = CompactedRecords::default();
@@ -149,15 +154,16 @@ impl Point {
         Ok(records)
     }
 
-    /// Reads the point as a restore does, but writes nothing. Returns the `HashKV` that its store would have,
-    /// or `None` if it is compacted at another revision than `own`, the member's hash.
+    /// Computes the `HashKV` that a store restored from this point would have, without writing anything.
+    /// Returns `None` if the result is not comparable with `own`, the member's hash, because the two are
+    /// compacted at different revisions.
     ///
-    /// Of the compacted records the hash counts the last put of each key. Without keys it counts those that
-    /// the compaction has left. In both cases it omits a key that the deciding revision has deleted and put
-    /// again.
+    /// Of the records up to the compacted revision, the hash includes each key's latest put if `own.has_keys`
+    /// is set, and otherwise those that survived the compaction. Either way, it omits a key that was deleted
+    /// and put again within the revision that decides this.
     pub fn hash(&mut self, own: HashKv) -> Result<Option<u32>> {
         let compacted = own.compact_revision;
-        // Without a compaction every record counts, so no memory is needed for each key.
+        // Without a compaction every record is hashed, so skip the first pass and its memory per key.
         let mut records =
             if compacted > 0 { self.find_compacted()? } else { CompactedRecords::default() };
         let deciding = if own.has_keys {
@@ -194,13 +200,15 @@ impl Point {
 
     fn warnings(&self) -> Vec<String> {
         let tables = self.replay.tables_of.map(|revision| {
-            format!("leases, users and roles are those of revision {revision}, the nearest that the backup has")
+            format!("leases, users and roles are those of revision {revision}, the closest one recorded in the backup")
         });
         let leases = (self.added_leases > 0).then(|| {
-            format!("leases that keys have and the backup lacks at this revision were granted again: {}", self.added_leases)
+            format!("leases that restored keys refer to were missing from the backup at this revision and were granted again: {}", self.added_leases)
         });
-        let keys = self.replay.tables.keys();
-        let alarms = keys
+        let alarms = self
+            .replay
+            .tables
+            .keys()
             .filter(|(table, _)| *table == Table::Alarm as u8)
             .filter_map(|(_, key)| AlarmMember::decode(key.clone()).ok())
             .map(|alarm| {
@@ -213,12 +221,13 @@ impl Point {
         tables.into_iter().chain(leases).chain(alarms).collect()
     }
 
-    /// Adds the entries of the tables that belong to a restored cluster.
+    /// Appends to `entries` the table entries that carry over to a restored cluster, such as leases and
+    /// users. Members, alarms and cluster settings are left out.
     fn add_tables(&self, copied: &mut Copied, entries: &mut Entries) -> Result<()> {
         for ((table, key), value) in &self.replay.tables {
             let table = Table::from_number(*table).ok_or_else(|| {
                 Error::Backup(format!(
-                    "the backup has table {table}, which this release does not know"
+                    "the backup contains table {table}, which this release does not know"
                 ))
             })?;
             let is_restored = match table {
@@ -241,12 +250,13 @@ impl Point {
         Ok(())
     }
 
-    /// Returns true for the key of the time of a restored revision.
+    /// Returns true if `key` stores the timestamp of a revision at or before the restore point.
     fn is_past_time(&self, key: &[u8]) -> bool {
         key.strip_prefix(TIME).is_some_and(|revision| revision <= &self.revision.to_be_bytes()[..])
     }
 
-    /// Adds those of `leases` that the tables lack, because their keys would never expire.
+    /// Recreates any of `leases` that are missing from the restored tables. Otherwise their keys would never
+    /// expire.
     fn add_leases(&mut self, leases: BTreeSet<i64>, entries: &mut Entries) {
         for id in leases {
             let key = (Table::Lease as u8, Bytes::copy_from_slice(&id.to_be_bytes()));
@@ -271,14 +281,12 @@ impl Source for &mut Point {
         let mut leases_by_key: HashMap<Vec<u8>, i64> = HashMap::new();
         let mut is_compacted = self.find_compacted()?.finish().into_iter();
         while let Some(page) = self.runtime.block_on(self.pages.next())? {
-            let records: Vec<_> = page
-                .into_iter()
-                .filter_map(|entry| self.replay.apply(entry))
-                .filter(|_| is_compacted.next() != Some(true))
-                .collect();
-            for (key, value) in records {
+            for (key, value) in page.into_iter().filter_map(|entry| self.replay.apply(entry)) {
+                if is_compacted.next() == Some(true) {
+                    continue;
+                }
                 let key = RevKey::decode(&key)?;
-                // The record of a deletion has no lease.
+                // A tombstone has lease 0, so deleted keys are removed from the map too.
                 match decode_pair(key, &value)? {
                     KeyValue { key, lease: 0, .. } => leases_by_key.remove(&key[..]),
                     KeyValue { key, lease, .. } => leases_by_key.insert(key.to_vec(), lease),

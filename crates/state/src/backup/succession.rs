@@ -1,14 +1,15 @@
-//! Chooses the history of a disaster recovery, and refuses flags that an earlier recovery has left behind.
+//! Chooses which backup history to restore after a disaster, and rejects restore flags left over from an
+//! earlier recovery.
 //!
-//! A restored store names its *ancestors*: the histories that it came from, each with the flags that chose
-//! the point. So each backup tells which histories it continues.
+//! A restored store records its *ancestors*: the histories that its data came from, each with the flags that
+//! selected the restore point. Every backup therefore shows which histories it continues.
 //!
-//! A restore has *passed over* the other histories that had ended by then. They stay, but are no candidates
-//! of later restores. That does not hold for the histories of another *owner*, which only share the
+//! A restore *passes over* the other histories that had ended by then. They are kept, but later restores do
+//! not consider them. This does not apply to the histories of another *owner*, which merely share the
 //! destination.
 //!
-//! A forced cluster replaces its parent only if it has all its revisions. Otherwise both have writes of their
-//! own, and the operator chooses.
+//! A cluster created by `--force-new-cluster` replaces its parent only if it has all of the parent's
+//! revisions. Otherwise each has writes that the other lacks, and the operator must choose.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -22,28 +23,30 @@ use kvd_mvcc::Table;
 use crate::apply::RESTORED_FROM;
 use crate::error::{Result, StartError};
 
-/// The facts about a history that decide the choice.
+/// What is known about one backup history, for deciding which history to restore.
 #[derive(Debug)]
 pub struct Summary {
     destination: Location,
-    /// The name of its folder.
+    /// The history's name, which is also its folder in the destination.
     pub name: String,
-    /// The `--backup-owner` of its cluster.
+    /// The `--backup-owner` of the cluster that wrote this history.
     pub owner: Option<String>,
-    /// The times of its oldest and its newest segment, by the clock of the destination.
+    /// When the oldest segment was uploaded, in Unix seconds by the destination's clock. `last_written` is
+    /// the same for the newest segment.
     first_written: i64,
     last_written: i64,
-    /// The newest revision.
+    /// The highest revision that was uploaded to this history.
     pub revision: i64,
-    /// True if the listing has a whole full backup.
+    /// True if the destination lists all objects of at least one full backup.
     pub has_full: bool,
     ancestors: HashMap<String, Bytes>,
-    /// The reason why no full backup can be read. The ancestors are unknown then.
+    /// Set to the reason if no full backup can be read, in which case `ancestors` is unknown.
     pub unreadable: Option<String>,
 }
 
 impl Summary {
-    /// Returns true if this history may have continued `other` after the time `since`.
+    /// Returns true if this history may hold writes that follow on from the history `other` after the time
+    /// `since`.
     pub fn may_continue(&self, other: &str, since: i64) -> bool {
         let is_successor = self.ancestors.contains_key(other) && self.last_written >= since;
         self.revision > 1 && (is_successor || self.first_written > since)
@@ -55,7 +58,8 @@ impl Summary {
 
     fn replaces(&self, old: &Summary) -> bool {
         let is_successor = match self.fork_from(old) {
-            // A restore after the fork has made the choice.
+            // The fork lacks some of `old`'s revisions, so it replaces `old` only if a later restore chose
+            // it.
             Some(fork) if fork.revision < old.revision => {
                 self.ancestors.iter().any(|(name, flags)| {
                     old.unreadable.is_none()
@@ -75,9 +79,8 @@ impl Summary {
             && (other.owner.is_none() || other.owner == self.owner)
     }
 
-    /// Reads the summary of a history, without its owner.
-    ///
-    /// Errors: the destination does not answer.
+    /// Reads the summary of the history `name`, leaving `owner` unset. Fails if the destination is
+    /// unreachable.
     pub async fn read(
         destination: &Location,
         repository: &Repository,
@@ -133,19 +136,20 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Returns the ancestors that the tables of a store name, each with its flags.
+/// Returns the backup histories that a store's data came from, as recorded in its tables. Each comes with the
+/// restore flags or the fork point.
 pub fn ancestors(tables: &Tables) -> HashMap<String, Bytes> {
-    let meta = tables.iter().filter(|((table, _), _)| *table == Table::Meta as u8);
-    meta.filter_map(|((_, key), choice)| {
-        let name = str::from_utf8(key.strip_prefix(RESTORED_FROM)?).ok()?;
-        Some((name.to_owned(), choice.clone()))
-    })
-    .collect()
+    tables
+        .iter()
+        .filter(|((table, _), _)| *table == Table::Meta as u8)
+        .filter_map(|((_, key), choice)| {
+            let name = str::from_utf8(key.strip_prefix(RESTORED_FROM)?).ok()?;
+            Some((name.to_owned(), choice.clone()))
+        })
+        .collect()
 }
 
-/// Reads the summaries of all histories in a destination.
-///
-/// Errors: the destination does not answer.
+/// Reads the summaries of all histories in a destination. Fails if the destination is unreachable.
 pub async fn summaries(destination: &Location, repository: &Repository) -> Result<Vec<Summary>> {
     let mut summaries = Vec::new();
     let names = repository.histories().await?;
@@ -159,25 +163,25 @@ pub async fn summaries(destination: &Location, repository: &Repository) -> Resul
     Ok(summaries)
 }
 
-/// Returns the histories that have keys and that no other one has replaced or passed over. A history that
-/// went on after the restore is neither.
+/// Returns the candidates for a restore: the histories that contain keys and that no later history has
+/// superseded. A history that was still written to after a restore remains a candidate.
 pub fn current(histories: &[Summary]) -> impl Iterator<Item = &Summary> {
     histories
         .iter()
         .filter(|old| old.revision > 1 && !histories.iter().any(|new| new.replaces(old)))
 }
 
-/// Returns the only one of the [`current`] histories, or `None` if there are several.
+/// Returns the name of the [`current`] history, or `None` unless there is exactly one.
 pub fn newest(histories: &[Summary]) -> Option<&str> {
     let mut current = current(histories);
-    let only = current.next().filter(|_| current.next().is_none())?;
-    Some(&only.name)
+    let only = current.next()?;
+    current.next().is_none().then_some(&only.name)
 }
 
-/// Returns the history of a forced cluster that has replaced all others, which are its parents. Returns
-/// `None` if there is no such history, or no other one.
+/// Returns the history that was forked by `--force-new-cluster` from all other histories in the destination
+/// and has superseded them. Returns `None` if there is no such history, or only one history.
 ///
-/// Errors: the destination does not answer.
+/// Fails if the destination is unreachable.
 pub fn forced_successor<'a>(
     destination: &'a Location,
     repository: &'a Repository,
@@ -195,9 +199,10 @@ pub fn forced_successor<'a>(
     })
 }
 
-/// Returns the history that an installation continues, of its `own`. Returns `None` if none has any data.
+/// Chooses which of `own`, the histories of one `--backup-owner`, to restore. Returns `None` if none has
+/// data.
 ///
-/// Errors: [`StartError::Config`] if several have keys, and none has replaced the others.
+/// Fails if several contain keys and none has superseded the others.
 pub fn choose_own(own: &[Summary]) -> Result<Option<&str>> {
     if own.iter().all(|history| history.revision <= 1) {
         // A history without keys may have users.
@@ -214,10 +219,9 @@ pub fn choose_own(own: &[Summary]) -> Result<Option<&str>> {
     })
 }
 
-/// Checks that no unreadable history has begun after the chosen one, because the flags in `choice` may have
-/// made it. Flags that name the time of its beginning have not.
-///
-/// Errors: [`StartError::Config`], which names those flags.
+/// Fails if an unreadable history began after the `chosen` one ended. It may have been restored with the same
+/// flags, `choice`, and repeating that restore would discard its writes. Flags that name the time at which it
+/// began are accepted, and the error suggests them.
 pub fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> Result<()> {
     // The restore itself reports a chosen history that cannot be read.
     let older =
@@ -246,16 +250,17 @@ pub fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> R
     )).into())
 }
 
-/// Checks that the flags in `choice` have not made one of `histories` already. They would lose its changes.
-///
-/// Errors: [`StartError::Config`], which names the flags of the newest state.
+/// Fails if the restore flags in `choice` have already produced one of `histories`, because restoring with
+/// them again would discard that history's writes. The error suggests the flags for the newest state.
 pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Result<()> {
-    let written = histories.iter().find(|history| history.name == chosen);
-    let written = written.map_or(0, |history| history.last_written);
+    let written = histories
+        .iter()
+        .find(|history| history.name == chosen)
+        .map_or(0, |history| history.last_written);
     let continues = |history: &&Summary| {
         history.ancestors.contains_key(chosen) && history.last_written >= written
     };
-    let made = histories.iter().filter(|history| {
+    let successors = histories.iter().filter(|history| {
         if history.name == chosen {
             !choice.is_empty() && history.ancestors.values().any(|flags| flags == choice)
         } else {
@@ -263,7 +268,7 @@ pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Res
         }
     });
     let Some(Summary { destination, name, revision, last_written, .. }) =
-        made.max_by_key(|history| history.last_written)
+        successors.max_by_key(|history| history.last_written)
     else {
         if let Some(newer) = histories.iter().rfind(continues) {
             tracing::warn!(chosen, newer = newer.name, "a newer history continues the chosen one");
@@ -276,7 +281,7 @@ pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Res
         "another ".to_owned()
     };
     Err(StartError::Config(format!(
-        "these flags have restored a cluster before, which went on to revision {revision} of {}. For that \
+        "these flags have restored a cluster before, which then reached revision {revision} at {}. For that \
          state, replace all --restore flags with `--restore-from={destination} --restore-history={name}`. \
          To discard its changes, choose the older state with {flags}--restore-at or --restore-revision",
         time(*last_written)

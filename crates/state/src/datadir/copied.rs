@@ -1,8 +1,8 @@
 //! Starts a single member from files that were copied while it ran.
 //!
-//! Its log [ends early](kvd_raft::wal::Error::EndsEarly), so it starts as a forced cluster does. The file
-//! `member/copied` exists until then, because the repaired log would not tell a start after a crash to leave
-//! the history of the backup.
+//! Such a copy has a log that [ends early](kvd_raft::wal::Error::EndsEarly), so the member starts as with
+//! `--force-new-cluster`. The file `member/copied` exists until that start has completed. Without it, a start
+//! after a crash would find an intact log and wrongly continue the old backup history.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,14 +25,13 @@ fn path(config: &Config) -> PathBuf {
     config.member_dir().join("copied")
 }
 
-/// Returns true between [`accept`] and [`finish`].
+/// Returns true if a start from copied files has been [accepted](accept) but has not [finished](finish) yet.
 pub fn is_pending(config: &Config) -> bool {
     path(config).exists()
 }
 
-/// Checks that the backup has nothing after the entry `last_index`, if it can be read.
-///
-/// Errors: [`StartError::Unrepairable`] with both ways to go on.
+/// Fails with [`StartError::Unrepairable`] if the backup contains writes after `last_index`, which starting
+/// from the copied files would lose. Only warns if the backup cannot be read.
 pub async fn check_backup(
     config: &Config,
     store: &Store,
@@ -45,11 +44,16 @@ pub async fn check_backup(
     }
     let listed = tokio::time::timeout(BACKUP_WAIT, Catalog::read(repository, &history)).await;
     let Ok(Ok(catalog)) = listed else {
-        tracing::warn!(%url, history, "the backup cannot be read, and may have later writes than this member");
+        tracing::warn!(%url, history, "the backup cannot be read, and may contain writes that this member lacks");
         return Ok(());
     };
-    let later = catalog.segments().iter().filter(|it| LogIndex(it.segment.index) > last_index);
-    let Some(revision) = later.map(|it| it.segment.revision).max() else {
+    let Some(revision) = catalog
+        .segments()
+        .iter()
+        .filter(|it| LogIndex(it.segment.index) > last_index)
+        .map(|it| it.segment.revision)
+        .max()
+    else {
         return Ok(());
     };
     Err(StartError::Unrepairable(format!(
@@ -62,9 +66,7 @@ pub async fn check_backup(
     )).into())
 }
 
-/// Lets the next open go on without the lost writes.
-///
-/// Errors: [`Error::Io`].
+/// Durably records the decision to start from the copied files, accepting that some writes may be lost.
 pub fn accept(config: &Config) -> Result<()> {
     tracing::warn!(
         "the files of this member were most likely copied while it ran: it starts as with \
@@ -74,9 +76,7 @@ pub fn accept(config: &Config) -> Result<()> {
     identity::write_durably(&path(config), b"")
 }
 
-/// Records that the member has started.
-///
-/// Errors: [`Error::Io`].
+/// Removes the marker that [`accept`] wrote, once the member has started from the copied files.
 pub fn finish(config: &Config) -> Result<()> {
     let path = path(config);
     match std::fs::remove_file(&path) {

@@ -1,8 +1,8 @@
 //! Records damage in the data directory, so that it outlives the process.
 //!
-//! - `member/damaged` exists from a finding until the member has started with a whole store. It has the
-//!   finding, and the number of repairs that have failed.
-//! - `member/checks` has the last scrub, the last finding, the last repair, and their numbers.
+//! - `member/damaged` exists from the moment damage is found until the member starts with an intact store. It
+//!   contains the damage and the number of repair attempts.
+//! - `member/checks` records the last scrub, damage and repair, and counts the damage found and the repairs.
 
 use std::fmt;
 use std::fs::File;
@@ -19,17 +19,17 @@ use crate::error::{Error, Result, StartError};
 
 const MARKER: &str = "damaged";
 
-/// The kind of a finding.
+/// Which part of the member's data is damaged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DamageKind {
-    /// A check of the store has failed.
+    /// The store has failed an integrity check.
     #[default]
     Store,
     /// The store differs from that of the majority.
     Minority,
-    /// A check of the write-ahead log has failed.
+    /// The write-ahead log has failed an integrity check.
     Log,
-    /// A small file differs from its copy.
+    /// A small file, such as `identity`, is unreadable or differs from its copy in `member/spare`.
     File,
 }
 
@@ -44,33 +44,32 @@ impl fmt::Display for DamageKind {
     }
 }
 
-/// A finding.
+/// Damage that was found in this member's data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Damage {
-    /// The damaged part.
     pub kind: DamageKind,
-    /// The failed check. It may name users and roles.
+    /// A description of the failed check. It may contain user and role names.
     pub detail: String,
-    /// The last entry that the log no longer has, if that is known. A new store must have it.
+    /// The last index that was purged from the log, or 0 if unknown. A replacement store must include it.
     pub purged_index: u64,
-    /// True if a read or a checksum has failed, so that another check of the files may pass.
+    /// True if a read or a checksum failed. Such a fault can be transient, so a second check may pass.
     #[serde(default)]
     pub is_of_read: bool,
 }
 
 impl Damage {
-    /// Describes a finding.
     pub fn new(kind: DamageKind, detail: impl fmt::Display) -> Damage {
         Damage { kind, detail: detail.to_string(), purged_index: 0, is_of_read: false }
     }
 
-    /// Returns the finding that `error` of the store shows, if it is one.
+    /// Returns the damage that a store error indicates, or `None` if the error is not about corruption.
     pub fn of_store(error: &kvd_mvcc::Error) -> Option<Damage> {
         let is_damage = matches!(error, kvd_mvcc::Error::Corrupt { .. });
         is_damage.then(|| Damage { is_of_read: true, ..Damage::new(DamageKind::Store, error) })
     }
 
-    /// Returns the finding that `error` shows, if it is one.
+    /// Returns the damage that `error` indicates: a corrupt store, or one that lacks entries already purged
+    /// from the log. Returns `None` for other errors.
     pub fn of(error: &Error) -> Option<Damage> {
         match error {
             Error::Store(error) => Damage::of_store(error),
@@ -88,52 +87,51 @@ impl fmt::Display for Damage {
     }
 }
 
-/// The content of `member/damaged`.
+/// The contents of `member/damaged`, the file that tells the next start to repair the store.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Marker {
-    /// The finding.
     pub damage: Damage,
-    /// Number of new stores that were written since the finding.
+    /// Number of replacement stores written since the damage was found.
     pub repairs: u32,
-    /// True if the last of them has replaced the damaged one, and has failed no check.
+    /// True if the latest replacement store is in place and has not failed any check.
     pub is_replaced: bool,
 }
 
 impl Marker {
-    /// Returns the path of the marker.
     pub fn path(config: &Config) -> PathBuf {
         config.member_dir().join(MARKER)
     }
 
-    /// Returns the marker, or `None` if there is none.
+    /// Reads the damage marker, or returns `None` if there is none. An unreadable marker still counts as
+    /// damage.
     pub fn load(member_dir: &Path) -> Option<Marker> {
         let path = member_dir.join(MARKER);
         path.exists().then(|| sealed::load(&path).unwrap_or_default())
     }
 
-    /// Errors: [`Error::Io`].
+    /// Durably writes the marker. Fails on an I/O error.
     pub fn save(&self, config: &Config) -> Result<()> {
         sealed::save(&Marker::path(config), self)
     }
 }
 
-/// The content of `member/checks`. Times are seconds since 1970.
+/// The member's history of integrity checks and repairs, kept in `member/checks`. Times are Unix seconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Checks {
-    /// The end of the last scrub.
+    /// When the last scrub, which verifies all stored data, finished.
     pub last_scrub: Option<i64>,
-    /// Number of findings.
+    /// How many times damage has been found.
     pub findings: u64,
-    /// The time and kind of the last one.
+    /// When damage was last found, and its kind.
     pub last_finding: Option<(i64, DamageKind)>,
-    /// Number of repairs.
+    /// How many times the member has replaced its damaged store.
     pub repairs: u64,
-    /// The time of the last one.
+    /// When the member last replaced its damaged store.
     pub last_repair: Option<i64>,
-    /// Number of starts after a finding since the last comparison that agreed.
+    /// Number of starts after damage since this member's data last matched that of the other members.
     #[serde(default)]
     pub unconfirmed_repairs: u32,
-    /// The last start from a [copy of a running member](super::copied).
+    /// When the member last started from [files that were copied while it ran](super::copied).
     pub started_from_copy: Option<i64>,
 }
 
@@ -142,15 +140,15 @@ impl Checks {
         config.member_dir().join("checks")
     }
 
-    /// Reads the file. One that is missing or damaged counts as empty.
+    /// Reads `member/checks`. A missing or damaged file is treated as empty.
     pub fn load(config: &Config) -> Checks {
         sealed::load(&Checks::path(config)).unwrap_or_default()
     }
 
-    /// Changes the file, and returns its new content. `change` gets the time. A failure is logged, because
-    /// the file only informs.
+    /// Updates `member/checks` and returns the new contents. `change` receives the current Unix time. A write
+    /// error is only logged, because the file is informational.
     pub fn update(config: &Config, change: impl FnOnce(&mut Checks, i64)) -> Checks {
-        // Several tasks change the file.
+        // Lock the directory, because several tasks update the file.
         let _lock = File::open(config.member_dir()).and_then(|dir| dir.lock().map(|()| dir));
         let mut checks = Checks::load(config);
         change(&mut checks, unix_seconds());
@@ -161,19 +159,19 @@ impl Checks {
     }
 }
 
-/// The moment at which a member has found damage.
+/// When the member found the damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// The next start will find it again.
+    /// During startup, so the next start will find it again.
     AtStart,
-    /// The member may be able to start, and to serve until it reads the same data.
+    /// While serving, so the member may be able to restart and serve until it reads the same data again.
     WhileServing,
 }
 
-/// Logs and records a finding, so that the next start repairs the member. `has_whole_log` tells if the log
-/// could rebuild the store.
+/// Logs and records damage, so that the next start repairs the member. `has_whole_log` reports whether the
+/// store could be rebuilt from the log alone.
 ///
-/// Errors: [`StartError::Unrepairable`] if no other member can help; [`Error::Io`].
+/// Fails with [`StartError::Unrepairable`] if no other member can supply the data, or on an I/O error.
 pub fn record(
     config: &Config,
     damage: &Damage,
@@ -182,7 +180,7 @@ pub fn record(
 ) -> Result<()> {
     tracing::error!(%damage, "found damage: this member stops serving");
     if damage.kind == DamageKind::Log {
-        // The next start finds it again, and counts it.
+        // No marker is needed: the next start finds the damage when it opens the log, and counts it then.
         return Ok(());
     }
     count_finding(config, damage.kind);
@@ -214,12 +212,12 @@ pub fn record(
     marker.save(config)
 }
 
-/// Returns true if a log has all entries since the cluster began.
+/// Returns true if the log contains every entry since the cluster was created.
 pub fn is_whole(log: &wal::Inspection) -> bool {
     log.purged.is_none() && log.entries > 0
 }
 
-/// Returns true if the log of a member that does not run [is whole](is_whole).
+/// Returns true if the log on disk [is complete](is_whole). The member must not be running.
 pub fn has_whole_log(config: &Config) -> bool {
     let Ok(Some(identity)) = identity::load(&config.data_dir) else {
         return false;
@@ -233,7 +231,7 @@ pub fn has_whole_log(config: &Config) -> bool {
     log.is_ok_and(|log| is_whole(&log))
 }
 
-/// Counts a finding.
+/// Records in `member/checks` that damage of this kind was just found.
 pub fn count_finding(config: &Config, kind: DamageKind) {
     Checks::update(config, |checks, now| {
         checks.findings += 1;
@@ -241,12 +239,11 @@ pub fn count_finding(config: &Config, kind: DamageKind) {
     });
 }
 
-/// Writes the small files again that differ from their [copies](spare).
-///
-/// Errors: [`Error::Io`].
+/// Rewrites any small file, such as `identity`, that differs from its [spare copy](spare).
 pub fn restore_files(config: &Config) -> Result<()> {
     if let Some(path) = spare::unreadable(&config.member_dir()) {
-        // It stays until the member has started. The read error may pass, and a repair needs its URLs.
+        // Keep the file until the member has started: the read error may be transient, and a repair needs the
+        // peer URLs in it.
         tracing::warn!(path = %path.display(), "replacing a damaged file");
         count_finding(config, DamageKind::File);
     }
@@ -258,10 +255,9 @@ pub fn restore_files(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Returns the finding for which the store in `member_dir` must be replaced, if there is one.
+/// Returns the recorded damage if the store in `member_dir` still has to be replaced.
 pub fn unrepaired(member_dir: &Path) -> Option<Damage> {
-    let marker = Marker::load(member_dir).filter(|marker| !marker.is_replaced);
-    marker.map(|marker| marker.damage)
+    Marker::load(member_dir).filter(|marker| !marker.is_replaced).map(|marker| marker.damage)
 }
 
 /// Returns true if the member knows others that may have a copy of its store.
@@ -271,9 +267,7 @@ pub fn can_be_repaired(config: &Config) -> bool {
         && !spare::peers(config).is_empty()
 }
 
-/// Removes the marker of a member that has started, and counts its repair.
-///
-/// Errors: [`Error::Io`].
+/// Removes the damage marker after a successful start, and counts the repair if the store was replaced.
 pub fn record_start(config: &Config) -> Result<()> {
     let Some(marker) = Marker::load(&config.member_dir()) else {
         return Ok(());

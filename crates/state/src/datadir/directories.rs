@@ -1,7 +1,7 @@
 //! Creates the directories of a new member durably.
 //!
-//! The name of a directory is durable once the directory *above* it was synced. If only the content
-//! was synced, a power cut can remove the directory with everything in it.
+//! A new directory is durable only once its *parent* has been synced. If only its contents were synced, a
+//! power failure can remove the directory with everything in it.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,17 +15,17 @@ use crate::config::Config;
 use crate::datadir::{identity, remedies};
 use crate::error::{Error, Result, StartError};
 
-/// Mode of the directories. Other users must not read keys and values.
+/// Only the owner may access the directories, because other users must not read keys and values.
 const MODE: u32 = 0o700;
 
 /// Creates the directories of a member. Makes them durable if the member is new.
 ///
-/// Errors: [`Error::Io`]; [`StartError::Identity`] if a new member finds the data of an etcd.
+/// Fails on an I/O error, or if a new member finds etcd's data in its directory.
 pub fn prepare(config: &Config) -> Result<()> {
     let member_dir = config.member_dir();
     let is_new = !identity::path(config).exists();
     if is_new {
-        refuse_etcds(config)?;
+        refuse_etcd_data(config)?;
         return create_durably(&[&config.data_dir, &member_dir, &config.wal_path()]);
     }
     let database = member_dir.join("snap").join("db");
@@ -37,14 +37,14 @@ pub fn prepare(config: &Config) -> Result<()> {
             remedies::stray_snapshot(config)
         );
     }
-    // If the log's directory is missing, its disk may not be mounted.
+    // Do not create the log's directory: if it is missing, its disk may not be mounted.
     create(&[&config.data_dir, &member_dir])
 }
 
 /// Creates `dirs` and missing directories above them, with mode 0700. As in etcd, warns if one
 /// exists with another mode (`fileutil.CheckDirPermission`).
 ///
-/// Errors: [`Error::Io`].
+/// Fails on an I/O error.
 pub fn create(dirs: &[&Path]) -> Result<()> {
     for dir in dirs {
         let at = |source| Error::Io { path: dir.to_path_buf(), source: explain(dir, source) };
@@ -67,7 +67,7 @@ pub fn create(dirs: &[&Path]) -> Result<()> {
 /// Calls [`create`], and syncs all directories above `dirs`. It does so even if they exist, because an
 /// earlier start may have been interrupted before the sync.
 ///
-/// Errors: [`Error::Io`].
+/// Fails on an I/O error.
 pub fn create_durably(dirs: &[&Path]) -> Result<()> {
     create(dirs)?;
     for dir in dirs {
@@ -81,7 +81,7 @@ pub fn create_durably(dirs: &[&Path]) -> Result<()> {
 
 /// Removes a directory with its content, if it exists.
 ///
-/// Errors: [`Error::Io`].
+/// Fails on an I/O error.
 pub fn remove(dir: &Path) -> Result<()> {
     if !dir.exists() {
         return Ok(());
@@ -89,7 +89,7 @@ pub fn remove(dir: &Path) -> Result<()> {
     fs::remove_dir_all(dir).map_err(|source| Error::Io { path: dir.to_owned(), source })
 }
 
-/// Errors: this user may not write in `dir`. Other obstacles are reported by the write that meets them.
+/// Fails if this user lacks permission to write in `dir`. Other problems surface at the first write.
 fn check_access(dir: &Path) -> io::Result<()> {
     match rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK) {
         Err(error) if error == Errno::ACCESS => Err(error.into()),
@@ -97,8 +97,9 @@ fn check_access(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Adds the two users and the way out to a refused permission. An image that ran as root leaves
-/// directories that kvd's image, which runs as another user, cannot write.
+/// Extends a "permission denied" error with the process's user, the directory's owner and a remedy. This
+/// commonly happens when a container that ran as root left directories that kvd's non-root image cannot
+/// write.
 pub fn explain(path: &Path, error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::PermissionDenied {
         return error;
@@ -119,11 +120,9 @@ pub fn explain(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), text)
 }
 
-/// Refuses to create a new member in the data directory of an etcd. The member would start empty
-/// although the directory holds data.
-///
-/// Errors: [`StartError::Identity`].
-fn refuse_etcds(config: &Config) -> Result<()> {
+/// Fails if the new member's data directory contains etcd's database. The member would otherwise start empty,
+/// although the operator expects it to have data.
+fn refuse_etcd_data(config: &Config) -> Result<()> {
     let database = config.member_dir().join("snap").join("db");
     if !database.exists() {
         return Ok(());

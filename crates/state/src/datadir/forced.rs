@@ -1,11 +1,11 @@
-//! Makes `--force-new-cluster` act once.
+//! Makes `--force-new-cluster` take effect only once.
 //!
-//! A flag that is left in a config file would expel the members that were added since, and lose their
-//! writes. So the empty file `member/forced` records that the flag has acted. A start without the flag
-//! removes it.
+//! If the flag were left in a config file, every restart would expel the members added since and lose their
+//! writes. The empty file `member/forced` therefore records that the flag has taken effect. A start without
+//! the flag removes that file.
 //!
-//! Version 0.1.0 wrote no such file. The file `member/armed` records that a later version has run without the
-//! flag. If neither file exists, the flag acts only if the cluster needs it.
+//! Version 0.1.0 did not write it, so a second file, `member/armed`, records that a later version has run
+//! without the flag. If neither file exists, the flag takes effect only if the cluster has no quorum.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -21,7 +21,7 @@ use super::{directories, identity};
 use crate::config::Config;
 use crate::error::{Error, Result};
 
-/// Time for a connection to another member.
+/// Timeout for connecting to another member, to find out whether it is running.
 const DIAL_WAIT: Duration = Duration::from_secs(2);
 
 fn armed_path(config: &Config) -> PathBuf {
@@ -32,9 +32,8 @@ fn path(config: &Config) -> PathBuf {
     config.member_dir().join("forced")
 }
 
-/// Clears `force_new_cluster` if it has acted. Arms it again if it is not set.
-///
-/// Errors: [`Error::Io`].
+/// Ignores `force_new_cluster` if it already took effect at an earlier start. If the flag is not set, removes
+/// the record of that, so that the flag works again next time.
 pub fn resolve(config: &mut Config) -> Result<()> {
     let path = path(config);
     let failed = |source| Error::Io { path: path.clone(), source };
@@ -57,10 +56,8 @@ pub fn resolve(config: &mut Config) -> Result<()> {
     Ok(())
 }
 
-/// Clears `force_new_cluster` for a member without data that joins a cluster. The flag counts as having
-/// acted, because it would expel the other members at the next start.
-///
-/// Errors: [`Error::Io`].
+/// Ignores `force_new_cluster` on a member that has no data and is joining a cluster. The flag is recorded as
+/// used, because it would otherwise expel the other members at the next start.
 pub fn waive(config: &mut Config) -> Result<()> {
     if !config.force_new_cluster {
         return Ok(());
@@ -74,48 +71,41 @@ pub fn waive(config: &mut Config) -> Result<()> {
     Ok(())
 }
 
-/// Returns true if `force_new_cluster` is set and has not acted.
+/// Returns true if `force_new_cluster` is set and has not taken effect yet.
 pub(super) fn is_pending(config: &Config) -> bool {
     config.force_new_cluster && !path(config).exists()
 }
 
-/// Records that `force_new_cluster` has acted, if it is set. Must be called after the member has started and
-/// before others can join it.
-///
-/// Errors: [`Error::Io`].
+/// Records on disk whether this start used `force_new_cluster`. Must be called after the member has started,
+/// and before other members can join it.
 pub fn record(config: &Config) -> Result<()> {
-    match config.force_new_cluster {
-        true => {
-            identity::write_durably(&path(config), b"")?;
-            // If that file is lost, the flag must not act again without need.
-            let path = armed_path(config);
-            match fs::remove_file(&path) {
-                Err(source) if source.kind() != ErrorKind::NotFound => {
-                    Err(Error::Io { path, source })
-                }
-                _ => identity::sync_parent(&path),
-            }
-        }
-        false if path(config).exists() || armed_path(config).exists() => Ok(()),
-        false => {
-            // A full disk must not prevent a start.
-            if let Err(error) = identity::write_durably(&armed_path(config), b"") {
-                tracing::warn!(%error, "cannot record that this start had no --force-new-cluster");
-            }
-            Ok(())
-        }
+    if config.force_new_cluster {
+        identity::write_durably(&path(config), b"")?;
+        // Remove `armed`, so that losing `forced` cannot make the flag act again on a healthy cluster.
+        let path = armed_path(config);
+        return match fs::remove_file(&path) {
+            Err(source) if source.kind() != ErrorKind::NotFound => Err(Error::Io { path, source }),
+            _ => identity::sync_parent(&path),
+        };
     }
+    // Only warn, because a full disk must not prevent a start.
+    if !path(config).exists()
+        && !armed_path(config).exists()
+        && let Err(error) = identity::write_durably(&armed_path(config), b"")
+    {
+        tracing::warn!(%error, "cannot record that this start had no --force-new-cluster");
+    }
+    Ok(())
 }
 
-/// Clears `force_new_cluster` if it may have acted without a record, and enough of the `members` run
-/// that the cluster has a quorum with this one.
-///
-/// Errors: [`Error::Io`].
+/// Ignores `force_new_cluster` if version 0.1.0, which kept no record, may already have acted on it, and
+/// enough of `members` are reachable to form a quorum with this one.
 pub async fn resolve_unrecorded(config: &mut Config, members: &[Member]) -> Result<()> {
     let voters = members.iter().filter(|member| !member.is_learner);
     let (this, others): (Vec<&Member>, Vec<&Member>) = voters
         .partition(|member| member.peer_ur_ls.iter().any(|url| config.peer_urls.contains(url)));
-    // A copy of the data at another address must become a cluster of its own.
+    // If no voter has this member's URLs, the data was copied to another address and must form its own
+    // cluster.
     if !config.force_new_cluster || armed_path(config).exists() || this.is_empty() {
         return Ok(());
     }

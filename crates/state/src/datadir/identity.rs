@@ -1,8 +1,8 @@
 //! The identity of this member: its own ID, the ID of its cluster and the token.
 //!
-//! On the first start the IDs are computed like in etcd, as hashes of URLs and token. So the first
-//! members of a cluster agree on them without a message. The file `member/identity` keeps them, and
-//! later changes of flags or URLs do not affect them.
+//! On the first start, the IDs are computed as in etcd, by hashing the URLs and the token, so the founding
+//! members agree on them without communicating. They are saved in `member/identity`, and later changes to
+//! flags or URLs do not affect them.
 //!
 //! ```text
 //! kvd-identity 1
@@ -12,8 +12,8 @@
 //! peer=http://10.0.0.7:2380
 //! ```
 //!
-//! A member that joined a running cluster has a line `peer` for each peer URL of the others. Until
-//! it has applied its first entry, it asks these if it is still a member.
+//! A member that joined a running cluster has a `peer` line for each peer URL of the other members. Until it
+//! has applied its first entry, it asks those peers whether it is still a member.
 //!
 //! Source: etcd `server/etcdserver/api/membership/{member,cluster}.go`.
 
@@ -36,41 +36,37 @@ const HEADER: &str = "kvd-identity 1";
 /// Content of the file `removed` after a removal from the cluster.
 const REMOVED: &str = "This member has been permanently removed from its cluster.\n";
 
-/// First words of the same file if the data is an older copy.
+/// How the file `removed` begins if the member was excluded because its data had gone back in time.
 const OUTDATED: &str = "the data of this member is an older copy, or its disk lost what was synced";
 
-/// The IDs of a member and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster's ID.
     pub cluster_id: u64,
-    /// The member's ID.
     pub member_id: MemberId,
-    /// The token of the cluster.
+    /// The `--initial-cluster-token` that the cluster was created with.
     pub token: String,
-    /// The peer URLs of the other members when this one joined. Empty for a first member.
+    /// The peer URLs of the other members when this one joined. Empty for a founding member.
     pub peers: Vec<String>,
 }
 
 impl Identity {
-    /// Returns true if the cluster was started with `token`. A cluster from auto mode has a suffix
-    /// after `#`, which is ignored.
+    /// Returns true if the cluster was created with `token`, ignoring the `#` suffix that auto mode appends.
     pub fn has_token(&self, token: &str) -> bool {
         let rest = self.token.strip_prefix(token);
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('#'))
     }
 }
 
-/// The identity, and the first members if this start founds the cluster.
+/// A starting member's identity, and the founding members if this start creates the cluster.
 #[derive(Debug)]
 pub struct Resolved {
-    /// The identity.
     pub identity: Identity,
-    /// The members of a new cluster. `None` if this member belongs to one.
+    /// The founding members of a new cluster. `None` if this member already belongs to a cluster or is
+    /// joining one.
     pub bootstrap: Option<Vec<Member>>,
 }
 
-/// Computes the ID of a first member: the first 8 bytes of the SHA-1 of its sorted peer URLs and
+/// Computes a founding member's ID as etcd does: the first 8 bytes of the SHA-1 of its sorted peer URLs and
 /// the token.
 pub fn member_id(peer_urls: &[String], token: &str) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
@@ -83,23 +79,21 @@ pub fn member_id(peer_urls: &[String], token: &str) -> MemberId {
     MemberId(first_8_bytes(&hash.finalize()))
 }
 
-/// Returns 16 random bytes.
-///
-/// Errors: the system has no random numbers.
+/// Returns 16 random bytes. Fails if the system's random number generator does.
 pub fn random() -> std::io::Result<[u8; 16]> {
     let mut bytes = [0; 16];
     let random = aws_lc_rs::rand::SystemRandom::new();
     aws_lc_rs::rand::SecureRandom::fill(&random, &mut bytes)
-        .map_err(|_| std::io::Error::other("the system has no random numbers"))?;
+        .map_err(|_| std::io::Error::other("the system's random number generator failed"))?;
     Ok(bytes)
 }
 
-/// Returns the token of a cluster from auto mode: `token` and a hash of its founders' disks. It
-/// gives two clusters with the same names and URLs different IDs.
+/// Derives the cluster token for auto mode by appending a hash of the founders' names, URLs and disk nonces.
+/// Two clusters with the same names and URLs thus get different IDs.
 pub fn founders_token(token: &str, founders: &[Founder]) -> String {
     let mut hash = Sha1::new();
     for founder in founders {
-        // The length before each text makes the hashes of different lists differ.
+        // Prefix each string with its length, so that different lists cannot produce the same input.
         let urls = founder.peer_urls.iter();
         for text in [&founder.name, &founder.nonce].into_iter().chain(urls) {
             hash.update((text.len() as u64).to_be_bytes());
@@ -109,8 +103,7 @@ pub fn founders_token(token: &str, founders: &[Founder]) -> String {
     format!("{token}#{:016x}", first_8_bytes(&hash.finalize()))
 }
 
-/// Computes the ID of a cluster: the first 8 bytes of the SHA-1 of the sorted IDs of its first
-/// members.
+/// Computes a cluster's ID as etcd does: the first 8 bytes of the SHA-1 of its founding members' sorted IDs.
 pub fn cluster_id(members: &[Member]) -> u64 {
     let mut ids: Vec<u64> = members.iter().map(|member| member.id.0).collect();
     ids.sort_unstable();
@@ -121,8 +114,8 @@ pub fn cluster_id(members: &[Member]) -> u64 {
     first_8_bytes(&hash.finalize())
 }
 
-/// Computes the ID of the cluster that begins with these members: peer URLs by name. `None` if two of
-/// them have the same ID.
+/// Computes the ID of a cluster founded by `cluster`, which maps member names to peer URLs. Returns `None` if
+/// two members would have the same ID.
 pub fn first_cluster_id(cluster: &BTreeMap<String, Vec<String>>, token: &str) -> Option<u64> {
     let members = first_members(cluster, token).ok()?;
     Some(cluster_id(&members))
@@ -132,31 +125,29 @@ pub(super) fn first_8_bytes(digest: &[u8]) -> u64 {
     digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
 
-/// Returns the path of the identity file.
 pub fn path(config: &Config) -> PathBuf {
     config.member_dir().join("identity")
 }
 
 /// Reads the identity of the member in `data_dir`. Returns `None` if there is no member.
 ///
-/// Errors: [`StartError::Identity`] if the file is damaged; [`Error::Io`].
+/// Fails with [`StartError::Identity`] if the file is damaged, or on an I/O error.
 pub fn load(data_dir: &Path) -> Result<Option<Identity>> {
     read(&data_dir.join("member").join("identity"))
 }
 
 /// Reads the stored identity. Computes and stores it if the data directory is new.
 ///
-/// `is_blank` means that the store has never applied an entry. The first start may then have ended
-/// before the log began, so the first members are returned again. The log ignores them if it has
-/// begun.
+/// `is_blank` means that the store has never applied an entry. The first start may then have crashed before
+/// it wrote the log, so the founding members are returned again. Raft ignores them if the log is not empty.
 ///
-/// Errors: [`StartError::Identity`] if the file is damaged or the member was removed; [`StartError::Config`]
-/// if the first members are invalid.
+/// Fails with [`StartError::Identity`] if the file is damaged or the member was removed, and with
+/// [`StartError::Config`] if the first members are invalid.
 pub fn resolve(config: &Config, is_blank: bool) -> Result<Resolved> {
     let path = path(config);
     refuse_removed(config)?;
     if let Some(identity) = read(&path)? {
-        // An earlier start may have ended before it synced the directory.
+        // An earlier start may have crashed before it synced the directory.
         sync_parent(&path)?;
         if config.token_is_explicit && !identity.has_token(&config.initial_cluster_token) {
             // As in etcd, only a first start uses the flag.
@@ -197,22 +188,19 @@ fn removed_path(config: &Config) -> PathBuf {
     config.member_dir().join("removed")
 }
 
-/// Marks the data of a removed member. Later starts refuse it.
-///
-/// Errors: [`Error::Io`].
+/// Marks the data directory as belonging to a removed member, so that later starts refuse to use it.
 pub fn mark_removed(config: &Config) -> Result<()> {
     mark_unusable(config, REMOVED)
 }
 
-/// Marks the data as unusable, with the reason. Later starts refuse it. In auto mode they set it
-/// aside, like that of a removed member.
-///
-/// Errors: [`Error::Io`].
+/// Marks the data directory as unusable for the reason `why`. Later starts refuse to use it, or in auto mode
+/// move it aside, as they do after a removal.
 pub fn mark_unusable(config: &Config, why: &str) -> Result<()> {
     write_durably(&removed_path(config), why.as_bytes())
 }
 
-/// Describes that the data is an older copy and lacks `lost`, with the steps to replace the member.
+/// Builds the error message for a member whose data is an older copy. `lost` describes what is missing, and
+/// the message explains how to replace the member.
 pub fn outdated(config: &Config, member_id: MemberId, lost: &str) -> String {
     let remedy = if config.rejoins_by_itself {
         "at its next start the member sets this data aside and joins the cluster again".to_owned()
@@ -256,9 +244,8 @@ fn refuse_removed(config: &Config) -> Result<()> {
     Err(StartError::Identity { path, what }.into())
 }
 
-/// Refuses data if the member's name and URLs belong to another member of the cluster.
-///
-/// Errors: [`StartError::Identity`].
+/// Fails if the configured name and peer URLs belong to a different member than the data does, which suggests
+/// a wrong `--data-dir`.
 pub fn check_place(config: &Config, own_id: MemberId, members: &[MemberRecord]) -> Result<()> {
     let record = members.iter().find(|member| MemberId(member.id) == own_id);
     let here = members.iter().find(|member| {
@@ -273,7 +260,7 @@ pub fn check_place(config: &Config, own_id: MemberId, members: &[MemberRecord]) 
                 path: path(config),
                 what: format!(
                     "this is the data of member {:x} ({:?}), but --name and \
-                 --initial-advertise-peer-urls are those of member {:x}: give the --data-dir of \
+                 --initial-advertise-peer-urls are those of member {:x}: use the --data-dir of \
                  {:?}",
                     record.id, record.name, other.id, other.name
                 ),
@@ -292,7 +279,7 @@ fn sorted(urls: &[String]) -> Vec<String> {
 
 /// Returns the identity of the member `name` of a new cluster.
 ///
-/// Errors: [`StartError::Config`] if the cluster has no such member.
+/// Fails with [`StartError::Config`] if the cluster has no such member.
 pub(crate) fn of_name(members: &[Member], name: &str, token: &str) -> Result<Identity> {
     let Some(member) = members.iter().find(|member| member.name == name) else {
         return Err(StartError::Config(format!(
@@ -308,10 +295,8 @@ pub(crate) fn of_name(members: &[Member], name: &str, token: &str) -> Result<Ide
     })
 }
 
-/// Returns the first members again if `identity` results from them.
-///
-/// A member that joined a running cluster has another ID than any first member, so this returns
-/// `None`.
+/// Returns the founding members if `identity` was derived from them, so that an interrupted first start can
+/// be repeated. Returns `None` for a member that joined a running cluster.
 fn interrupted(config: &Config, identity: &Identity) -> Option<Vec<Member>> {
     let members = first_members(&config.initial_cluster, &identity.token).ok()?;
     let is_same = cluster_id(&members) == identity.cluster_id
@@ -321,7 +306,7 @@ fn interrupted(config: &Config, identity: &Identity) -> Option<Vec<Member>> {
 
 /// Returns the members in `--initial-cluster` with their IDs.
 ///
-/// Errors: [`StartError::Config`] if two have the same ID.
+/// Fails with [`StartError::Config`] if two have the same ID.
 pub(crate) fn first_members(
     cluster: &BTreeMap<String, Vec<String>>,
     token: &str,
@@ -375,7 +360,7 @@ fn parse(text: &str) -> Option<Identity> {
     Some(Identity { cluster_id, member_id, token, peers: peers.collect::<Option<_>>()? })
 }
 
-/// Writes an identity durably.
+/// Durably writes the identity file at `path`.
 pub fn write(path: &Path, identity: &Identity) -> Result<()> {
     let mut text = format!(
         "{HEADER}\ncluster_id={:016x}\nmember_id={:016x}\ntoken={}\n",
@@ -387,7 +372,7 @@ pub fn write(path: &Path, identity: &Identity) -> Result<()> {
     write_durably(path, text.as_bytes())
 }
 
-/// Replaces a file of the member. It is durable on return.
+/// Atomically replaces the file at `path`. The new contents are durable when this returns.
 pub(crate) fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
     kvd_base::directory::replace(path, 0o666, bytes)
         .map_err(|source| Error::Io { path: path.to_owned(), source })
@@ -398,8 +383,8 @@ pub(super) fn sync_parent(path: &Path) -> Result<()> {
     let Some(parent) = path.parent() else {
         return Ok(());
     };
-    let synced = kvd_base::directory::sync(parent);
-    synced.map_err(|source| Error::Io { path: parent.to_owned(), source })
+    kvd_base::directory::sync(parent)
+        .map_err(|source| Error::Io { path: parent.to_owned(), source })
 }
 
 #[cfg(test)]
@@ -548,7 +533,7 @@ pub(crate) mod tests {
         assert!(check_place(&config, MemberId(1), &members).is_ok());
         let refused = check_place(&config, MemberId(2), &members).expect_err("refused");
         assert!(refused.to_string().contains("member 2 (\"b\")"), "{refused}");
-        // A member may get another name.
+        // Renaming a member is allowed.
         config.name = "c".into();
         assert!(check_place(&config, MemberId(2), &members).is_ok());
     }

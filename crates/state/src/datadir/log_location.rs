@@ -1,15 +1,15 @@
 //! Finds the write-ahead log of a member, and refuses to start without it.
 //!
-//! The log has votes and acknowledged writes that the store lacks. A member that has begun must not
-//! continue with an empty log or an older copy, as when `--wal-dir` has changed or its disk is not
-//! mounted.
+//! The log contains votes and acknowledged writes that the store lacks. A member that has run before must not
+//! continue with an empty log or an older copy, which could happen if `--wal-dir` has changed or its disk is
+//! not mounted.
 //!
-//! A log that was deleted in its usual place is another matter. If the cluster has other members, they bring
-//! its entries back.
+//! A log that was deleted from its usual location is different: if the cluster has other members, they send
+//! the entries again.
 //!
-//! The file `member/wal-dir` names the directory of the log since the first start. Data of earlier
-//! versions lacks the file. A store with entries, or a log in the data directory, then shows that
-//! the member has begun.
+//! From the first start, the file `member/wal-dir` records the log's directory. Data from earlier versions
+//! lacks that file, in which case a non-empty store, or a log in the data directory, shows that the member
+//! has run.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -24,24 +24,24 @@ use crate::config::Config;
 use crate::datadir::identity::{self, Identity};
 use crate::error::{Error, Result, StartError};
 
-/// The name of the log's directory inside the member's.
-const INSIDE: &str = "wal";
-/// The name of the file that names the log's directory.
+/// The log's default directory, relative to `member/`.
+const DEFAULT_DIR: &str = "wal";
+/// The file in `member/` that records where the last start kept the log.
 const RECORD: &str = "wal-dir";
 
-/// The name of the vote's second file, in the member's directory.
+/// The file in `member/` that holds a second copy of the Raft vote, in case the log is lost.
 pub const VOTE_COPY: &str = "vote-copy";
 
-/// Returns true if an earlier start has created the log, wherever it is today.
+/// Returns true if an earlier start created a log, even if that log has since been moved or lost.
 pub fn has_begun(config: &Config) -> bool {
     record_path(config).exists()
 }
 
-/// Checks that the log is in its directory. `applied` is the last entry in the store. A member that
-/// `has_peers` may have lost it.
+/// Checks that the write-ahead log is where the configuration says. `applied` is the last entry in the store.
+/// A member that `has_peers` may start after its log was deleted, because they can resend the entries.
 ///
-/// Errors: [`StartError::Identity`] if the member has begun and its log is missing, or is older than
-/// the store or than the log that the last start used; [`Error::Io`].
+/// Fails with [`StartError::Identity`] if the member has run before and its log is missing, or is older than
+/// the store or than the log that the last start used.
 pub fn check(config: &Config, applied: Option<LogIndex>, has_peers: bool) -> Result<()> {
     let Some(identity) = identity::load(&config.data_dir)? else {
         return Ok(());
@@ -54,7 +54,7 @@ pub fn check(config: &Config, applied: Option<LogIndex>, has_peers: bool) -> Res
             None => Ok(()),
         };
     }
-    let inside = config.member_dir().join(INSIDE);
+    let inside = config.member_dir().join(DEFAULT_DIR);
     let mut elsewhere = None;
     for dir in recorded.iter().chain([&inside]) {
         if elsewhere.is_none() && !is_same(dir, &here) && has_log(config, dir)? {
@@ -62,10 +62,10 @@ pub fn check(config: &Config, applied: Option<LogIndex>, has_peers: bool) -> Res
         }
     }
     if recorded.is_none() && elsewhere.is_none() && applied.is_none() {
-        // The first start ended before it created the log.
+        // The first start was interrupted before it created the log.
         return Ok(());
     }
-    // Any file of the log shows that its disk is mounted.
+    // If any of the log's files exists, its disk must be mounted.
     let is_mounted = (config.wal_dir.is_none() && !here.is_symlink())
         || ["LOCK", wal::VOTE_FILE].iter().any(|name| here.join(name).exists());
     let is_in_place = recorded.as_ref().is_some_and(|dir| is_same(dir, &here));
@@ -75,7 +75,7 @@ pub fn check(config: &Config, applied: Option<LogIndex>, has_peers: bool) -> Res
     }
     let hint = match (&elsewhere, &recorded) {
         (Some(dir), _) => {
-            format!("This member has a log in {}: {}", dir.display(), use_of(dir, config))
+            format!("This member has a log in {}: {}", dir.display(), advice_for(dir, config))
         }
         (None, Some(dir)) if !is_same(dir, &here) => {
             format!("The last start used the log in {}, which is missing as well", dir.display())
@@ -100,21 +100,19 @@ pub fn check(config: &Config, applied: Option<LogIndex>, has_peers: bool) -> Res
     }.into())
 }
 
-/// Writes down where the log of a started member is. A failure is logged, because a full disk must not
-/// prevent a start.
+/// Records the log's location after a successful start. A failure is only logged, because a full disk must
+/// not prevent a start.
 pub fn record_start(config: &Config) {
     if let Err(error) = record(&config.member_dir(), config.wal_dir.as_deref()) {
         tracing::warn!(%error, "cannot record the location of the write-ahead log");
     }
 }
 
-/// Writes down that the member in `member_dir` has its log in `wal_dir`, or inside if that is `None`.
-///
-/// Errors: [`Error::Io`].
+/// Records in `member_dir` that the log is in `wal_dir`, or in the default location if that is `None`.
 pub fn record(member_dir: &Path, wal_dir: Option<&Path>) -> Result<()> {
     let dir = match wal_dir {
-        // The data directory may be moved as a whole.
-        None => PathBuf::from(INSIDE),
+        // Use a relative path, so that the data directory can be moved as a whole.
+        None => PathBuf::from(DEFAULT_DIR),
         Some(dir) => resolved(dir),
     };
     let mut line = dir.into_os_string().into_vec();
@@ -126,7 +124,7 @@ pub fn record(member_dir: &Path, wal_dir: Option<&Path>) -> Result<()> {
     identity::write_durably(&path, &line)
 }
 
-/// Checks a log that was moved here from `before`.
+/// Fails if the log in the configured directory is an outdated copy. The last start used the log in `before`.
 fn check_moved(
     config: &Config,
     identity: &Identity,
@@ -134,17 +132,17 @@ fn check_moved(
     applied: Option<LogIndex>,
 ) -> Result<()> {
     let here = config.wal_path();
-    // Opening the log reports damage.
+    // If the log is unreadable, opening it will report the damage.
     let Some(end_here) = read_log_end(identity, &here) else {
         return Ok(());
     };
-    // A log that cannot be read belongs to another member, or a member is running on it.
+    // Ignore an unreadable log in the old location: it belongs to another member, or is in use.
     let newer = read_log_end(identity, before).filter(|end| *end > end_here);
     let what = match (newer, applied) {
         (Some(_), _) => format!(
             "this is an older copy of the member's write-ahead log. The newest one is in {}: {}",
             before.display(),
-            use_of(before, config)
+            advice_for(before, config)
         ),
         (None, Some(applied)) if applied > end_here.1 => format!(
             "this is an older copy of the member's write-ahead log: it ends at entry {}, but the store \
@@ -164,7 +162,7 @@ fn check_moved(
     .into())
 }
 
-/// Returns the term of the vote and the last index, or `None` if the log cannot be read.
+/// Returns the term of the saved vote and the last index of the log in `dir`, or `None` if it cannot be read.
 fn read_log_end(identity: &Identity, dir: &Path) -> Option<(Term, LogIndex)> {
     let cluster = identity.cluster_id;
     let member = identity.member_id;
@@ -175,9 +173,9 @@ fn read_log_end(identity: &Identity, dir: &Path) -> Option<(Term, LogIndex)> {
     ))
 }
 
-/// Describes the way to start with the log in `dir`.
-fn use_of(dir: &Path, config: &Config) -> String {
-    if is_same(dir, &config.member_dir().join(INSIDE)) {
+/// Returns advice for the operator on how to start with the log in `dir`.
+fn advice_for(dir: &Path, config: &Config) -> String {
+    if is_same(dir, &config.member_dir().join(DEFAULT_DIR)) {
         "start without --wal-dir, or move that directory here".to_owned()
     } else {
         format!("start with --wal-dir={}, or move that directory here", dir.display())
@@ -188,14 +186,14 @@ fn record_path(config: &Config) -> PathBuf {
     config.member_dir().join(RECORD)
 }
 
-/// Returns the directory that the last start used, or `None` if the file names none.
+/// Returns the log directory that the last start recorded, or `None` if the record is missing or invalid.
 fn recorded(config: &Config) -> Result<Option<PathBuf>> {
     let path = record_path(config);
     match kvd_base::directory::read(&path) {
         Ok(line) => {
             let line = line.strip_suffix(b"\n").unwrap_or(&line);
-            let dir = Some(config.member_dir().join(OsStr::from_bytes(line)));
-            Ok(dir.filter(|_| !line.is_empty() && !line.contains(&0)))
+            let is_valid = !line.is_empty() && !line.contains(&0);
+            Ok(is_valid.then(|| config.member_dir().join(OsStr::from_bytes(line))))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(Error::Io { path, source }),
@@ -217,8 +215,7 @@ fn is_same(left: &Path, right: &Path) -> bool {
 
 /// Returns the absolute path of a directory. Follows links if it exists.
 fn resolved(dir: &Path) -> PathBuf {
-    let path = dir.canonicalize().or_else(|_| std::path::absolute(dir));
-    path.unwrap_or_else(|_| dir.to_owned())
+    dir.canonicalize().or_else(|_| std::path::absolute(dir)).unwrap_or_else(|_| dir.to_owned())
 }
 
 #[cfg(test)]
@@ -230,7 +227,7 @@ mod tests {
 
     const OWN: (u64, u64) = (7, 9);
 
-    /// A member that has begun, with its log in the data directory. Its log ends at entry 1.
+    /// A member that has run before. Its log is in the data directory and ends at entry 1.
     struct Begun {
         folder: tempfile::TempDir,
         config: Config,
@@ -298,7 +295,7 @@ mod tests {
             member.refusal(applied);
             member.config.wal_dir = None;
         }
-        // Data of earlier versions.
+        // Earlier versions did not record the log's location.
         member.forget_record();
         check(&member.config, Some(LogIndex(1)), true).expect("the log is where it was");
         member.move_to("missing");

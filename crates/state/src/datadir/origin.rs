@@ -1,10 +1,11 @@
 //! The file `member/origin`: a hash of the state that a member was restored from.
 //!
-//! A restore runs once for each member. The IDs depend only on URLs and token, as in etcd, and all logs begin
-//! alike. So members with different data would form one cluster, if they did not compare this hash.
+//! A restore runs separately for each member. As in etcd, the IDs depend only on the URLs and the token, and
+//! all logs start identically. Members restored from different data would therefore form one cluster unless
+//! they compared this hash.
 //!
-//! A first member that starts empty has a fixed origin. One that joins has none, because it gets its data
-//! from the others.
+//! A founding member that starts empty has a fixed origin. A member that joins has none, because it receives
+//! its data from the others.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -20,14 +21,12 @@ use crate::config::Config;
 use crate::error::{Error, Result, StartError};
 
 const FILE: &str = "origin";
-/// The origin of a first member that has started without data.
+/// The origin hash of a founding member that started empty, rather than from a restore.
 const EMPTY: u64 = 0;
 
-/// Returns the origin of a starting member, or `None` if it is unknown. Records it at the first start of an
-/// empty member, and of one that an older kvutl has restored. `founders` are the first members if this
-/// start founds the cluster.
-///
-/// Errors: those of the store and of [`read`].
+/// Returns the hash of the data that this member started from, or `None` if it is unknown. Computes and
+/// records it at the first start of an empty member, or of one restored by an older kvutl. `founders` is set
+/// if this start creates the cluster.
 pub async fn resolve(
     config: &Config,
     store: &Store,
@@ -43,9 +42,9 @@ pub async fn resolve(
         && store.applied().is_some_and(|position| kvd_raft::is_seeded(position.bytes));
     let origin = if is_restored {
         let store = store.clone();
-        let hashed = tasks::spawn_blocking(move || hash(&store)).await;
-        hashed
-            .map_err(|error| Error::Internal(format!("hashing the restored store: {error}")))??
+        tasks::spawn_blocking(move || hash(&store)).await.map_err(|error| {
+            Error::Internal(format!("cannot hash the restored store: {error}"))
+        })??
     } else if founders.is_some_and(|founders| founders.len() > 1)
         && !log_location::has_begun(config)
     {
@@ -56,9 +55,7 @@ pub async fn resolve(
     write(&member_dir, origin).map(|()| Some(origin))
 }
 
-/// Hashes the restored store of a member, and writes the file.
-///
-/// Errors: those of the store; [`Error::Io`].
+/// Hashes a freshly restored store, and saves the result in `member/origin`.
 pub(super) fn record(member_dir: &Path, engine: EngineKind) -> Result<()> {
     let options = Options { engine, ..Options::default() };
     let (store, _) = kvd_mvcc::open(&member_dir.join("store"), options)?;
@@ -86,7 +83,8 @@ fn hash(store: &Store) -> Result<u64> {
         Table::RateLimits,
     ] {
         for (key, value) in store.table_scan(table) {
-            // The members of an etcd differ in the remaining times of leases and in the salts of passwords.
+            // Hash only the keys of these tables, because etcd's members differ in remaining TTLs and
+            // password salts.
             let is_same_everywhere = !matches!(table, Table::Lease | Table::AuthUsers);
             let value = if is_same_everywhere { &value[..] } else { &[] };
             for bytes in [&[table as u8], &key[..], value] {
@@ -98,9 +96,7 @@ fn hash(store: &Store) -> Result<u64> {
     Ok(first_8_bytes(&hash.finalize()))
 }
 
-/// Returns the hash, or `None` if there is no file.
-///
-/// Errors: [`Error::Io`]; [`StartError::Identity`] if the file is damaged.
+/// Reads the hash in `member/origin`, or returns `None` if the file does not exist. Fails if it is damaged.
 pub fn read(member_dir: &Path) -> Result<Option<u64>> {
     let path = member_dir.join(FILE);
     match kvd_base::directory::read_text(&path) {

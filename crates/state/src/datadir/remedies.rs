@@ -1,6 +1,6 @@
-//! The commands of kvutl that errors and health conditions print, with this member's settings filled in.
+//! The kvutl commands that errors and health conditions suggest, with this member's settings filled in.
 //!
-//! Without its flags, kvutl would make the directory of a member `default` at `localhost:2380`.
+//! Without these flags, kvutl would create the data directory for a member `default` at `localhost:2380`.
 
 use std::path::Path;
 
@@ -11,7 +11,6 @@ use crate::config::Config;
 /// The members of the cluster that a restore creates.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Members {
-    /// Only this member.
     Single,
     /// The members in `--initial-cluster`, or only this member if that list lacks it.
     InitialCluster,
@@ -20,7 +19,6 @@ pub enum Members {
 /// The circumstances that decide which remedies apply to a damaged store.
 #[derive(Clone, Copy)]
 pub struct Situation {
-    /// The members to restore.
     pub members: Members,
     /// True if the log reaches back to the first entry.
     pub has_whole_log: bool,
@@ -28,7 +26,7 @@ pub struct Situation {
     pub may_start: bool,
 }
 
-/// Returns a flag with its value, quoted for a shell.
+/// Formats `--name=value`, quoting the value for a shell.
 fn flag(name: &str, value: &str) -> String {
     format!("--{name}={}", shell_word(value))
 }
@@ -62,7 +60,7 @@ fn member_flags(config: &Config, members: Members) -> String {
     flags.join(" ")
 }
 
-/// Returns the flags with which a restore makes the directories of this member.
+/// Returns the kvutl flags that restore data into this member's directories, under its name and URLs.
 pub fn restore_flags(config: &Config, members: Members) -> String {
     format!("{} {}", directory_flags(config), member_flags(config, members))
 }
@@ -73,8 +71,8 @@ fn directory_flags(config: &Config) -> String {
     flags.join(" ")
 }
 
-/// Returns the step that must come before a removed member's data is given up. The member cannot tell
-/// whether an operator or a forced start has removed it.
+/// Returns the advice to save a snapshot before discarding a removed member's data. The member cannot tell
+/// whether an operator removed it, or `--force-new-cluster` did, which may have left writes only here.
 pub fn save_removed(config: &Config) -> String {
     format!(
         "If another member was started with --force-new-cluster, this data may hold the only copy of some \
@@ -83,19 +81,19 @@ pub fn save_removed(config: &Config) -> String {
     )
 }
 
-/// Returns the ways out if no member has a healthy store, the one that loses least first.
+/// Returns recovery advice for when no member has a healthy store, starting with the option that loses least.
 pub fn ways_out(config: &Config, situation: Situation) -> String {
     let is_alone = situation.members == Members::Single;
     let mut ways = Vec::new();
     if situation.has_whole_log {
-        let marker = if is_alone { "" } else { " and the file damaged beside it" };
+        let marker = if is_alone { "" } else { " and the file `damaged` beside it" };
         ways.push(format!(
             "The log is complete, so you lose nothing if you move {}{marker} away and start the member",
             config.member_dir().join("store").display()
         ));
     }
     if situation.may_start {
-        // Neither command reads the damaged record.
+        // This works because neither the put nor the compaction reads the damaged record.
         ways.push(
             "If this error names a key and the member starts again, you need no restore: overwrite that \
              key with `kvctl put KEY VALUE` and run `kvctl compaction now`, before any client reads it. \
@@ -120,7 +118,7 @@ pub fn ways_out(config: &Config, situation: Situation) -> String {
     ways.join(". ")
 }
 
-/// Returns the steps that restore a snapshot which lies in the data directory.
+/// Returns advice on restoring a snapshot file that was placed directly in the data directory.
 pub(super) fn stray_snapshot(config: &Config) -> String {
     format!(
         "move it to FILE, move the data directory away, and run `kvutl snapshot restore FILE {}` for each \
@@ -129,7 +127,7 @@ pub(super) fn stray_snapshot(config: &Config) -> String {
     )
 }
 
-/// Returns the steps that convert the data of an etcd in this member's directories.
+/// Returns advice on converting the etcd data that was found in this member's directories.
 pub(super) fn migration(config: &Config) -> String {
     let mut from = path_flag("from", &config.data_dir);
     let mut to = "--data-dir=OTHER";

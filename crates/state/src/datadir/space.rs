@@ -9,18 +9,18 @@
 //!                                  2 × reserve         reserve
 //! ```
 //!
-//! The quota limits the store, but the disk may be smaller or hold other files. A member with a
-//! full disk cannot even delete, so a part of the disk is reserved for that (see
-//! [`Disk::reserve`]).
+//! The quota limits the store, but the disk may be smaller or hold other files. A member with a full disk
+//! cannot even delete keys, so part of the disk is reserved for that (see [`Disk::reserve`]).
 //!
-//! Space is *short* if the log's next file could reach the reserve, and at 1.5 reserves at the latest. The
-//! log then keeps nothing for members that are far behind.
+//! Space is *short* once the log's next file could reach the reserve, or at 1.5 × reserve if that comes
+//! first. The log then stops keeping entries for members that are far behind.
 //!
-//! Other programs may fill the disk too. So a part of the reserve is a file, `member/reserve`. A
-//! member that starts on a full disk removes it, and has room to start and to delete.
+//! Other programs may fill the disk too, so part of the reserve is allocated as a file, `member/reserve`. A
+//! member that starts on a full disk removes that file to make room.
 //!
-//! Files that the member is about to remove count as free, so that they never raise the alarm: the log's
-//! [`Surplus`] and temporary copies. Those that may stay for a while count up to half of the reserve.
+//! Files that the member is about to remove count as free space, so that they never raise the alarm: the
+//! log's [`Surplus`] and temporary copies. Those that may stay for a while count for at most half of the
+//! reserve.
 
 use std::fs::{self, File};
 use std::io;
@@ -37,83 +37,86 @@ use parking_lot::Mutex;
 
 use crate::limits::WAL_SEGMENT_BYTES;
 
-/// Largest reserve on the disk of the store, and on a separate disk of the log.
+/// Upper limits on the reserved space, for the store's disk and for a separate log disk.
 const STORE_RESERVE_MAX: u64 = 256 << 20;
 const LOG_RESERVE_MAX: u64 = 64 << 20;
-/// Largest part of a small disk that is reserved.
-const STORE_PART: u64 = 4;
-const LOG_PART: u64 = 16;
+/// On a small disk, the reserve is the disk's size divided by this.
+const STORE_DIVISOR: u64 = 4;
+const LOG_DIVISOR: u64 = 16;
 
-/// Largest size of the reserve file, and its part of a small disk. A start writes again what the
-/// store had not flushed, up to [`Options::flush_bytes`](kvd_mvcc::Options::flush_bytes).
-const HELD_MAX: u64 = 64 << 20;
-const HELD_PART: u64 = 8;
+/// The reserve file takes `min(RESERVE_FILE_MAX, disk size / RESERVE_FILE_DIVISOR)` bytes. A start needs that
+/// room to rewrite what the store had not flushed, up to
+/// [`Options::flush_bytes`](kvd_mvcc::Options::flush_bytes).
+const RESERVE_FILE_MAX: u64 = 64 << 20;
+const RESERVE_FILE_DIVISOR: u64 = 8;
 
-/// Least distance from the reserve at which space is short: a file of the log, and the writes until a purge.
+/// Space counts as short at least this far above the reserve: enough for one more log file, and for the
+/// writes that arrive before the log is purged.
 const SHORT_MARGIN_MIN: u64 = WAL_SEGMENT_BYTES + WAL_SEGMENT_BYTES / 4;
 
-/// Time that a file system may take to free the blocks of a file whose name is gone.
+/// How long a file system may take to free the blocks of a deleted file.
 const FREEING: Duration = Duration::from_millis(250);
 
-/// The disks of one member.
+/// Monitors the free space on the disks that hold the member's store and log.
 #[derive(Debug)]
 pub struct Space {
     /// The store is on the first disk, and the log on the last.
     disks: Vec<Disk>,
     wal_dir: PathBuf,
-    /// The surplus of the log that counts, and the time since which a smaller one has been measured.
+    /// The removable log files that currently count as free space, and when a smaller amount was first
+    /// measured.
     surplus: Mutex<(Surplus, Option<Instant>)>,
-    /// The path of the reserve file.
-    held: PathBuf,
-    /// Set while space is tight. The log reads it.
+    /// A preallocated file that is deleted to make room for starting on a full disk.
+    reserve_file: PathBuf,
+    /// Set while a disk has less than twice its reserve free. The log then keeps only the files that it
+    /// needs.
     tight: Arc<AtomicBool>,
-    /// Set while space is short. The log reads it.
+    /// Set while a disk is close to its reserve. The log then stops keeping entries for lagging members.
     short: Arc<AtomicBool>,
-    /// The pending writes and syncs on the disks.
+    /// Tracks the writes and syncs in progress, to detect a stalled disk.
     pub disk_watch: DiskWatch,
-    /// Bytes that may be written before the next look at the disks.
+    /// Bytes that may be written before the free space has to be measured again.
     credit: AtomicU64,
-    /// Bytes of temporary copies.
-    passing: Arc<AtomicU64>,
+    /// Total size of the temporary copies that currently exist. See [`PassingCopy`].
+    temporary_bytes: Arc<AtomicU64>,
 }
 
-/// A temporary copy of the store, until this is dropped. Its bytes count as free, because a backup
-/// must not stop writes. That holds up to half of the reserve, because a disk that is really full ends the
-/// member.
+/// Accounts for a temporary copy of the store until it is dropped. The copy counts as free space, so that a
+/// backup does not block writes, but only up to half of the reserve, because a disk that really fills up
+/// stops the member.
 #[derive(Debug)]
 pub struct PassingCopy {
-    passing: Arc<AtomicU64>,
+    temporary_bytes: Arc<AtomicU64>,
     bytes: u64,
 }
 
 impl Drop for PassingCopy {
     fn drop(&mut self) {
-        self.passing.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.temporary_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 #[derive(Clone, Debug)]
 struct Disk {
     path: PathBuf,
-    part: u64,
+    divisor: u64,
     reserve_max: u64,
 }
 
-/// The space on a disk at one time.
+/// A measurement of one disk's free space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Room {
     /// A directory on the disk.
     pub path: PathBuf,
-    /// Free bytes.
     pub free: u64,
     /// Bytes that are reserved for deletions, compactions and defragmentations.
     pub reserve: u64,
 }
 
 impl Disk {
-    /// Returns the reserve on a disk of `total` bytes.
+    /// Returns how many bytes to keep free for deletions and compactions on a disk of `total` bytes.
     fn reserve(&self, total: u64) -> u64 {
-        (total / self.part).min(self.reserve_max)
+        (total / self.divisor).min(self.reserve_max)
     }
 
     fn room(&self) -> io::Result<Room> {
@@ -136,13 +139,13 @@ impl Space {
     pub fn new(member_dir: &Path, wal_dir: &Path) -> Space {
         let mut disks = vec![Disk {
             path: member_dir.to_owned(),
-            part: STORE_PART,
+            divisor: STORE_DIVISOR,
             reserve_max: STORE_RESERVE_MAX,
         }];
         if device(member_dir) != device(wal_dir) {
             disks.push(Disk {
                 path: wal_dir.to_owned(),
-                part: LOG_PART,
+                divisor: LOG_DIVISOR,
                 reserve_max: LOG_RESERVE_MAX,
             });
         }
@@ -150,14 +153,14 @@ impl Space {
             disks,
             wal_dir: wal_dir.to_owned(),
             surplus: Mutex::default(),
-            held: member_dir.join("reserve"),
+            reserve_file: member_dir.join("reserve"),
             tight: Arc::default(),
             short: Arc::default(),
             disk_watch: DiskWatch::new(vec![member_dir.to_owned(), wal_dir.to_owned()]),
             credit: AtomicU64::new(0),
-            passing: Arc::default(),
+            temporary_bytes: Arc::default(),
         };
-        // A start needs room before the log can give any back.
+        // Ignore the log's removable files, because startup needs room before the log can delete them.
         if let Some(room) = space.measure_with(0, Surplus::default) {
             space.release(wal_dir);
             tracing::warn!(
@@ -171,41 +174,44 @@ impl Space {
         space
     }
 
-    /// Records a temporary copy of `bytes`.
+    /// Counts a temporary copy of `bytes` as free space until the returned guard is dropped.
     pub fn copying(&self, bytes: u64) -> PassingCopy {
-        self.passing.fetch_add(bytes, Ordering::Relaxed);
-        PassingCopy { passing: Arc::clone(&self.passing), bytes }
+        self.temporary_bytes.fetch_add(bytes, Ordering::Relaxed);
+        PassingCopy { temporary_bytes: Arc::clone(&self.temporary_bytes), bytes }
     }
 
-    /// Returns the disk of the store if a copy of `bytes` would make it nearly full.
+    /// Returns the measurement of the store's disk if a copy of `bytes` would leave less than twice the
+    /// reserve.
     pub fn lacks_for_copy(&self, bytes: u64) -> Option<Room> {
         let room = self.disks.first()?.room().ok()?;
         let needed = room.reserve.saturating_mul(2).saturating_add(bytes);
         (room.free < needed).then_some(room)
     }
 
-    /// Returns true if `bytes` more would leave the disk of the store less than 1.25 reserves.
+    /// Returns true if writing `bytes` more would leave less than 1.25 × reserve free on the store's disk.
     pub fn is_near_reserve(&self, bytes: u64) -> bool {
-        let room = self.disks[0].room();
-        room.is_ok_and(|room| room.free.saturating_sub(bytes) < room.reserve + room.reserve / 4)
+        self.disks[0]
+            .room()
+            .is_ok_and(|room| room.free.saturating_sub(bytes) < room.reserve + room.reserve / 4)
     }
 
-    /// Returns a test if a log file may grow by a number of bytes. On a disk of the member it must leave
-    /// one and a half reserves, so that writes go on when it has stopped.
+    /// Returns a function that decides whether a text log, such as the audit log, may grow by a number of
+    /// bytes. If the file shares a disk with the member's data, 1.5 × reserve must stay free, so that logging
+    /// stops before client writes do.
     pub fn room_for_logs(&self) -> impl Fn(&File, u64) -> bool + Send + use<> {
         let disks = self.disks.clone();
-        let passing = Arc::clone(&self.passing);
+        let temporary_bytes = Arc::clone(&self.temporary_bytes);
         move |file, bytes| {
             let file_device = file.metadata().map(|metadata| metadata.dev()).ok();
             let shared = disks.iter().find(|disk| device(&disk.path) == file_device);
             shared.and_then(|disk| disk.room().ok()).is_none_or(|room| {
-                let passing = passing.load(Ordering::Relaxed).min(room.reserve / 2);
-                room.free.saturating_add(passing) >= room.reserve + room.reserve / 2 + bytes
+                let temporary_bytes = temporary_bytes.load(Ordering::Relaxed).min(room.reserve / 2);
+                room.free.saturating_add(temporary_bytes) >= room.reserve + room.reserve / 2 + bytes
             })
         }
     }
 
-    /// Returns the flag that tells the log to keep only necessary files.
+    /// Returns the flag that tells the write-ahead log to keep only the files that it needs.
     pub fn is_tight(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.tight)
     }
@@ -215,39 +221,38 @@ impl Space {
         Arc::clone(&self.short)
     }
 
-    /// Returns the disk that has no room for `cost` more bytes, if there is one. `waiting` returns
-    /// the number of bytes that are not written yet.
+    /// Returns the measurement of a disk that has no room for `cost` more bytes, if there is one. Most calls
+    /// do not touch the disks. `waiting` returns the number of bytes that were accepted but not written yet.
     pub fn lacks(&self, cost: u64, waiting: impl FnOnce() -> u64) -> Option<Room> {
-        let spent = self
+        match self
             .credit
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit| credit.checked_sub(cost));
-        match spent {
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit| credit.checked_sub(cost))
+        {
             Ok(_) => None,
             Err(_) => self.measure(waiting() + cost),
         }
     }
 
-    /// Makes room for a start. Removes the reserve file and the spare files of the log.
+    /// Makes room for starting on a full disk, by removing the reserve file and the log's spare files.
     fn release(&self, wal_dir: &Path) {
         if let Err(error) = kvd_raft::wal::remove_spares(wal_dir) {
             tracing::warn!(%error, "the spare files of the log cannot be removed");
         }
-        if let Err(error) = fs::remove_file(&self.held)
+        if let Err(error) = fs::remove_file(&self.reserve_file)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, file = %self.held.display(), "the reserve file cannot be removed");
+            tracing::warn!(%error, file = %self.reserve_file.display(), "the reserve file cannot be removed");
         }
     }
 
-    /// Creates the reserve file if there is room and it is missing or smaller, as those of former
-    /// releases are.
+    /// Creates the reserve file, unless space is tight. Also enlarges the smaller file of an earlier release.
     pub fn hold(&self) {
         if self.tight.load(Ordering::Relaxed) {
             return;
         }
-        // Some file systems cannot reserve space.
+        // Not worth a warning, because some file systems cannot preallocate space.
         if let Err(error) = self.make_reserve() {
-            tracing::debug!(%error, file = %self.held.display(), "the reserve file cannot be created");
+            tracing::debug!(%error, file = %self.reserve_file.display(), "the reserve file cannot be created");
         }
     }
 
@@ -255,18 +260,18 @@ impl Space {
         let Some(disk_bytes) = DiskSpace::of(&self.disks[0].path)?.size else {
             return Ok(());
         };
-        let bytes = (disk_bytes / HELD_PART).clamp(1, HELD_MAX);
-        if fs::metadata(&self.held).is_ok_and(|held| held.len() >= bytes) {
+        let bytes = (disk_bytes / RESERVE_FILE_DIVISOR).clamp(1, RESERVE_FILE_MAX);
+        if fs::metadata(&self.reserve_file).is_ok_and(|reserve_file| reserve_file.len() >= bytes) {
             return Ok(());
         }
-        let file = File::create(&self.held)?;
+        let file = File::create(&self.reserve_file)?;
         let flags = rustix::fs::FallocateFlags::empty();
         Ok(rustix::fs::fallocate(&file, flags, 0, bytes)?)
     }
 
     /// Returns true if a disk has less than `percent` of its reserve left.
     ///
-    /// Errors: a disk cannot be measured.
+    /// Fails if a disk cannot be measured.
     pub fn has_less_than(&self, percent: u64) -> io::Result<bool> {
         self.disks.iter().try_fold(false, |is_full, disk| {
             let room = disk.room()?;
@@ -276,17 +281,19 @@ impl Space {
 
     /// Returns true if a disk has less than its reserve left.
     ///
-    /// Errors: a disk cannot be measured.
+    /// Fails if a disk cannot be measured.
     pub fn is_nearly_full(&self) -> io::Result<bool> {
         self.has_less_than(100)
     }
 
-    /// Measures the disks, less `waiting` bytes. Returns one that is nearly full, if any.
+    /// Measures the disks and updates the space flags, counting `waiting` unwritten bytes as used. Returns a
+    /// disk that has less than its reserve free, if any.
     pub fn measure(&self, waiting: u64) -> Option<Room> {
         self.measure_with(waiting, || self.log_surplus())
     }
 
-    /// Returns the surplus of the log. Removed files continue to count for [`FREEING`].
+    /// Returns the size of the log files that could be removed. Files that were just deleted still count for
+    /// [`FREEING`], because their blocks may not be free yet.
     fn log_surplus(&self) -> Surplus {
         // The log itself reports a directory that cannot be read.
         let current = Surplus::of(&self.wal_dir).unwrap_or_default();
@@ -308,22 +315,23 @@ impl Space {
         for (index, disk) in self.disks.iter().enumerate() {
             let room = match disk.room() {
                 Ok(room) => room,
-                // The next write reports the fault.
+                // If the disk is really failing, the next write will report it.
                 Err(error) => {
                     tracing::debug!(%error, disk = %disk.path.display(), "the free space is unknown");
                     continue;
                 }
             };
-            let passing = self.passing.load(Ordering::Relaxed).min(room.reserve / 2);
-            let left = room.free.saturating_add(passing).saturating_sub(waiting);
+            let temporary_bytes =
+                self.temporary_bytes.load(Ordering::Relaxed).min(room.reserve / 2);
+            let left = room.free.saturating_add(temporary_bytes).saturating_sub(waiting);
             tight |= left < 2 * room.reserve;
             short |= left < room.reserve + SHORT_MARGIN_MIN.max(room.reserve / 2);
-            // A write takes room in the log, in the store and in copies of its pages.
+            // Divide by 8 for write amplification: data goes to the log, the store and copies of its pages.
             credit = credit.min(left.saturating_sub(room.reserve) / 8);
-            let mut usable = room.free.saturating_add(passing);
+            let mut usable = room.free.saturating_add(temporary_bytes);
             if tight && index + 1 == self.disks.len() {
                 let surplus = log_surplus();
-                let old_segments = surplus.old_segments.min(room.reserve / 2 - passing);
+                let old_segments = surplus.old_segments.min(room.reserve / 2 - temporary_bytes);
                 usable = usable.saturating_add(surplus.spares + old_segments);
             }
             if usable.saturating_sub(waiting) < room.reserve {
@@ -343,7 +351,8 @@ mod tests {
 
     #[test]
     fn a_disk_keeps_a_part_free_and_a_large_one_a_fixed_amount() {
-        let disk = Disk { path: PathBuf::new(), part: STORE_PART, reserve_max: STORE_RESERVE_MAX };
+        let disk =
+            Disk { path: PathBuf::new(), divisor: STORE_DIVISOR, reserve_max: STORE_RESERVE_MAX };
         assert_eq!(disk.reserve(400 << 20), 100 << 20);
         assert_eq!(disk.reserve(100 << 30), 256 << 20);
     }
@@ -354,7 +363,7 @@ mod tests {
         let space = Space::new(dir.path(), dir.path());
         assert_eq!(space.disks.len(), 1);
         assert_eq!(space.lacks(1, || 0), None);
-        // A copy does not hide a full disk.
+        // Even a huge temporary copy must not hide a full disk.
         let _copy = space.copying(u64::MAX / 2);
         let room = space.lacks(u64::MAX / 2, || 0).expect("too much");
         assert!(space.is_tight().load(Ordering::Relaxed));

@@ -1,7 +1,7 @@
 //! The file `member/spare`: the facts that a member needs to repair itself.
 //!
-//! It has the URLs of the other members, because a damaged store cannot tell them. It also has copies of the
-//! small files that no peer has, and that lack a checksum.
+//! It lists the URLs of the other members, because a damaged store cannot supply them. It also holds copies
+//! of the small files that have no checksum and that no peer could supply.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,15 +14,13 @@ use crate::config::Config;
 use crate::error::Result;
 
 const IDENTITY: &str = "identity";
-/// The files that are copied. They never change.
+/// The files of which a spare copy is kept. Their contents never change.
 const COPIED: [&str; 2] = [IDENTITY, "origin"];
 
-/// Another member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Its ID, or 0 if only its URLs are known.
+    /// The member's ID, or 0 if only its URLs are known.
     pub id: u64,
-    /// Its peer URLs.
     pub urls: Vec<String>,
 }
 
@@ -36,15 +34,13 @@ fn path(member_dir: &Path) -> PathBuf {
     member_dir.join("spare")
 }
 
-/// Writes the file of a member that has started, unless it is up to date.
-///
-/// Errors: [`Error::Io`](crate::Error::Io).
+/// Saves `peers` and copies of the small files in `member/spare`, unless that file is already up to date.
 pub fn update(member_dir: &Path, peers: Vec<Peer>) -> Result<()> {
     let before: Option<Spare> = sealed::load(&path(member_dir));
     let files = COPIED
         .into_iter()
         .filter_map(|name| {
-            // The first copy stays, because the file may have been damaged since.
+            // Never overwrite an existing copy, because the original may have been damaged since.
             let copy = before.as_ref().and_then(|spare| spare.files.get(name));
             let text = copy.cloned().or_else(|| fs::read_to_string(member_dir.join(name)).ok());
             Some((name.to_owned(), text?))
@@ -54,39 +50,41 @@ pub fn update(member_dir: &Path, peers: Vec<Peer>) -> Result<()> {
     if before.as_ref() == Some(&spare) { Ok(()) } else { sealed::save(&path(member_dir), &spare) }
 }
 
-/// Returns the path of the file if it exists and fails its checksum. A start writes it again.
+/// Returns the path of `member/spare` if it exists but cannot be read or fails its checksum. The next
+/// successful start rewrites it.
 pub fn unreadable(member_dir: &Path) -> Option<PathBuf> {
     Some(path(member_dir)).filter(|path| path.exists() && sealed::load::<Spare>(path).is_none())
 }
 
-/// Returns the files that differ from their copies, each with its right content.
+/// Returns the path and correct contents of each file that differs from its spare copy.
 pub fn damaged_files(member_dir: &Path) -> Vec<(PathBuf, String)> {
     let spare: Spare = sealed::load(&path(member_dir)).unwrap_or_default();
-    // Twice, because a read may fail once.
-    let damaged = spare
+    // Check twice, because a read error may be transient.
+    spare
         .files
         .into_iter()
-        .filter(|file| is_damaged(member_dir, file))
-        .filter(|file| is_damaged(member_dir, file));
-    damaged.map(|(name, text)| (member_dir.join(name), text)).collect()
+        .filter(|file| is_damaged(member_dir, file) && is_damaged(member_dir, file))
+        .map(|(name, text)| (member_dir.join(name), text))
+        .collect()
 }
 
 fn is_damaged(member_dir: &Path, (name, text): &(String, String)) -> bool {
     match fs::read(member_dir.join(name)) {
         Ok(bytes) => bytes != text.as_bytes(),
-        // An operator may remove the origin, or the identity together with the data.
+        // A missing file may be deliberate: an operator may remove `origin`, or `identity` along with the
+        // store.
         Err(_) => name == IDENTITY && member_dir.join("store").exists(),
     }
 }
 
-/// Returns the members that may have a copy of the store. It is empty for a member that is alone.
+/// Returns the other members, from which a damaged store could be fetched. Empty in a single-member cluster.
 pub fn peers(config: &Config) -> Vec<Peer> {
     let spare: Option<Spare> = sealed::load(&path(&config.member_dir()));
     if forced::is_pending(config) || spare.as_ref().is_some_and(|it| it.peers.is_empty()) {
         return Vec::new();
     }
     let mut peers = spare.unwrap_or_default().peers;
-    // The file may be missing, or older than the flags.
+    // Add the peers from the flags and the identity, because `member/spare` may be missing or out of date.
     let identity = identity::load(&config.data_dir).ok().flatten();
     let joined = identity.into_iter().flat_map(|identity| identity.peers);
     let others = config.initial_cluster.iter().filter(|(name, _)| **name != config.name);

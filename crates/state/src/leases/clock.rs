@@ -1,37 +1,39 @@
-//! The time of leases on the leader. It stands still while the leader does.
+//! The clock by which the leader expires leases. It stops while the leader is stalled.
 //!
-//! A holder cannot renew while the process is paused, or while the thread of consensus hangs in a sync. So
-//! that thread winds the clock several times a second, and each time the clock runs for
-//! [`limits::LEASE_CLOCK_RUN`] at most.
+//! Clients cannot renew while the process is paused, or while the consensus thread is stuck in a sync. That
+//! thread therefore ticks the clock several times per second, and the clock advances by at most
+//! [`limits::LEASE_CLOCK_RUN`] per tick.
 //!
 //! ```text
-//!   wound        |  |  |              stall              |  |
+//!   ticks        |  |  |              stall              |  |
 //!   lease time   ───────────╴                            ───────▶
 //! ```
 //!
-//! A stall adds no time of its own. So the lease of a dead holder expires however often the leader stalls.
+//! A stall only pauses the clock and never adds time, so the lease of a dead client expires however often the
+//! leader stalls.
 
 use std::time::{Duration, Instant};
 
 use crate::limits;
 
-/// Converts the monotonic time to the time of leases.
+/// A monotonic clock for lease deadlines that excludes the time during which the leader was stalled.
 #[derive(Debug, Default)]
 pub(super) struct LeaseClock {
-    /// The time at which the clock stops. `None` until it is wound, and the clock runs freely.
+    /// When the clock stops unless it is ticked again. `None` before the first tick, while it runs freely.
     stops: Option<Instant>,
-    /// The sum of the stalls that have ended.
+    /// The total duration of all past stalls.
     stalled: Duration,
 }
 
 impl LeaseClock {
-    /// Returns the time of leases at `now`.
+    /// Converts the monotonic time `now` to lease time, which lags behind it by the duration of all stalls.
     pub(super) fn at(&self, now: Instant) -> Instant {
         self.stops.map_or(now, |stops| stops.min(now)) - self.stalled
     }
 
-    /// Lets the clock run on. Returns the time for which it stood still.
-    pub(super) fn wind(&mut self, now: Instant) -> Duration {
+    /// Lets the clock run for another [`limits::LEASE_CLOCK_RUN`]. Returns how long it had been stopped, or
+    /// zero.
+    pub(super) fn tick(&mut self, now: Instant) -> Duration {
         let stopped = self.stops.replace(now + limits::LEASE_CLOCK_RUN);
         let stall = now.saturating_duration_since(stopped.unwrap_or(now));
         self.stalled += stall;

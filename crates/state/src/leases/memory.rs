@@ -1,4 +1,4 @@
-//! The notes of members about renewals, and the declarations of leaders in the log.
+//! The renewal times that members keep in memory, and the leader terms that show whether they are complete.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -8,26 +8,25 @@ use kvd_base::ids::Term;
 
 use crate::limits;
 
-/// One member's notes about the last renewal of each lease.
+/// When each lease was last renewed, as recorded in one member's memory.
 #[derive(Debug)]
 pub struct Memory {
-    /// Start of the notes. A lease without a note was last renewed before this time.
+    /// When recording began. A lease without an entry was last renewed before this time.
     since: Instant,
     renewed: HashMap<i64, Instant>,
 }
 
 impl Memory {
-    /// Makes empty notes that start at `now`.
+    /// Starts recording at `now`, with no known renewals.
     pub fn new(now: Instant) -> Memory {
         Memory { since: now, renewed: HashMap::new() }
     }
 
-    /// Notes a renewal.
     pub fn renew(&mut self, id: i64, now: Instant) {
         self.renewed.insert(id, now);
     }
 
-    /// Drops the note of a lease that has ended.
+    /// Drops the renewal time of a lease that was revoked.
     pub fn forget(&mut self, id: i64) {
         self.renewed.remove(&id);
     }
@@ -37,7 +36,8 @@ impl Memory {
         self.renewed.get(&id).copied().unwrap_or(self.since)
     }
 
-    /// Encodes the notes for a new leader. Times are sent as ages, because clocks differ.
+    /// Encodes the renewal times for a new leader. They are sent as ages in milliseconds, because clocks
+    /// differ.
     pub fn tell(&self, now: Instant) -> LeaseRecallReply {
         let age = |then: Instant| {
             let age = now.saturating_duration_since(then);
@@ -51,8 +51,8 @@ impl Memory {
         }
     }
 
-    /// Decodes the notes of another member, which answered before `now`. An age from before this
-    /// machine's start cannot be represented; a later time takes its place.
+    /// Decodes the renewal times that a member sent before `now`. A time from before this machine booted may
+    /// not be representable, and is replaced with a later one, which can only extend a lease.
     pub fn heard(reply: &LeaseRecallReply, now: Instant) -> Memory {
         let long_ago = Duration::from_secs(limits::LEASE_TTL_MAX_SECONDS);
         let then = |age: u64| {
@@ -68,45 +68,47 @@ impl Memory {
     }
 }
 
-/// The terms of the last leaders, from the applied log.
+/// The terms of the most recent leaders, as seen in the applied log.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reigns {
-    /// The term of the last entry.
+    /// The term of the last applied entry.
     pub last: Term,
-    /// The term before it.
+    /// The term of the previous leader that had an entry applied.
     pub before: Term,
-    /// The last term whose leader declared that its renewals are noted, or 0.
+    /// The last term whose leader announced that a quorum records its lease renewals, or 0 if there is none.
     pub noted: Term,
 }
 
 impl Reigns {
-    /// Records the term of an entry.
+    /// Records the term of an entry that is being applied. A new term moves `last` to `before`.
     pub fn enter(&mut self, term: Term) {
         if term != self.last {
             self.before = std::mem::replace(&mut self.last, term);
         }
     }
 
-    /// Returns true if the leader of the term `noted` was the one before this member, which leads
-    /// in the last term. A leader that lost its quorum for a while may follow itself.
+    /// Returns true if no other leader came between the leader of the term `noted` and this member, which
+    /// leads in the last term. The two terms can be equal, if this leader lost its quorum for a while.
     pub fn follows(&self, noted: Term) -> bool {
         noted != Term(0) && (noted == self.before || noted == self.last)
     }
 }
 
-/// The notes of a quorum, collected by a new leader.
+/// The lease renewal times that a new leader has collected from a quorum.
 pub struct Recalled {
-    /// The notes of each member that answered.
+    /// The renewal times from each member that responded.
     pub memories: Vec<Memory>,
-    /// True if the previous leader had all its renewals noted.
+    /// True if the previous leader had a quorum record every renewal, so that none can be missing here.
     pub is_whole: bool,
 }
 
 impl Recalled {
-    /// Returns the latest time at which the lease may have been renewed, or `None` if the notes are
-    /// incomplete.
+    /// Returns the latest time at which the lease may have been renewed, or `None` if renewals may be
+    /// missing.
     pub fn renewed(&self, id: i64) -> Option<Instant> {
-        let renewed = self.memories.iter().map(|memory| memory.renewed(id));
-        renewed.max().filter(|_| self.is_whole)
+        if !self.is_whole {
+            return None;
+        }
+        self.memories.iter().map(|memory| memory.renewed(id)).max()
     }
 }

@@ -1,4 +1,4 @@
-//! Deadlines on the leader. The tests pass the time.
+//! Deadlines on the leader. The tests supply the current time.
 
 use super::*;
 
@@ -118,7 +118,7 @@ fn many_leases_do_not_run_out_in_the_same_second_after_an_election() {
     assert_eq!(counts, [0, 750, 750, 500, 0]);
 }
 
-/// Collects the notes of members at `now`, as a new leader does.
+/// Collects the renewal times of members at `now`, as a new leader does.
 fn recalled(members: &[&Leases], now: Instant, is_whole: bool) -> Recalled {
     let memories = members.iter().map(|member| {
         let (memory, _) = member.recall(Term(4), now).expect("no later leader");
@@ -150,7 +150,7 @@ fn a_lease_that_is_granted_while_the_notes_are_collected_keeps_its_ttl() {
     let leases = leases(&[]);
     let (notes, _) = leases.recall(Term(4), after(start, 8)).expect("no later leader");
     let recalled = Recalled {
-        // The notes began 8 s ago.
+        // The member started recording renewals 8 s ago.
         memories: vec![Memory::heard(&notes, start)],
         is_whole: true,
     };
@@ -211,10 +211,10 @@ fn a_stall_does_not_count_and_repeated_stalls_do_not_keep_a_lease() {
     let leases = leases(&[(1, 2), (2, 2)]);
     leases.promote(Term(3), start, Duration::ZERO, None);
     leases.wind_clock(start);
-    // The clock runs for a quarter of a second after each winding.
+    // The lease clock advances at most a quarter of a second per tick.
     for stall in 1..=8 {
         let now = after(start, 10 * stall);
-        // The renewal may run before the task that winds the clock.
+        // The renewal may run before the task that ticks the clock.
         assert!(matches!(leases.renew(1, Term(3), now), Renewal::Renewed { .. }));
         assert_eq!(leases.wind_clock(now), Duration::from_millis(9_750));
         let expired: &[i64] = if stall == 8 { &[2] } else { &[] };

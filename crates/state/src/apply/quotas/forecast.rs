@@ -1,6 +1,6 @@
-//! Computes the net change that the writes of a transaction make below each metered prefix.
+//! Computes how a transaction would change the usage of each prefix that has a quota.
 //!
-//! Nested transactions can have many thousand writes, so no step compares each write with all others.
+//! Nested transactions can contain thousands of writes, so no step may compare every write with every other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -19,21 +19,21 @@ pub(in crate::apply) enum Write<'a> {
     Delete(&'a DeleteRangeRequest),
 }
 
-/// The keys from the first one up to the second. A range of one key ends with a zero byte more.
+/// A half-open key range, `[start, end)`. For a single key, `end` is that key followed by a zero byte.
 type Span = (Vec<u8>, Vec<u8>);
 
-/// Returns the keys that a deletion can remove below a quota, or `None` if its range is empty.
+/// Returns the range of keys that a deletion covers, or `None` if that range is empty.
 fn span(delete: &DeleteRangeRequest) -> Option<Span> {
     let end = match &delete.range_end[..] {
         [] => [&delete.key[..], &[0]].concat(),
-        // No quota has keys from here on.
+        // An open-ended range can stop at the v2 keys, which no quota covers.
         [0] => v2::PREFIX.to_vec(),
         end => end.to_vec(),
     };
     (delete.key < end).then(|| (delete.key.to_vec(), end))
 }
 
-/// A put, with the length of its key and value.
+/// A put, with the combined size of key and value in bytes before and after it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Put<'a> {
     pub(super) key: &'a [u8],
@@ -42,17 +42,17 @@ pub(super) struct Put<'a> {
     pub(super) size: u64,
 }
 
-/// The effect of a transaction on one prefix.
+/// The predicted effect of a transaction on the usage of one prefix.
 #[derive(Debug)]
 pub(super) struct Forecast<'a> {
     pub(super) before: Usage,
-    /// The keys and bytes afterwards.
+    /// The number of keys under the prefix after the transaction. `bytes` is their total size.
     pub(super) keys: u64,
     pub(super) bytes: u64,
     pub(super) puts: Vec<Put<'a>>,
 }
 
-/// Returns the effect on each metered prefix that has a put.
+/// Predicts the usage after `writes` for each metered prefix that receives at least one put.
 pub(super) fn forecast<'a>(
     writer: &Writer,
     store: &Store,
@@ -76,7 +76,7 @@ pub(super) fn forecast<'a>(
     }
     let (surviving, deleted) = net_writes(writes);
     for (prefix, forecast) in &mut forecasts {
-        // Of several puts of a key, the last one stays in the map.
+        // If a key is put several times, collecting into a map keeps only the last put.
         let puts: BTreeMap<_, _> = forecast.puts.iter().map(|put| (put.key, put)).collect();
         for put in puts.values() {
             let size = surviving.contains(put.key).then_some(put.size);
@@ -138,7 +138,10 @@ fn measure<'a>(writer: &Writer, request: &'a PutRequest) -> Put<'a> {
     Put {
         key: &request.key,
         size_before,
-        size: size_before.filter(|_| request.ignore_value).unwrap_or(given),
+        size: match size_before {
+            Some(size) if request.ignore_value => size,
+            _ => given,
+        },
     }
 }
 

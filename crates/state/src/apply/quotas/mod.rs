@@ -1,8 +1,8 @@
 //! Quotas by prefix.
 //!
-//! The store keeps the [usage](kvd_mvcc::Usage) of each prefix that has a quota. Before a put or a
-//! transaction is written, [`forecast`] computes its net change below each of these prefixes, and [`rules`]
-//! decides. All of it depends on the replicated state alone, so all members decide alike.
+//! The store tracks the [usage](kvd_mvcc::Usage) of each prefix that has a quota. Before a put or transaction
+//! is written, [`forecast`] computes its net effect on those prefixes, and [`rules`] accepts or rejects it.
+//! Both depend only on replicated state, so all members reach the same decision.
 //!
 //! Counting a million keys at once would stall all writes. So the member that sets a quota first proposes
 //! `CountPrefix` until it has counted all keys. These commands change no replicated state. A member that has

@@ -9,16 +9,16 @@ use prost::Message;
 use crate::apply::outcome::Applied;
 use crate::error::{Error, Result};
 
-/// Number of slices of some thousand keys that one command counts.
+/// How many slices, of a few thousand keys each, one `CountPrefix` command counts.
 const SLICES: usize = 4;
 
 /// Returns all quotas with their usage, in order of prefix.
 ///
-/// Errors: [`Error::Internal`] if one cannot be decoded.
+/// Fails with [`Error::Internal`] if one cannot be decoded.
 pub fn quotas(store: &Store) -> Result<Vec<QuotaUsage>> {
     let mut quotas = Vec::new();
     for (prefix, record) in store.table_scan(Table::Quotas) {
-        // A quota without usage was deleted after the scan.
+        // The usage is missing only if the quota was deleted after the scan.
         if let Some(Usage { keys, bytes, history_bytes }) = store.usage(&prefix) {
             let quota = decode(record)?.quota;
             quotas.push(QuotaUsage { quota, bytes, keys, history_bytes, warning: String::new() });
@@ -27,7 +27,7 @@ pub fn quotas(store: &Store) -> Result<Vec<QuotaUsage>> {
     Ok(quotas)
 }
 
-/// Returns the record of a prefix, or `None` if it has no quota.
+/// Returns the stored quota of a prefix, or `None` if it has none.
 pub(super) fn read(store: &Store, prefix: &[u8]) -> Result<Option<QuotaRecord>> {
     store.table_get(Table::Quotas, prefix).map(decode).transpose()
 }
@@ -37,10 +37,11 @@ pub(super) fn write(writer: &mut Writer, prefix: Bytes, record: &QuotaRecord) {
 }
 
 fn decode(record: Bytes) -> Result<QuotaRecord> {
-    QuotaRecord::decode(record).map_err(|error| Error::Internal(format!("a stored quota: {error}")))
+    QuotaRecord::decode(record)
+        .map_err(|error| Error::Internal(format!("a stored quota is damaged: {error}")))
 }
 
-/// Counts some more keys of a prefix.
+/// Counts the next batch of keys under a prefix, so that setting its quota later does not stall writes.
 pub(in crate::apply) fn count(writer: &mut Writer, prefix: &[u8]) -> Applied {
     for _ in 0..SLICES {
         writer.count_prefix(prefix);
@@ -48,7 +49,7 @@ pub(in crate::apply) fn count(writer: &mut Writer, prefix: &[u8]) -> Applied {
     Applied::PrefixCounted
 }
 
-/// Sets a quota, with a new allowance.
+/// Sets or replaces a quota, after counting any keys that are still uncounted. Resets the quota's overdraft.
 pub(in crate::apply) fn set(writer: &mut Writer, store: &Store, quota: Quota) -> Applied {
     let prefix = Bytes::copy_from_slice(&quota.prefix);
     let existed = store.table_get(Table::Quotas, &prefix).is_some();
@@ -58,7 +59,7 @@ pub(in crate::apply) fn set(writer: &mut Writer, store: &Store, quota: Quota) ->
     Applied::LimitChanged { existed }
 }
 
-/// Deletes a quota. Also forgets the prefixes that were counted but got no quota.
+/// Deletes a quota, and stops tracking any other prefix that was counted but never given a quota.
 pub(in crate::apply) fn delete(writer: &mut Writer, store: &Store, prefix: &[u8]) -> Applied {
     let existed = store.table_get(Table::Quotas, prefix).is_some();
     if existed {

@@ -1,16 +1,17 @@
-//! Decides if a transaction fits into the quotas of its keys.
+//! Decides whether a transaction fits within the quotas that cover its keys.
 //!
 //! | Limit | Refuses a transaction that |
 //! |---|---|
-//! | keys | ends with more keys than before, and than the limit |
-//! | bytes | ends with more bytes than before, and than the limit; than 110 % of it if no key is new |
+//! | keys | increases the number of keys, and ends above the limit |
+//! | bytes | increases the size, and ends above the limit (above 110% of it if no key is new) |
 //! | history | has a put and ends above the limit, unless the allowance covers it |
 //!
-//! The allowance is for leaders, which rewrite a small key every few seconds. It covers small puts of
-//! existing keys, and each compaction renews it. A key may use only as much as is left. So one key gets half
-//! of it, and a flood of N keys leaves a part of 1/(N+1) to the others.
+//! The *allowance* keeps leader election working for clients that rewrite a small key every few seconds. It
+//! covers small puts to existing keys above the history limit, and each compaction renews it. The part that
+//! has been used is the *overdraft*. No key may use more than what remains, so one key gets at most half, and
+//! a flood on N keys leaves 1/(N+1) for the others.
 //!
-//! The numbers here are part of the protocol: members with other ones would decide differently.
+//! These numbers are part of the protocol: members that used different ones would diverge.
 
 use kvd_api::pb::kvdcommandpb::{Overdraft, QuotaRecord};
 use kvd_api::pb::kvdpb::Quota;
@@ -24,18 +25,17 @@ use super::records;
 use crate::apply::outcome::{Failure, Outcome};
 use crate::error::Error;
 
-/// Smallest allowance in bytes. Otherwise it is a tenth of the limit.
+/// Small puts may exceed a history limit by a tenth of that limit, or by this many bytes if that is more.
 const ALLOWANCE_MIN: u64 = 512 << 10;
-/// Largest key and value that the allowance covers, in bytes.
+/// Largest put, in bytes of key and value, that may still be accepted above a history limit.
 const SMALL_PUT: u64 = 4 << 10;
-/// Estimated bytes of an encoded pair besides its key and value.
+/// Estimated size of an encoded key-value pair in bytes, excluding the key and value themselves.
 const PAIR_OVERHEAD: u64 = 24;
 
-static LINES: LogLimit = LogLimit::one_a_minute();
+static WARNING_LIMIT: LogLimit = LogLimit::one_a_minute();
 
-/// Admits the writes of one transaction, which must then be carried out.
-///
-/// Answers: [`Error::OverQuota`].
+/// Checks a transaction's writes against the prefix quotas, and fails with [`Error::OverQuota`] if one would
+/// be exceeded. On success the caller must perform the writes, because they may already have been charged.
 pub(in crate::apply) fn admit(
     writer: &mut Writer,
     store: &Store,
@@ -64,7 +64,7 @@ pub(in crate::apply) fn admit(
                 if level.resource == Resource::History {
                     reason.push_str("; run `kvctl compaction now`, or raise --history-bytes");
                 }
-                return Err(Failure::Answer(Error::OverQuota { prefix, reason }));
+                return Err(Failure::Rejected(Error::OverQuota { prefix, reason }));
             }
         }
     }
@@ -73,18 +73,19 @@ pub(in crate::apply) fn admit(
     }
     for (prefix, reason) in warnings {
         metrics.quota_warnings.inc();
-        if LINES.allows(&prefix) {
+        if WARNING_LIMIT.allows(&prefix) {
             tracing::warn!(reason, "a write exceeds a warn-only quota");
         }
     }
     Ok(())
 }
 
-/// Checks the limits of keys and bytes.
+/// Checks the limits on the number and total size of live keys. A write that does not increase the usage
+/// always passes, and one that adds no key may exceed the size limit by 10%.
 fn check_live(quota: &Quota, forecast: &Forecast<'_>) -> Result<(), Level> {
     let before = forecast.before;
     let has_new_key = forecast.puts.iter().any(|put| put.size_before.is_none());
-    let headroom = quota.bytes.filter(|_| !has_new_key).unwrap_or(0) / 10;
+    let headroom = if has_new_key { 0 } else { quota.bytes.unwrap_or(0) / 10 };
     for (resource, used, after, limit, headroom) in [
         (Resource::Bytes, before.bytes, forecast.bytes, quota.bytes, headroom),
         (Resource::Keys, before.keys, forecast.keys, quota.keys, 0),
@@ -98,7 +99,8 @@ fn check_live(quota: &Quota, forecast: &Forecast<'_>) -> Result<(), Level> {
     Ok(())
 }
 
-/// Checks the limit of history. Returns the new overdraft if the transaction needs the allowance.
+/// Checks the limit on the size of a prefix's history. Small puts to existing keys may exceed it within an
+/// allowance, in which case this returns the updated record of how much has been used.
 fn check_history(
     writer: &Writer,
     store: &Store,

@@ -82,7 +82,7 @@ fn clients_write_again_when_this_cluster_has_taken_over() {
     assert!(become_next(&mut harness, 4, Phase::Open, 3));
     assert!(!become_next(&mut harness, 4, Phase::Lifting, 0), "the opening came first");
 
-    // The lease that only a key tells about has the usual TTL.
+    // A lease that is known only from its key gets the default TTL.
     assert_eq!(harness.leases.ids(), [5, 6]);
     assert_eq!(harness.leases.keys(5).expect("granted"), ["k2"]);
     assert_eq!(harness.leases.keys(6).expect("granted"), ["k3"]);

@@ -1,4 +1,4 @@
-//! Requests in few words.
+//! A compact text notation for the requests in tests.
 //!
 //! A transaction is written as `COMPARES ? OPS : OPS`. Compares are joined by `&&`, operations by
 //! `;`, and a nested transaction stands in parentheses:

@@ -1,4 +1,4 @@
-//! Changes of the tree: set, create, update, compareAndSwap, delete, compareAndDelete, expire.
+//! Writes to the v2 tree: set, create, update, compareAndSwap, delete, compareAndDelete and expire.
 
 use bytes::Bytes;
 use kvd_api::error::WireError;
@@ -26,17 +26,17 @@ pub(in crate::apply) fn apply_counted(
     let kind = Kind::of(&request);
     let applied = apply(writer, leases, request)?;
     if let Applied::V2(reply) = &applied {
-        let went_well =
+        let succeeded =
             matches!(reply.outcome, Some(kvd_api::pb::kvdcommandpb::v2_reply::Outcome::Event(_)));
-        metrics.v2.count(kind, went_well);
+        metrics.v2.count(kind, succeeded);
     }
     Ok(applied)
 }
 
-/// Applies one request at one revision. The result is a [`V2Reply`], also if the tree refuses the
-/// request.
+/// Applies a v2 request in one revision. A v2 error, such as "key not found", is returned inside the
+/// [`V2Reply`].
 ///
-/// Answers: [`WireError::LeaseAlreadyExists`] if the proposer must choose another lease ID.
+/// Fails with [`WireError::LeaseAlreadyExists`] if the proposer must retry with another lease ID.
 fn apply(writer: &mut Writer, leases: &Leases, request: V2Request) -> Outcome<Applied> {
     if request.ttl.is_some() && leases.contains(request.lease) {
         return Err(WireError::LeaseAlreadyExists.into());
@@ -50,8 +50,7 @@ fn apply(writer: &mut Writer, leases: &Leases, request: V2Request) -> Outcome<Ap
         Err(Refusal::Refused(error)) => ReplyOutcome::Error(error),
         Err(Refusal::Store(error)) => return Err(error.into()),
     };
-    let mut changes = txn.lease_changes().iter();
-    let is_granted = changes.any(|change| change.to != 0);
+    let is_granted = txn.lease_changes().iter().any(|change| change.to != 0);
     let grant = is_granted.then_some(LeaseRecord { id: lease, ttl, remaining_ttl: 0 });
     if let Some(grant) = &grant {
         leases.grant(grant.id, grant.ttl);
@@ -67,9 +66,7 @@ fn apply(writer: &mut Writer, leases: &Leases, request: V2Request) -> Outcome<Ap
     Ok(Applied::V2(V2Reply { outcome: Some(outcome), index: unsigned(index) }))
 }
 
-/// Deletes the node of an expired lease and all nodes below it.
-///
-/// Errors: faults of this member.
+/// Deletes the v2 node whose TTL has run out, with everything below it, and records an `expire` event.
 pub(in crate::apply) fn expire(txn: &mut WriteTxn<'_>, key: &Bytes) -> Outcome<()> {
     let Some(path) = keys::node_path(key) else {
         txn.delete_range(key, &[], false)?;
@@ -81,8 +78,8 @@ pub(in crate::apply) fn expire(txn: &mut WriteTxn<'_>, key: &Bytes) -> Outcome<(
     let event = V2Event {
         action: "expire".to_owned(),
         node: Some(removed(&node, unsigned(txn.main()))),
-        // At the time of its expiration a node has a TTL of 0.
-        prev_node: Some(tree::told(&node, node.expiration)),
+        // Describe the node as of its expiration time, so that its TTL is 0.
+        prev_node: Some(tree::describe(&node, node.expiration)),
         refresh: false,
     };
     remove(txn, &node)?;
@@ -90,16 +87,18 @@ pub(in crate::apply) fn expire(txn: &mut WriteTxn<'_>, key: &Bytes) -> Outcome<(
     Ok(())
 }
 
-/// Passes the transaction's lease changes to `leases`. Returns the leases that end with it: the
-/// lease of a node has no other key.
+/// Passes the transaction's lease changes to `leases`, and returns the leases that v2 nodes were detached
+/// from. The caller must remove those leases, because each belongs to exactly one node.
 pub(in crate::apply) fn detach(txn: &WriteTxn<'_>, leases: &Leases) -> Vec<i64> {
     leases.change(txn.lease_changes());
-    let changes = txn.lease_changes().iter();
-    let ended = changes.filter(|change| change.from != 0 && keys::is_reserved(&change.key));
-    ended.map(|change| change.from).collect()
+    txn.lease_changes()
+        .iter()
+        .filter(|change| change.from != 0 && keys::is_reserved(&change.key))
+        .map(|change| change.from)
+        .collect()
 }
 
-/// Returns the description of a deleted node.
+/// Describes a node that was deleted at `index`, as v2 events report it: without its value or TTL.
 fn removed(node: &V2Node, index: u64) -> V2Node {
     V2Node {
         key: node.key.clone(),
@@ -134,7 +133,8 @@ struct Action<'a, 'w> {
 }
 
 impl Action<'_, '_> {
-    /// Chooses the action as etcd does and runs it. A refused action writes nothing.
+    /// Selects the v2 action from the request's method and options, as etcd does, and runs it. A rejected
+    /// action writes nothing.
     fn run(mut self) -> Result<V2Event, Refusal> {
         let request = &self.request;
         let path = keys::clean(&request.path);
@@ -165,7 +165,7 @@ impl Action<'_, '_> {
         self.request.now
     }
 
-    /// Writes a node with the request's TTL. Returns its description.
+    /// Writes a node with the request's TTL, and returns the node as the response shows it.
     fn put(&mut self, path: Bytes, mut node: V2Node) -> Result<V2Node, Refusal> {
         node.expiration = match self.request.ttl {
             Some(ttl) => {
@@ -179,7 +179,7 @@ impl Action<'_, '_> {
         let record = node.encode_to_vec().into();
         self.txn.put(keys::node_key(&path), record, lease)?;
         node.key = path;
-        Ok(tree::told(&node, self.now()))
+        Ok(tree::describe(&node, self.now()))
     }
 
     fn set(&mut self, path: Bytes) -> Result<V2Event, Refusal> {
@@ -206,8 +206,7 @@ impl Action<'_, '_> {
         let index = self.index();
         let node = V2Node { modified_index: index, created_index: index, ..V2Node::default() };
         for directory in missing {
-            let record = V2Node { dir: true, ..node.clone() };
-            let record = record.encode_to_vec().into();
+            let record = V2Node { dir: true, ..node.clone() }.encode_to_vec().into();
             self.txn.put(keys::node_key(&directory), record, 0)?;
         }
         let dir = self.request.dir;
@@ -216,12 +215,12 @@ impl Action<'_, '_> {
         Ok(V2Event {
             action: action.to_owned(),
             node: Some(node),
-            prev_node: existing.map(|existing| tree::told(&existing, self.now())),
+            prev_node: existing.map(|existing| tree::describe(&existing, self.now())),
             refresh: replace && self.request.refresh,
         })
     }
 
-    /// Returns the missing directories above `path`, from the top.
+    /// Returns the ancestors of `path` that do not exist, outermost first. Fails if an ancestor is a file.
     fn missing_directories(&self, path: &Bytes) -> Result<Vec<Bytes>, Refusal> {
         if let Some(parent) = keys::parent(path)
             && let Some(parent) = tree::find(self.txn, &parent)?
@@ -262,7 +261,7 @@ impl Action<'_, '_> {
         self.replace("compareAndSwap", path, node)
     }
 
-    /// Writes the request's value and TTL over a node. Keeps its created index.
+    /// Overwrites an existing node with the request's value and TTL, keeping its `createdIndex`.
     fn replace(&mut self, action: &str, path: Bytes, previous: V2Node) -> Result<V2Event, Refusal> {
         let mut node = previous.clone();
         if !node.dir {
@@ -277,7 +276,7 @@ impl Action<'_, '_> {
         Ok(V2Event {
             action: action.to_owned(),
             node: Some(node),
-            prev_node: Some(tree::told(&previous, self.now())),
+            prev_node: Some(tree::describe(&previous, self.now())),
             refresh: self.request.refresh,
         })
     }
@@ -307,12 +306,13 @@ impl Action<'_, '_> {
         Ok(V2Event {
             action: action.to_owned(),
             node: Some(removed(node, self.index())),
-            prev_node: Some(tree::told(node, self.now())),
+            prev_node: Some(tree::describe(node, self.now())),
             refresh: false,
         })
     }
 
-    /// Returns the file at `path` if it has the value and index that the request names.
+    /// Returns the file at `path` if it matches the request's `prevValue` and `prevIndex`, or else a v2
+    /// error.
     fn compared(&self, path: &Bytes) -> Result<V2Node, Refusal> {
         let node = tree::look_up(self.txn, path)?;
         if node.dir {

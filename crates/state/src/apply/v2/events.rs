@@ -1,4 +1,4 @@
-//! The ring of keys that holds the last events.
+//! The v2 event history: a ring buffer of keys that holds the most recent events.
 
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::V2Event;
@@ -9,10 +9,10 @@ use prost::Message;
 use super::keys;
 use crate::apply::range::decode;
 
-/// Number of events in the ring. etcd: 1,000.
+/// Number of past events that v2 watches can read, the same as in etcd.
 const EVENTS_MAX: u16 = 1_000;
 
-/// Writes an event into the ring. Overwrites the oldest one if the ring is full.
+/// Appends an event to the v2 history, overwriting the oldest one if the ring buffer is full.
 pub(super) fn record(txn: &mut WriteTxn<'_>, event: &V2Event) -> Result<()> {
     let head = keys::head_key();
     let written = txn.head(&head).map_or(0, |head| head.version);
@@ -23,23 +23,23 @@ pub(super) fn record(txn: &mut WriteTxn<'_>, event: &V2Event) -> Result<()> {
     Ok(())
 }
 
-/// Returns the range of the ring's keys: the first key and the one after the last.
+/// Returns the half-open key range in which the v2 event history is stored.
 pub fn ring() -> (Bytes, Bytes) {
     (keys::event_key(0), keys::event_key(EVENTS_MAX))
 }
 
-/// The events of the ring from an index on.
+/// The result of looking up past v2 events from a given index.
 #[derive(Debug)]
 pub enum History {
-    /// Index and key of each event, in order.
+    /// The index and storage key of each event, oldest first.
     Kept(Vec<(i64, Bytes)>),
-    /// The requested events are gone. The oldest kept one has this index.
+    /// Some of the requested events have been overwritten. The oldest remaining event has this index.
     Cleared(i64),
 }
 
-/// Returns the events from index `since` on, as of `revision`.
+/// Looks up the v2 events from index `since` onwards, reading the store at `revision`.
 ///
-/// Errors: [`Error::Compacted`] if `revision` was compacted; a newer one works.
+/// Fails with [`Error::Compacted`] if `revision` was compacted. The caller can retry with a newer one.
 pub fn history(store: &Store, revision: i64, since: i64) -> Result<History> {
     let (key, range_end) = ring();
     let options = RangeOptions { revision, keys_only: true, ..RangeOptions::default() };
@@ -59,9 +59,7 @@ pub fn history(store: &Store, revision: i64, since: i64) -> Result<History> {
     Ok(History::Kept(events))
 }
 
-/// Decodes the event in a pair of the ring.
-///
-/// Errors: [`Error::Corrupt`] if the value is not an event.
+/// Decodes the v2 event stored in a key-value pair. Fails with [`Error::Corrupt`] if the value is invalid.
 pub fn decode_event(pair: &KeyValue) -> Result<V2Event> {
     V2Event::decode(pair.value.clone()).map_err(|error| Error::Corrupt {
         place: "a stored event of the v2 tree".to_owned(),

@@ -7,8 +7,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 pub const PREFIX: &[u8] =
     b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xffkvd-v2/";
 
-/// Most elements of a path. Each missing one becomes a directory whose key holds the path up to it,
-/// so a long path would take much room. Differs from etcd, which has no maximum.
+/// Maximum number of components in a v2 path. Every missing ancestor is created with its full path as its
+/// key, so the space needed grows quadratically. Differs from etcd, which has no limit.
 pub const DEPTH_MAX: usize = 256;
 
 /// Returns true if only the v2 API may use `key`.
@@ -16,7 +16,7 @@ pub fn is_reserved(key: &[u8]) -> bool {
     key >= PREFIX
 }
 
-/// Cuts a range down to the keys that the v3 API may see. If none is left, the range becomes empty.
+/// Narrows a range so that it excludes the keys reserved for the v2 API. The range may become empty.
 pub fn hide(key: &Bytes, range_end: &mut Bytes) {
     if range_end.is_empty() {
         if is_reserved(key) {
@@ -48,23 +48,23 @@ pub fn clean(path: &[u8]) -> Bytes {
     cleaned.freeze()
 }
 
-/// Returns the number of elements of a clean path.
+/// Returns the number of elements of a normalized path.
 pub fn depth(path: &[u8]) -> usize {
     path.iter().filter(|byte| **byte == b'/').count()
 }
 
-/// Returns the path of a child.
+/// Returns `directory/name`.
 pub fn join(directory: &[u8], name: &[u8]) -> Bytes {
     [directory, b"/", name].concat().into()
 }
 
-/// Returns the directory of a clean path, or `None` for the root.
+/// Returns the directory of a normalized path, or `None` for the root.
 pub(super) fn parent(path: &Bytes) -> Option<Bytes> {
     let slash = path.iter().rposition(|byte| *byte == b'/')?;
     Some(path.slice(..slash))
 }
 
-/// Returns the key of a node.
+/// Returns the store key under which the v2 node at `path` is kept.
 pub(super) fn node_key(path: &[u8]) -> Bytes {
     key_at(depth(path), path)
 }
@@ -79,7 +79,7 @@ fn key_at(depth: usize, path: &[u8]) -> Bytes {
     key.freeze()
 }
 
-/// Returns the path in a node's key, or `None` for a key of another kind.
+/// Extracts the v2 path from a store key. Returns `None` if the key does not belong to a v2 node.
 pub(super) fn node_path(key: &Bytes) -> Option<Bytes> {
     let start = PREFIX.len() + 5;
     let is_node = key.starts_with(PREFIX) && key.get(PREFIX.len()) == Some(&b'n');
@@ -91,12 +91,12 @@ pub(super) fn node_path(key: &Bytes) -> Option<Bytes> {
 pub(super) fn below(directory: &[u8], levels: usize) -> (Bytes, Bytes) {
     let level = depth(directory) + levels;
     let first = [directory, b"/"].concat();
-    // The byte after the slash.
+    // `0` is the byte that follows `/`, so this ends the range of keys that start with `directory/`.
     let end = [directory, b"0"].concat();
     (key_at(level, &first), key_at(level, &end))
 }
 
-/// Returns the key of a slot in the ring of events.
+/// Returns the store key for one slot of the ring buffer of v2 events.
 pub(super) fn event_key(slot: u16) -> Bytes {
     let mut key = BytesMut::with_capacity(PREFIX.len() + 3);
     key.put_slice(PREFIX);
@@ -105,7 +105,7 @@ pub(super) fn event_key(slot: u16) -> Bytes {
     key.freeze()
 }
 
-/// Returns the key whose version counts the events.
+/// Returns the key that is rewritten with every v2 event, so that its version is the number of events so far.
 pub(super) fn head_key() -> Bytes {
     [PREFIX, b"h"].concat().into()
 }

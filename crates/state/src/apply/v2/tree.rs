@@ -1,4 +1,4 @@
-//! Reads nodes, in a transaction or from the store.
+//! Reads v2 nodes, from the store or within a transaction.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::apply::range::{View, decode};
 /// The reason why an operation on the tree failed.
 #[derive(Debug)]
 pub enum Refusal {
-    /// An error for the caller, the same on every member.
+    /// A v2 API error for the client. Every member produces the same one.
     Refused(V2Error),
     /// The store could not be read.
     Store(Error),
@@ -41,7 +41,7 @@ pub(super) fn refused(code: u32, cause: impl Into<Bytes>) -> Refusal {
     Refusal::Refused(V2Error { code, cause })
 }
 
-/// Returns the node at a clean path, or `None`. The root always exists.
+/// Returns the node at a normalized path, or `None`. The root always exists.
 pub(super) fn find(view: &(impl View + ?Sized), path: &Bytes) -> Result<Option<V2Node>, Error> {
     if path.is_empty() {
         let node = V2Node { dir: true, ..V2Node::default() };
@@ -64,10 +64,9 @@ fn damaged(problem: String) -> Error {
     Error::Corrupt { place: "a stored node of the v2 tree".to_owned(), problem }
 }
 
-/// Returns the node at a clean path.
+/// Returns the node at a normalized path.
 ///
-/// Refusals: 100 with the first missing path; 104 if a file stands where the path needs a
-/// directory.
+/// Fails with `KEY_NOT_FOUND` for the first missing component, or with `NOT_DIR` if an ancestor is a file.
 pub(super) fn look_up(view: &(impl View + ?Sized), path: &Bytes) -> Result<V2Node, Refusal> {
     if let Some(node) = find(view, path)? {
         return Ok(node);
@@ -82,16 +81,17 @@ pub(super) fn look_up(view: &(impl View + ?Sized), path: &Bytes) -> Result<V2Nod
     Err(refused(code::KEY_NOT_FOUND, path.clone()))
 }
 
-/// Returns the directories above a clean path, from the top and without the root.
+/// Returns the directories above a normalized path, outermost first and excluding the root.
 pub(super) fn ancestors(path: &Bytes) -> impl Iterator<Item = Bytes> {
-    let slashes = path.iter().enumerate().skip(1);
-    let ends = slashes.filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
-    ends.map(|end| path.slice(..end))
+    path.iter()
+        .enumerate()
+        .skip(1)
+        .filter(|(_, byte)| **byte == b'/')
+        .map(|(end, _)| path.slice(..end))
 }
 
-/// Returns true if there was a node at a clean path at `revision`.
-///
-/// Errors: [`Error::Compacted`]; faults of the store.
+/// Returns true if a node existed at the normalized `path` at `revision`. Fails if that revision is
+/// compacted.
 pub fn existed(store: &Store, path: &Bytes, revision: i64) -> Result<bool, Error> {
     let options = RangeOptions { revision, count_only: true, ..RangeOptions::default() };
     let result = store.range(&keys::node_key(path), &[], &options)?;
@@ -106,10 +106,10 @@ pub(super) fn is_empty(view: &(impl View + ?Sized), directory: &[u8]) -> Result<
     Ok(view.range(&key, &range_end, &options)?.kvs.is_empty())
 }
 
-/// Answers a GET of a clean path: the node and, for a directory, its children in order of key. With
-/// `recursive` the children include all nodes below them. Hidden nodes are left out.
+/// Executes a v2 GET of a normalized path. Returns the node and, for a directory, its children in key order,
+/// or all descendants if `recursive` is set. Hidden nodes, whose names start with `_`, are omitted.
 ///
-/// `now` is the wall time in nanoseconds, for the TTLs. Refusals: those of [`look_up`].
+/// `now` is the Unix time in nanoseconds, from which the remaining TTLs are computed.
 pub fn get(
     view: &(impl View + ?Sized),
     path: &Bytes,
@@ -117,7 +117,7 @@ pub fn get(
     now: i64,
 ) -> Result<V2Event, Refusal> {
     let stored_node = look_up(view, path)?;
-    let mut node = told(&stored_node, now);
+    let mut node = describe(&stored_node, now);
     if node.dir {
         node.nodes = children(view, path, recursive, now)?;
     }
@@ -139,7 +139,7 @@ fn children(
             let node = stored(encoded)?;
             let below = node.key.get(directory.len()..).unwrap_or_default();
             if !below.windows(2).any(|bytes| bytes == b"/_") {
-                level.insert(node.key.clone(), told(&node, now));
+                level.insert(node.key.clone(), describe(&node, now));
             }
         }
         let ends = encoded_nodes.is_empty() || !recursive;
@@ -162,8 +162,8 @@ fn children(
     Ok(lower.into_values().collect())
 }
 
-/// Returns the description of a stored node at the time `now`.
-pub(super) fn told(node: &V2Node, now: i64) -> V2Node {
+/// Converts a stored node to the form that clients see, with the TTL that remains at `now`.
+pub(super) fn describe(node: &V2Node, now: i64) -> V2Node {
     V2Node { ttl: ttl(node.expiration, now), has_value: !node.dir, ..node.clone() }
 }
 

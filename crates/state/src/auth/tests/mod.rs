@@ -94,13 +94,13 @@ fn keys_that_do_not_fit_are_refused() {
     for (method, private, public, complaint) in [
         ("", "rsa-pkcs1.pem", "", "invalid auth signature method"),
         ("none", "rsa-pkcs1.pem", "", "invalid auth signature method"),
-        ("ES512", "p256-sec1.pem", "", "key of this curve"),
-        ("ES256", "p521-sec1.pem", "", "key of this curve"),
+        ("ES512", "p256-sec1.pem", "", "key on the curve"),
+        ("ES256", "p521-sec1.pem", "", "key on the curve"),
         ("RS256", "", "", "missing key data"),
         ("HS256", "", "rsa-public.pem", "missing key data"),
         ("RS256", "p256-sec1.pem", "", "RSA key"),
         ("ES256", "rsa-pkcs1.pem", "", "EC key"),
-        ("ES384", "p256-sec1.pem", "", "key of this curve"),
+        ("ES384", "p256-sec1.pem", "", "key on the curve"),
         ("EdDSA", "rsa-pkcs1.pem", "", "Ed25519 key"),
         ("RS256", "rsa-pkcs1.pem", "p256-public.pem", "keys don't match"),
     ] {

@@ -1,4 +1,4 @@
-//! Writes the store as the database of an etcd member.
+//! Exports the store as a snapshot file in etcd's database format.
 
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::Member;
@@ -12,42 +12,44 @@ use crate::apply::{STORAGE_VERSION, is_partial_copy};
 use crate::auth::unlock_tables;
 use crate::error::{Error, Result};
 
-/// etcd's value for a removed member.
+/// The value that etcd stores for each ID in its `members_removed` bucket.
 const REMOVED: &[u8] = b"removed";
 
 type Pairs = Vec<(Bytes, Bytes)>;
 
-/// The bucket with the records.
+/// The bbolt bucket in which etcd stores all revisions of all keys.
 const RECORDS: &str = "key";
 
-/// Reads a snapshot file from the store, in chunks. Takes no disk, and memory for the small tables only.
+/// Generates a snapshot file from the store, chunk by chunk. It needs no disk space, and holds only the small
+/// tables, such as leases and users, in memory.
 ///
 /// Compaction removes no records while this exists. The methods block on the disk.
 pub struct Export {
     content: Content,
-    /// The buckets that follow the records.
+    /// The buckets that sort after the `key` bucket, and are therefore written after the records.
     later_buckets: Vec<(&'static str, Pairs)>,
-    /// `None` after the last page.
+    /// `None` once the last page has been written.
     writer: Option<Writer>,
-    /// `None` once it is returned.
+    /// The running hash of the file. `None` once it has been emitted as the last chunk.
     hash: Option<Sha256>,
     database_bytes: u64,
 }
 
 impl Export {
-    /// Computes the layout of the file from the lengths of the records. Stops if `is_wanted` returns false.
+    /// Computes the file's layout from the lengths of the records.
     ///
-    /// Errors: [`Error::Backup`] if it has stopped, or for a partial copy; those of reading the store.
+    /// Fails if `is_wanted` returns false along the way, if the initial copy from a source cluster is
+    /// unfinished, or if the store cannot be read.
     pub fn plan(mut content: Content, is_wanted: impl Fn() -> bool) -> Result<Export> {
         if is_partial_copy(content.tables()) {
             return Err(Error::Backup(
-                "this member has only a part of the cluster in --follow: let it finish the copy, or use a \
+                "this member has copied only a part of the cluster in --follow: let it finish, or use a \
                  backup"
                     .to_owned(),
             ));
         }
         let mut tables = content.tables().to_vec();
-        // Without a known root the file stays locked, and a restore decides.
+        // If a locked standby knows no root user, export it locked and let the restore deal with that.
         unlock_tables(&mut tables);
         let mut planner = Planner::default();
         let mut buckets = Vec::new();
@@ -87,18 +89,18 @@ impl Export {
         })
     }
 
-    /// The length of the file without the hash at its end.
+    /// The length of the snapshot file in bytes, excluding the hash at its end.
     pub fn database_bytes(&self) -> u64 {
         self.database_bytes
     }
 
-    /// Returns the next chunk of at most some MiB, or `None` after the last. The last one is the hash alone.
+    /// Returns the next chunk of at most a few MiB, or `None` at the end. The last chunk contains only the
+    /// hash.
     ///
-    /// Errors: those of reading the store. The file is then useless.
+    /// Fails if the store cannot be read, in which case the chunks so far must be discarded.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>> {
         let Some(pages) = self.next_pages()? else {
-            let hash = self.hash.take();
-            return Ok(hash.map(|hash| Bytes::copy_from_slice(&hash.finalize())));
+            return Ok(self.hash.take().map(|hash| Bytes::copy_from_slice(&hash.finalize())));
         };
         if let Some(hash) = &mut self.hash {
             hash.update(&pages);
@@ -135,11 +137,15 @@ fn write_buckets(writer: &mut Writer, buckets: &[(&str, Pairs)]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the pairs of a bucket in order of key, except for the records.
+/// Returns a bucket's entries in key order. The `key` bucket comes back empty, because it is streamed
+/// separately.
 fn pairs(bucket: &str, content: &Content, tables: &Entries) -> Result<Pairs> {
     let table = |wanted: Table| -> Pairs {
-        let wanted = tables.iter().filter(|(table, ..)| *table == wanted);
-        wanted.map(|(_, key, value)| (key.clone(), value.clone())).collect()
+        tables
+            .iter()
+            .filter(|(table, ..)| *table == wanted)
+            .map(|(_, key, value)| (key.clone(), value.clone()))
+            .collect()
     };
     let mut pairs = match bucket {
         "alarm" => table(Table::Alarm),
@@ -164,8 +170,7 @@ fn members(entries: &Pairs) -> Result<Pairs> {
     entries
         .iter()
         .map(|(_, record)| {
-            let stored = Member::decode(record.clone());
-            let stored = stored.map_err(|error| {
+            let stored = Member::decode(record.clone()).map_err(|error| {
                 Error::Internal(format!("a stored member record is damaged: {error}"))
             })?;
             let value = member::value(&stored).map_err(unwritable)?;
@@ -178,38 +183,42 @@ fn removed(entries: &Pairs) -> Result<Pairs> {
     entries
         .iter()
         .map(|(key, _)| {
-            let id = key.first_chunk().map(|id| u64::from_be_bytes(*id));
-            let id =
-                id.ok_or_else(|| Error::Internal("a record of a removed member has no ID".into()))?;
+            let id = key
+                .first_chunk()
+                .map(|id| u64::from_be_bytes(*id))
+                .ok_or_else(|| Error::Internal("a record of a removed member has no ID".into()))?;
             Ok((member::key(id).into(), Bytes::from_static(REMOVED)))
         })
         .collect()
 }
 
 fn meta(content: &Content, mut pairs: Pairs) -> Result<Pairs> {
-    let place = kvd_raft::read_position(content.position().bytes.clone())?;
+    let position = kvd_raft::read_position(content.position().bytes.clone())?;
     let ids = |voter: bool| {
-        let members = place.members.iter();
-        let wanted = members.filter(|member| member.voter == voter);
-        wanted.map(|member| member.id.0).collect()
+        position
+            .members
+            .iter()
+            .filter(|member| member.voter == voter)
+            .map(|member| member.id.0)
+            .collect()
     };
     let conf_state = member::conf_state(ids(true), ids(false)).map_err(unwritable)?;
     pairs.push(("confState".into(), conf_state.into()));
-    let index = Bytes::copy_from_slice(&place.index.0.to_be_bytes());
+    let index = Bytes::copy_from_slice(&position.index.0.to_be_bytes());
     pairs.push(("consistent_index".into(), index));
     pairs.push(("storageVersion".into(), storage_version(content)));
-    let term = Bytes::copy_from_slice(&place.term.0.to_be_bytes());
+    let term = Bytes::copy_from_slice(&position.term.0.to_be_bytes());
     pairs.push(("term".into(), term));
     Ok(pairs)
 }
 
 /// Returns the same as [`storage_version`](crate::apply::storage_version), from `content`.
 fn storage_version(content: &Content) -> Bytes {
-    let entries = content.tables().iter();
-    let mut version = entries
-        .filter(|(table, key, _)| *table == Table::Cluster && key == "clusterVersion")
-        .map(|(.., value)| value.clone());
-    version.next().unwrap_or_else(|| Bytes::from_static(STORAGE_VERSION.as_bytes()))
+    content
+        .tables()
+        .iter()
+        .find(|(table, key, _)| *table == Table::Cluster && key == "clusterVersion")
+        .map_or_else(|| Bytes::from_static(STORAGE_VERSION.as_bytes()), |(.., value)| value.clone())
 }
 
 fn unwritable(error: serde_json::Error) -> Error {

@@ -28,12 +28,12 @@ fn is_false(value: &bool) -> bool {
     !*value
 }
 
-/// Returns the key of a member's record.
+/// Returns the key under which etcd stores a member: its ID in hexadecimal.
 pub(super) fn key(id: u64) -> String {
     format!("{id:x}")
 }
 
-/// Returns the value of a member's record.
+/// Encodes a member as the JSON that etcd stores.
 pub(super) fn value(member: &Member) -> serde_json::Result<Vec<u8>> {
     serde_json::to_vec(&Stored {
         id: member.id,
@@ -53,7 +53,7 @@ pub(super) fn conf_state(voters: Vec<u64>, learners: Vec<u64>) -> serde_json::Re
 mod tests {
     use super::*;
 
-    // The texts were found in snapshots of etcd 3.7.1.
+    // The expected strings were taken from snapshots of etcd 3.7.1.
     #[test]
     fn members_and_voters_are_written_as_etcd_does() {
         let mut member = Member {

@@ -34,7 +34,7 @@ pub use export::Export;
 pub use restore::{Copied, Entries, Import, Restore, Source};
 pub(crate) use restore::{SCHEDULED, TIME, check, decode_pair};
 
-/// The buckets in the order of a database. Those that begin with `kvd` exist only if they have entries.
+/// The buckets of a snapshot file, in sorted order. Those starting with `kvd` are written only if not empty.
 pub const BUCKETS: [&str; 12] = [
     "alarm",
     "auth",

@@ -21,13 +21,13 @@ use crate::datadir::log_location;
 use crate::datadir::origin;
 use crate::error::{Error, Result};
 
-/// Cache of the engine while the store is filled.
+/// Size of the storage engine's cache during a restore.
 const CACHE_BYTES: usize = 32 << 20;
 pub(crate) const SCHEDULED: &str = "scheduledCompactRev";
 const FINISHED: &str = "finishedCompactRev";
-/// Prefix of the times of revisions in [`Table::Meta`].
+/// Key prefix in [`Table::Meta`] under which the timestamps of revisions are stored.
 pub(crate) const TIME: &[u8] = b"time";
-/// The buckets that need no conversion.
+/// The snapshot buckets that are copied into a table unchanged.
 const TABLES: [(&str, Table); 7] = [
     ("alarm", Table::Alarm),
     ("auth", Table::Auth),
@@ -40,23 +40,22 @@ const TABLES: [(&str, Table); 7] = [
 /// The protocol level that a store with quotas or rate limits needs.
 const LIMITS_LEVEL: u32 = 3;
 
-/// Entries of small tables.
+/// Entries of the store's small tables, such as leases and users, as (table, key, value).
 pub type Entries = Vec<(Table, Bytes, Bytes)>;
 
-/// The content to restore.
+/// Where a restore gets its data: a snapshot file or the continuous backup.
 pub trait Source {
     /// Adds all records to `builder`, and the entries of the small tables to `entries`.
     ///
-    /// Errors: [`Error::Backup`], which names the damaged or missing part.
+    /// Fails with [`Error::Backup`] if the data is damaged or incomplete.
     fn copy(&mut self, builder: &mut Builder, entries: &mut Entries) -> Result<Copied>;
 }
 
-/// The revisions of a copied content.
+/// The newest and the compacted revisions found in the restored data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Copied {
-    /// The newest revision.
     pub newest: i64,
-    /// The revision of the last compaction.
+    /// The revision of the last compaction that was requested.
     pub scheduled: Option<i64>,
     /// The revision of the last finished compaction.
     pub finished: Option<i64>,
@@ -65,40 +64,36 @@ pub struct Copied {
 /// The options of a restore. etcd: `etcdutl snapshot restore`.
 #[derive(Clone, Debug)]
 pub struct Restore {
-    /// The snapshot file.
     pub snapshot: PathBuf,
-    /// Skips the check of the file's hash. A copied database has none.
+    /// Whether to skip verifying the hash at the end of the file. A database copied from a data directory has
+    /// none.
     pub skip_hash_check: bool,
     /// The member's data directory. It must be missing or empty.
     pub data_dir: PathBuf,
-    /// The directory of a separate log. It must not exist.
+    /// A separate directory for the write-ahead log. It must not exist yet.
     pub wal_dir: Option<PathBuf>,
-    /// The member's name.
     pub name: String,
     /// The peer URLs of the members of the new cluster, by name.
     pub initial_cluster: BTreeMap<String, Vec<String>>,
-    /// A text that distinguishes the cluster from others with the same URLs.
+    /// The `--initial-cluster-token`, which gives different IDs to clusters with the same URLs.
     pub token: String,
     /// Number by which the revision is raised. All revisions up to the new one count as compacted,
     /// so watchers of the old cluster learn that they have missed events.
     pub bump_revision: u64,
-    /// The store's engine.
     pub engine: EngineKind,
 }
 
 impl Restore {
-    /// Makes the directory. Removes it again if that fails.
+    /// Creates the data directory from the snapshot file, and removes the incomplete data on failure.
     ///
-    /// Errors: [`Error::Backup`] if the file is damaged or no snapshot, or a directory is in use;
-    /// [`crate::StartError::Config`] if the members are invalid; [`Error::Io`].
+    /// Fails if the file is damaged or is not a snapshot, if a directory is already in use, if the member
+    /// list is invalid, or on an I/O error.
     pub fn run(&self) -> Result<()> {
         self.run_and(|_, _| Ok(()))
     }
 
-    /// As [`Restore::run`], and calls `finish` with the store's directory and its position in the
-    /// new log before a member can be started on it.
-    ///
-    /// Errors: those of [`Restore::run`] and of `finish`.
+    /// Like [`Restore::run`], but calls `finish` with the store's directory and its position in the new log,
+    /// before the directory becomes usable by a member.
     pub fn run_and(&self, finish: impl FnOnce(&Path, &Position) -> Result<()>) -> Result<()> {
         self.run_from(finish, || {
             let file = SnapshotFile::open(&self.snapshot)?;
@@ -109,10 +104,8 @@ impl Restore {
         })
     }
 
-    /// As [`Restore::run_and`], but takes the content from another source than the snapshot file. `open` runs
-    /// after the settings and directories were checked.
-    ///
-    /// Errors: also those of `open`.
+    /// Like [`Restore::run_and`], but reads from the source that `open` returns instead of the snapshot file.
+    /// `open` is called only after the settings and directories have been checked.
     pub fn run_from<S: Source>(
         &self,
         finish: impl FnOnce(&Path, &Position) -> Result<()>,
@@ -136,9 +129,9 @@ impl Restore {
             None => &own_wal,
         };
         let mut source = open()?;
-        let made = self.make(&mut source, wal_dir, &members, own_identity, finish);
-        if made.is_err() {
-            // A later start must not take incomplete data for a new member.
+        let result = self.make(&mut source, wal_dir, &members, own_identity, finish);
+        if result.is_err() {
+            // Clean up, so that a later start does not use the incomplete data.
             let dirs = [&self.data_dir.join("member"), wal_dir];
             for dir in dirs.into_iter().filter(|dir| dir.exists()) {
                 if let Err(error) = fs::remove_dir_all(dir) {
@@ -146,7 +139,7 @@ impl Restore {
                 }
             }
         }
-        made
+        result
     }
 
     fn make(
@@ -179,17 +172,16 @@ impl Restore {
             origin::record(&member_dir, self.engine)?;
         }
         log_location::record(&member_dir, self.wal_dir.as_deref())?;
-        // The identity comes last, because a directory with it counts as a member.
+        // Write the identity last, because its presence marks the directory as complete.
         identity::write(&member_dir.join("identity"), &own_identity)
     }
 }
 
-/// Makes a store from a database.
+/// Builds a new store from a [`Source`], without the log and the other files of a data directory.
 #[derive(Clone, Copy, Debug)]
 pub struct Import {
     /// See [`Restore::bump_revision`].
     pub bump_revision: u64,
-    /// The store's engine.
     pub engine: EngineKind,
 }
 
@@ -197,7 +189,7 @@ impl Import {
     /// Fills the new store in `dir` with the keys, leases, alarms and users in `source` and with
     /// `entries`. `position` is the log position of this content.
     ///
-    /// Errors: [`Error::Backup`], which names the damaged part of `source`.
+    /// Fails with [`Error::Backup`], which names the damaged part of `source`.
     pub fn run(
         &self,
         source: &mut dyn Source,
@@ -217,32 +209,37 @@ impl Import {
             entries.retain(|(table, key, _)| *table != Table::Auth || key != ENABLED);
         }
         if self.bump_revision > 0 {
-            let bump = i64::try_from(self.bump_revision).ok();
-            let bumped = bump.and_then(|bump| newest.max(scheduled.unwrap_or(0)).checked_add(bump));
-            newest = bumped.ok_or_else(|| {
-                Error::Backup(format!("the revision cannot be raised by {}", self.bump_revision))
-            })?;
-            // As in etcd, a record without a key takes the new revision.
+            newest = i64::try_from(self.bump_revision)
+                .ok()
+                .and_then(|bump| newest.max(scheduled.unwrap_or(0)).checked_add(bump))
+                .ok_or_else(|| {
+                    Error::Backup(format!(
+                        "the revision cannot be raised by {}",
+                        self.bump_revision
+                    ))
+                })?;
+            // As in etcd, a record with an empty key marks the new revision.
             builder.record(Revision::new(newest, 0).key(), &[])?;
             scheduled = Some(newest);
             entries.extend(time_entry(&entries, newest));
         }
         for (name, revision) in [(SCHEDULED, scheduled), (FINISHED, finished)] {
             if let Some(revision) = revision {
-                let value = Revision::new(revision, 0).key();
-                let value = Bytes::copy_from_slice(value.as_bytes());
+                let value = Bytes::copy_from_slice(Revision::new(revision, 0).key().as_bytes());
                 entries.push((Table::Meta, name.into(), value));
             }
         }
-        if (entries.iter()).any(|(table, ..)| matches!(table, Table::Quotas | Table::RateLimits)) {
-            // An older member would apply writes that the others refuse.
+        if entries.iter().any(|(table, ..)| matches!(table, Table::Quotas | Table::RateLimits)) {
+            // Keep older versions out: they would ignore the limits, and apply writes that other members
+            // reject.
             entries.push(level_entry(LIMITS_LEVEL));
         }
         Ok(builder.finish(&entries, position)?)
     }
 }
 
-/// Returns the entry that gives a bumped revision the current time, if it would have an earlier one.
+/// Returns the entry that records the current time for a bumped revision. Returns `None` if the store has no
+/// timestamps, or if its latest one is not in the past.
 fn time_entry(entries: &Entries, revision: i64) -> Option<(Table, Bytes, Bytes)> {
     let now = unix_seconds().to_be_bytes();
     let (.., last) =
@@ -251,7 +248,7 @@ fn time_entry(entries: &Entries, revision: i64) -> Option<(Table, Bytes, Bytes)>
     (last[..] < now[..]).then(|| (Table::Meta, key.into(), now.to_vec().into()))
 }
 
-/// The database of a snapshot file.
+/// Restores from the bbolt database in a snapshot file.
 impl Source for Reader {
     fn copy(&mut self, builder: &mut Builder, entries: &mut Entries) -> Result<Copied> {
         let mut copied = Copied { newest: records(self, builder)?, ..Copied::default() };
@@ -273,7 +270,8 @@ impl Source for Reader {
 }
 
 impl Copied {
-    /// Takes the revision of a compaction from an entry of the table `Meta`. Returns false if it has none.
+    /// If this `Meta` table entry records a scheduled or finished compaction, stores its revision and returns
+    /// true.
     pub fn take(&mut self, key: &[u8], value: &[u8]) -> Result<bool> {
         let slot = match key {
             _ if key == SCHEDULED.as_bytes() => &mut self.scheduled,
@@ -285,7 +283,7 @@ impl Copied {
     }
 }
 
-/// Copies the records. Returns the newest revision.
+/// Copies every revision of every key from the snapshot into `builder`. Returns the newest revision.
 fn records(source: &Reader, builder: &mut Builder) -> Result<i64> {
     let mut newest = 0;
     if source.bucket(b"key")?.is_none() {
@@ -302,13 +300,13 @@ fn records(source: &Reader, builder: &mut Builder) -> Result<i64> {
     Ok(newest)
 }
 
-/// Decodes a record, as a member will.
+/// Decodes a record, so that damage is reported during the restore rather than when a member reads it.
 pub(crate) fn decode_pair(key: RevKey, value: &Bytes) -> Result<KeyValue> {
     KeyValue::decode(value.clone())
         .map_err(|error| damaged(&format!("the record of {key:?}"), &error))
 }
 
-/// Calls `each` with the pairs of a bucket. A missing bucket has none.
+/// Calls `each` for every key and value in a bucket. A missing bucket is treated as empty.
 fn each(
     source: &Reader,
     bucket: &str,
@@ -323,9 +321,9 @@ fn each(
     Ok(())
 }
 
-/// Checks that a member can decode an entry when it starts.
+/// Checks that a table entry can be decoded, so that damage fails the restore rather than the first start.
 pub fn check(table: Table, key: &Bytes, value: &Bytes) -> Result<()> {
-    let checked = match table {
+    let result = match table {
         Table::Alarm => AlarmMember::decode(key.clone()).map(drop),
         Table::Lease => LeaseRecord::decode(value.clone()).map(drop),
         Table::AuthUsers => kvd_api::pb::authpb::User::decode(value.clone()).map(drop),
@@ -334,7 +332,7 @@ pub fn check(table: Table, key: &Bytes, value: &Bytes) -> Result<()> {
         Table::RateLimits => kvd_api::pb::kvdpb::RateLimit::decode(value.clone()).map(drop),
         _ => Ok(()),
     };
-    checked.map_err(|error| damaged(&format!("an entry of {table:?}"), &error))
+    result.map_err(|error| damaged(&format!("an entry of {table:?}"), &error))
 }
 
 fn damaged(what: &str, error: &prost::DecodeError) -> Error {
