@@ -71,7 +71,7 @@ pub fn parse_timeout(value: &[u8]) -> Option<Duration> {
 
 /// Waits for the outcome of a call, at most until its deadline.
 ///
-/// Errors: those of the call, and [`deadline_exceeded`](crate::error::deadline_exceeded).
+/// Fails with the errors of the call, and [`deadline_exceeded`](crate::error::deadline_exceeded).
 #[cfg(feature = "server")]
 pub async fn before<T>(
     deadline: Option<tokio::time::Instant>,

@@ -260,7 +260,7 @@ impl NotServing {
     }
 }
 
-/// The answer for a part of etcd's API that kvd does not implement. `rpc` is its full name.
+/// The response for a part of etcd's API that kvd does not implement. `rpc` is its full name.
 pub fn unimplemented(rpc: &str) -> Status {
     Status::unimplemented(format!("kvd does not implement {rpc}"))
 }
@@ -273,12 +273,12 @@ pub fn internal(text: impl Into<String>) -> Status {
 /// The text of [`answer_exceeds_memory`], which identifies it on the wire.
 pub const ANSWER_EXCEEDS_MEMORY: &str = "kvd: the answer needs more memory than this member has: add a limit, and read the keys in pages";
 
-/// The answer to a list that would not fit into memory even on an idle member.
+/// The response to a list that would not fit into memory even on an idle member.
 pub fn answer_exceeds_memory() -> Status {
     Status::resource_exhausted(ANSWER_EXCEEDS_MEMORY)
 }
 
-/// The answer for an unknown name.
+/// The response for an unknown name.
 pub fn not_found(text: impl Into<String>) -> Status {
     Status::not_found(text)
 }
@@ -288,17 +288,17 @@ pub fn unknown(text: impl Into<String>) -> Status {
     Status::unknown(text)
 }
 
-/// The answer of another cluster that this one follows, or the reason why it cannot be followed.
+/// The response of another cluster that this one follows, or the reason why it cannot be followed.
 pub fn passed_on(code: Code, text: impl Into<String>) -> Status {
     Status::new(code, text)
 }
 
-/// The answer if a request's deadline passed while the server worked on it.
+/// The response if a request's deadline passed while the server worked on it.
 pub fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// The answer to a peer of another cluster, or one that wants to reach another member.
+/// The response to a peer of another cluster, or one that wants to reach another member.
 pub fn peer_refused(text: impl Into<String>) -> Status {
     Status::failed_precondition(text)
 }
@@ -306,7 +306,7 @@ pub fn peer_refused(text: impl Into<String>) -> Status {
 /// The text for a peer that was removed from the cluster.
 const PEER_REMOVED: &str = "the member has been permanently removed from the cluster";
 
-/// The answer to a peer that was removed from the cluster and may not know it.
+/// The response to a peer that was removed from the cluster and may not know it.
 pub fn peer_removed() -> Status {
     Status::failed_precondition(PEER_REMOVED)
 }
@@ -316,17 +316,17 @@ pub fn is_peer_removed(status: &Status) -> bool {
     status.code() == Code::FailedPrecondition && status.message() == PEER_REMOVED
 }
 
-/// The answer to a peer's request that cannot be served at the moment.
+/// The response to a peer's request that cannot be served at the moment.
 pub fn peer_unavailable(text: impl Into<String>) -> Status {
     Status::unavailable(text)
 }
 
-/// The answer to a peer's message with a missing or contradictory field.
+/// The response to a peer's message with a missing or contradictory field.
 pub fn peer_malformed(text: impl Into<String>) -> Status {
     Status::invalid_argument(text)
 }
 
-/// The answer to a message that is no valid protobuf.
+/// The response to a message that is no valid protobuf.
 pub fn undecodable(error: &prost::DecodeError) -> Status {
     let text = error.to_string();
     if text.ends_with("recursion limit reached") {
@@ -337,7 +337,7 @@ pub fn undecodable(error: &prost::DecodeError) -> Status {
     }
 }
 
-/// The answer to a message in an encoding other than gzip.
+/// The response to a message in an encoding other than gzip.
 pub fn unsupported_encoding(encoding: &[u8]) -> Status {
     let encoding = String::from_utf8_lossy(encoding);
     let mut status = Status::unimplemented(format!(
@@ -348,7 +348,7 @@ pub fn unsupported_encoding(encoding: &[u8]) -> Status {
     status
 }
 
-/// The answer to a message of more than `limit` bytes. `length` is `None` if it is too long only after
+/// The response to a message of more than `limit` bytes. `length` is `None` if it is too long only after
 /// decompression. The texts are those of gRPC for Go, because clients look for them.
 pub fn message_too_long(length: Option<usize>, limit: usize) -> Status {
     Status::resource_exhausted(match length {

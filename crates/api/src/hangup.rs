@@ -3,7 +3,7 @@
 use tokio::sync::watch;
 
 /// Signals that an HTTP/1 client has sent its last byte. Either the client closed its half of the
-/// connection and waits for the answer, or it is gone: both look alike. `kvd` adds this to the
+/// connection and waits for the response, or it is gone: both look alike. `kvd` adds this to the
 /// extensions of each HTTP/1 request.
 #[derive(Clone, Debug)]
 pub struct HungUp(watch::Receiver<bool>);

@@ -4,12 +4,17 @@
 //! written by hand, which are sent in their stored encoding. [`error`] has a row for every error
 //! that etcd's clients recognise by its text. [`call`] has the client and the deadline of a call.
 //! [`folders`] divides keys at slashes. [`standing`] has what members say about themselves.
-//! [`health`] has conditions and their remedies. [`follow`] has the status of a migration.
+//! [`health`] has conditions and their remedies. [`follow`] has the status of a migration,
+//! and the feature `serde` adds the reports `backup` and `busiest`.
 //!
 //! `Debug` of messages prints only the lengths of values, passwords and tokens.
 //!
 //! This crate has no other logic, and every other crate of the workspace may depend on it.
 
+#[cfg(feature = "serde")]
+pub mod backup;
+#[cfg(feature = "serde")]
+pub mod busiest;
 pub mod call;
 mod debug;
 pub mod error;

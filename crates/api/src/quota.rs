@@ -28,8 +28,7 @@ pub struct Level {
 impl Level {
     /// Returns the usage in percent of the limit, rounded down. A limit of 0 is full.
     pub fn percent(&self) -> u64 {
-        let percent = self.used.saturating_mul(100).checked_div(self.limit);
-        percent.unwrap_or(100)
+        self.used.saturating_mul(100).checked_div(self.limit).unwrap_or(100)
     }
 }
 
@@ -59,14 +58,18 @@ impl QuotaUsage {
 
     /// Returns the limits that are set.
     pub fn levels(&self) -> Vec<Level> {
-        let all = self.quota.iter().flat_map(|quota| {
-            [
-                (Resource::Bytes, self.bytes, quota.bytes),
-                (Resource::Keys, self.keys, quota.keys),
-                (Resource::History, self.history_bytes, quota.history_bytes),
-            ]
-        });
-        all.filter_map(|(resource, used, limit)| limit.map(|limit| Level { resource, used, limit }))
+        self.quota
+            .iter()
+            .flat_map(|quota| {
+                [
+                    (Resource::Bytes, self.bytes, quota.bytes),
+                    (Resource::Keys, self.keys, quota.keys),
+                    (Resource::History, self.history_bytes, quota.history_bytes),
+                ]
+            })
+            .filter_map(|(resource, used, limit)| {
+                limit.map(|limit| Level { resource, used, limit })
+            })
             .collect()
     }
 }

@@ -30,8 +30,7 @@ impl PeerRefusal {
 
     /// Decodes a peer's error message. Returns `None` if it is not a refusal.
     pub fn decode(message: &str) -> Option<PeerRefusal> {
-        let mut all = PeerRefusal::ALL.into_iter();
-        all.find(|it| message.contains(it.fragment()))
+        PeerRefusal::ALL.into_iter().find(|it| message.contains(it.fragment()))
     }
 
     fn fragment(self) -> &'static str {

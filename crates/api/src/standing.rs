@@ -1,4 +1,4 @@
-//! The members of a cluster, each with its answer about itself.
+//! The members of a cluster, each with the status that it reported.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -7,16 +7,16 @@ use crate::pb::etcdserverpb::Member;
 use crate::pb::kvdpb::Inspection;
 pub use crate::pb::kvdpeerpb::StandingReply as MemberStatus;
 
-/// One member, and its answer about itself.
+/// One member, and the status that it reported when it was asked.
 #[derive(Clone, Debug)]
 pub struct Standing {
     /// The member's record.
     pub member: Member,
-    /// The member's answer, or the reason why there is none.
+    /// The member's status, or the reason why it did not respond.
     pub answer: Result<MemberStatus, String>,
     /// True if it has no vote in Raft, although it may be listed as a voter.
     pub lacks_vote: bool,
-    /// The times of the question and of the answer, since 1970.
+    /// When the request was sent and when the response arrived, since 1970.
     pub asked: Range<Duration>,
 }
 

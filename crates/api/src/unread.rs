@@ -7,7 +7,7 @@ use tonic::Status;
 /// Number of steps of a long request. Only a whole step is progress, so a trickle cannot keep its memory.
 pub const UPLOAD_STEPS: usize = 10;
 
-/// The items of an answer. An error is the last one.
+/// The items of a response. An error is the last one.
 pub type Items<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Returns `bytes`, which keep `kept` until the last slice of them is dropped.

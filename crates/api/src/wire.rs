@@ -30,7 +30,7 @@ pub struct RangeResponse {
 impl RangeResponse {
     /// Decodes the pairs.
     ///
-    /// Errors: a [`prost::DecodeError`] if a pair is not a valid `KeyValue`.
+    /// Fails if a pair is not a valid `KeyValue`.
     pub fn decode_kvs(&self) -> Result<Vec<KeyValue>, prost::DecodeError> {
         self.kvs.iter().map(|kv| KeyValue::decode(kv.clone())).collect()
     }
@@ -52,7 +52,7 @@ pub struct WatchResponse {
     /// watchers of the stream.
     #[prost(int64, tag = "2")]
     pub watch_id: i64,
-    /// True in the answer to a create request.
+    /// True in the response to a create request.
     #[prost(bool, tag = "3")]
     pub created: bool,
     /// True if the watcher has ended.
@@ -75,7 +75,7 @@ pub struct WatchResponse {
 impl WatchResponse {
     /// Decodes the events.
     ///
-    /// Errors: a [`prost::DecodeError`] if one is not a valid `Event`.
+    /// Fails if one is not a valid `Event`.
     pub fn decode_events(&self) -> Result<Vec<Event>, prost::DecodeError> {
         self.events.iter().map(|event| Event::decode(event.clone())).collect()
     }

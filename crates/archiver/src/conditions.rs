@@ -77,11 +77,16 @@ impl Backup {
         // In whole minutes, so that all members report the same cause.
         let behind = is_behind
             .then(|| format!("the backup lacks the changes of the last {} s", lag - lag % 60));
-        let failure = (self.status.failure()).filter(|_| self.status.is_stuck(&state));
-        let behind =
-            behind.or(failure.map(|it| format!("the backup lacks the last changes: {it}")));
+        let failure = self.status.failure();
+        let behind = match failure {
+            Some(failure) if behind.is_none() && self.status.is_stuck(&state) => {
+                Some(format!("the backup lacks the last changes: {failure}"))
+            }
+            _ => behind,
+        };
         let revision = self.member.store.current_revision();
-        let behind = behind.filter(|_| !self.status.has_unnoted(revision));
+        let behind =
+            if behind.is_some() && self.status.has_unnoted(revision) { None } else { behind };
         let is_overdue =
             state.full_uploaded > 0 && age(state.full_uploaded) > 2 * FULL_AGE + OVERDUE;
         let overdue = is_overdue.then(|| {

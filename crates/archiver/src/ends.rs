@@ -13,7 +13,7 @@ use kvd_state::error::Result;
 use crate::status::{End, EndState};
 use crate::uploader::Uploader;
 
-/// Time between two looks for a leader. A usual election ends within it.
+/// Time between checks for a leader. A normal election finishes within it.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Factor by which the pause after a listing is longer than the listing, and the longest pause.
 const PAUSE_FACTOR: u32 = 10;
@@ -31,7 +31,7 @@ impl Uploader {
             } else if *next_listing.get_or_insert(now) < now {
                 let state = self.backup.state();
                 let ends = self.read_ends(&state).await.unwrap_or_else(|error| {
-                    tracing::debug!(%error, "the end of the backup is unknown");
+                    tracing::debug!(%error, "cannot determine the newest revision in the backup");
                     vec![End::new(&state.history, 0, EndState::Unreadable)]
                 });
                 *self.backup.status.ends.lock() = ends;

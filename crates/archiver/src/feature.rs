@@ -74,7 +74,7 @@ impl Backup {
                 return std::future::pending().await;
             };
             let running = Arc::clone(&self.running).lock_owned().await;
-            tracing::info!(to = %settings.to, interval = ?settings.interval, "this member takes part in backups");
+            tracing::info!(to = %settings.to, interval = ?settings.interval, "continuous backup is enabled on this member");
             let threads = match Threads::start(running) {
                 Ok(threads) => threads,
                 Err(error) => return tracing::error!(%error, "cannot start the backup threads"),

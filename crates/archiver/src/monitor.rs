@@ -145,9 +145,9 @@ impl<'a> Monitor<'a> {
             return;
         }
         if needs_delta || retention.quiet > 0 && self.has_notice(&catalog).await {
-            let uploaded = self.show_life(head).await;
+            let result = self.show_life(head).await;
             let status = &self.uploader.backup.status;
-            status.note(&self.uploader.member.metrics, UPLOAD_CHANGES, &uploaded);
+            status.note(&self.uploader.member.metrics, UPLOAD_CHANGES, &result);
         }
         if let Err(error) = self.clean_up(&catalog, head, retention, is_sound).await
             && self.warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL)
@@ -263,8 +263,8 @@ impl<'a> Monitor<'a> {
         ancestors.retain(|(name, _)| name != self.auditor.history());
         for (at, (history, fork)) in ancestors.iter().enumerate() {
             let successor = ancestors.get(at + 1).map(|(name, _)| name.as_str());
-            let expiry = self.ancestors.expire(history, successor, *fork, catalog, retention);
-            let objects = expiry.await?;
+            let objects =
+                self.ancestors.expire(history, successor, *fork, catalog, retention).await?;
             if objects > 0 {
                 tracing::info!(
                     history,

@@ -52,7 +52,9 @@ impl Uploader {
                 .into_iter()
                 .filter(|name| name != own && name.split('Z').next() <= own.split('Z').next()),
         );
-        if let Some(owner) = self.settings.owner.as_ref().filter(|_| !names.is_empty()) {
+        if let Some(owner) = &self.settings.owner
+            && !names.is_empty()
+        {
             let owners = self.repository.owners().await?;
             names.retain(|name| owners.get(name).is_none_or(|other| other == owner));
         }
@@ -110,7 +112,7 @@ impl Backup {
         Condition::bad(
             NAME,
             format!(
-                "this cluster was forced from a member that lacked the revisions {first} to {last} of the \
+                "this cluster was created with --force-new-cluster from a member that lacked revisions {first} to {last} of the \
                  backup history {history}"
             ),
             format!(

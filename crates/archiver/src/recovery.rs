@@ -55,11 +55,12 @@ impl Recovery {
     /// Makes the data of the only member in `config.initial_cluster`. The data is whole or missing after a
     /// crash. Blocks, so async threads must not call it.
     ///
-    /// Errors: nothing can be restored, a directory is in use, or the flags are left from an earlier restore.
+    /// Fails if nothing can be restored, a directory is in use, or the flags are left from an earlier
+    /// restore.
     pub fn run(&self, config: &Config) -> Result<()> {
         if self.follows {
             return Err(StartError::Config(
-                "a cluster with --follow begins empty: remove --follow to restore, or --restore-from to follow"
+                "a cluster with --follow must start empty: remove --follow to restore, or --restore-from to follow"
                     .to_owned(),
             ).into());
         }
@@ -101,7 +102,7 @@ impl Recovery {
 
     /// Chooses and reads as the restore of a whole cluster does, but writes nothing. Blocks.
     ///
-    /// Errors: those that the restore would have.
+    /// Fails wherever the real restore would.
     pub fn rehearse(&self) -> Result<()> {
         let runtime = runtime()?;
         let (history, _) = runtime.block_on(self.open())?;
@@ -109,7 +110,7 @@ impl Recovery {
             point::rehearse(&history, self.target, runtime.handle()).map_err(with_own_flags)?;
         refuse_without_root(&point.output)?;
         for note in &point.warnings {
-            tracing::warn!(note, "a note about the state");
+            tracing::warn!(note, "a warning about the state that would be restored");
         }
         tracing::info!(
             history = history.name,
@@ -121,7 +122,7 @@ impl Recovery {
 
     /// Returns false if only the histories of an owner count, and it has none.
     ///
-    /// Errors: the destination cannot be read, or the owner has several histories.
+    /// Fails if the destination cannot be read, or the owner has several histories.
     pub fn is_needed(&self) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async {
             if self.owner.is_none() {
@@ -161,7 +162,7 @@ impl Recovery {
         }
         refuse_without_root(&restored.output)?;
         for note in &restored.warnings {
-            tracing::warn!(note, "a note about the restored state");
+            tracing::warn!(note, "a warning about the restored state");
         }
         tracing::info!(
             revision = restored.revision,
@@ -180,18 +181,24 @@ impl Recovery {
         let newest = if self.owner.is_some() {
             histories.retain(|history| history.owner == self.owner);
             Some(succession::choose_own(&histories)?.ok_or_else(|| {
-                StartError::Config("the history of this --backup-owner is gone".to_owned())
+                StartError::Config(
+                    "the destination no longer contains a history of this --backup-owner"
+                        .to_owned(),
+                )
             })?)
+        } else if self.target == Target::Newest {
+            succession::newest(&histories)
         } else {
-            succession::newest(&histories).filter(|_| self.target == Target::Newest)
+            None
         };
         let choice = Choice {
             history: self.history.as_deref().or(newest),
             branch: self.branch.as_deref(),
             flag_prefix: "restore-",
         };
-        let opened = History::open(&repository, choice).await;
-        let history = opened.map_err(|error| with_unreadable(error, &histories))?;
+        let history = History::open(&repository, choice)
+            .await
+            .map_err(|error| with_unreadable(error, &histories))?;
         if self.history.is_none() {
             for older in
                 histories.iter().filter(|other| other.name != history.name && other.revision > 1)
@@ -276,9 +283,11 @@ fn refuse_without_root(tables: &Tables) -> Result<()> {
 /// Refuses a member that has grown into a cluster since its restore. The others may only be stopped or cut
 /// off.
 fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Result<()> {
-    let records = tables.iter().filter(|((table, _), _)| *table == Table::Members as u8);
-    let members: Vec<Member> =
-        records.filter_map(|(_, record)| Member::decode(record.clone()).ok()).collect();
+    let members: Vec<Member> = tables
+        .iter()
+        .filter(|((table, _), _)| *table == Table::Members as u8)
+        .filter_map(|(_, record)| Member::decode(record.clone()).ok())
+        .collect();
     let was_restored =
         succession::ancestors(tables).values().any(|flags| Fork::parse(flags).is_none());
     if members.len() < 2 || !members.iter().any(|member| is_local(member, config)) || !was_restored
@@ -312,17 +321,17 @@ fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
     // Only a complete restore moves its log into place.
     let is_own_log = staging.join("member").join("identity").exists();
     for path in entries(&wal_dir)?.iter().map(fs::DirEntry::path) {
-        match path.extension() == Some("wal".as_ref()) {
-            true if is_own_log => fs::remove_file(&path).map_err(io_at(&path))?,
-            true => {
-                return Err(StartError::Config(format!(
-                    "{} has the log of an earlier member. Is the disk of --data-dir mounted? If that data is \
-                     lost, move the log away",
-                    wal_dir.display()
-                )).into());
-            }
-            false => {}
+        if path.extension() != Some("wal".as_ref()) {
+            continue;
         }
+        if !is_own_log {
+            return Err(StartError::Config(format!(
+        "{} has the log of an earlier member. Is the disk of --data-dir mounted? If that data is \
+             lost, move the log away",
+        wal_dir.display()
+        )).into());
+        }
+        fs::remove_file(&path).map_err(io_at(&path))?;
     }
     remove(staged_wal)?;
     remove(staging)?;

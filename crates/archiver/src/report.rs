@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
+use kvd_api::backup::{FailedAction, FullBackup, LastUpload, Report, Span, Verification};
 use kvd_api::health::member_name;
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_api::pb::kvdpeerpb::StandingRequest;
@@ -21,8 +22,13 @@ fn seconds_since(since: Instant) -> i64 {
     i64::try_from(since.elapsed().as_secs()).unwrap_or(i64::MAX)
 }
 
-fn span(range: &RestorableRange) -> Value {
-    json!({ "first_revision": range.first, "last_revision": range.last, "from": range.from, "until": range.until })
+fn span(range: &RestorableRange) -> Span {
+    Span {
+        first_revision: range.first,
+        last_revision: range.last,
+        from: range.from,
+        until: range.until,
+    }
 }
 
 /// Returns the revisions between two ranges.
@@ -74,13 +80,13 @@ impl Backup {
         }
     }
 
-    /// Returns the JSON of `/v1/backup`. Times are seconds since 1970.
+    /// Returns the JSON of `/v1/backup`: a [`Report`], or only its field `enabled` if there is no backup.
     ///
-    /// Errors: those of reading the member records.
+    /// Fails if the member records cannot be read.
     pub fn report(&self) -> BoxFuture<'_, Result<Value>> {
         Box::pin(async {
             match &self.settings {
-                Some(settings) => Ok(self.describe(settings, self.last_failure().await?)),
+                Some(settings) => Ok(json!(self.describe(settings, self.last_failure().await?))),
                 None => Ok(json!({ "enabled": false })),
             }
         })
@@ -88,27 +94,25 @@ impl Backup {
 
     /// Returns the newest failure of any member that no later attempt has made up for, or else this member's
     /// last failure. Members take turns, so the one that is asked may not have made the attempt.
-    async fn last_failure(&self) -> Result<Option<Value>> {
-        let standings = members::ask_all(&self.member, StandingRequest::default()).await?;
+    async fn last_failure(&self) -> Result<Option<FailedAction>> {
+        let statuses = members::ask_all(&self.member, StandingRequest::default()).await?;
         let state = self.state();
-        let failures = standings.iter().filter_map(|standing| {
-            let failure = standing.answer.as_ref().ok()?.backup_failure.as_ref()?;
+        let failures = statuses.iter().filter_map(|peer| {
+            let failure = peer.answer.as_ref().ok()?.backup_failure.as_ref()?;
             let is_current = failure.seconds >= last_success(&state, &failure.action);
-            let is_own = standing.member.id == self.member.member_id.0;
-            (is_current || is_own).then_some((is_current, failure, &standing.member))
+            let is_own = peer.member.id == self.member.member_id.0;
+            (is_current || is_own).then_some((is_current, failure, &peer.member))
         });
         let newest = failures.max_by_key(|(is_current, failure, _)| (*is_current, failure.seconds));
-        Ok(newest.map(|(_, failure, member)| {
-            json!({
-                "action": failure.action,
-                "error": failure.error,
-                "time": failure.seconds,
-                "member_name": member_name(member),
-            })
+        Ok(newest.map(|(_, failure, member)| FailedAction {
+            action: failure.action.clone(),
+            error: failure.error.clone(),
+            time: failure.seconds,
+            member_name: Some(member_name(member)),
         }))
     }
 
-    fn describe(&self, settings: &Settings, failure: Option<Value>) -> Value {
+    fn describe(&self, settings: &Settings, failure: Option<FailedAction>) -> Report {
         let state = self.state();
         let audit = self.status.current_audit(&state);
         let has_forked = audit.as_ref().is_some_and(|audit| audit.has_forked);
@@ -119,38 +123,42 @@ impl Backup {
         };
         let ranges = self.status.ranges(&state);
         let key = settings.repository.keys().current();
-        json!({
-            "enabled": true,
-            "to": settings.to.to_string(),
-            "history": Some(&state.history).filter(|name| !name.is_empty()),
-            "branch": has_forked.then(|| format!("{:016x}", state.link)),
-            "key": (key != KeyId::NONE).then(|| key.to_string()),
-            "waits_for_take_over": !self.member.upstream.has_complete_data(),
-            "age_seconds": self.age(&state),
-            "is_checked": is_checked,
-            "is_complete": is_checked && !self.member.store.has_changed(state.revision, state.index),
-            "newest": omit_zero(state.uploaded).map(|time| json!({
-                "time": time,
-                "revision": state.revision,
-                "member": format!("{:x}", state.member),
-            })),
-            "full_copy": omit_zero(state.full_uploaded).map(|time| json!({
-                "time": time,
-                "revision": state.full_revision,
-                "bytes": state.full_bytes,
-            })),
-            "restorable_since": ranges.last().filter(|_| problem.is_none()).map(|range| range.from),
-            "ranges": Value::from_iter(ranges.iter().map(span)),
-            "gaps": Value::from_iter(ranges.windows(2).map(|pair| span(&gap(pair)))),
-            "problem": problem,
-            "proof": omit_zero(state.proved).map(|time| json!({
-                "time": time,
-                "revision": state.proved_revision,
-                "ok": state.proof_failure.is_empty(),
-                "error": Some(&state.proof_failure).filter(|text| !text.is_empty()),
-            })),
-            "failure": failure,
-        })
+        Report {
+            enabled: true,
+            to: settings.to.to_string(),
+            history: omit_empty(&state.history),
+            branch: has_forked.then(|| format!("{:016x}", state.link)),
+            key: (key != KeyId::NONE).then(|| key.to_string()),
+            waits_for_take_over: !self.member.upstream.has_complete_data(),
+            age_seconds: self.age(&state),
+            is_checked: Some(is_checked),
+            is_complete: is_checked && !self.member.store.has_changed(state.revision, state.index),
+            newest: (state.uploaded > 0).then(|| LastUpload {
+                time: state.uploaded,
+                revision: state.revision,
+                member: format!("{:x}", state.member),
+            }),
+            full_backup: (state.full_uploaded > 0).then_some(FullBackup {
+                time: state.full_uploaded,
+                revision: state.full_revision,
+                bytes: state.full_bytes,
+            }),
+            restorable_since: if problem.is_none() {
+                ranges.last().map(|range| range.from)
+            } else {
+                None
+            },
+            ranges: ranges.iter().map(span).collect(),
+            gaps: ranges.windows(2).map(|pair| span(&gap(pair))).collect(),
+            problem,
+            verification: (state.proved > 0).then(|| Verification {
+                time: state.proved,
+                revision: state.proved_revision,
+                ok: state.proof_failure.is_empty(),
+                error: omit_empty(&state.proof_failure),
+            }),
+            failure,
+        }
     }
 
     fn set_end_gauges(&self) {
@@ -195,6 +203,6 @@ impl Backup {
     }
 }
 
-fn omit_zero(seconds: i64) -> Option<i64> {
-    Some(seconds).filter(|seconds| *seconds > 0)
+fn omit_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
 }

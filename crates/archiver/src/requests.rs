@@ -21,14 +21,14 @@ const AUDIT_WAIT: Duration = Duration::from_secs(60);
 impl Backup {
     /// Uploads a full backup, and waits until an audit has found it.
     ///
-    /// Errors: this member takes no part in a backup, or the upload has failed.
+    /// Fails if this member takes no part in a backup, or the upload has failed.
     pub fn upload_now(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.on_threads(|uploader| async move {
                 uploader.catch_up().await?;
-                let done = uploader.upload_full(None).await;
-                uploader.backup.status.note(&uploader.member.metrics, Work::Full.name(), &done);
-                done?;
+                let result = uploader.upload_full(None).await;
+                uploader.backup.status.note(&uploader.member.metrics, Work::Full.name(), &result);
+                result?;
                 uploader.wait_for_audit().await
             })
             .await
@@ -37,16 +37,16 @@ impl Backup {
 
     /// Verifies the whole window.
     ///
-    /// Errors: this member takes no part in a backup, or the verification has failed.
+    /// Fails if this member takes no part in a backup, or the verification has failed.
     pub fn verify_now(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.on_threads(|uploader| async move {
                 uploader.catch_up().await?;
                 // The first full backup may be on its way.
                 drop(uploader.full_upload.lock().await);
-                let done = verification::verify(&uploader, Scope::Window).await;
-                uploader.backup.status.note(&uploader.member.metrics, Work::Verify.name(), &done);
-                done
+                let result = verification::verify(&uploader, Scope::Window).await;
+                uploader.backup.status.note(&uploader.member.metrics, Work::Verify.name(), &result);
+                result
             })
             .await
         })
@@ -63,7 +63,7 @@ impl Backup {
             let error = match tokio::time::timeout(LAST_DELTA, upload).await {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("the upload did not end within {LAST_DELTA:?}"),
+                Err(_) => format!("the upload did not finish within {LAST_DELTA:?}"),
             };
             tracing::warn!(error, "the member is stopping before its last changes were backed up");
         })
@@ -77,16 +77,19 @@ impl Backup {
         let uploader = self.uploader().ok_or_else(|| self.explain_stop())?;
         let runtime = uploader.runtime.clone();
         let stop = uploader.stop.clone();
-        let done = runtime.spawn(stop.run_until_cancelled_owned(work(uploader))).await;
-        let done = done.ok().flatten().ok_or_else(|| self.explain_stop())?;
-        done.inspect_err(|_| self.status.request_audit())
+        runtime
+            .spawn(stop.run_until_cancelled_owned(work(uploader)))
+            .await
+            .ok()
+            .flatten()
+            .ok_or_else(|| self.explain_stop())?
+            .inspect_err(|_| self.status.request_audit())
     }
 
     fn explain_stop(&self) -> Error {
         Error::Unknown(match self.settings {
-            Some(_) => {
-                "the backup does not run: it runs only while this cluster owns its data".to_owned()
-            }
+            Some(_) => "the backup is not running: it runs only while this cluster owns its data"
+                .to_owned(),
             None => "this member has no continuous backup: start all members with --backup-to"
                 .to_owned(),
         })

@@ -53,7 +53,7 @@ pub(crate) fn age(seconds: i64) -> u64 {
 }
 
 impl Uploader {
-    /// Does this member's share of the backup. Never returns.
+    /// Runs this member's part of the backup. Never returns.
     pub(crate) async fn run(&self) {
         tokio::join!(
             self.upload_deltas(),
@@ -93,9 +93,10 @@ impl Uploader {
             let (_, since) = *waiting.insert(same.unwrap_or((state.number, Instant::now())));
             let is_awaited = store.backup_is_awaited();
             let is_old = |begun: Instant| is_awaited || begun.elapsed() >= self.pace();
-            let Some(before) = self.before(&state).filter(|_| last_try.is_none_or(is_old)) else {
+            let Some(before) = self.before(&state) else { continue };
+            if !last_try.is_none_or(is_old) {
                 continue;
-            };
+            }
             let had_turns = self.had_their_turns(&before, since);
             let is_turn = had_turns || is_old(since) && self.cannot_upload(&before).await;
             if !is_turn {
@@ -103,11 +104,11 @@ impl Uploader {
             }
             last_try = Some(Instant::now());
             let is_last = had_turns && before.len() + 1 == self.member.status().voters.len();
-            let uploaded = self.upload_delta(&state, is_last).await;
-            if uploaded.is_err() {
+            let result = self.upload_delta(&state, is_last).await;
+            if result.is_err() {
                 self.backup.status.note_stuck(&state);
             }
-            self.backup.status.note(&self.member.metrics, UPLOAD_CHANGES, &uploaded);
+            self.backup.status.note(&self.member.metrics, UPLOAD_CHANGES, &result);
         }
     }
 
@@ -118,10 +119,10 @@ impl Uploader {
         loop {
             tokio::time::sleep(POLL).await;
             let Ok(state) = self.state() else { continue };
-            let has_version = apply::cluster_version(&self.member.store).is_some();
-            let Some(before) = self.before(&state).filter(|_| has_version) else {
+            if apply::cluster_version(&self.member.store).is_none() {
                 continue;
-            };
+            }
+            let Some(before) = self.before(&state) else { continue };
             let work = if !self.has_begun(&state) || self.backup.status.needs_history(&state) {
                 Work::Begin
             } else if self.full_is_due(&state) {
@@ -136,14 +137,13 @@ impl Uploader {
             if !is_late && !self.are_away(&before).await {
                 continue;
             }
-            let done = match work {
+            let result = match work {
                 Work::Begin => self.begin(&state).await,
                 Work::Full => self.upload_full(Some(&state)).await,
-                Work::Verify => verification::verify(self, Scope::Share).await,
+                Work::Verify => verification::verify(self, Scope::Sample).await,
             };
-            let failed = done.is_err();
-            self.backup.status.note(&self.member.metrics, work.name(), &done);
-            if failed {
+            self.backup.status.note(&self.member.metrics, work.name(), &result);
+            if result.is_err() {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(PAUSE_MAX);
             } else {

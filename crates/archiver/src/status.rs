@@ -41,10 +41,10 @@ pub(crate) struct Finding {
     pub(crate) needs_history: bool,
 }
 
-/// The answer to the question if the last upload can be restored.
+/// Whether the last upload can be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Restorability {
-    /// No audit has looked at this history, or none since a command has failed.
+    /// No audit has checked this history, or none since a command failed.
     Unknown,
     Restorable,
     /// It cannot be restored, or the destination cannot be read.
@@ -185,10 +185,10 @@ impl Status {
     }
 
     /// Notes the outcome of an action.
-    pub(crate) fn note(&self, metrics: &Metrics, action: &'static str, done: &Result<()>) {
+    pub(crate) fn note(&self, metrics: &Metrics, action: &'static str, result: &Result<()>) {
         let mut failure = self.failure.lock();
         let same = failure.take_if(|failure| failure.action == action);
-        let Err(error) = done else {
+        let Err(error) = result else {
             if same.is_some() {
                 tracing::info!(action, "the backup works again");
             }
@@ -252,7 +252,7 @@ impl Status {
             },
             None if state.number > 0 => Restorability::Unknown,
             None => Restorability::Broken {
-                cause: "the first full backup has not begun".to_owned(),
+                cause: "the first full backup has not started".to_owned(),
                 since: self.started(),
             },
         }

@@ -29,7 +29,7 @@ impl Threads {
                 let _running = &running;
                 // On Linux this is for the calling thread alone.
                 if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
-                    tracing::debug!(%error, "the backup has the priority of other threads");
+                    tracing::debug!(%error, "cannot lower the priority of the backup threads");
                 }
             })
             .enable_all()

@@ -40,8 +40,7 @@ impl Uploader {
         let status = self.member.status();
         let mut order = status.voters.clone();
         order.sort_by_key(|id| (status.leader == Some(*id), *id != MemberId(state.member), *id));
-        let place = order.iter().position(|id| *id == self.member.member_id)?;
-        order.truncate(place);
+        order.truncate(order.iter().position(|id| *id == self.member.member_id)?);
         Some(order)
     }
 
@@ -66,10 +65,10 @@ impl Uploader {
         if members.is_empty() {
             return true;
         }
-        let standings = members::standings(&self.member).await.unwrap_or_default();
-        !standings
+        let statuses = members::standings(&self.member).await.unwrap_or_default();
+        !statuses
             .iter()
-            .filter(|standing| members.contains(&MemberId(standing.member.id)))
-            .any(|standing| standing.answer.as_ref().is_ok_and(&wanted))
+            .filter(|peer| members.contains(&MemberId(peer.member.id)))
+            .any(|peer| peer.answer.as_ref().is_ok_and(&wanted))
     }
 }

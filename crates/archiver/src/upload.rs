@@ -66,7 +66,7 @@ impl Sink {
         upload: impl Future<Output = kvd_backup::Result<T>>,
         objection: impl Future<Output = &'static str>,
     ) -> Result<T> {
-        let outcome = self.runtime.block_on(async {
+        Ok(self.runtime.block_on(async {
             tokio::select! {
                 biased;
                 outcome = upload => outcome,
@@ -76,8 +76,7 @@ impl Sink {
                     problem: reason.to_owned(),
                 }),
             }
-        });
-        Ok(outcome?)
+        })?)
     }
 
     fn is_compaction_urgent(&self) -> bool {
@@ -100,7 +99,7 @@ pub(crate) struct FullBackup {
 
 /// Returns the store's current content with its hash.
 ///
-/// Errors: those of the store.
+/// Fails with the errors of the store.
 pub(crate) fn hashed_content(store: &Store) -> Result<(Content, HashKv)> {
     for _ in 0..ATTEMPTS {
         let compacted = store.compacted_revision();
@@ -111,13 +110,15 @@ pub(crate) fn hashed_content(store: &Store) -> Result<(Content, HashKv)> {
             Err(error) => return Err(error.into()),
         }
     }
-    Err(Error::Unknown("compactions follow each other too fast to read the whole store".to_owned()))
+    Err(Error::Unknown(
+        "compactions are too frequent to read the whole store between them".to_owned(),
+    ))
 }
 
 impl FullBackup {
     /// Reads the current state. `parent` is the ID of the segment before it.
     ///
-    /// Errors: those of the store.
+    /// Fails with the errors of the store.
     pub(crate) fn begin(
         store: &Store,
         before: &BackupState,
@@ -165,7 +166,7 @@ impl FullBackup {
 
 /// Writes the changes since `before`. Returns the segment, and its size in the store.
 ///
-/// Errors: [`kvd_mvcc::Error::Compacted`] if a compaction has removed some of them.
+/// Fails with [`kvd_mvcc::Error::Compacted`] if a compaction has removed some of them.
 pub(crate) fn delta(store: &Store, before: &BackupState, sink: &Sink) -> Result<(Segment, u64)> {
     let mut changes = store.changes(before.revision, before.index)?;
     let segment = Segment {

@@ -57,7 +57,7 @@ impl ThrottledStore {
                     action: "continue".to_owned(),
                     problem: "its task has stopped".to_owned(),
                 }),
-                done = request => done,
+                result = request => result,
             }
         }
         .boxed()

@@ -38,7 +38,7 @@ const SPOOL_BYTES_MAX: u64 = 256 << 20;
 const LAST_NOTE: Duration = Duration::from_millis(500);
 /// Longest wait for a compaction after a failed upload.
 const COMPACTION_WAIT: Duration = Duration::from_secs(30);
-/// Pauses between looks for an object that the destination may list late.
+/// Pauses between checks for an object that the destination may list late.
 pub(crate) const LISTED_LATE: [Duration; 4] = [
     Duration::from_secs(1),
     Duration::from_secs(2),
@@ -156,7 +156,11 @@ impl Uploader {
         let is_last = is_last || apply::has_skipped_after(&self.member.store, state.revision)?;
         let (segment, bytes) = match self.write_delta(state).await {
             Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. })) if !is_last => {
-                tracing::debug!(after = state.revision, compacted, "another member uploads");
+                tracing::debug!(
+                    after = state.revision,
+                    compacted,
+                    "these changes are compacted here: leaving their upload to another member"
+                );
                 self.backup.status.note_stuck(state);
                 // Success would clear the report of an outage that continues.
                 self.repository.histories().await?;
@@ -193,7 +197,7 @@ impl Uploader {
         let _only = self.delta_upload.lock().await;
         let state = self.state()?;
         if !self.has_begun(&state) {
-            return Err(Error::Backup("the first full backup has not begun".to_owned()));
+            return Err(Error::Backup("the first full backup has not started".to_owned()));
         }
         if !self.member.store.has_changed(state.revision, state.index) {
             return Ok(());
@@ -202,13 +206,15 @@ impl Uploader {
             && !self.repository.histories().await?.contains(&state.history)
         {
             return Err(Error::Backup(format!(
-                "the destination of this member lacks the history {}",
+                "this member's backup destination does not contain the history {}",
                 state.history
             )));
         }
         let (segment, bytes) = self.write_delta(&state).await?;
-        let noted = tokio::time::timeout(LAST_NOTE, self.note_delta(&segment, bytes)).await;
-        let is_noted = matches!(noted, Ok(Ok(())));
+        let is_noted = matches!(
+            tokio::time::timeout(LAST_NOTE, self.note_delta(&segment, bytes)).await,
+            Ok(Ok(()))
+        );
         tracing::info!(
             revision = segment.revision,
             is_noted,
@@ -272,13 +278,12 @@ impl Uploader {
         if state.number > 0 {
             return self.begin_chain(state, true).await;
         }
-        let standings = members::standings(&self.member).await?;
-        let answers = standings.iter().filter_map(|other| other.answer.as_ref().ok());
-        let states = answers.filter_map(|answer| answer.backup.as_ref());
+        let statuses = members::standings(&self.member).await?;
+        let states =
+            statuses.iter().filter_map(|other| other.answer.as_ref().ok()?.backup.as_ref());
         match states.max_by_key(|state| state.number) {
             Some(newest) if newest.number > 0 => {
-                let adopting = self.change(|state| (state.number == 0).then(|| newest.clone()));
-                adopting.await.map(drop)
+                self.change(|state| (state.number == 0).then(|| newest.clone())).await.map(drop)
             }
             _ => self.begin_chain(state, true).await,
         }
@@ -287,7 +292,7 @@ impl Uploader {
     /// Begins a history (`is_new`), or another chain after a gap, with a full backup. The changes after it
     /// can be uploaded at once.
     async fn begin_chain(&self, before: &BackupState, is_new: bool) -> Result<()> {
-        let _turn = self.full_upload.lock().await;
+        let _guard = self.full_upload.lock().await;
         if self.state()?.link != before.link {
             return Ok(()); // another upload was faster
         }
@@ -301,40 +306,41 @@ impl Uploader {
         let full = self.begin_full(before, parent).await?;
         let segment = full.segment;
         let own_id = self.member.member_id;
-        let begun = history.clone();
-        let begins = self.change(|state| {
-            let mut next = continued(state, &segment, own_id);
-            // The last verification was that of another destination, or of a forced cluster's parent.
-            if !self.has_begun(state) {
-                next.proved = 0;
-                next.proved_revision = 0;
-                next.proof_failure.clear();
-            }
-            (state.link == before.link).then(|| BackupState {
-                history: begun.clone(),
-                place: self.settings.to.to_string(),
-                part_bytes: 0,
-                full_revision: 0,
-                full_uploaded: 0,
-                full_bytes: 0,
-                oldest: if is_new { 0 } else { state.oldest },
-                ..next
+        let has_begun = self
+            .change(|state| {
+                let mut next = continued(state, &segment, own_id);
+                // The last verification was that of another destination, or of a forced cluster's parent.
+                if !self.has_begun(state) {
+                    next.proved = 0;
+                    next.proved_revision = 0;
+                    next.proof_failure.clear();
+                }
+                (state.link == before.link).then(|| BackupState {
+                    history: history.clone(),
+                    place: self.settings.to.to_string(),
+                    part_bytes: 0,
+                    full_revision: 0,
+                    full_uploaded: 0,
+                    full_bytes: 0,
+                    oldest: if is_new { 0 } else { state.oldest },
+                    ..next
+                })
             })
-        });
-        if !begins.await? {
+            .await?;
+        if !has_begun {
             return Ok(()); // another member was faster
         }
         tracing::info!(
             history,
             revision = segment.revision,
-            "starting the backup with a full backup"
+            "starting the continuous backup with a full backup"
         );
         self.finish_full(full, &history).await
     }
 
     /// Uploads a full backup beside the chain, unless one has come since the state `unless_after`.
     pub(crate) async fn upload_full(&self, unless_after: Option<&BackupState>) -> Result<()> {
-        let _turn = self.full_upload.lock().await;
+        let _guard = self.full_upload.lock().await;
         let state = self.state()?;
         if unless_after.is_some_and(|before| state.full_uploaded != before.full_uploaded) {
             return Ok(());

@@ -2,7 +2,7 @@
 //!
 //! A verification replays the backup up to this member's current state, without writing it, and
 //! compares its `HashKV` and its leases, users, roles and alarms. Then it reads the other segments for their
-//! checksums: all that are new since the last verification, and a share of the older ones.
+//! checksums: all that are new since the last verification, and a sample of the older ones.
 
 use std::collections::HashSet;
 use std::io;
@@ -24,7 +24,7 @@ use crate::uploader::{LISTED_LATE, Uploader, head};
 
 /// Number of tries to find a state that can be compared.
 const ATTEMPTS: usize = 3;
-/// Time for which a verification waits for memory, and between two looks.
+/// How long a verification waits for memory, and the time between its checks.
 const MEMORY_WAIT: Duration = Duration::from_secs(3);
 const MEMORY_PAUSE: Duration = Duration::from_millis(100);
 /// The folder in the member's directory that a killed verification of 0.2.0 has left.
@@ -40,15 +40,15 @@ const TABLES: [Table; 7] = [
     Table::RateLimits,
 ];
 /// The bytes and the number of old segments that a scheduled verification reads, unless the window would
-/// then need more than [`SHARES_MAX`] verifications.
-const SHARE: (u64, u64) = (1 << 30, 10_000);
-const SHARES_MAX: u64 = 7;
+/// then need more than [`SAMPLES_MAX`] verifications.
+const SAMPLE: (u64, u64) = (1 << 30, 10_000);
+const SAMPLES_MAX: u64 = 7;
 
 /// The part of the window that a verification reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// The new segments, and a share of the old ones.
-    Share,
+    /// The new segments, and a rotating sample of the old ones.
+    Sample,
     /// All segments.
     Window,
 }
@@ -77,7 +77,7 @@ impl Checkpoint {
 
 /// Verifies the backup, and tells all members the result.
 ///
-/// Errors: the backup is damaged or differs, or could not be read.
+/// Fails if the backup is damaged or differs, or could not be read.
 pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
     let _only = uploader.verification.lock().await;
     let (compared, mut failures) = match compare_current(uploader).await {
@@ -99,17 +99,18 @@ pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
     };
     let revision = compared.map_or(state.revision, |plan| plan.revision);
     tracing::info!(revision, failure, "verified the backup");
-    let verified = uploader.change(|current| {
-        Some(BackupState {
-            proved: unix_seconds(),
-            proved_revision: revision,
-            proof_failure: failure.clone(),
-            // After a failure a new full backup follows at once.
-            full_uploaded: if failure.is_empty() { current.full_uploaded } else { 0 },
-            ..current.clone()
+    uploader
+        .change(|current| {
+            Some(BackupState {
+                proved: unix_seconds(),
+                proved_revision: revision,
+                proof_failure: failure.clone(),
+                // After a failure a new full backup follows at once.
+                full_uploaded: if failure.is_empty() { current.full_uploaded } else { 0 },
+                ..current.clone()
+            })
         })
-    });
-    verified.await?;
+        .await?;
     if failure.is_empty() { Ok(()) } else { Err(Error::Backup(failure)) }
 }
 
@@ -167,21 +168,21 @@ async fn scrub(
     let catalog = Catalog::read(&uploader.repository, &state.history).await?;
     let bytes: u64 = catalog.segments().iter().map(|stored| stored.bytes).sum();
     let count = catalog.segments().len() as u64;
-    let shares = match (scope, compared) {
-        (Scope::Share, Some(_)) => {
-            bytes.div_ceil(SHARE.0).max(count.div_ceil(SHARE.1)).clamp(1, SHARES_MAX)
+    let samples = match (scope, compared) {
+        (Scope::Sample, Some(_)) => {
+            bytes.div_ceil(SAMPLE.0).max(count.div_ceil(SAMPLE.1)).clamp(1, SAMPLES_MAX)
         }
         _ => 1,
     };
     let interval =
         uploader.settings.verify_interval.map_or(1, |interval| interval.as_secs().max(1));
-    let share = unix_seconds().unsigned_abs() / interval % shares;
-    let compared = compared.iter().flat_map(|plan| &plan.segments);
-    let compared: HashSet<u64> = compared.map(|stored| stored.segment.id).collect();
+    let sample = unix_seconds().unsigned_abs() / interval % samples;
+    let compared: HashSet<u64> =
+        compared.iter().flat_map(|plan| &plan.segments).map(|stored| stored.segment.id).collect();
     let is_due = |stored: &StoredSegment| {
         let segment = stored.segment;
         !compared.contains(&segment.id)
-            && (segment.revision > state.proved_revision || segment.id % shares == share)
+            && (segment.revision > state.proved_revision || segment.id % samples == sample)
     };
     let start =
         uploader.keep().map_or(0, |keep| catalog.last_written().unwrap_or(0).saturating_sub(keep));
@@ -213,7 +214,8 @@ async fn compare_current(uploader: &Uploader) -> Result<Plan> {
         }
     }
     Err(Error::Internal(
-        "the backup had no state that this member could compare; try again".to_owned(),
+        "the backup contained no state that this member could compare with its own; try again"
+            .to_owned(),
     ))
 }
 
@@ -236,9 +238,11 @@ async fn rebuild(
         );
         return Err(kvd_backup::Error::Unreachable(text).into());
     }
-    let segments = catalog.segments().iter().map(|stored| stored.segment);
-    let later =
-        segments.filter(|segment| segment.kind == Kind::Full && segment.index > checkpoint.index);
+    let later = catalog
+        .segments()
+        .iter()
+        .map(|stored| stored.segment)
+        .filter(|segment| segment.kind == Kind::Full && segment.index > checkpoint.index);
     let Some(mut plan) = planner.without(later.map(|full| full.id)).plan_through(index) else {
         return Ok(None);
     };
@@ -260,7 +264,7 @@ async fn rebuild(
 
 /// Returns true if `point` has the state of `checkpoint`, and false if it has another moment.
 ///
-/// Errors: [`Error::Backup`] if they differ.
+/// Fails with [`Error::Backup`] if they differ.
 fn compare(mut point: Point, checkpoint: &Checkpoint) -> Result<bool> {
     point.replay.stop_at(checkpoint.index);
     let (Some(hash), None) = (point.hash(checkpoint.hash)?, point.replay.tables_of) else {
@@ -282,7 +286,7 @@ fn compare(mut point: Point, checkpoint: &Checkpoint) -> Result<bool> {
         let [restored, own] = [&point.replay.tables, &checkpoint.tables]
             .map(|tables| tables.iter().filter(move |((number, _), _)| *number == table as u8));
         if !restored.eq(own) {
-            return Err(differs(format!("the table {table:?} has other entries")));
+            return Err(differs(format!("the table {table:?} has different entries")));
         }
     }
     Ok(true)

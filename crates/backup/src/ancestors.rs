@@ -65,7 +65,7 @@ impl Ancestors {
     /// cluster comes from a copy and lacks those changes, so `ancestor` stays. It also stays if it may have
     /// changes after `fork`.
     ///
-    /// Errors: [`Error::Store`](crate::Error::Store).
+    /// Fails with [`Error::Store`](crate::Error::Store).
     pub async fn expire(
         &mut self,
         ancestor: &str,
@@ -91,10 +91,9 @@ impl Ancestors {
         // The name of a history begins with its time.
         let has_ended =
             |written: &i64| successor.is_none_or(|name| *time(*written).replace(':', "-") <= *name);
-        let written = catalog
-            .last_written()
-            .filter(has_ended)
-            .filter(|_| fork.is_none_or(|fork| fork.has_all_of(&catalog)));
+        let written = catalog.last_written().filter(|written| {
+            has_ended(written) && fork.is_none_or(|fork| fork.has_all_of(&catalog))
+        });
         self.last_written.insert(ancestor.to_owned(), written);
         match step(written) {
             Step::Wait => Ok(0),
@@ -126,7 +125,7 @@ fn next_step(age: i64, notice_age: Option<i64>, keep: i64, answer_time: i64) -> 
 
 /// Returns the time of the newest notice about `history` in the other histories.
 ///
-/// Errors: [`Error::Store`](crate::Error::Store).
+/// Fails with [`Error::Store`](crate::Error::Store).
 pub async fn last_notice(repository: &Repository, history: &str) -> Result<Option<i64>> {
     let mut newest = None;
     for other in repository.histories().await? {

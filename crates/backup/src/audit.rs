@@ -89,7 +89,7 @@ impl Auditor {
     /// Finds out what `catalog` restores. Reads the ends of the head's plan, which tries the permission to
     /// read and the keys.
     ///
-    /// Errors: [`Error::Store`].
+    /// Fails with [`Error::Store`].
     pub async fn audit(&mut self, catalog: &Catalog, head: Head) -> Result<Audit> {
         let listed: HashSet<u64> =
             catalog.segments.iter().map(|stored| stored.segment.id).collect();
@@ -180,7 +180,7 @@ impl Auditor {
     /// segments, and removes the marks of sound ones. Ignores losses before `start`, the beginning of the
     /// window. Returns a sentence for each new mark.
     ///
-    /// Errors: [`Error::Store`].
+    /// Fails with [`Error::Store`].
     pub async fn scrub(
         &self,
         catalog: &Catalog,
@@ -233,10 +233,14 @@ impl Auditor {
     async fn locked_for_checks(&self, catalog: &Catalog) -> Result<HashSet<u64>> {
         let repository = self.for_checks();
         let legacy = LegacyKeys::new(&repository, &self.history).locked(catalog).await?;
-        let segments = catalog.segments.iter().map(|stored| stored.segment);
-        let named = segments
-            .filter(|segment| segment.key().is_some_and(|key| !repository.keys().accepts(key)));
-        Ok(named.map(|segment| segment.id).chain(legacy).collect())
+        Ok(catalog
+            .segments
+            .iter()
+            .map(|stored| stored.segment)
+            .filter(|segment| segment.key().is_some_and(|key| !repository.keys().accepts(key)))
+            .map(|segment| segment.id)
+            .chain(legacy)
+            .collect())
     }
 
     /// Reads segments. Returns those that are unusable.
@@ -250,8 +254,8 @@ impl Auditor {
         {
             let at = error
                 .segment()
-                .and_then(|bad| segments.iter().position(|stored| stored.segment == bad));
-            let at = at.ok_or_else(|| error.clone())?;
+                .and_then(|bad| segments.iter().position(|stored| stored.segment == bad))
+                .ok_or_else(|| error.clone())?;
             damaged.push((DamageMark::of(&segments[at].segment), error));
             segments.drain(..=at);
         }
@@ -261,7 +265,7 @@ impl Auditor {
     /// Removes the expired objects. Returns their number. A full backup is read before it replaces an older
     /// one. If it is damaged, it gets a mark, and nothing is removed this time.
     ///
-    /// Errors: [`Error::Store`], and that of the damaged full backup.
+    /// Fails with [`Error::Store`], and that of the damaged full backup.
     pub async fn clean_up(
         &mut self,
         catalog: &Catalog,
@@ -294,16 +298,17 @@ fn is_marked(catalog: &Catalog, id: u64) -> bool {
 /// Returns true if `end`, which is not older than the head, is of the head's cluster. A log index does not
 /// tell that, because a clone counts on from the same one.
 fn has_head(catalog: &Catalog, end: &Segment, head: Head) -> bool {
-    let segments = catalog.segments.iter().map(|stored| stored.segment);
-    let parents: HashMap<u64, u64> = segments.map(|it| (it.id, it.parent)).collect();
+    let parents: HashMap<u64, u64> =
+        catalog.segments.iter().map(|it| (it.segment.id, it.segment.parent)).collect();
     // The head may have been in flight when a full backup began.
     descends(&parents, end.id, head.id)
         || end.kind == Kind::Full && descends(&parents, head.id, end.parent)
 }
 
 fn descends(parents: &HashMap<u64, u64>, id: u64, ancestor: u64) -> bool {
-    let way = std::iter::successors(Some(id), |id| parents.get(id).copied());
-    way.take(parents.len() + 1).any(|id| id == ancestor)
+    std::iter::successors(Some(id), |id| parents.get(id).copied())
+        .take(parents.len() + 1)
+        .any(|id| id == ancestor)
 }
 
 /// Returns true if a restore without a choice neither ends at the head nor offers it as a branch. Also

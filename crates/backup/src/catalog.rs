@@ -53,7 +53,7 @@ pub struct Catalog {
 impl Catalog {
     /// Lists a history.
     ///
-    /// Errors: [`Error::Store`](crate::Error::Store).
+    /// Fails with [`Error::Store`](crate::Error::Store).
     pub async fn read(repository: &Repository, history: &str) -> Result<Catalog> {
         Ok(Catalog::of(history, repository.objects.list(history).await?))
     }
@@ -120,14 +120,13 @@ impl Catalog {
 
     /// The highest revision of all segments, or 0 if there is none.
     pub fn last_revision(&self) -> i64 {
-        let revisions = self.segments.iter().map(|stored| stored.segment.revision);
-        revisions.max().unwrap_or(0)
+        self.segments.iter().map(|stored| stored.segment.revision).max().unwrap_or(0)
     }
 
     /// Returns the names of all objects, deltas first.
     pub(crate) fn names(&self) -> Vec<String> {
-        let chunks = self.segments.iter().flat_map(|stored| stored.chunks());
-        let mut names: Vec<String> = chunks.collect();
+        let mut names: Vec<String> =
+            self.segments.iter().flat_map(|stored| stored.chunks()).collect();
         names.extend(self.marks.iter().map(DamageMark::name));
         names.extend(self.temporary.iter().map(|object| object.name.clone()));
         names.extend(self.notices.keys().map(|name| format!("{NOTICES}/{name}")));

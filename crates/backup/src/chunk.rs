@@ -182,14 +182,15 @@ pub(crate) fn seal(name: &str, entries: &[u8], keys: &Keyring) -> Result<Bytes> 
     let key = keys.first();
     let mut body = checksum(name, entries).to_be_bytes().to_vec();
     // Writing to memory cannot fail, but the library may.
-    let packed = zstd::Encoder::new(&mut body, LEVEL).and_then(|mut encoder| {
-        encoder.write_all(entries)?;
-        encoder.finish().map(drop)
-    });
-    packed.map_err(|error| Error::Damaged {
-        name: name.to_owned(),
-        problem: format!("it cannot be compressed: {error}"),
-    })?;
+    zstd::Encoder::new(&mut body, LEVEL)
+        .and_then(|mut encoder| {
+            encoder.write_all(entries)?;
+            encoder.finish().map(drop)
+        })
+        .map_err(|error| Error::Damaged {
+            name: name.to_owned(),
+            problem: format!("it cannot be compressed: {error}"),
+        })?;
     let mut object = BytesMut::with_capacity(body.len() + 64);
     object.put_slice(MAGIC);
     object.put_u8(VERSION);
@@ -203,7 +204,7 @@ pub(crate) fn seal(name: &str, entries: &[u8], keys: &Keyring) -> Result<Bytes> 
 
 /// Checks and decompresses the object `name`. `named` is the key that its segment names.
 ///
-/// Errors: [`Error::Damaged`], [`Error::NewerFormat`], and the errors about keys.
+/// Fails with [`Error::Damaged`], [`Error::NewerFormat`], and the errors about keys.
 pub(crate) fn open(
     name: &str,
     mut object: Bytes,
@@ -227,23 +228,24 @@ pub(crate) fn open(
         _ if !is_encrypted && keys.accepts(KeyId::NONE) => object.to_vec(),
         _ if !is_encrypted => return Err(Error::Unencrypted(name.to_owned())),
         _ => keys.open(name, &object).ok_or_else(|| match named {
-            Some(key) if keys.accepts(key) => damaged(name, "it is cut short or changed"),
+            Some(key) if keys.accepts(key) => damaged(name, "it is truncated or was modified"),
             Some(key) => Error::WrongKey { name: name.to_owned(), key },
             None => Error::Undecryptable(name.to_owned()),
         })?,
     };
     let Some((crc, packed)) = body.split_first_chunk::<4>() else {
-        return Err(damaged(name, "it is cut short"));
+        return Err(damaged(name, "it is truncated"));
     };
     drop(object);
     // A vector that grew would need twice the memory.
     let mut entries =
         Vec::with_capacity(if packed.len() > SMALL_BYTES { CHUNK_BYTES * 5 / 4 } else { 0 });
-    let unpacked = zstd::Decoder::new(packed).and_then(|decoder| {
-        let mut bounded = std::io::Read::take(decoder, BYTES_MAX as u64);
-        std::io::Read::read_to_end(&mut bounded, &mut entries)
-    });
-    unpacked.map_err(|error| damaged(name, &format!("it cannot be decompressed: {error}")))?;
+    zstd::Decoder::new(packed)
+        .and_then(|decoder| {
+            let mut bounded = std::io::Read::take(decoder, BYTES_MAX as u64);
+            std::io::Read::read_to_end(&mut bounded, &mut entries)
+        })
+        .map_err(|error| damaged(name, &format!("it cannot be decompressed: {error}")))?;
     if checksum(name, &entries) != u32::from_be_bytes(*crc) {
         return Err(damaged(name, "its checksum does not match"));
     }
@@ -264,7 +266,7 @@ pub(crate) struct Chunk {
 impl Chunk {
     /// Returns the next entries, or none after the last.
     ///
-    /// Errors: [`Error::Damaged`].
+    /// Fails with [`Error::Damaged`].
     pub(crate) fn next_page(&mut self) -> Result<Vec<Entry>> {
         let mut page = Vec::new();
         while self.entries.has_remaining() && page.len() < PAGE_ENTRIES {

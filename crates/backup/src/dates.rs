@@ -17,8 +17,10 @@ fn read_date(text: &str) -> Option<i64> {
     let in_utc = text.trim_end_matches(['Z', ' ']);
     let with_time = ["%F %T%.f", "%F %R"].into_iter().find_map(|form| {
         let with_offset = DateTime::parse_from_str(&text, &format!("{form} %#z"));
-        let utc = with_offset.map(|time| time.naive_utc());
-        utc.or_else(|_| NaiveDateTime::parse_from_str(in_utc, form)).ok()
+        with_offset
+            .map(|time| time.naive_utc())
+            .or_else(|_| NaiveDateTime::parse_from_str(in_utc, form))
+            .ok()
     });
     let seconds = with_time
         .or_else(|| NaiveDate::parse_from_str(in_utc, "%F").ok().map(Into::into))?
@@ -66,8 +68,9 @@ fn read_time_of_day(text: &str, now: DateTime<Local>) -> Option<i64> {
     let time = NaiveTime::parse_from_str(text, "%T")
         .or_else(|_| NaiveTime::parse_from_str(text, "%R"))
         .ok()?;
-    let days = [now.date_naive(), now.date_naive().pred_opt()?].into_iter();
-    days.filter_map(|day| day.and_time(time).and_local_timezone(Local).earliest())
+    [now.date_naive(), now.date_naive().pred_opt()?]
+        .into_iter()
+        .filter_map(|day| day.and_time(time).and_local_timezone(Local).earliest())
         .find(|moment| *moment <= now)
         .map(|moment| moment.timestamp())
 }

@@ -27,7 +27,7 @@ pub enum Error {
         destination: String,
         /// The operation, such as `write full/…`.
         action: String,
-        /// The answer.
+        /// The destination's response, or the reason why there is none.
         problem: String,
     },
     /// The destination did not answer in time. The operation may take effect later.
@@ -52,7 +52,7 @@ pub enum Error {
         problem: String,
     },
     /// An object is encrypted with a key that was not given.
-    #[error("{name} is encrypted with the key {key}: give that key with --backup-key-file")]
+    #[error("{name} is encrypted with the key {key}: pass that key with --backup-key-file")]
     WrongKey {
         /// The object.
         name: String,
@@ -76,7 +76,7 @@ pub enum Error {
         problem: String,
     },
     /// A newer release wrote the object.
-    #[error("{name} has format {version}, and this release knows 1: use a newer kvutl")]
+    #[error("{name} has format {version}, but this release reads only format 1: use a newer kvutl")]
     NewerFormat {
         /// The object.
         name: String,

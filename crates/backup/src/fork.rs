@@ -29,9 +29,11 @@ impl Fork {
     /// Returns true if the forced cluster is known to have all changes in `parent`. Revisions alone do not
     /// tell: users change without one, and the log of a deposed leader ends with other writes.
     pub(crate) fn has_all_of(&self, parent: &Catalog) -> bool {
-        let mut segments = parent.segments().iter().map(|stored| stored.segment);
         parent.last_revision() <= self.revision
-            && segments.all(|it| it.kind == Kind::Full || it.index <= self.noted_index)
+            && parent
+                .segments()
+                .iter()
+                .all(|it| it.segment.kind == Kind::Full || it.segment.index <= self.noted_index)
     }
 }
 

@@ -70,8 +70,7 @@ impl Key {
         let (nonce, body) = sealed.split_first_chunk::<NONCE_LEN>()?;
         let mut body = body.to_vec();
         let nonce = Nonce::assume_unique_for_key(*nonce);
-        let opened = self.cipher.open_in_place(nonce, Aad::from(name), &mut body);
-        let length = opened.ok()?.len();
+        let length = self.cipher.open_in_place(nonce, Aad::from(name), &mut body).ok()?.len();
         body.truncate(length);
         Some(body)
     }
@@ -87,7 +86,7 @@ pub struct Keyring {
 impl Keyring {
     /// Reads key files. Each has one or more lines of 64 hexadecimal digits.
     ///
-    /// Errors: [`Error::KeyFile`], which does not repeat the content.
+    /// Fails with [`Error::KeyFile`], which does not repeat the content.
     pub fn read<P: AsRef<Path>>(paths: impl IntoIterator<Item = P>) -> Result<Keyring> {
         let mut keyring = Keyring::default();
         for path in paths {
@@ -95,10 +94,10 @@ impl Keyring {
                 path: path.as_ref().display().to_string(),
                 problem,
             };
-            let text = kvd_base::text_file::load(path.as_ref());
-            let text = text.map_err(|error| wrong(error.to_string()))?;
+            let text = kvd_base::text_file::load(path.as_ref())
+                .map_err(|error| wrong(error.to_string()))?;
             let advice =
-                "each line needs 64 hexadecimal digits; make one with: openssl rand -hex 32";
+                "each line needs 64 hexadecimal digits; generate a key with: openssl rand -hex 32";
             let parsed = Keyring::parse(&text).ok_or_else(|| wrong(advice.to_owned()))?;
             keyring.keys.extend(parsed.keys);
         }
@@ -107,8 +106,10 @@ impl Keyring {
 
     /// Reads the text of a key file. Returns `None` if it has no key, or something else.
     pub fn parse(text: &str) -> Option<Keyring> {
-        let keys = text.split_whitespace().map(|digits| Key::parse(digits).map(Arc::new));
-        let keys: Vec<_> = keys.collect::<Option<_>>()?;
+        let keys: Vec<_> = text
+            .split_whitespace()
+            .map(|digits| Key::parse(digits).map(Arc::new))
+            .collect::<Option<_>>()?;
         (!keys.is_empty()).then_some(Keyring { keys, allows_unencrypted: false })
     }
 

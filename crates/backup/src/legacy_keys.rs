@@ -32,7 +32,7 @@ impl LegacyKeys {
 
     /// Returns the IDs of the segments that name no key and need another keyring.
     ///
-    /// Errors: [`Error::Store`].
+    /// Fails with [`Error::Store`].
     pub(crate) async fn locked(&mut self, catalog: &Catalog) -> Result<Vec<u64>> {
         let legacy: Vec<_> = catalog
             .segments

@@ -75,8 +75,7 @@ impl<'a> Forest<'a> {
     }
 
     fn parent(&self, at: usize) -> Option<usize> {
-        let parent = self.positions.get(&self.segment(at).parent);
-        parent.copied().filter(|parent| *parent < at)
+        self.positions.get(&self.segment(at).parent).copied().filter(|parent| *parent < at)
     }
 
     fn has_committed_child(&self, id: u64) -> bool {
@@ -112,7 +111,8 @@ impl<'a> Forest<'a> {
                 && !self.has_committed_child(end.id)
                 && !self.is_dead_end(*earlier)
         };
-        self.parent(at).or_else(|| (0..at).rev().find(fits).filter(|_| segment.parent != 0))
+        self.parent(at)
+            .or_else(|| if segment.parent == 0 { None } else { (0..at).rev().find(fits) })
     }
 }
 
@@ -185,6 +185,11 @@ fn fulls(
         let is_beside = own.contains(&full.parent) && !forks.contains(&full.parent);
         stored.is_finished() && (is_beside || forks.is_empty()) && is_consistent(trunk, full)
     };
-    let all = catalog.segments.iter().filter(|stored| stored.segment.kind == Kind::Full);
-    all.filter(belongs).cloned().collect()
+    catalog
+        .segments
+        .iter()
+        .filter(|stored| stored.segment.kind == Kind::Full)
+        .filter(belongs)
+        .cloned()
+        .collect()
 }

@@ -43,7 +43,7 @@ impl Pages {
 
     /// Returns the next entries, or `None` after the last.
     ///
-    /// Errors: a chunk is missing or damaged, its key was not given, or the destination does not answer.
+    /// Fails if a chunk is missing or damaged, its key was not given, or the destination does not answer.
     pub async fn next(&mut self) -> Result<Option<Vec<Entry>>> {
         loop {
             let page = self.current.next_page()?;
@@ -61,7 +61,7 @@ impl Pages {
 
     /// Reads all chunks for their checksums.
     ///
-    /// Errors: those of [`Pages::next`].
+    /// Fails with the errors of [`Pages::next`].
     pub async fn check(mut self) -> Result<()> {
         while self.next().await?.is_some() {}
         Ok(())

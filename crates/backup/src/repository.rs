@@ -26,7 +26,7 @@ pub struct Location(String);
 impl Location {
     /// Checks a URL. Opens nothing.
     ///
-    /// Errors: [`Error::Url`], without the password that a URL may have.
+    /// Fails with [`Error::Url`], without the password that a URL may have.
     pub fn parse(url: &str) -> Result<Location> {
         let url = url.trim_end_matches('/');
         let Some((scheme, rest)) = url.split_once("://") else {
@@ -54,7 +54,7 @@ impl Location {
 
     /// Returns the objects. Does not access the destination, which may hang.
     ///
-    /// Errors: [`Error::Store`] if settings or credentials are missing or cannot be read.
+    /// Fails with [`Error::Store`] if settings or credentials are missing or cannot be read.
     pub fn open(&self) -> Result<Arc<dyn Objects>> {
         if let Some(folder) = self.0.strip_prefix("file://") {
             return Ok(Arc::new(Folder::new(folder)));
@@ -111,7 +111,7 @@ impl Repository {
 
     /// Returns the names of all histories, oldest first.
     ///
-    /// Errors: [`Error::Store`].
+    /// Fails with [`Error::Store`].
     pub async fn histories(&self) -> Result<Vec<String>> {
         let mut names = self.objects.folders().await?;
         // Other folders may be beside them.
@@ -122,7 +122,7 @@ impl Repository {
 
     /// Notes that a history belongs to the installation `owner`.
     ///
-    /// Errors: [`Error::Store`].
+    /// Fails with [`Error::Store`].
     pub async fn set_owner(&self, history: &str, owner: &str) -> Result<()> {
         let name = format!("{OWNERS}/{owner}/{history}");
         self.objects.put(&name, Bytes::new()).await
@@ -130,7 +130,7 @@ impl Repository {
 
     /// Returns the last owner of each history that has one.
     ///
-    /// Errors: [`Error::Store`].
+    /// Fails with [`Error::Store`].
     pub async fn owners(&self) -> Result<HashMap<String, String>> {
         let mut objects = self.objects.list(OWNERS).await?;
         objects.sort_by_key(|object| object.written);
@@ -143,7 +143,7 @@ impl Repository {
 
     /// Notes in a history that a segment is lost or damaged.
     ///
-    /// Errors: [`Error::Store`].
+    /// Fails with [`Error::Store`].
     pub async fn mark(&self, history: &str, mark: DamageMark) -> Result<()> {
         let name = format!("{history}/{}", mark.name());
         self.objects.put(&name, Bytes::new()).await
@@ -151,8 +151,8 @@ impl Repository {
 
     /// Removes objects of a history, in batches.
     ///
-    /// Errors: [`Error::Store`], for example if the bucket keeps objects for a time. Later batches are then
-    /// left alone.
+    /// Fails with [`Error::Store`], for example if the bucket keeps objects for a time. Later batches are
+    /// then left alone.
     pub async fn delete(&self, history: &str, names: &[String]) -> Result<()> {
         for batch in names.chunks(DELETE_BATCH) {
             let paths: Vec<String> = batch.iter().map(|name| format!("{history}/{name}")).collect();
@@ -163,7 +163,7 @@ impl Repository {
 
     /// Removes all objects in the catalog of a history. Returns their number.
     ///
-    /// Errors: those of [`Repository::delete`].
+    /// Fails with the errors of [`Repository::delete`].
     pub async fn delete_history(&self, history: &str, catalog: &Catalog) -> Result<usize> {
         let names = catalog.names();
         self.delete(history, &names).await?;

@@ -138,8 +138,8 @@ fn before_window(
             && is_old(stored, start)
             && !kept.contains(&stored.segment.id)
     };
-    let segments = catalog.segments.iter().filter(is_expired);
-    let mut names: Vec<String> = segments.flat_map(|stored| stored.chunks()).collect();
+    let mut names: Vec<String> =
+        catalog.segments.iter().filter(is_expired).flat_map(|stored| stored.chunks()).collect();
     let replaces = planner.lineage.fulls.iter().any(|full| is_expired(&full));
     // A mark goes in the cleanup after its segment.
     let first_index = catalog.segments.first().map_or(0, |first| first.segment.index);
@@ -157,8 +157,11 @@ fn failed_uploads(catalog: &Catalog, planner: &Planner, now: i64) -> Vec<String>
                 || planner.segments().any(|other| replaces(other, stored)))
             && (stored.segment.kind == Kind::Full || !has_children(catalog, stored.segment.id))
     });
-    let temporary = catalog.temporary.iter().filter(|object| is_abandoned(object.written, now));
-    let temporary = temporary.map(|object| object.name.clone());
+    let temporary = catalog
+        .temporary
+        .iter()
+        .filter(|object| is_abandoned(object.written, now))
+        .map(|object| object.name.clone());
     failed.flat_map(|stored| stored.chunks()).chain(temporary).collect()
 }
 

@@ -42,14 +42,13 @@ impl StoredSegment {
 
     /// Returns true if no object is missing or empty.
     pub fn is_whole(&self) -> bool {
-        let mut numbers = self.chunks.iter().enumerate();
-        let is_complete = numbers.all(|(at, (number, _))| at == *number as usize);
+        let is_complete =
+            self.chunks.iter().enumerate().all(|(at, (number, _))| at == *number as usize);
         is_complete && self.is_finished() && !self.has_empty_chunk
     }
 
     /// Returns the names of its objects.
     pub(crate) fn chunks(&self) -> Vec<String> {
-        let chunks = self.chunks.iter();
-        chunks.map(|(number, is_last)| self.segment.chunk(*number, *is_last)).collect()
+        self.chunks.iter().map(|(number, is_last)| self.segment.chunk(*number, *is_last)).collect()
     }
 }

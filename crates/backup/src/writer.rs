@@ -54,7 +54,7 @@ impl SegmentWriter {
 
     /// Adds an entry. Records come first, in order of revision.
     ///
-    /// Errors: [`Error::Store`]. The segment is then useless.
+    /// Fails with [`Error::Store`]. The segment is then useless.
     pub async fn add(&mut self, entry: &Entry) -> Result<()> {
         chunk::encode(entry, &mut self.entries);
         if self.entries.len() < CHUNK_BYTES {
@@ -65,7 +65,7 @@ impl SegmentWriter {
 
     /// Ends the upload, after which the segment counts. Returns the number of bytes in the store.
     ///
-    /// Errors: [`Error::Store`]. The segment may count even so.
+    /// Fails with [`Error::Store`]. The segment may count even so.
     pub async fn finish(mut self) -> Result<u64> {
         self.put(true).await?;
         if let Some(mut waiting) = self.waiting.take() {

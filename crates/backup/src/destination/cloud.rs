@@ -1,7 +1,7 @@
 //! Buckets of S3, Google Cloud Storage and Azure as the destination of a backup.
 //!
 //! Credentials come from where the tools of these clouds look: variables, files, and the identity of the
-//! workload. The answer of a store may repeat a key ID or a signature, so errors have its code and message
+//! workload. The response of a store may repeat a key ID or a signature, so errors have its code and message
 //! alone.
 
 use std::fmt;
@@ -46,7 +46,7 @@ impl fmt::Debug for Cloud {
 impl Cloud {
     /// Opens the bucket of an `s3://`, `gs://` or `az://` URL. Makes no request.
     ///
-    /// Errors: [`Error::Store`] if settings or credentials are missing or cannot be read.
+    /// Fails with [`Error::Store`] if settings or credentials are missing or cannot be read.
     pub(crate) fn open(url: &str, path: &str) -> Result<Cloud> {
         let root = Path::parse(path.trim_matches('/'));
         Ok(Cloud {
@@ -114,8 +114,12 @@ impl Cloud {
 
     /// Returns the name of an object below the URL.
     fn name(&self, location: &Path) -> String {
-        let name = location.as_ref().strip_prefix(self.root.as_ref());
-        name.unwrap_or(location.as_ref()).trim_start_matches('/').to_owned()
+        location
+            .as_ref()
+            .strip_prefix(self.root.as_ref())
+            .unwrap_or(location.as_ref())
+            .trim_start_matches('/')
+            .to_owned()
     }
 
     /// Waits for the answer to a request. A failure drops the client, because stores refuse old credentials
@@ -123,9 +127,9 @@ impl Cloud {
     async fn send<T>(
         &self,
         request: &Request,
-        answer: impl Future<Output = object_store::Result<T>>,
+        response: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T> {
-        request.wait(&self.url, caught(answer)).await?.map_err(|error| {
+        request.wait(&self.url, caught(response)).await?.map_err(|error| {
             *self.client_slot() = None;
             request.error(&self.url, with_remedy(&self.url, describe(&error)))
         })
@@ -157,8 +161,7 @@ impl Objects for Cloud {
                 let pieces = object.into_stream().inspect_ok(|_| request.progress.advance());
                 object_store::collect_bytes(pieces, Some(size)).await.map(Some)
             };
-            let body = self.send(&request, read).await?;
-            body.ok_or_else(|| Error::Missing(name.to_owned()))
+            self.send(&request, read).await?.ok_or_else(|| Error::Missing(name.to_owned()))
         }
         .boxed()
     }
@@ -185,10 +188,8 @@ impl Objects for Cloud {
         async move {
             let client = self.client()?;
             let root = Some(&self.root).filter(|root| !root.as_ref().is_empty());
-            let listing = client.list_with_delimiter(root);
-            let listed = self.send(&Request::folders(), listing).await?;
-            let names = listed.common_prefixes.iter().map(|path| self.name(path));
-            Ok(names.collect())
+            let listing = self.send(&Request::folders(), client.list_with_delimiter(root)).await?;
+            Ok(listing.common_prefixes.iter().map(|path| self.name(path)).collect())
         }
         .boxed()
     }
@@ -198,10 +199,10 @@ impl Objects for Cloud {
             let client = self.client()?;
             let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
             let delete = async {
-                let mut answers = client.delete_stream(stream::iter(paths).boxed());
+                let mut responses = client.delete_stream(stream::iter(paths).boxed());
                 let mut outcome = Ok(());
-                while let Some(answer) = answers.next().await {
-                    match answer {
+                while let Some(response) = responses.next().await {
+                    match response {
                         Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
                         Err(error) => outcome = Err(error),
                     }
@@ -261,12 +262,11 @@ fn with_ca_bundle(options: ClientOptions, url: &str) -> Result<ClientOptions> {
 async fn caught<T>(
     request: impl Future<Output = object_store::Result<T>>,
 ) -> object_store::Result<T> {
-    let done = AssertUnwindSafe(request).catch_unwind().await;
-    done.unwrap_or_else(|_| {
+    AssertUnwindSafe(request).catch_unwind().await.unwrap_or_else(|_| {
         Err(object_store::Error::Generic {
             store: "client",
             source:
-                "the credentials are not valid in a request: a token file may end with a line break"
+                "the credentials cannot be sent in an HTTP header: check that a token file does not end with a line break"
                     .into(),
         })
     })
@@ -303,7 +303,7 @@ fn find_element(body: &str, name: &str) -> Option<String> {
 fn with_remedy(url: &str, problem: String) -> String {
     if problem.contains("unknown authority") {
         let variable = if url.starts_with("s3://") { "AWS_CA_BUNDLE" } else { "SSL_CERT_FILE" };
-        return format!("{problem}; name the file with the server's CA in {variable}");
+        return format!("{problem}; set {variable} to the file that contains the server's CA");
     }
     let is_last_resort = ["//169.254.169.254/", "//metadata.google.internal/"]
         .iter()

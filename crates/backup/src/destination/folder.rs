@@ -80,8 +80,10 @@ impl Folder {
         };
         async move {
             let url = format!("file://{}", self.url_path);
-            let outcome = request.wait(&url, on_thread).await?;
-            outcome.map_err(|error| request.error(&url, error.to_string()))
+            request
+                .wait(&url, on_thread)
+                .await?
+                .map_err(|error| request.error(&url, error.to_string()))
         }
         .boxed()
     }

@@ -31,7 +31,7 @@ pub trait Objects: Send + Sync + Debug {
 
     /// Reads an object.
     ///
-    /// Errors: also [`Error::Missing`](crate::Error::Missing).
+    /// Can also fail with [`Error::Missing`](crate::Error::Missing).
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>>;
 
     /// Lists the objects below a folder, at any depth. A missing folder has none.

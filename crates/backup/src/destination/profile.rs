@@ -38,7 +38,7 @@ type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 /// Returns the settings of the environment, with those of the profile `AWS_PROFILE`, or `default`, if no
 /// variable names other credentials.
 ///
-/// Errors: a named file or profile is missing, or the profile cannot be used.
+/// Fails if a named file or profile is missing, or the profile cannot be used.
 pub(crate) fn settings(environment: &BTreeMap<String, String>) -> io::Result<AmazonS3Builder> {
     let mut profile = load(&|name| environment.get(name).filter(|it| !it.is_empty()).cloned())?;
     // The token in the environment belongs to another key, unless this is a temporary one, which needs it.
@@ -159,7 +159,9 @@ fn read(variable: Variables<'_>, name: &str, usual: &str) -> io::Result<String> 
         // A service may be unable to enter its home directory.
         Err(_) if named.is_none() && !path.exists() => Ok(String::new()),
         text => text.map_err(|error| {
-            io::Error::other(format!("{path:?}: {error}: correct the file, or {name}"))
+            io::Error::other(format!(
+                "{path:?}: {error}: correct the file, or set {name} to another one"
+            ))
         }),
     }
 }
@@ -199,9 +201,10 @@ fn parse(text: &str, name: &str) -> Option<Profile> {
 
 /// Cuts a comment, which begins a line or follows a blank.
 fn without_comment(line: &str) -> &str {
-    let mut beginnings = line.match_indices(['#', ';']).map(|(at, _)| &line[..at]);
-    let content = beginnings.find(|it| it.is_empty() || it.ends_with(char::is_whitespace));
-    content.unwrap_or(line)
+    line.match_indices(['#', ';'])
+        .map(|(at, _)| &line[..at])
+        .find(|it| it.is_empty() || it.ends_with(char::is_whitespace))
+        .unwrap_or(line)
 }
 
 #[cfg(test)]

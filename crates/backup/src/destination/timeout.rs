@@ -37,7 +37,7 @@ impl Progress {
 
     /// Restarts the timeout between two blocking calls.
     ///
-    /// Errors: the caller has stopped waiting, so the work must not continue.
+    /// Fails if the caller has stopped waiting, so the work must not continue.
     pub(super) fn checkpoint(&self) -> io::Result<()> {
         if self.is_abandoned() {
             return Err(io::ErrorKind::TimedOut.into());
@@ -88,7 +88,7 @@ impl Request {
 
     /// Waits for `work` as long as it makes progress.
     ///
-    /// Errors: [`Error::Timeout`].
+    /// Fails with [`Error::Timeout`].
     pub(super) async fn wait<T>(&self, url: &str, work: impl Future<Output = T>) -> Result<T> {
         let mut work = pin!(work);
         loop {

@@ -64,7 +64,8 @@ pub struct Restored<T> {
 impl History {
     /// Opens the only history of a destination, or the chosen one.
     ///
-    /// Errors: [`Error::Unreachable`] if there is none, or a choice is missing. The text lists what there is.
+    /// Fails with [`Error::Unreachable`] if there is none, or a choice is missing. The text lists what there
+    /// is.
     pub async fn open(repository: &Repository, choice: Choice<'_>) -> Result<History> {
         let names = repository.histories().await?;
         let name = match (choice.history, &names[..]) {
@@ -107,8 +108,8 @@ impl History {
     /// Plans a point and passes the plan to `restore`. If that fails on an object, it plans again without the
     /// object's segment. `cause` returns the backup's error within one of the caller. Blocks.
     ///
-    /// Errors: [`Error::Unreachable`], which names the unusable objects and what can be restored; other
-    /// errors of `restore`.
+    /// Fails with [`Error::Unreachable`], which names the unusable objects and what can be restored, or
+    /// with other errors of `restore`.
     pub fn restore<T, E: From<Error>>(
         &self,
         target: Target,
@@ -186,7 +187,7 @@ impl History {
         if plan.may_lack_edits {
             let revision = plan.segments.first().map_or(0, |full| full.segment.revision);
             warnings.push(format!(
-                "the delta that ends at revision {revision} is gone. All keys are there, but a change of leases, \
+                "the delta that ends at revision {revision} is missing. All keys are intact, but a change of leases, \
                  users or roles right after that revision may be missing"
             ));
         }
@@ -206,17 +207,18 @@ impl History {
 }
 
 fn find_branch(catalog: &Catalog, name: &str, flag: &str, text: &str) -> Result<u64> {
-    let id = u64::from_str_radix(text, 16).ok();
-    let id = id.filter(|id| catalog.segments.iter().any(|stored| stored.segment.id == *id));
-    id.ok_or_else(|| {
-        Error::Unreachable(format!("{flag} {text:?} is not a branch of history {name}"))
-    })
+    u64::from_str_radix(text, 16)
+        .ok()
+        .filter(|id| catalog.segments.iter().any(|stored| stored.segment.id == *id))
+        .ok_or_else(|| {
+            Error::Unreachable(format!("{flag} {text:?} is not a branch of history {name}"))
+        })
 }
 
 /// Returns the small tables in the newest full backup of `planner`, or none if there is none. Reads only
 /// the last chunks.
 ///
-/// Errors: those of [`Pages::next`].
+/// Fails with the errors of [`Pages::next`].
 pub async fn newest_tables(
     repository: &Repository,
     history: &str,
@@ -248,7 +250,7 @@ pub async fn newest_tables(
 
 /// Describes a history in a line: its name, and its newest revision.
 ///
-/// Errors: [`Error::Store`].
+/// Fails with [`Error::Store`].
 pub async fn describe(repository: &Repository, name: &str) -> Result<String> {
     let planner = Planner::new(&Catalog::read(repository, name).await?, None);
     Ok(match planner.ranges().last() {
@@ -259,7 +261,7 @@ pub async fn describe(repository: &Repository, name: &str) -> Result<String> {
 
 async fn ask_for_history(repository: &Repository, names: &[String], flag_prefix: &str) -> Error {
     let mut text = format!(
-        "each cluster begins a history of its own. Choose one of these with --{flag_prefix}history:"
+        "each cluster writes its own backup history. Choose one of these with --{flag_prefix}history:"
     );
     for name in names {
         match describe(repository, name).await {

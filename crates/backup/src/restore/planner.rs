@@ -99,19 +99,21 @@ impl Planner {
 
     /// Plans without the segments that name a key which `keys` lacks.
     pub fn with_keys(self, keys: &Keyring) -> Planner {
-        let segments = self.segments().map(|stored| stored.segment);
-        let locked = segments.filter(|segment| segment.key().is_some_and(|key| !keys.accepts(key)));
-        let locked: Vec<u64> = locked.map(|segment| segment.id).collect();
+        let locked: Vec<u64> = self
+            .segments()
+            .filter(|stored| stored.segment.key().is_some_and(|key| !keys.accepts(key)))
+            .map(|stored| stored.segment.id)
+            .collect();
         self.without(locked)
     }
 
     /// Plans without the segments after a log index, so that later uploads change no plan.
     ///
-    /// Errors: [`Error::Unreachable`] if no segment ends at that index.
+    /// Fails with [`Error::Unreachable`] if no segment ends at that index.
     pub fn up_to(mut self, index: u64) -> Result<Planner> {
         if !self.segments().any(|stored| stored.segment.index == index) {
             return Err(Error::Unreachable(format!(
-                "no upload ends at log index {index}: give the --log-index that the first restore has printed"
+                "no upload ends at log index {index}: use the --log-index that the first restore printed"
             )));
         }
         for segments in [&mut self.lineage.fulls, &mut self.lineage.deltas] {
@@ -132,8 +134,9 @@ impl Planner {
 
     /// The newest segment whose upload has ended, even if it cannot be read.
     pub fn newest(&self) -> Option<&Arc<StoredSegment>> {
-        let finished = self.segments().filter(|stored| stored.is_finished());
-        finished.max_by_key(|stored| stored.segment.index)
+        self.segments()
+            .filter(|stored| stored.is_finished())
+            .max_by_key(|stored| stored.segment.index)
     }
 
     pub(crate) fn is_usable(&self, stored: &StoredSegment) -> bool {
@@ -142,8 +145,7 @@ impl Planner {
 
     /// Returns the chain of each usable full backup, oldest first.
     pub(crate) fn chains(&self, link: Link) -> impl DoubleEndedIterator<Item = Chain<'_>> {
-        let fulls = self.lineage.fulls.iter().filter(|full| self.is_usable(full));
-        fulls.map(move |full| {
+        self.lineage.fulls.iter().filter(|full| self.is_usable(full)).map(move |full| {
             let exact = self.first_delta(&full.segment, Link::Exact);
             let first = exact.or_else(|| self.first_delta(&full.segment, link));
             Chain {
@@ -179,8 +181,7 @@ impl Planner {
 
     /// Returns the positions of a delta and of those that follow it without a break.
     fn run_from(&self, first: usize) -> Range<usize> {
-        let pairs = self.lineage.deltas[first..].windows(2);
-        let linked = pairs.take_while(|pair| {
+        let linked = self.lineage.deltas[first..].windows(2).take_while(|pair| {
             pair[1].segment.parent == pair[0].segment.id && self.is_usable(&pair[1])
         });
         first..first + 1 + linked.count()
@@ -245,12 +246,12 @@ impl Planner {
 
     /// Returns the plan of a revision, or of the newest state.
     ///
-    /// Errors: [`Error::Unreachable`], which says what can be restored.
+    /// Fails with [`Error::Unreachable`], which says what can be restored.
     pub fn plan(&self, revision: Option<i64>) -> Result<Plan> {
         let newest = self.newest().map_or(0, |newest| newest.segment.revision);
         let wanted = revision.unwrap_or(newest);
         // The newest state includes later changes of leases and users.
-        let last_delta = self.lineage.deltas.last().filter(|_| revision.is_none());
+        let last_delta = if revision.is_none() { self.lineage.deltas.last() } else { None };
         let index = last_delta.map_or(0, |delta| delta.segment.index);
         let reaches = |chain: &Chain<'_>| {
             let end = &chain.end().segment;
@@ -262,9 +263,10 @@ impl Planner {
         if let Some(chain) = forward {
             return Ok(chain.plan(wanted));
         }
-        let mut fulls = self.chains(Link::Exact).map(|chain| chain.full);
-        let newer =
-            fulls.find(|full| (full.segment.since..full.segment.revision).contains(&wanted));
+        let newer = self
+            .chains(Link::Exact)
+            .map(|chain| chain.full)
+            .find(|full| (full.segment.since..full.segment.revision).contains(&wanted));
         match newer {
             Some(full) => Ok(Plan {
                 segments: vec![Arc::clone(full)],
@@ -277,9 +279,11 @@ impl Planner {
 
     /// Lists the [`Planner::record_ranges`] for an error message. Returns `None` if there are none.
     pub(crate) fn describe_ranges(&self) -> Option<String> {
-        let ranges = self.record_ranges().into_iter();
-        let ranges: Vec<String> =
-            ranges.map(|(first, last)| format!("{first} to {last}")).collect();
+        let ranges: Vec<String> = self
+            .record_ranges()
+            .into_iter()
+            .map(|(first, last)| format!("{first} to {last}"))
+            .collect();
         (!ranges.is_empty()).then(|| ranges.join(", "))
     }
 
@@ -306,11 +310,16 @@ impl Planner {
     /// Returns the segments that the listing lacks, whole or in part, with the time of their upload or of
     /// the next one.
     pub fn lost(&self) -> Vec<(DamageMark, i64)> {
-        let partial = self.segments().filter(|stored| stored.is_finished() && !stored.is_whole());
-        let mut lost: Vec<_> =
-            partial.map(|stored| (DamageMark::of(&stored.segment), stored.written)).collect();
-        let finished = self.segments().filter(|stored| stored.is_finished());
-        let listed: HashSet<u64> = finished.map(|stored| stored.segment.id).collect();
+        let mut lost: Vec<_> = self
+            .segments()
+            .filter(|stored| stored.is_finished() && !stored.is_whole())
+            .map(|stored| (DamageMark::of(&stored.segment), stored.written))
+            .collect();
+        let listed: HashSet<u64> = self
+            .segments()
+            .filter(|stored| stored.is_finished())
+            .map(|stored| stored.segment.id)
+            .collect();
         for delta in self.lineage.deltas.iter().skip(1) {
             let Segment { index, parent, .. } = delta.segment;
             if !listed.contains(&parent) {

@@ -36,9 +36,12 @@ struct Step<'a> {
 
 /// Returns the deltas with revisions, and the full backups whose last revision is in no delta.
 fn steps(planner: &Planner) -> Vec<Step<'_>> {
-    let deltas = planner.lineage.deltas.iter().filter(|delta| planner.is_usable(delta));
-    let mut segments: Vec<_> =
-        deltas.filter(|delta| delta.segment.revision > delta.segment.since).collect();
+    let mut segments: Vec<_> = planner
+        .lineage
+        .deltas
+        .iter()
+        .filter(|delta| planner.is_usable(delta) && delta.segment.revision > delta.segment.since)
+        .collect();
     for full in planner.chains(Link::Exact).map(|chain| chain.full) {
         let revision = full.segment.revision;
         let at = segments.partition_point(|other| other.segment.revision < revision);
@@ -80,8 +83,8 @@ fn has_revision(segment: &Segment, revision: i64) -> bool {
 
 /// Returns the last revision that was written up to a time, and a warning if the answer may be wrong.
 ///
-/// Errors: [`Error::Unreachable`] if the time is before the backup or in a gap, or if clocks disagree; those
-/// of `read`.
+/// Fails with [`Error::Unreachable`] if the time is before the backup or in a gap, or if clocks disagree, and
+/// with the errors of `read`.
 pub(crate) fn revision_at(
     planner: &Planner,
     seconds: i64,
@@ -134,13 +137,15 @@ pub(crate) fn revision_at(
         return Ok((last, warning));
     }
     if let Some(revision) = revision_in_full(planner, seconds, since, read)? {
-        let warning = "the time was found in a full backup, which is exact to ten seconds";
+        let warning = "the time was looked up in a full backup, whose timestamps are accurate only to ten seconds";
         return Ok((revision, Some(warning.to_owned())));
     }
     let wanted = time(seconds);
     let first = time(step.seconds);
     Err(Error::Unreachable(match before {
-        None => format!("the backup begins after {wanted}: its first exact moment is {first}"),
+        None => format!(
+            "the backup begins after {wanted}: the earliest time that can be restored is {first}"
+        ),
         Some(_) => format!("the changes around {wanted} are missing in the backup"),
     }))
 }
@@ -153,8 +158,10 @@ fn revision_in_full(
     since: i64,
     read: &mut ReadTimes<'_>,
 ) -> Result<Option<i64>> {
-    let mut fulls = planner.chains(Link::Exact).map(|chain| chain.full);
-    let full = fulls.find(|full| full.segment.revision >= since);
+    let full = planner
+        .chains(Link::Exact)
+        .map(|chain| chain.full)
+        .find(|full| full.segment.revision >= since);
     let times = full.map(read).transpose()?.unwrap_or_default();
     let has_begun = times.first().is_some_and(|(_, first)| *first <= seconds);
     Ok(has_begun.then(|| last_until(&times, seconds, since).min(since)))
@@ -162,15 +169,17 @@ fn revision_in_full(
 
 /// Returns the revision before the first one that is later than `seconds`, or `last` if there is none.
 fn last_until(times: &[(i64, i64)], seconds: i64, last: i64) -> i64 {
-    let later = times.iter().find(|(_, written)| *written > seconds);
-    later.map_or(last, |(revision, _)| revision - 1)
+    times.iter().find(|(_, written)| *written > seconds).map_or(last, |(revision, _)| revision - 1)
 }
 
 /// Returns true if the times in a delta ascend from the step before it to its upload.
 fn are_plausible(times: &[(i64, i64)], step: &Step<'_>, before: Option<&Step<'_>>) -> bool {
     let first = before.filter(|before| !before.is_doubtful).map(|before| before.seconds);
-    let all = first.into_iter().chain(times.iter().map(|(_, seconds)| *seconds));
-    let all: Vec<i64> = all.chain([step.uploaded]).collect();
+    let all: Vec<i64> = first
+        .into_iter()
+        .chain(times.iter().map(|(_, seconds)| *seconds))
+        .chain([step.uploaded])
+        .collect();
     all.windows(2).all(|pair| pair[0] <= pair[1] + CLOCKS_DIFFER)
 }
 

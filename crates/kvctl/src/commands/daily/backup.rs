@@ -1,6 +1,7 @@
 //! backup status, backup now, backup verify.
 
 use chrono::Utc;
+use kvd_api::backup::{FailedAction, LastUpload, Report, Span};
 use kvd_api::health::CHECK_DESTINATION;
 use kvd_backup::time;
 use kvd_client::{Code, Error, Subject};
@@ -33,18 +34,19 @@ pub(crate) async fn backup(
     };
     let report = report.map_err(|error| match error {
         Error::Etcd { code: Code::Unimplemented, .. } => {
-            Failure::error("this member does not know the command: it needs a newer kvd")
+            Failure::error("this member does not support the command: it needs a newer kvd")
         }
         Error::Etcd { code: Code::Internal, message } => {
             Failure::error(message).with_details(format!("{CHECK_DESTINATION}\n"))
         }
         _ => error.into(),
     })?;
-    let status: Value = read_report(&report)?;
     if json {
-        return Ok(writeln!(to.out, "{status}")?);
+        // Not through `Report`, which would drop the fields that a newer member adds.
+        return Ok(writeln!(to.out, "{}", read_report::<Value>(&report)?)?);
     }
-    if status["enabled"] != true {
+    let status: Report = read_report(&report)?;
+    if !status.enabled {
         return Err(Failure::error(
             "this member has no continuous backup: start all members with --backup-to",
         ));
@@ -55,94 +57,79 @@ pub(crate) async fn backup(
     Ok(())
 }
 
-/// Returns the lines of the answer. `now` is in seconds since 1970.
-fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
-    let mut rows = vec![("place", text_of(&status["to"]))];
-    let newest = &status["newest"];
-    let revision = &newest["revision"];
-    let age = &status["age_seconds"];
-    rows.push((
-        "newest",
-        match (newest.is_null(), status["is_complete"] == true) {
-            _ if status["waits_for_take_over"] == true => {
-                "nothing: the backup waits for the copy of the source cluster".to_owned()
-            }
-            (true, _) => format!("nothing so far, {age} s after the start"),
-            (_, true) => format!("revision {revision}, complete"),
-            _ if status["problem"].is_string() => {
-                format!("revision {revision}, NOT RESTORABLE: {}", text_of(&status["problem"]))
-            }
-            _ if age == 0 && status["is_checked"] == false => {
-                format!("revision {revision}, being checked")
-            }
-            _ => format!("revision {revision}, {age} s behind"),
-        },
-    ));
-    let copy = &status["full_copy"];
-    let since = status["restorable_since"].as_i64();
-    rows.push((
-        "full copy",
-        match copy["time"].as_i64() {
-            Some(at) => format!("revision {} of {}", copy["revision"], time(at)),
-            None if since.is_some() => "a new one follows".to_owned(),
-            None => "none so far: nothing can be restored before it is uploaded".to_owned(),
-        },
-    ));
-    if let Some(since) = since {
+/// Returns the label and text of each output line. `now` is in seconds since 1970.
+fn rows(status: &Report, now: i64) -> Vec<(&'static str, String)> {
+    let full_backup = match &status.full_backup {
+        Some(full) => format!("revision {} of {}", full.revision, time(full.time)),
+        None if status.restorable_since.is_some() => "a new one follows".to_owned(),
+        None => "none so far: nothing can be restored before it is uploaded".to_owned(),
+    };
+    let mut rows = vec![
+        ("place", status.to.clone()),
+        ("newest", describe_newest(status)),
+        ("full copy", full_backup),
+    ];
+    if let Some(since) = status.restorable_since {
         rows.push(("restorable", format!("since {}", time(since))));
     }
     rows.extend(ranges(status));
-    if let Some(branch) = status["branch"].as_str() {
+    if let Some(branch) = &status.branch {
         let text =
             format!("a clone has written here too: restore this cluster with --branch {branch}");
         rows.push(("branch", text));
     }
-    if let Some(key) = status["key"].as_str() {
-        rows.push(("key", key.to_owned()));
+    if let Some(key) = &status.key {
+        rows.push(("key", key.clone()));
     }
-    let verification = &status["proof"];
-    rows.push((
-        "proof",
-        match verification["time"].as_i64() {
-            Some(at) if verification["ok"] == true => format!("{}, equal", time(at)),
-            Some(at) => format!("{}, FAILED: {}", time(at), text_of(&verification["error"])),
-            None => "none so far".to_owned(),
-        },
-    ));
-    rows.extend(describe_failure(&status["failure"], now).map(|text| ("failure", text)));
+    let verification = match &status.verification {
+        Some(last) if last.ok => format!("{}, equal", time(last.time)),
+        Some(last) => {
+            format!("{}, FAILED: {}", time(last.time), last.error.as_deref().unwrap_or_default())
+        }
+        None => "none so far".to_owned(),
+    };
+    rows.push(("proof", verification));
+    if let Some(failure) = &status.failure {
+        rows.push(("failure", describe_failure(failure, now)));
+    }
     rows
 }
 
-fn describe_failure(failure: &Value, now: i64) -> Option<String> {
-    let age = (now - failure["time"].as_i64()?).max(0);
-    let action = text_of(&failure["action"]);
-    let error = text_of(&failure["error"]);
-    let member = failure["member_name"].as_str();
-    let member = member.map_or_else(String::new, |name| format!(" (on {name})"));
-    Some(format!("{age} s ago, cannot {action}: {error}{member}"))
+fn describe_newest(status: &Report) -> String {
+    if status.waits_for_take_over {
+        return "nothing: the backup waits for the copy of the source cluster".to_owned();
+    }
+    let age = status.age_seconds;
+    let Some(LastUpload { revision, .. }) = status.newest else {
+        return format!("nothing so far, {age} s after the start");
+    };
+    if status.is_complete {
+        format!("revision {revision}, complete")
+    } else if let Some(problem) = &status.problem {
+        format!("revision {revision}, NOT RESTORABLE: {problem}")
+    } else if age == 0 && status.is_checked == Some(false) {
+        format!("revision {revision}, being checked")
+    } else {
+        format!("revision {revision}, {age} s behind")
+    }
 }
 
-fn text_of(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
+fn describe_failure(failure: &FailedAction, now: i64) -> String {
+    let FailedAction { action, error, time, member_name } = failure;
+    let age = (now - time).max(0);
+    let member = member_name.as_ref().map_or_else(String::new, |name| format!(" (on {name})"));
+    format!("{age} s ago, cannot {action}: {error}{member}")
 }
 
 /// Returns a line for each restorable range, and for each gap between them.
-fn ranges(status: &Value) -> Vec<(&'static str, String)> {
-    let mut spans = Vec::new();
-    for (name, field) in [("range", "ranges"), ("gap", "gaps")] {
-        let all = status[field].as_array().into_iter().flatten();
-        spans.extend(all.map(|span| (name, span)));
-    }
-    spans.sort_by_key(|(_, span)| span["first_revision"].as_i64());
-    spans
-        .into_iter()
-        .map(|(name, span)| {
-            let [from, until] = ["from", "until"].map(|end| time(span[end].as_i64().unwrap_or(0)));
-            let first = &span["first_revision"];
-            let last = &span["last_revision"];
-            (name, format!("revisions {first} to {last}, {from} to {until}"))
-        })
-        .collect()
+fn ranges(status: &Report) -> impl Iterator<Item = (&'static str, String)> {
+    let mut spans: Vec<_> = status.ranges.iter().map(|span| ("range", span)).collect();
+    spans.extend(status.gaps.iter().map(|span| ("gap", span)));
+    spans.sort_by_key(|(_, span)| span.first_revision);
+    spans.into_iter().map(|(name, span)| {
+        let Span { first_revision: first, last_revision: last, from, until } = *span;
+        (name, format!("revisions {first} to {last}, {} to {}", time(from), time(until)))
+    })
 }
 
 #[cfg(test)]
@@ -152,7 +139,7 @@ mod tests {
     use super::*;
 
     fn lines(status: &Value) -> String {
-        let rows = rows(status, 1_000_010);
+        let rows = rows(&read_report(&status.to_string()).expect("a report"), 1_000_010);
         let lines = rows.iter().map(|(name, value)| format!("{name}: {value}\n"));
         lines.collect()
     }
@@ -178,6 +165,14 @@ mod tests {
              proof: 1970-01-12T13:46:40Z, equal\n\
              failure: 10 s ago, cannot upload changes: full\n"
         );
+    }
+
+    #[test]
+    fn a_report_of_an_older_member_is_not_shown_as_being_checked() {
+        let mut status = json!({ "age_seconds": 0, "newest": { "revision": 7 }, "proof": null });
+        assert!(lines(&status).contains("revision 7, 0 s behind"));
+        status["is_checked"] = json!(false);
+        assert!(lines(&status).contains("revision 7, being checked"));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kvd_api::backup::Report;
 use kvd_backup::{
     Choice, Entry, History, Keyring, Location, Pages, Plan, Replay, Repository, Target,
 };
@@ -27,8 +28,7 @@ const TOMBSTONE: u8 = b't';
 const REVISION_LEN: usize = 17;
 
 /// The remedy for a point that the server no longer has.
-pub(crate) const BACKUP_HINT: &str =
-    "A continuous backup may have it: add --from-backup=URL, with the URL in --backup-to of kvd.\n";
+pub(crate) const BACKUP_HINT: &str = "A continuous backup may have it: add --from-backup=URL, using the URL from kvd's --backup-to.\n";
 
 /// The changes of a key or folder, as a server would return them.
 pub(crate) struct Changes {
@@ -60,9 +60,8 @@ fn failed(error: kvd_backup::Error) -> Failure {
 
 /// Returns the name of the history that a cluster writes, or the reason why it is not known.
 async fn own_history(client: &Client) -> Result<String, Failure> {
-    let status: serde_json::Value = read_report(&client.report(Subject::Backup).await?)?;
-    let name = status["history"].as_str().map(str::to_owned);
-    name.ok_or_else(|| Failure::error("it has written no continuous backup"))
+    let status: Report = read_report(&client.report(Subject::Backup).await?)?;
+    status.history.ok_or_else(|| Failure::error("it has written no continuous backup"))
 }
 
 /// Returns the cluster's own history if a destination has it among several.
@@ -71,8 +70,8 @@ async fn default_history(
     cluster: Cluster<'_>,
     to: &mut Streams<'_>,
 ) -> Result<Option<String>, Failure> {
-    let listing = progress::during("listing the backup", repository.histories());
-    let mut names = listing.await.map_err(failed)?;
+    let mut names =
+        progress::during("listing the backup", repository.histories()).await.map_err(failed)?;
     if names.len() < 2 {
         return Ok(None);
     }
@@ -89,7 +88,7 @@ async fn default_history(
     notify(
         to,
         &format!(
-            "Reading this cluster's history {name}. --backup-history chooses another: {others}"
+            "Reading this cluster's history {name}. Use --backup-history to choose another: {others}"
         ),
     )?;
     Ok(Some(name))
@@ -124,13 +123,10 @@ impl Backup {
             branch: source.backup_branch.as_deref(),
             flag_prefix: "backup-",
         };
-        let listing = History::open(&repository, choice);
-        let history = progress::during("listing the backup", listing).await;
-        Ok(Some(Backup {
-            history: history.map_err(failed)?,
-            destination: destination.to_string(),
-            client,
-        }))
+        let history = progress::during("listing the backup", History::open(&repository, choice))
+            .await
+            .map_err(failed)?;
+        Ok(Some(Backup { history, destination: destination.to_string(), client }))
     }
 
     /// Returns a line that names the history, and a warning unless the cluster of `client` writes it.
@@ -169,15 +165,15 @@ impl Backup {
     /// Refuses a time after the end of the backup, unless the cluster was quiet in between. The backup alone
     /// cannot tell that from failing uploads. `key` is one that the user may read.
     async fn check_reaches(&self, seconds: i64, key: &[u8]) -> Result<(), Failure> {
-        let end = self.history.planner.ranges().pop();
-        let Some(end) = end.filter(|end| end.until < seconds) else {
+        let Some(end) = self.history.planner.ranges().pop().filter(|end| end.until < seconds)
+        else {
             return Ok(());
         };
         if self.cluster_revision_at(seconds, key).await.is_some_and(|it| it <= end.last) {
             return Ok(());
         }
         Err(Failure::error(format!(
-            "the backup ends with revision {} of {}, and may lack the changes up to {}: give that revision \
+            "the backup ends with revision {} of {}, and may lack the changes up to {}: use that revision \
              or time, or an earlier one. `kvctl backup status` shows whether uploads are failing",
             end.last,
             kvd_backup::time(end.until),
@@ -219,9 +215,10 @@ impl Backup {
             let read = |plan| runtime.block_on(pairs(&history, plan, &bounds));
             history.restore(target, &runtime, |error| Some(error), read)
         });
-        let restored = progress::during("reading the backup", reading).await;
-        let restored =
-            restored.map_err(|error| Failure::error(error.to_string()))?.map_err(failed)?;
+        let restored = progress::during("reading the backup", reading)
+            .await
+            .map_err(|error| Failure::error(error.to_string()))?
+            .map_err(failed)?;
         for warning in &restored.warnings {
             notify(to, &format!("Warning: {warning}"))?;
         }

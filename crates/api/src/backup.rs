@@ -1,0 +1,113 @@
+//! The status of the continuous backup, as `/v1/backup` and `kvctl backup status` show it.
+//!
+//! Times are seconds since 1970. Older members omit some fields, so every field has a default.
+
+use serde::{Deserialize, Serialize};
+
+/// The state of the continuous backup, as one member knows it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// False if the member has no `--backup-to`. It then sends no other field.
+    pub enabled: bool,
+    /// The URL of the destination.
+    pub to: String,
+    /// The name of this cluster's history in the destination. `None` before the first upload.
+    pub history: Option<String>,
+    /// The `--branch` that selects this cluster, if a clone has written to the same history.
+    pub branch: Option<String>,
+    /// The ID of the encryption key. `None` if the backup is not encrypted.
+    pub key: Option<String>,
+    /// True while uploads wait for the copy of a source cluster to complete.
+    pub waits_for_take_over: bool,
+    /// The age of the oldest change that a restore may lack, or 0 if there is none.
+    pub age_seconds: i64,
+    /// Whether an audit of the destination has found the backup restorable. Older members omit it.
+    pub is_checked: Option<bool>,
+    /// True if a restore would contain every change that this member has applied.
+    pub is_complete: bool,
+    /// The last upload by any member.
+    pub newest: Option<LastUpload>,
+    /// The last full backup. `None` before the first one, and from a failed verification until the next.
+    #[serde(rename = "full_copy")]
+    pub full_backup: Option<FullBackup>,
+    /// The time from which every revision up to the newest can be restored.
+    pub restorable_since: Option<i64>,
+    /// The revisions that can be restored, oldest first.
+    pub ranges: Vec<Span>,
+    /// The revisions between those ranges, which cannot be restored.
+    pub gaps: Vec<Span>,
+    /// The reason why the last upload cannot be restored, if it cannot.
+    pub problem: Option<String>,
+    /// The last verification by any member.
+    #[serde(rename = "proof")]
+    pub verification: Option<Verification>,
+    /// The latest failed upload or verification.
+    pub failure: Option<FailedAction>,
+}
+
+/// The most recent delta or full backup that continued the history.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LastUpload {
+    /// When it was uploaded.
+    pub time: i64,
+    /// The newest revision in it.
+    pub revision: i64,
+    /// The ID of the member that uploaded it, in hexadecimal.
+    pub member: String,
+}
+
+/// An upload of the whole store.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FullBackup {
+    /// When the upload finished.
+    pub time: i64,
+    /// The newest revision in it.
+    pub revision: i64,
+    /// Its size in the destination.
+    pub bytes: u64,
+}
+
+/// A run of consecutive revisions.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Span {
+    /// The first revision, inclusive.
+    pub first_revision: i64,
+    /// The last revision, inclusive.
+    pub last_revision: i64,
+    /// The time at which the span starts.
+    pub from: i64,
+    /// The time at which the span ends.
+    pub until: i64,
+}
+
+/// The result of replaying the backup and comparing it with a member's data.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Verification {
+    /// When it finished.
+    pub time: i64,
+    /// The revision that was compared.
+    pub revision: i64,
+    /// True if it found no fault.
+    pub ok: bool,
+    /// The fault, unless `ok` is set.
+    pub error: Option<String>,
+}
+
+/// An upload or verification that failed.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FailedAction {
+    /// What was attempted, such as `upload changes`.
+    pub action: String,
+    /// The error message.
+    pub error: String,
+    /// When it failed.
+    pub time: i64,
+    /// The member that made the attempt. Older members omit it, and report only their own failures.
+    pub member_name: Option<String>,
+}
