@@ -35,7 +35,7 @@ pub struct Account {
 impl Account {
     /// Reads the password.
     ///
-    /// Errors: the file cannot be read.
+    /// Fails if the file cannot be read.
     pub fn read(user: Secret, password_file: PathBuf) -> io::Result<Account> {
         let password = Mutex::new(password_in(&text_file::load(&password_file)?));
         Ok(Account { user, password_file, password })
@@ -66,8 +66,9 @@ pub(crate) async fn reload_password(source: &SourceCluster, client: &Client) {
     let Some(account) = &source.account else {
         return;
     };
-    let stored = account.stored_password();
-    let Some(next) = stored.filter(|it| it.expose() != account.password.lock().expose()) else {
+    let Some(next) =
+        account.stored_password().filter(|it| it.expose() != account.password.lock().expose())
+    else {
         return;
     };
     if is_refused(client).await {
@@ -103,7 +104,7 @@ async fn is_refused(client: &Client) -> bool {
 
 /// Refuses a change of users after which the source cluster would refuse the account.
 ///
-/// Errors: [`kvd_state::error::Error::Refused`] with the remedy.
+/// Fails with [`kvd_state::error::Error::Refused`], which contains the remedy.
 pub(crate) fn check_change(source: &SourceCluster, request: &Request) -> Result<()> {
     let Some(account) = &source.account else {
         return Ok(());

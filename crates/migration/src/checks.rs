@@ -37,16 +37,16 @@ use crate::{Migration, direct_leases, direct_writes, divergence, fence};
 /// Part of a quota that may be used, in percent. An alarm for a full store would lift the fence in some
 /// releases of etcd.
 const QUOTA_PERCENT: i64 = 95;
-const MOVE_CLIENTS: &str = "move the other clients first";
+const MOVE_CLIENTS: &str = "first point the remaining clients at this cluster";
 /// The remedy of an endpoint that is skipped.
-pub(crate) const CORRECT_FOLLOW: &str = "name only members of the source cluster in --follow";
+pub(crate) const CORRECT_FOLLOW: &str = "list only members of the source cluster in --follow";
 
 /// Takes the result of each check. Its error ends the checks.
 type Sink<'a> = &'a mut (dyn FnMut(Condition) -> Result<()> + Send);
 
 /// Returns the result of every check.
 ///
-/// Errors: this cluster has no majority.
+/// Fails if this cluster has no majority.
 pub fn check(
     migration: &Migration,
     quiet_for_ms: Option<u64>,
@@ -70,15 +70,16 @@ pub fn check(
 
 /// Runs the checks of a cutover. Returns the source cluster's revision at their beginning.
 ///
-/// Errors: the cause and the remedy of the first one that fails.
+/// Fails with the cause and remedy of the first check that does not pass.
 pub(crate) async fn require(
     migration: &Migration,
     source: &SourceCluster,
     force: bool,
     quiet_for_ms: Option<u64>,
 ) -> Result<i64> {
-    let first = run_essential(migration, source, &mut refuse).await?;
-    let first = first.ok_or_else(|| failed("the source cluster does not answer"))?;
+    let first = run_essential(migration, source, &mut refuse)
+        .await?
+        .ok_or_else(|| failed("the source cluster does not answer"))?;
     if !force {
         run_others(migration, source, first, quiet_for_ms, &mut refuse).await?;
     }
@@ -87,7 +88,7 @@ pub(crate) async fn require(
 
 /// Repeats the checks that may have turned since the revision `first`.
 ///
-/// Errors: as [`require`].
+/// Fails like [`require`].
 pub(crate) async fn require_again(
     migration: &Migration,
     source: &SourceCluster,
@@ -135,7 +136,7 @@ async fn run_essential(
             let remedy = if source.check_endpoints().is_err() {
                 CORRECT_FOLLOW
             } else if is_refused {
-                "correct the account of this cluster"
+                "correct the credentials that this cluster uses for the source cluster"
             } else {
                 "make it reachable, or use --old-cluster-lost if it is gone for good"
             };
@@ -157,7 +158,7 @@ async fn run_others(
     let quiet_for = quiet_for_ms.map_or(QUIET_FOR, Duration::from_millis);
     sink(lag(migration, &source.client).await)?;
     let writes = async {
-        sleep(direct_writes::LOOK_MIN).await;
+        sleep(direct_writes::OBSERVE_MIN).await;
         writers(migration, source, first, quiet_for).await
     };
     let leases = direct_leases::wait_quiet(migration, &source.client, quiet_for)
@@ -184,25 +185,26 @@ fn judge(name: &str, cause: Result<Option<String>>, remedy: &str) -> Condition {
 
 fn diverged(migration: &Migration, name: &str) -> Option<Condition> {
     let divergence = divergence::known(migration)?;
-    let proof = divergence.trim_end_matches(divergence::REMEDY).trim_end_matches("; ");
-    Some(Condition::bad(name, proof, divergence::REMEDY))
+    let evidence = divergence.trim_end_matches(divergence::REMEDY).trim_end_matches("; ");
+    Some(Condition::bad(name, evidence, divergence::REMEDY))
 }
 
 pub(crate) fn phase(migration: &Migration) -> Condition {
     let state = migration.following.state();
     let (cause, remedy) = match state.phase() {
         Phase::Following => return Condition::good("phase"),
-        Phase::None if migration.source.is_none() => {
-            ("this cluster follows no other one".to_owned(), "start a new cluster with --follow")
-        }
+        Phase::None if migration.source.is_none() => (
+            "this cluster is not following a source cluster".to_owned(),
+            "start a new cluster with --follow",
+        ),
         Phase::None | Phase::Copying => {
             ("the copy is incomplete".to_owned(), "see kvctl follow status")
         }
         Phase::Fencing | Phase::Lifting => {
-            ("another cutover is under way".to_owned(), "wait for its end")
+            ("another cutover is under way".to_owned(), "wait for it to finish")
         }
         Phase::Open => (
-            format!("this cluster has taken over at revision {} already", last_copied(&state)),
+            format!("this cluster has already taken over, at revision {}", last_copied(&state)),
             if state.is_finished {
                 "the migration is finished, so --follow can be removed"
             } else {
@@ -225,7 +227,7 @@ fn room(migration: &Migration) -> Condition {
         .ok()
         .filter(|quota| size / QUOTA_PERCENT.unsigned_abs() >= quota / 100)
         .map(|quota| {
-            format!("the copy has {size} bytes, and the quota of this cluster is {quota}")
+            format!("the copy takes {size} bytes, too close to this cluster's quota of {quota}")
         });
     Condition::checked("room", cause, "raise --quota-backend-bytes")
 }
@@ -247,7 +249,7 @@ async fn old_alarms(migration: &Migration, source: &SourceCluster, client: &Clie
         let status = member.with_timeout(ANSWER_WAIT).any_status().await.ok()?;
         let quota = status.db_size_quota;
         let is_full = quota > 0 && status.db_size / QUOTA_PERCENT > quota / 100;
-        member.endpoints().next().filter(|_| is_full)
+        if is_full { member.endpoints().next() } else { None }
     });
     let full = tasks::join_all(questions).await.into_iter().flatten().next();
     let cause =
@@ -267,8 +269,8 @@ async fn lag(migration: &Migration, client: &Client) -> Condition {
 }
 
 async fn history(migration: &Migration, source: &SourceCluster) -> Condition {
-    let compared = compare(migration, source).await.map(|()| None);
-    diverged(migration, "history").unwrap_or_else(|| judge("history", compared, ""))
+    let result = compare(migration, source).await.map(|()| None);
+    diverged(migration, "history").unwrap_or_else(|| judge("history", result, ""))
 }
 
 async fn writers(
@@ -282,10 +284,14 @@ async fn writers(
 }
 
 async fn request_size(migration: &Migration) -> Condition {
-    let standings = members::ask_all(&migration.member, StandingRequest::default()).await;
-    let cause = standings.map(|standings| {
-        let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
-        answers.map(|it| &it.oversized_write).find(|it| !it.is_empty()).cloned()
+    let statuses = members::ask_all(&migration.member, StandingRequest::default()).await;
+    let cause = statuses.map(|statuses| {
+        statuses
+            .iter()
+            .filter_map(|it| it.answer.as_ref().ok())
+            .map(|it| &it.oversized_write)
+            .find(|it| !it.is_empty())
+            .cloned()
     });
     let remedy = "give all members the --max-request-bytes and --max-txn-ops of the source cluster";
     judge("request_size", cause, remedy)

@@ -53,7 +53,7 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
 
 /// Compares the whole history with that of the source cluster. A difference stays.
 ///
-/// Errors: the revisions that differ, or the reason why nothing can be compared.
+/// Fails with the revisions that differ, or the reason why nothing can be compared.
 pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Result<()> {
     let client = follower(source).await?;
     // A snapshot of another cluster would differ, but prove nothing.
@@ -69,11 +69,11 @@ pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
             HistoryMatch::Incomparable => {}
             HistoryMatch::Equal => return Ok(()),
             HistoryMatch::Differ { after, until } => {
-                let proof = format!(
+                let evidence = format!(
                     "the copy differs from the source cluster between the revisions {after} and {until}: {}",
                     divergence::CAUSES
                 );
-                return Err(divergence::record(migration, &proof).await);
+                return Err(divergence::record(migration, &evidence).await);
             }
         }
     }
@@ -91,8 +91,11 @@ async fn forget_nested_txn(migration: &Migration, client: &Client) {
         return;
     }
     let reads = (0..=limit).map(|_| Op::get(b"\0", GetOptions::new()));
-    let answer = client.txn(Txn::new().and_then(reads)).await;
-    if answer.is_err_and(|error| error.wire() == Some(WireError::TooManyOps)) {
+    if client
+        .txn(Txn::new().and_then(reads))
+        .await
+        .is_err_and(|error| error.wire() == Some(WireError::TooManyOps))
+    {
         *largest.lock() = Default::default();
     }
 }
@@ -142,7 +145,10 @@ async fn follower(source: &SourceCluster) -> Result<&Client> {
         let status = client.any_status().await.ok()?;
         Some((status.header?.member_id == status.leader, client))
     });
-    let answers = tasks::join_all(questions).await.into_iter().flatten();
-    let best = answers.min_by_key(|(is_leader, _)| *is_leader);
+    let best = tasks::join_all(questions)
+        .await
+        .into_iter()
+        .flatten()
+        .min_by_key(|(is_leader, _)| *is_leader);
     Ok(best.ok_or_else(|| failed("no member of the source cluster answers"))?.1)
 }

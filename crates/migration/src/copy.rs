@@ -84,7 +84,7 @@ async fn check_source(migration: &Migration, source: &SourceCluster) {
         }
         if state.phase() == Phase::Following && divergence::known(migration).is_none() {
             let looking = async {
-                fence::look_for_foreign(migration, source.nearest_member().await?.0).await
+                fence::check_source_alarms(migration, source.nearest_member().await?.0).await
             };
             if let Err(error) = looking.await {
                 migration.notes.is_source_full.store(false, Ordering::Relaxed);
@@ -114,7 +114,7 @@ async fn lead_in_each_term(migration: &Migration, source: &SourceCluster) {
 async fn lead(migration: &Migration, source: &SourceCluster) {
     let ending = async {
         while let Err(error) = abort_stalled_cutovers(migration, source).await {
-            tracing::debug!(%error, "a cutover could not be ended; trying again");
+            tracing::debug!(%error, "cannot abort a stalled cutover; trying again");
             sleep(RETRY).await;
         }
     };
@@ -138,7 +138,7 @@ async fn copy_unless_diverged(migration: &Migration, source: &SourceCluster) {
         // Only a cutover ends a divergence.
         while divergence::known(migration).is_some() {
             if let Err(error) = divergence::replicate(migration).await {
-                tracing::debug!(%error, "the log does not have the divergence; trying again");
+                tracing::debug!(%error, "cannot record the divergence in the log; trying again");
             }
             sleep(RETRY).await;
         }
@@ -238,9 +238,9 @@ async fn begin(
 ) -> Result<()> {
     state.cluster_id = identity::choose_cluster(&source.unverified).await?;
     let mut level = lease_copy::LEVEL;
-    for standing in members::standings(&migration.member).await?.iter() {
-        let name = &standing.member.name;
-        match &standing.answer {
+    for peer in members::standings(&migration.member).await?.iter() {
+        let name = &peer.member.name;
+        match &peer.answer {
             Ok(answer) if answer.can_follow => level = level.min(answer.protocol_level),
             Ok(answer) => {
                 let version = &answer.kvd_version;
@@ -259,7 +259,7 @@ async fn begin(
     if advance_phase(migration, state, Phase::Copying).await? {
         Ok(())
     } else {
-        Err(failed("this cluster has data of its own: --follow needs an empty one"))
+        Err(failed("this cluster has data of its own: --follow requires an empty cluster"))
     }
 }
 
@@ -346,7 +346,7 @@ async fn copy_snapshot(migration: &Migration, client: &Client) -> Result<()> {
 
 /// Adds the events of whole revisions.
 ///
-/// Errors: a revision is missing.
+/// Fails if a revision is missing.
 fn add(waiting: &mut Batches, response: WatchResponse) -> Result<()> {
     for event in response.events {
         let is_deletion = event.r#type == EventType::Delete as i32;
@@ -358,7 +358,7 @@ fn add(waiting: &mut Batches, response: WatchResponse) -> Result<()> {
             0 => Revision::new(next, last.sub + 1),
             1 => Revision::new(next, 0),
             _ => {
-                let what = "keys of API version 2 cannot be followed";
+                let what = "keys of the v2 API cannot be migrated";
                 let last = last.main;
                 return Err(failed(format!("revision {next} came after {last}: {what}")));
             }

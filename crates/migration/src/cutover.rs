@@ -46,7 +46,7 @@ const LOST_REVISIONS_MAX: i64 = 1_000_000_000_000;
 
 /// Makes this cluster the one that takes writes. Returns the last revision of the source cluster.
 ///
-/// Errors: the reason why the source cluster continues.
+/// Fails with the reason why the source cluster continues.
 pub fn take_over(
     migration: Arc<Migration>,
     request: TakeOverRequest,
@@ -125,9 +125,8 @@ async fn fence_and_open(
         return Err(failed("another cutover is under way"));
     }
     let fencing = FollowState { number: state.number + 1, keeps_fence: true, ..state };
-    let opening = open(migration, client, &fencing, ttls);
-    let opened = timeout(fence::FENCED_MAX, opening).await;
-    let Err(error) = opened.unwrap_or_else(|_| Err(WireError::Timeout.into())) else {
+    let outcome = timeout(fence::FENCED_MAX, open(migration, client, &fencing, ttls)).await;
+    let Err(error) = outcome.unwrap_or_else(|_| Err(WireError::Timeout.into())) else {
         return Ok(migration.following.state().revision);
     };
     let failure = error.to_string();
@@ -180,7 +179,7 @@ async fn open(
     }
     let took = started.elapsed();
     if !open_at(migration, fencing, revision, leases).await? {
-        return Err(failed("the state changed in the meantime"));
+        return Err(failed("the migration's state changed in the meantime"));
     }
     tracing::info!(revision, ?took, "this cluster has taken over: stop the old members now");
     Ok(())
@@ -219,12 +218,12 @@ async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
         Ok(_) => {
             divergence::check(migration)?;
             return Err(failed(
-                "the source cluster answers: take over without --old-cluster-lost",
+                "the source cluster is still reachable: take over without --old-cluster-lost",
             ));
         }
         Err(_) if force => return Ok(()),
         Err(error) if refuses_account(&error) => {
-            "the source cluster runs, but refuses the account of this one: correct the account".to_owned()
+            "the source cluster is running, but refuses the account of this cluster: correct the account".to_owned()
         }
         Err(_) if source.check_endpoints().is_err() => format!(
             "the source cluster may still run, because no endpoint leads to it ({}): {}",
@@ -232,7 +231,7 @@ async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
             checks::CORRECT_FOLLOW
         ),
         Err(_) if fence::check_no_foreign(migration).is_err() => {
-            "the source cluster was fenced at its last answer, so this copy may be outdated: follow the \
+            "the source cluster was fenced when it last responded, so this copy may be outdated: follow the \
              cluster that has taken over"
                 .to_owned()
         }
@@ -257,7 +256,7 @@ async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
     {
         Ok(revision)
     } else {
-        Err(failed("the state changed in the meantime: try again"))
+        Err(failed("the migration's state changed in the meantime: try again"))
     }
 }
 
@@ -277,7 +276,7 @@ async fn leases(client: &Client, ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRe
 
 /// Lets the source cluster continue, while this one has changed nothing.
 ///
-/// Errors: the reason why it cannot.
+/// Fails with the reason why it cannot.
 pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
         migration.member.read_barrier().await?;
@@ -320,12 +319,13 @@ async fn check_can_continue(
     source: &SourceCluster,
     state: &FollowState,
 ) -> Result<()> {
-    let answer = source.nearest_member().await;
-    let (client, header) = answer.map_err(|error| {
+    let (client, header) = source.nearest_member().await.map_err(|error| {
         refuse_give_back(format!("the source cluster does not answer: {error}"))
     })?;
     if header.cluster_id != state.cluster_id || header.revision < state.revision {
-        return Err(refuse_give_back("the source cluster lacks revisions of this one".to_owned()));
+        return Err(refuse_give_back(
+            "the source cluster lacks revisions that this cluster has".to_owned(),
+        ));
     }
     let client = &client.with_timeout(ANSWER_WAIT);
     let renewals = stream::iter(migration.member.leases.ids()).map(|id| async move {
@@ -335,14 +335,14 @@ async fn check_can_continue(
             _ => Ok(Some(id)),
         }
     });
-    let renewing = renewals.buffer_unordered(LEASES_AT_ONCE).try_collect();
-    let ended: Vec<Option<i64>> = renewing.await.map_err(|error| {
-        refuse_give_back(format!("the source cluster does not renew the leases: {error}"))
-    })?;
+    let ended: Vec<Option<i64>> =
+        renewals.buffer_unordered(LEASES_AT_ONCE).try_collect().await.map_err(|error| {
+            refuse_give_back(format!("the source cluster could not renew the leases: {error}"))
+        })?;
     let ended = ended.into_iter().flatten().collect();
     match direct_leases::find_promised(migration, ended).await? {
         Some(id) => Err(refuse_give_back(format!(
-            "the lease {id:016x} was renewed here, but has run out at the source cluster, which would delete \
+            "the lease {id:016x} was renewed here, but has expired at the source cluster, which would delete \
              its keys"
         ))),
         None => Ok(()),

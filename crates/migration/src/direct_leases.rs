@@ -23,7 +23,7 @@ use crate::Migration;
 use crate::copy::lease_copy::{LEVEL, Sample, list_ids, sample};
 use crate::steps::{failed, source_error};
 
-/// Time between two looks at the suspects.
+/// Time between checks of the suspect leases.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Shortest time for which a lease must not have been renewed directly.
 const QUIET_MIN: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ const STRETCH_MAX: f64 = 2.0;
 /// Waits until no lease was renewed directly for `quiet_for`. Returns early with the description of one that
 /// is.
 ///
-/// Errors: the source cluster does not answer, or elects a leader.
+/// Fails if the source cluster does not answer, or elects a leader.
 pub(crate) async fn wait_quiet(
     migration: &Migration,
     client: &Client,
@@ -51,23 +51,23 @@ pub(crate) async fn wait_quiet(
     let mut deadlines: HashMap<i64, (u64, f64)> = HashMap::new();
     while !suspects.is_empty() {
         let samples = sample(client, std::mem::take(&mut suspects)).await?;
-        let standings = ask_renewals(migration).await?;
+        let statuses = ask_renewals(migration).await?;
         let now = clock(Instant::now());
         for Sample { answer, asked_at, answered_at } in samples {
             let ttl = answer.ttl as f64;
             let granted = answer.granted_ttl as f64;
             let renewed_at = clock(asked_at) - (granted - ttl);
-            let forwarded_at = forwarded_age(&standings, answer.id).map(|age| now - age);
+            let forwarded_at = forwarded_age(&statuses, answer.id).map(|age| now - age);
             if answer.ttl < 0 || forwarded_at.is_some_and(|at| at >= renewed_at.min(0.0) - ERROR) {
                 continue;
             }
             let term = answer.header.unwrap_or_default().raft_term;
             let (first_term, deadline) = deadlines.entry(answer.id).or_insert((term, f64::MAX));
             if term != *first_term {
-                return Err(failed("the source cluster has elected a leader: try again"));
+                return Err(failed("the source cluster has elected a new leader: try again"));
             }
             if clock(asked_at) + ttl > *deadline + ERROR {
-                return describe(client, &standings, answer.id).await.map(Some);
+                return describe(client, &statuses, answer.id).await.map(Some);
             }
             *deadline = deadline.min(clock(answered_at) + ttl);
             if clock(asked_at) - renewed_at.min(0.0) < quiet_time(quiet_for, granted) + ERROR {
@@ -96,7 +96,7 @@ fn quiet_time(quiet_for: Duration, granted: f64) -> f64 {
 /// Returns the leases of this cluster that were renewed directly at the source cluster after `since`. An
 /// election there looks the same.
 ///
-/// Errors: the source cluster does not answer.
+/// Fails if the source cluster does not answer.
 pub(crate) async fn renewed_since(
     migration: &Migration,
     client: &Client,
@@ -107,10 +107,10 @@ pub(crate) async fn renewed_since(
     let mut samples = sample(client, ids).await?;
     samples.retain(|it| it.answer.ttl > 0 && estimate_age(it) < since.elapsed().as_secs_f64());
     if !samples.is_empty() {
-        let standings = ask_renewals(migration).await?;
+        let statuses = ask_renewals(migration).await?;
         let held = migration.notes.held_leases.lock();
         samples.retain(|it| {
-            let forwarded = forwarded_age(&standings, it.answer.id);
+            let forwarded = forwarded_age(&statuses, it.answer.id);
             // A forwarded renewal must not hide a known holder.
             held.contains_key(&it.answer.id)
                 || forwarded.is_none_or(|other| other > estimate_age(it) + ERROR)
@@ -126,15 +126,15 @@ fn estimate_age(sample: &Sample) -> f64 {
 
 /// Returns one of the leases `ids` that a member has renewed less than its TTL ago, if there is one.
 ///
-/// Errors: the members cannot be asked.
+/// Fails if the members cannot be asked.
 pub(crate) async fn find_promised(migration: &Migration, ids: HashSet<i64>) -> Result<Option<i64>> {
     if ids.is_empty() {
         return Ok(None);
     }
-    let standings = ask_renewals(migration).await?;
+    let statuses = ask_renewals(migration).await?;
     let promised = stored_leases(&migration.member.store).into_iter().find(|it| {
         ids.contains(&it.id)
-            && forwarded_age(&standings, it.id).is_some_and(|age| age < it.ttl as f64)
+            && forwarded_age(&statuses, it.id).is_some_and(|age| age < it.ttl as f64)
     });
     Ok(promised.map(|it| it.id))
 }
@@ -145,10 +145,12 @@ async fn ask_renewals(migration: &Migration) -> Result<Arc<[Standing]>> {
 }
 
 /// Returns the seconds since a member has last forwarded a renewal of a lease, or `None` if none has.
-fn forwarded_age(standings: &[Standing], id: i64) -> Option<f64> {
-    let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
-    let ages = answers.filter_map(|answer| answer.forwarded_renewals.get(&id));
-    ages.min().map(|age| Duration::from_millis(*age).as_secs_f64())
+fn forwarded_age(statuses: &[Standing], id: i64) -> Option<f64> {
+    statuses
+        .iter()
+        .filter_map(|it| it.answer.as_ref().ok()?.forwarded_renewals.get(&id))
+        .min()
+        .map(|age| Duration::from_millis(*age).as_secs_f64())
 }
 
 /// Names a lease by its ID and the prefix of its first key.
@@ -160,10 +162,10 @@ pub(crate) async fn name(client: &Client, id: i64) -> Result<String> {
     Ok(format!("the lease {id:016x}{of_keys}"))
 }
 
-async fn describe(client: &Client, standings: &[Standing], id: i64) -> Result<String> {
+async fn describe(client: &Client, statuses: &[Standing], id: i64) -> Result<String> {
     let lease = format!("{} is renewed at the source cluster", name(client, id).await?);
     let unknown =
-        standings.iter().find(|it| !it.answer.as_ref().is_ok_and(|it| it.protocol_level >= LEVEL));
+        statuses.iter().find(|it| !it.answer.as_ref().is_ok_and(|it| it.protocol_level >= LEVEL));
     Ok(match unknown {
         None => format!("{lease}, and not through this one"),
         Some(it) => format!(

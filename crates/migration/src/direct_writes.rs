@@ -2,7 +2,7 @@
 //!
 //! Each member knows the revisions of the writes that it has forwarded. Once a second, every member asks all
 //! for them. A copied revision is *direct* if it ends no lease, no member names it, and no member still waits
-//! for an answer that could. The result is not replicated: a member that has missed revisions begins again,
+//! for a response that could. The result is not replicated: a member that has missed revisions begins again,
 //! and assumes that one of them was direct.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
@@ -30,14 +30,14 @@ use crate::steps::{failed, source_error};
 
 /// Time between two rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Time for the answer to a forwarded write on a member that does not tell its unanswered ones.
+/// Time for the response to a forwarded write on a member that does not tell its unanswered ones.
 const ANSWER_GRACE: Duration = Duration::from_millis(500);
 /// Time for which a caller waits until a revision is classified.
 const CLASSIFY_WAIT: Duration = Duration::from_secs(6);
 /// Number of direct revisions, and of expiries, that are remembered.
 const REMEMBERED_MAX: usize = 1 << 16;
 /// Shortest time for which a cutover looks for direct writes.
-pub(crate) const LOOK_MIN: Duration = Duration::from_secs(2);
+pub(crate) const OBSERVE_MIN: Duration = Duration::from_secs(2);
 /// The owner while revisions are copied one by one.
 const FOLLOWED: Owner = Owner::Source { has_copy: true };
 
@@ -95,7 +95,7 @@ pub(crate) async fn run(migration: &Migration) {
     loop {
         migration.following.wait_for_owner(|owner| owner == FOLLOWED).await;
         if let Err(error) = classify(migration).await {
-            tracing::debug!(%error, "lost track of direct writes; beginning again");
+            tracing::debug!(%error, "lost track of direct writes; starting over");
             sleep(limits::CHANGE_PAUSE).await;
         }
     }
@@ -121,12 +121,14 @@ async fn classify(migration: &Migration) -> Result<()> {
         let asked_at = Instant::now();
         // The first answer of an older member is the base of its count.
         if !pending.revisions.is_empty() || pending.counted.is_none() {
-            let standings = members::ask_all(member, StandingRequest::default()).await?;
+            let statuses = members::ask_all(member, StandingRequest::default()).await?;
             if last_round.elapsed() > FORWARDED_AGE_MAX / 2 {
-                return Err(failed("the members may have forgotten their writes"));
+                return Err(failed(
+                    "the members may no longer remember which writes they forwarded",
+                ));
             }
-            pending.remove_forwarded(&standings);
-            let waited = longest_wait(&standings);
+            pending.remove_forwarded(&statuses);
+            let waited = longest_wait(&statuses);
             ledger.send_modify(|ledger| pending.settle(ledger, asked_at, waited));
         }
         let oldest = pending.revisions.keys().next();
@@ -141,9 +143,9 @@ async fn classify(migration: &Migration) -> Result<()> {
     Ok(())
 }
 
-/// Returns the longest time for which a member may have waited for the answer to a forwarded write.
-fn longest_wait(standings: &[Standing]) -> Duration {
-    let waits = standings.iter().map(|it| match &it.answer {
+/// Returns the longest time for which a member may have waited for the response to a forwarded write.
+fn longest_wait(statuses: &[Standing]) -> Duration {
+    let waits = statuses.iter().map(|it| match &it.answer {
         Ok(answer) => Duration::from_millis(answer.unanswered_ms),
         Err(_) => limits::STANDING_TIMEOUT,
     });
@@ -206,16 +208,18 @@ impl Pending {
         }
         let store = &migration.member.store;
         let leases: Vec<Option<i64>> = kvd_raft::let_others_run(|| {
-            let leases =
-                deletions.iter().map(|(revision, key, _)| lease_at(store, key, revision - 1));
-            leases.collect()
+            deletions.iter().map(|(revision, key, _)| lease_at(store, key, revision - 1)).collect()
         });
         let ids: HashSet<i64> = leases.iter().flatten().copied().collect();
         let asking = async { sample(&migration.source()?.client, Vec::from_iter(ids)).await };
         // Without an answer, an expiry is the likely cause.
         let samples = timeout(ANSWER_WAIT, asking).await.ok().and_then(Result::ok);
-        let answers = samples.into_iter().flatten().map(|it| it.answer);
-        let living: HashSet<i64> = answers.filter(|it| it.ttl > 0).map(|it| it.id).collect();
+        let living: HashSet<i64> = samples
+            .into_iter()
+            .flatten()
+            .filter(|it| it.answer.ttl > 0)
+            .map(|it| it.answer.id)
+            .collect();
         migration.notes.ledger.send_modify(|ledger| {
             for ((revision, _, prefix), lease) in deletions.into_iter().zip(leases) {
                 if lease.is_some_and(|id| living.contains(&id)) {
@@ -227,9 +231,9 @@ impl Pending {
         });
     }
 
-    fn remove_forwarded(&mut self, standings: &[Standing]) {
+    fn remove_forwarded(&mut self, statuses: &[Standing]) {
         let mut total = 0;
-        for answer in standings.iter().filter_map(|it| it.answer.as_ref().ok()) {
+        for answer in statuses.iter().filter_map(|it| it.answer.as_ref().ok()) {
             for revision in &answer.forwarded_revisions {
                 self.revisions.remove(revision);
             }
@@ -259,7 +263,7 @@ impl Pending {
 
 /// Waits until all revisions up to `revision` are classified.
 ///
-/// Errors: that takes too long.
+/// Fails if that takes too long.
 pub(crate) async fn wait_classified(migration: &Migration, revision: i64) -> Result<()> {
     let mut ledger = migration.notes.ledger.subscribe();
     let classified = ledger.wait_for(|ledger| ledger.classified >= revision);
@@ -275,7 +279,7 @@ pub(crate) async fn wait_classified(migration: &Migration, revision: i64) -> Res
 /// Waits until the last direct write is `quiet_for` old. Returns early, with its description, at a direct
 /// write after the revision `first`.
 ///
-/// Errors: the source cluster does not answer, or the copy is behind.
+/// Fails if the source cluster does not answer, or the copy is behind.
 pub(crate) async fn wait_quiet(
     migration: &Migration,
     source: &SourceCluster,

@@ -1,7 +1,7 @@
 //! Notices that the source cluster has another history than the copy, for example after a restore.
 //!
-//! A revision never goes back. So an answer of the source cluster's majority that is below a revision that
-//! this member knew before the question proves a divergence. The proof goes into the log and stays: later
+//! A revision never goes back. So a response of the source cluster's majority that is below a revision that
+//! this member knew before the question proves a divergence. The evidence goes into the log and stays: later
 //! writes would raise the revision again and hide it. From then on the cluster copies nothing and serves no
 //! keys. It may have what the source cluster has lost, so snapshots and a forced cutover work.
 //!
@@ -51,41 +51,41 @@ pub(crate) fn known(migration: &Migration) -> Option<String> {
 
 /// Refuses a request after a divergence.
 ///
-/// Errors: [`Error::Refused`] with the proof.
+/// Fails with [`Error::Refused`], which describes the divergence.
 pub(crate) fn check(migration: &Migration) -> Result<()> {
-    known(migration).map_or(Ok(()), |proof| Err(failed(proof)))
+    known(migration).map_or(Ok(()), |evidence| Err(failed(evidence)))
 }
 
-/// Returns the revision that the source cluster must have in the answer to a question that is sent now.
+/// Returns the revision that the source cluster must have in the response to a question that is sent now.
 pub(crate) fn floor(migration: &Migration) -> i64 {
     let answered = migration.notes.revision.load(Ordering::Acquire);
     migration.member.store.current_revision().max(answered)
 }
 
-/// Checks the header of a linearizable answer against the [`floor`] from before its question.
+/// Checks the header of a linearizable response against the [`floor`] from before its question.
 ///
-/// Errors: [`Error::Refused`] if it is from another cluster, or proves a divergence.
+/// Fails with [`Error::Refused`] if it is from another cluster, or proves a divergence.
 pub(crate) async fn check_answer(
     migration: &Migration,
     header: &ResponseHeader,
     floor: i64,
 ) -> Result<()> {
     if header.cluster_id != migration.following.state().cluster_id {
-        return Err(failed("the endpoints of --follow belong to another cluster than before"));
+        return Err(failed("the endpoints of --follow now belong to a different cluster"));
     }
     let revision = header.revision;
     if revision >= floor {
         return Ok(());
     }
-    let proof =
+    let evidence =
         format!("the source cluster went back from revision {floor} to {revision}: {CAUSES}");
-    Err(record(migration, &proof).await)
+    Err(record(migration, &evidence).await)
 }
 
 /// Checks a member of the source cluster before its users or leases replace those of the copy. Returns its
 /// revision.
 ///
-/// Errors: those of [`check_answer`]; a gap is not bridged, so the history may be another one.
+/// Fails with the errors of [`check_answer`], or if the copy is behind the source's last compaction.
 pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i64> {
     let floor = floor(migration);
     let header = header_of(client).await.map_err(source_error)?;
@@ -105,7 +105,7 @@ pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i6
 
 /// Checks the source cluster's `events` of a `revision` that is copied already.
 ///
-/// Errors: [`Error::Refused`] if they prove a divergence; the store cannot be read.
+/// Fails with [`Error::Refused`] if they prove a divergence, or if the store cannot be read.
 pub(crate) async fn check_events(
     migration: &Migration,
     revision: i64,
@@ -116,9 +116,9 @@ pub(crate) async fn check_events(
     {
         return Ok(());
     }
-    let proof =
+    let evidence =
         format!("the source cluster differs from the copy at revision {revision}: {CAUSES}");
-    Err(record(migration, &proof).await)
+    Err(record(migration, &evidence).await)
 }
 
 /// Returns true if `events` lead to the pairs that `store` has at `revision`.
@@ -144,14 +144,18 @@ fn fit(store: &Store, revision: i64, events: &[Event]) -> Result<bool> {
 
 fn read_pair(store: &Store, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
     let options = RangeOptions { revision, ..RangeOptions::default() };
-    let pair = store.range(key, b"", &options)?.kvs.pop();
-    let pair = pair.map(KeyValue::decode).transpose();
-    pair.map_err(|error| Error::Internal(error.to_string()))
+    store
+        .range(key, b"", &options)?
+        .kvs
+        .pop()
+        .map(KeyValue::decode)
+        .transpose()
+        .map_err(|error| Error::Internal(error.to_string()))
 }
 
 /// Records a divergence. Returns the error for the request that has found it.
-pub(crate) async fn record(migration: &Migration, proof: &str) -> Error {
-    let divergence = format!("{proof}; {REMEDY}");
+pub(crate) async fn record(migration: &Migration, evidence: &str) -> Error {
+    let divergence = format!("{evidence}; {REMEDY}");
     if known(migration).is_none() && migration.following.owner().is_source() {
         tracing::error!("{divergence}");
         divergence.clone_into(&mut migration.notes.divergence.lock());

@@ -67,7 +67,7 @@ impl Migration {
 
     /// Returns the source cluster.
     ///
-    /// Errors: [`WireError::FollowIsMissing`].
+    /// Fails with [`WireError::FollowIsMissing`].
     pub(crate) fn source(&self) -> Result<&SourceCluster> {
         self.source.as_ref().ok_or_else(|| WireError::FollowIsMissing.into())
     }
@@ -111,8 +111,10 @@ impl Migration {
 
     /// Returns the bad condition for an alarm of the source cluster, if it has one.
     pub(crate) fn source_alarm(&self) -> Option<Condition> {
-        let is_followed = self.owns_data() && divergence::known(self).is_none();
-        let source = self.source.as_ref().filter(|_| is_followed)?;
+        if !self.owns_data() || divergence::known(self).is_some() {
+            return None;
+        }
+        let source = self.source.as_ref()?;
         let alarm = if self.notes.has_foreign_fence.load(Ordering::Relaxed) {
             "CORRUPT"
         } else if self.notes.is_source_full.load(Ordering::Relaxed) {
@@ -139,8 +141,10 @@ impl Migration {
 
     /// Returns a sentence about each endpoint of `--follow` that is skipped while this cluster follows.
     pub(crate) fn skipped_endpoints(&self) -> Vec<String> {
-        let source = self.source.as_ref().filter(|_| self.owns_data());
-        source.map_or_else(Vec::new, |source| source.identity.skipped_endpoints())
+        match &self.source {
+            Some(source) if self.owns_data() => source.identity.skipped_endpoints(),
+            _ => Vec::new(),
+        }
     }
 
     /// Describes the largest write at the source cluster if this member would refuse it, or is empty.
@@ -165,7 +169,7 @@ let prefix = escape::line(prefix);
 
     /// Refuses a request that needs the store while the copy is incomplete.
     ///
-    /// Errors: [`WireError::StillCopying`].
+    /// Fails with [`WireError::StillCopying`].
     pub fn check_has_copy(&self) -> Result<(), WireError> {
         match self.following.owner() {
             Owner::Source { has_copy: false } => Err(WireError::StillCopying),
@@ -201,9 +205,8 @@ impl Upstream for Migration {
         }
         Box::pin(async {
             // The probe's own time limit would hide the cause.
-            let answer =
-                timeout(self.member.config.request_timeout() / 2, reads::catch_up(self)).await;
-            answer.unwrap_or(Err(Error::Unavailable(
+            let limit = self.member.config.request_timeout() / 2;
+            timeout(limit, reads::catch_up(self)).await.unwrap_or(Err(Error::Unavailable(
                 "kvd: the other cluster does not answer, or the copy is far behind: see kvctl follow status",
             )))
         })
@@ -339,15 +342,15 @@ impl Reporter for Migration {
 
 /// Reads the replicated state, and checks that `--follow` fits it. Logs if it has no effect.
 ///
-/// Errors: [`StartError::Config`] if this member has data of its own.
+/// Fails with [`StartError::Config`] if this member has data of its own.
 pub fn restore_state(has_source: bool, store: &Store) -> Result<Arc<Following>> {
     let following = Following::restore(store, has_source)?;
     let state = following.state();
     match (has_source, state.phase()) {
         (true, Phase::None) if store.current_revision() > 1 => {
             return Err(StartError::Config(
-                "--follow: this member has data of its own. A cluster that follows another one begins \
-                 with new data directories: name another --data-dir, or remove the flag"
+                "--follow: this member has data of its own. A cluster that follows another one must start \
+                 with new data directories: use another --data-dir, or remove the flag"
                     .to_owned(),
             ).into());
         }

@@ -57,7 +57,7 @@ pub(crate) async fn has_foreign(
 }
 
 /// Notes if the member behind `client` has a foreign fence, or is full.
-pub(crate) async fn look_for_foreign(
+pub(crate) async fn check_source_alarms(
     migration: &Migration,
     client: &Client,
 ) -> kvd_client::Result<()> {
@@ -74,7 +74,7 @@ pub(crate) async fn look_for_foreign(
 
 /// Refuses a request while the source cluster has a foreign fence, because its data may be the past.
 ///
-/// Errors: [`kvd_state::error::Error::Refused`], which clients show instead of trying again.
+/// Fails with [`kvd_state::error::Error::Refused`], which clients show instead of trying again.
 pub(crate) fn check_no_foreign(migration: &Migration) -> Result<()> {
     let is_fenced = migration.notes.has_foreign_fence.load(Ordering::Relaxed);
     if is_fenced && migration.following.owner().is_source() {
@@ -91,7 +91,7 @@ pub(crate) fn check_no_foreign(migration: &Migration) -> Result<()> {
 /// Fences the source cluster for cutover `number`. Afterwards the member behind `client` has applied every
 /// earlier write.
 ///
-/// Errors: the member has not confirmed it. The fence may be there.
+/// Fails if the member has not confirmed it. The fence may be there.
 pub(crate) async fn raise(migration: &Migration, client: &Client, number: u64) -> Result<()> {
     client.alarm_raise(&alarm(migration, number)).await.map_err(source_error)?;
     // Without a fence, revoking a lease that does not exist fails with another error.
@@ -117,7 +117,7 @@ pub(crate) async fn lift(migration: &Migration, client: &Client, number: u64) ->
 
 /// Lifts a fence that was raised after its cutover was given up.
 ///
-/// Errors: [`WireError::CorruptCluster`] if the source cluster has such an alarm of its own.
+/// Fails with [`WireError::CorruptCluster`] if the source cluster has such an alarm of its own.
 pub(crate) async fn lift_stale(migration: &Migration, client: &Client) -> Result<()> {
     let state = migration.following.state();
     if state.phase() != Phase::Following {

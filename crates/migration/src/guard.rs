@@ -41,18 +41,21 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
             notes.obstacle.lock().clear();
             continue;
         }
-        let checked = check(migration, source, &state).await;
-        let reason = checked.err().map(|it| it.to_string()).unwrap_or_default();
+        let reason = check(migration, source, &state)
+            .await
+            .err()
+            .map(|it| it.to_string())
+            .unwrap_or_default();
         let before = std::mem::replace(&mut *notes.obstacle.lock(), reason.clone());
         if reason != before && !reason.is_empty() {
-            tracing::warn!(reason, "the source cluster is not guarded");
+            tracing::warn!(reason, "cannot make sure that the source cluster stays fenced");
         }
     }
 }
 
 /// Checks the source cluster once.
 ///
-/// Errors: the reason why another cluster than this one may take writes.
+/// Fails with the reason why another cluster than this one may take writes.
 async fn check(migration: &Migration, source: &SourceCluster, state: &FollowState) -> Result<()> {
     let answer = source.nearest_member().await;
     let is_refused = answer.as_ref().is_err_and(refuses_account);
@@ -61,7 +64,7 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
     is_silent.store(answer.is_none(), Ordering::Relaxed);
     if is_refused {
         return Err(failed(
-            "the source cluster refuses the account of this one, so its fence is not checked: stop its \
+            "the source cluster refuses the account of this cluster, so its fence is not checked: stop its \
              members, or give --follow-password-file the password that is valid there",
         ));
     }
@@ -77,7 +80,7 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
 
 /// Raises the fence if it is gone.
 ///
-/// Errors: as [`check`].
+/// Fails like [`check`].
 async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
     let alarms = client.alarm_list().await.map_err(|error| {
         failed(format!("the fence of the source cluster cannot be checked: {error}"))
@@ -136,7 +139,7 @@ async fn raise_again(migration: &Migration, client: &Client, state: &FollowState
     let now = migration.following.state();
     if now.number == state.number && now.keeps_fence {
         tracing::warn!(
-            "the fence of the source cluster was lifted: raising it again; `kvctl follow finish` ends this"
+            "the fence of the source cluster was lifted: raising it again; run `kvctl follow finish` to stop this"
         );
         fence::raise(migration, client, state.number).await?;
     }
@@ -159,7 +162,7 @@ async fn check_no_holder(migration: &Migration, source: &SourceCluster) -> Resul
 
 /// Ends the migration: the cluster no longer keeps the fence up, and cannot be given back.
 ///
-/// Errors: the cluster has not taken over, a lease is renewed at the source cluster, or a member is too old.
+/// Fails if the cluster has not taken over, a lease is renewed at the source cluster, or a member is too old.
 pub fn finish(migration: &Migration) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
         if let Some(source) = &migration.source {

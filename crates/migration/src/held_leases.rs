@@ -53,7 +53,9 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
                     });
                     *migration.notes.held_leases.lock() = deadlines.collect();
                 }
-                Err(error) => tracing::debug!(%error, "cannot check the old leases; trying again"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot check the leases at the source cluster; trying again")
+                }
             }
         }
         sleep(pause).await;
@@ -79,7 +81,7 @@ pub(crate) async fn time_left(migration: &Migration, id: i64) -> Option<Duration
 
 /// Describes a held lease with its remedy, if there is one.
 ///
-/// Errors: the source cluster does not answer.
+/// Fails if the source cluster does not answer.
 pub(crate) async fn describe(migration: &Migration, client: &Client) -> Result<Option<String>> {
     let Some(since) = guarded_since(migration) else {
         return Ok(None);

@@ -39,9 +39,10 @@ pub(crate) enum HistoryMatch {
 }
 
 /// Returns the key of the pair in a record.
-pub(crate) fn key_of((place, pair): &Record) -> Result<Bytes> {
-    let pair = KeyValue::decode(pair.clone());
-    Ok(pair.map_err(|error| failed(format!("the record of {place:?}: {error}")))?.key)
+pub(crate) fn key_of((position, pair): &Record) -> Result<Bytes> {
+    Ok(KeyValue::decode(pair.clone())
+        .map_err(|error| failed(format!("cannot decode the record of {position:?}: {error}")))?
+        .key)
 }
 
 impl History<'_> {
@@ -58,16 +59,16 @@ impl History<'_> {
             let Some(record) = (self.next_record)()? else {
                 break None;
             };
-            let (place, pair) = &record;
-            reached = reached.max(place.revision().main);
-            if place.revision().main > revision {
+            let (position, pair) = &record;
+            reached = reached.max(position.revision().main);
+            if position.revision().main > revision {
                 break Some(record);
             }
             let key = hasher.hash_one(key_of(&record)?);
-            if place.is_tombstone() {
+            if position.is_tombstone() {
                 living.remove(&key)
             } else {
-                living.insert(key, hasher.hash_one((place.as_bytes(), pair)))
+                living.insert(key, hasher.hash_one((position.as_bytes(), pair)))
             };
         };
         let hash = living.into_values().fold(0, u64::wrapping_add);

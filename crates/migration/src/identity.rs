@@ -34,7 +34,7 @@ use crate::twins::{self, Kin};
 
 /// Name of the metadata with the ID of the migration.
 const ID: &str = "kvd-migration";
-/// The answer to a request that this cluster has sent itself.
+/// The response to a request that this cluster has sent itself.
 const LOOP: &str =
     "kvd: --follow leads back to this cluster: give it the addresses of the old members";
 
@@ -72,9 +72,11 @@ impl Identity {
 
     /// Returns a sentence about each endpoint that does not lead to the source cluster.
     pub(crate) fn skipped_endpoints(&self) -> Vec<String> {
-        let skipped = self.skipped.lock();
-        let sentences = skipped.iter().map(|(endpoint, reason)| format!("{endpoint} {reason}"));
-        sentences.collect()
+        self.skipped
+            .lock()
+            .iter()
+            .map(|(endpoint, reason)| format!("{endpoint} {reason}"))
+            .collect()
     }
 
     /// Returns the IDs of the source cluster and of the migration, or `None` before that has begun.
@@ -97,7 +99,7 @@ impl Identity {
         witnesses: Option<Arc<[Client]>>,
     ) -> io::Result<()> {
         let Some((expected, _)) = self.ids() else {
-            return Err(io::Error::other("the copy has not begun"));
+            return Err(io::Error::other("the initial copy from the source has not started"));
         };
         let reason = match self.ask_cluster_id(channel).await {
             // A proxy may hide the ID. Its answers are checked afterwards.
@@ -114,7 +116,7 @@ impl Identity {
                         "belongs to another cluster with the same ID: its revision differs"
                     }
                     Kin::Undecided => {
-                        "has another revision than a second endpoint, and the others do not answer"
+                        "reports a different revision than another endpoint, and the others do not answer"
                     }
                 }
                 .to_owned()
@@ -176,7 +178,7 @@ pub fn id_in(headers: &HeaderMap) -> Option<u64> {
 impl Migration {
     /// Refuses a request with the ID of this migration.
     ///
-    /// Errors: [`kvd_state::error::Error::Refused`].
+    /// Fails with [`kvd_state::error::Error::Refused`].
     pub fn refuse_loop(&self, id: u64) -> Result<()> {
         if id == self.following.state().id { Err(failed(LOOP)) } else { Ok(()) }
     }
@@ -184,7 +186,7 @@ impl Migration {
 
 /// Returns the ID of the cluster to follow: the one that most endpoints belong to, or the first of them.
 ///
-/// Errors: no endpoint answers.
+/// Fails if no endpoint answers.
 pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
     let answers = tasks::join_all(unverified.iter().map(header_of)).await;
     let ids: Vec<u64> = answers.iter().flatten().map(|it| it.cluster_id).collect();
@@ -200,8 +202,8 @@ pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
         ));
     }
     // A refusal says more than an endpoint that is down.
-    let errors = answers.into_iter().filter_map(Result::err);
-    let error = errors.min_by_key(kvd_client::Error::is_temporary);
+    let error =
+        answers.into_iter().filter_map(Result::err).min_by_key(kvd_client::Error::is_temporary);
     Err(source_error(error.unwrap_or(kvd_client::Error::NoEndpoints)))
 }
 

@@ -15,7 +15,7 @@
 //!
 //! The log decides who takes writes: see `state/apply/follow.rs`. A member that has missed the cutover
 //! cannot do harm, because the fence refuses its writes, and because it asks a majority of this cluster
-//! after each answer about a read.
+//! after each response about a read.
 
 mod account;
 mod checks;

@@ -41,7 +41,7 @@ pub struct SourceCluster {
 impl SourceCluster {
     /// Makes clients with the endpoints and credentials of `builder`. They connect when they are used.
     ///
-    /// Errors: an endpoint or a certificate cannot be used.
+    /// Fails if an endpoint or a certificate cannot be used.
     pub fn new(
         mut builder: Builder,
         account: Option<Account>,
@@ -78,7 +78,7 @@ impl SourceCluster {
 
     /// Refuses a request if no endpoint leads to the source cluster, because trying again would not help.
     ///
-    /// Errors: [`Error::Refused`] with the endpoints.
+    /// Fails with [`Error::Refused`], which contains the endpoints.
     pub(crate) fn check_endpoints(&self) -> Result<()> {
         let skipped = self.identity.skipped_endpoints();
         if skipped.len() < self.members.len() {
@@ -91,9 +91,9 @@ impl SourceCluster {
         }
     }
 
-    /// Returns the first member that answers with the consent of a majority, and the header of its answer.
+    /// Returns the first member that answers with the consent of a majority, and the header of its response.
     ///
-    /// Errors: the refusal of this cluster's account if a member has sent one, or else the last failure.
+    /// Fails with the refusal of this cluster's account if a member has sent one, or else the last failure.
     pub(crate) async fn nearest_member(&self) -> kvd_client::Result<(&Client, ResponseHeader)> {
         let mut questions = FuturesUnordered::new();
         for client in &self.members {
@@ -134,7 +134,7 @@ pub(crate) async fn revision_of(client: &Client) -> kvd_client::Result<i64> {
     Ok(header_of(client).await?.revision)
 }
 
-/// Drops an answer of the source cluster if this one has taken over since.
+/// Drops a response of the source cluster if this one has taken over since.
 pub(crate) async fn unless_cut_over<T>(
     migration: &Migration,
     answer: kvd_client::Result<T>,
@@ -161,6 +161,6 @@ pub(crate) fn refusal(error: kvd_client::Error) -> Error {
         kvd_client::Error::DeadlineExceeded | kvd_client::Error::ConnectionLost { .. } => {
             WireError::Timeout.into()
         }
-        other => Error::Internal(format!("a forwarded request: {other}")),
+        other => Error::Internal(format!("a forwarded request failed: {other}")),
     }
 }

@@ -24,7 +24,7 @@ const COUNTED_TIME: Duration = Duration::from_secs(2);
 
 /// Returns the state of following. It takes some seconds, because writes are counted.
 ///
-/// Errors: this cluster has no majority.
+/// Fails if this cluster has no majority.
 pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
     Box::pin(async move {
         migration.member.read_barrier().await?;
@@ -47,11 +47,11 @@ pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
                 && let Ok((client, header)) = source.nearest_member().await
             {
                 status.old_revision = Some(header.revision);
-                // The copy may not have seen this answer. A divergence returns with the standings below.
+                // The copy may not have seen this yet. The member statuses below report a divergence.
                 if state.phase() == Phase::Following
                     && let Err(error) = divergence::check_answer(migration, &header, floor).await
                 {
-                    tracing::debug!(%error, "the source cluster does not continue the copy");
+                    tracing::debug!(%error, "the source cluster's history does not match the copy");
                 }
                 let held = held_leases::describe(migration, client).await;
                 troubles.extend(held.unwrap_or_else(|error| Some(error.to_string())));
@@ -71,14 +71,19 @@ pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
                 let ledger = migration.notes.ledger.borrow();
                 status.quiet_ms = ledger.quiet_time().map(millis);
                 // While the users are unknown, the caller may be anybody.
-                status.last_direct_write =
-                    ledger.last().filter(|_| users::check_known(migration).is_ok());
+                if users::check_known(migration).is_ok() {
+                    status.last_direct_write = ledger.last();
+                }
             }
         }
         if is_open && !state.is_finished || !is_open && migration.source.is_some() {
-            let standings = members::standings(&migration.member).await?;
-            let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
-            troubles.extend(answers.map(|answer| answer.follow_trouble.clone()));
+            let statuses = members::standings(&migration.member).await?;
+            troubles.extend(
+                statuses
+                    .iter()
+                    .filter_map(|it| it.answer.as_ref().ok())
+                    .map(|answer| answer.follow_trouble.clone()),
+            );
         }
         troubles.remove("");
         status.trouble = Vec::from_iter(troubles).join("; ");

@@ -26,7 +26,7 @@ pub(crate) fn failed(reason: impl Into<String>) -> Error {
 pub(crate) fn source_error(error: kvd_client::Error) -> Error {
     if error.is_permission_denied() {
         return failed(
-            "the source cluster has authentication on: give this one an account with the role root \
+            "the source cluster has authentication on: give this cluster an account with the role root \
              there (--follow-user and --follow-password-file, or the certificate of such a user)",
         );
     }
@@ -70,7 +70,9 @@ pub(crate) async fn propose_whole(migration: &Migration, follow: Follow) -> Resu
     let reply = migration.member.propose_as(None, Request::Follow(follow)).await?;
     match reply.applied {
         Applied::Followed { accepted } => Ok(accepted),
-        other => Err(Error::Internal(format!("a step of following was answered with {other:?}"))),
+        other => Err(Error::Internal(format!(
+            "a migration step returned the unexpected result {other:?}"
+        ))),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tells clusters with equal IDs apart.
 //!
 //! Clusters of etcd with equal peer URLs and token have the same ID. But a cluster has one revision, and it
-//! never goes back. So an endpoint is asked for its revision before and after each other endpoint. An answer
+//! never goes back. So an endpoint is asked for its revision before and after each other endpoint. A response
 //! outside of those two comes from another cluster.
 //!
 //! ```text
@@ -44,14 +44,14 @@ pub(crate) async fn identify(clients: &[Client], endpoint: &str) -> Kin {
     let mut votes = vec![None; clients.len()];
     votes[own] = Some(true);
     let mut answers: FuturesUnordered<_> = (0..clients.len())
-        .filter(|place| *place != own)
-        .map(|place| async move { (place, agree(&clients[own], &clients[place]).await) })
+        .filter(|position| *position != own)
+        .map(|position| async move { (position, agree(&clients[own], &clients[position]).await) })
         .collect();
     // With a majority, the connection does not wait for a silent member.
     while 2 * count(&votes, true) <= votes.len()
-        && let Some((place, vote)) = answers.next().await
+        && let Some((position, vote)) = answers.next().await
     {
-        votes[place] = vote;
+        votes[position] = vote;
     }
     decide(&votes)
 }

@@ -31,9 +31,9 @@ pub(crate) fn find_break(
     // An unfinished compaction leaves older records of a key, so only its last one counts.
     let mut misfits = HashMap::new();
     let mut previous = 0;
-    while let Some((place, pair)) = records.next_pair()? {
-        let place = RevKey::decode(&place)?;
-        let revision = place.revision().main;
+    while let Some((position, pair)) = records.next_pair()? {
+        let position = RevKey::decode(&position)?;
+        let revision = position.revision().main;
         if revision > compacted {
             break;
         }
@@ -42,7 +42,7 @@ pub(crate) fn find_break(
             if (previous + 1..revision).contains(&copied) && last_change(store)? > previous {
                 return Ok(Some(copied));
             }
-        } else if place.is_tombstone()
+        } else if position.is_tombstone()
             || pair.create_revision > copied
             || descends(&pair, store, &options)?
         {

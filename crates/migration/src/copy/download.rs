@@ -37,24 +37,25 @@ pub(crate) async fn read<T: Send + 'static>(
         let disk = room.path.display();
         let free = room.free;
         return Err(failed(format!(
-            "the snapshot of the source cluster has {bytes} bytes, and {disk} has only {free} free"
+            "the snapshot of the source cluster needs {bytes} bytes, but {disk} has only {free} free"
         )));
     }
     let _copying = migration.member.space.copying(bytes);
     tracing::info!(bytes, "copying a snapshot of the source cluster");
     let folder = migration.member.config.member_dir();
     let in_folder = |source| Error::Io { path: folder.clone(), source };
-    let created = tempfile::NamedTempFile::with_prefix_in(PREFIX, &folder);
-    let (file, path) = created.map_err(in_folder)?.into_parts();
+    let (file, path) =
+        tempfile::NamedTempFile::with_prefix_in(PREFIX, &folder).map_err(in_folder)?.into_parts();
     let mut file = tokio::fs::File::from_std(file);
     while let Some(piece) = snapshot.next().await.map_err(source_error)? {
         file.write_all(&piece).await.map_err(in_folder)?;
     }
     file.flush().await.map_err(in_folder)?;
-    let reading = tasks::spawn_blocking(move || {
+    tasks::spawn_blocking(move || {
         let file = SnapshotFile::open(&path)?;
         file.verify_hash()?;
         reader(&file.database()?)
-    });
-    reading.await.map_err(|error| Error::Internal(error.to_string()))?
+    })
+    .await
+    .map_err(|error| Error::Internal(error.to_string()))?
 }

@@ -71,8 +71,11 @@ pub(crate) fn record(id: i64, ttl: i64) -> LeaseRecord {
 
 /// Asks for the records of leases.
 pub(crate) async fn records(client: &Client, ids: Vec<i64>) -> Result<Vec<LeaseRecord>> {
-    let samples = sample(client, ids).await?.into_iter();
-    Ok(samples.map(|it| record(it.answer.id, it.answer.granted_ttl)).collect())
+    Ok(sample(client, ids)
+        .await?
+        .into_iter()
+        .map(|it| record(it.answer.id, it.answer.granted_ttl))
+        .collect())
 }
 
 /// Keeps the copied leases up to date. Never returns.

@@ -60,7 +60,9 @@ pub(crate) async fn copy(migration: &Migration, client: &Client, is_whole: bool)
     let proposing = async move {
         while let Some(batch) = batches.recv().await {
             if !propose_copy(migration, &batch).await? {
-                return Err(failed("another member copies, too"));
+                return Err(failed(
+                    "another member is copying the source cluster at the same time",
+                ));
             }
         }
         Ok(())
@@ -69,11 +71,11 @@ pub(crate) async fn copy(migration: &Migration, client: &Client, is_whole: bool)
         ReadOutcome::Sent { compacted, users } => (compacted, users),
         ReadOutcome::GapTooLarge => return Ok(false),
         ReadOutcome::Diverged(revision) => {
-            let proof = format!(
+            let evidence = format!(
                 "the source cluster does not continue the copy's history from revision {revision} on: {}",
                 divergence::CAUSES
             );
-            return Err(divergence::record(migration, &proof).await);
+            return Err(divergence::record(migration, &evidence).await);
         }
     };
     if compacted > 0 {
@@ -82,7 +84,7 @@ pub(crate) async fn copy(migration: &Migration, client: &Client, is_whole: bool)
     if propose_step(migration, Step::Users(users)).await? {
         Ok(true)
     } else {
-        Err(failed("another member copies, too"))
+        Err(failed("another member is copying the source cluster at the same time"))
     }
 }
 
@@ -118,7 +120,9 @@ fn read(
         let key = RevKey::decode(&key)?;
         let main = key.revision().main;
         if v2::is_reserved(&key_of(&(key, pair.clone()))?) {
-            return Err(failed("it has keys of API version 2, which cannot be followed"));
+            return Err(failed(
+                "the source cluster has keys of the v2 API, which cannot be migrated",
+            ));
         }
         if main > deleted_at {
             to_log.delete(&mut gone, deleted_at)?;
@@ -156,12 +160,12 @@ pub(crate) fn compacted(file: &Reader) -> Result<i64> {
 fn deleted_keys(file: &Reader, store: &Store, compacted: i64) -> Result<HashSet<Bytes>> {
     let mut keys = keys(store)?;
     let mut records = records(file)?;
-    while let Some((place, pair)) = records.next_pair()? {
-        let place = RevKey::decode(&place)?;
-        if keys.is_empty() || place.revision().main > compacted {
+    while let Some((position, pair)) = records.next_pair()? {
+        let position = RevKey::decode(&position)?;
+        if keys.is_empty() || position.revision().main > compacted {
             break;
         }
-        keys.remove(&key_of(&(place, pair))?);
+        keys.remove(&key_of(&(position, pair))?);
     }
     Ok(keys)
 }

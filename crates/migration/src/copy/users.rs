@@ -43,7 +43,7 @@ const LISTING_PAUSE: Duration = Duration::from_millis(100);
 
 /// Refuses a call while the users of the source cluster are unknown.
 ///
-/// Errors: [`WireError::StillCopying`]; [`Error::Unavailable`].
+/// Fails with [`WireError::StillCopying`] or [`Error::Unavailable`].
 pub(crate) fn check_known(migration: &Migration) -> Result<()> {
     if !migration.following.owner().is_source() {
         return Ok(());
@@ -73,7 +73,7 @@ pub(crate) fn rescue_steps(migration: &Migration) -> &'static str {
         "stop its members, and run `kvctl follow take-over --old-cluster-lost --force` as root, with the last \
          password that this copy knew"
     } else {
-        "no root is known here: stop a member, and open its data with `kvutl snapshot save` and `kvutl \
+        "this copy has no root user: stop a member, and open its data with `kvutl snapshot save` and `kvutl \
          snapshot restore`"
     }
 }
@@ -82,7 +82,7 @@ impl Migration {
     /// Checks that the last known root of a locked copy counts. It does not while the source cluster answers,
     /// because its password may have been changed there for a reason.
     ///
-    /// Errors: those of [`check_known`].
+    /// Fails with the errors of [`check_known`].
     pub fn check_rescue(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.check_has_copy()?;
@@ -192,8 +192,9 @@ async fn has_authentication(source: &SourceCluster) -> Result<bool> {
 /// Reads the users and roles in a snapshot.
 pub(crate) fn read(file: &Reader) -> Result<FollowUsers> {
     let is_enabled = file.get(b"auth", ENABLED)?;
-    let revision = file.get(b"auth", REVISION)?;
-    let revision = revision.and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
+    let revision = file
+        .get(b"auth", REVISION)?
+        .and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
     Ok(FollowUsers {
         enabled: is_enabled.is_some_and(|value| value[..] == [1]),
         revision: revision.unwrap_or(0),
@@ -208,8 +209,9 @@ fn all<T: Message + Default>(file: &Reader, bucket: &str) -> Result<Vec<T>> {
         return Ok(records);
     };
     while let Some((name, record)) = cursor.next_pair()? {
-        let record = T::decode(record);
-        records.push(record.map_err(|error| failed(format!("{bucket}, {name:?}: {error}")))?);
+        records.push(T::decode(record).map_err(|error| {
+            failed(format!("cannot decode {name:?} in the snapshot's bucket {bucket}: {error}"))
+        })?);
     }
     Ok(records)
 }
@@ -261,11 +263,10 @@ pub(crate) async fn copy(migration: &Migration, client: &Client) -> Result<bool>
 /// Gives the leader a moment to copy users and roles that have just changed in the source cluster.
 pub(crate) fn wait_for_users(migration: &Migration) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        let Some(source) = migration.source.as_ref().filter(|_| {
-            migration.following.owner().is_source() && divergence::known(migration).is_none()
-        }) else {
+        let Some(source) = &migration.source else { return };
+        if !migration.following.owner().is_source() || divergence::known(migration).is_some() {
             return;
-        };
+        }
         // Otherwise the older ones decide.
         let current = wait_until_current(migration, &source.client, ANSWER_WAIT);
         let _late = timeout(ANSWER_WAIT, current).await;
@@ -285,8 +286,7 @@ pub(crate) async fn check(
     let mut attached = Attached::default();
     if migration.member.auth.view().admin(caller).is_err() {
         for lease in leases(request) {
-            let answer = client.lease_time_to_live(lease, true).await;
-            let keys = answer.map_err(refusal)?.keys;
+            let keys = client.lease_time_to_live(lease, true).await.map_err(refusal)?.keys;
             attached.0.insert(lease, keys);
         }
     }

@@ -17,7 +17,7 @@ use crate::source::unless_cut_over;
 /// Renews a lease at the source cluster, if that manages the leases. Returns its TTL, or `None` if there is
 /// no such lease.
 ///
-/// Errors: those of the source cluster.
+/// Fails with the errors of the source cluster.
 pub(crate) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Option<i64>>> {
     if !migration.following.owner().is_source() {
         if let Some(source) = &migration.source
@@ -46,7 +46,7 @@ pub(crate) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Optio
 
 /// Refuses a renewal that the caller may not make, if the source cluster manages the leases.
 ///
-/// Errors: those of the source cluster; the caller lacks the permission.
+/// Fails with the errors of the source cluster, or if the caller lacks the permission.
 pub(crate) async fn check_renewal(
     migration: &Migration,
     caller: Option<&Caller>,
@@ -61,7 +61,7 @@ pub(crate) async fn check_renewal(
 
 /// Returns the remaining time of a lease at the source cluster, if that manages the leases.
 ///
-/// Errors: those of the source cluster.
+/// Fails with the errors of the source cluster.
 pub(crate) async fn time_to_live(
     migration: &Migration,
     id: i64,
@@ -82,7 +82,7 @@ pub(crate) async fn time_to_live(
 
 /// Returns the IDs of the leases at the source cluster, if that manages the leases.
 ///
-/// Errors: those of the source cluster.
+/// Fails with the errors of the source cluster.
 pub(crate) async fn leases(migration: &Migration) -> Result<Routed<Vec<i64>>> {
     if !migration.following.owner().is_source() {
         return Ok(Routed::Here);

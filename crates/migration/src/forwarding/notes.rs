@@ -23,13 +23,13 @@ const RENEWALS_MAX: usize = 1 << 17;
 /// The part of a migration's state that is not replicated.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
-    /// The highest revision in an answer to a write. Later reads and watches must not miss it.
+    /// The highest revision in a response to a write. Later reads and watches must not miss it.
     pub(crate) revision: AtomicI64,
     /// Number of forwarded writes that changed something.
     pub(crate) writes: AtomicU64,
     /// The revisions of the last such writes, with the times of their answers.
     forwarded: Mutex<VecDeque<(Instant, i64)>>,
-    /// The beginnings of the forwarded writes without an answer, by ascending numbers.
+    /// The beginnings of the forwarded writes without a response, by ascending numbers.
     in_flight: Mutex<BTreeMap<u64, Instant>>,
     /// The time of the last forwarded renewal of each lease.
     renewals: Mutex<HashMap<i64, Instant>>,
@@ -42,7 +42,7 @@ pub(crate) struct Notes {
     pub(crate) largest_txn: Mutex<(usize, String)>,
     /// Number of reads that have asked for the source cluster's revision.
     pub(crate) reads: AtomicU64,
-    /// The number of reads that the last answer is good for, and the answer.
+    /// The number of reads that the last response is good for, and the response.
     pub(crate) last_answer: tokio::sync::Mutex<(u64, ResponseHeader)>,
     /// The reason why this member, as the leader, cannot copy or guard. Empty while it can.
     pub(crate) obstacle: Mutex<String>,
@@ -57,7 +57,7 @@ pub(crate) struct Notes {
     pub(crate) held_leases: Mutex<HashMap<i64, Instant>>,
     /// True if the source cluster did not answer the leader's last check after the cutover.
     pub(crate) is_source_silent: AtomicBool,
-    /// True if the source cluster had the fence of another migration at its last answer.
+    /// True if the source cluster had the fence of another migration at its last response.
     pub(crate) has_foreign_fence: AtomicBool,
     /// True if it had the alarm NOSPACE at the last check.
     pub(crate) is_source_full: AtomicBool,
@@ -92,8 +92,7 @@ impl Notes {
     /// Records a forwarded write that has made `revision`.
     pub(crate) fn add_forwarded(&self, revision: i64) {
         self.writes.fetch_add(1, Ordering::Relaxed);
-        let mut forwarded = self.recent_forwarded();
-        forwarded.push_back((Instant::now(), revision));
+        self.recent_forwarded().push_back((Instant::now(), revision));
     }
 
     /// Returns the revisions of the last forwarded writes.
@@ -122,9 +121,7 @@ impl Notes {
 
     /// Returns the age of the last forwarded renewal of each lease, in milliseconds.
     pub(crate) fn forwarded_renewals(&self) -> HashMap<i64, u64> {
-        let renewals = self.renewals.lock();
-        let ages = renewals.iter().map(|(id, time)| (*id, millis(time.elapsed())));
-        ages.collect()
+        self.renewals.lock().iter().map(|(id, time)| (*id, millis(time.elapsed()))).collect()
     }
 
     /// Forgets old renewals, and more of them if room is short.

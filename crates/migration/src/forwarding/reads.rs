@@ -13,7 +13,8 @@ use crate::{Migration, divergence, fence};
 
 /// Waits until a read is linearizable, whichever cluster takes the writes.
 ///
-/// Errors: [`WireError::StillCopying`]; [`WireError::Timeout`]; those of the source cluster.
+/// Fails with [`WireError::StillCopying`] or [`WireError::Timeout`], and with the errors of the source
+/// cluster.
 pub(crate) async fn catch_up(migration: &Migration) -> Result<()> {
     let catching_up = async {
         loop {
@@ -50,7 +51,7 @@ pub(crate) async fn catch_up(migration: &Migration) -> Result<()> {
 /// Waits until the copy has everything that this member has answered. Returns at once unless this cluster
 /// follows another.
 ///
-/// Errors: [`WireError::StillCopying`]; [`WireError::Timeout`].
+/// Fails with [`WireError::StillCopying`] or [`WireError::Timeout`].
 pub(crate) async fn wait_for_own_writes(migration: &Migration) -> Result<()> {
     if !migration.following.owner().is_source() {
         return Ok(());
@@ -92,7 +93,7 @@ async fn current_header(
     // A standby outlives a cutover to another cluster, and no write would tell its clients.
     let header = if source.is_read_only || fence::check_no_foreign(migration).is_err() {
         let (client, header) = source.nearest_member().await?;
-        fence::look_for_foreign(migration, client).await?;
+        fence::check_source_alarms(migration, client).await?;
         header
     } else {
         header_of(&source.client).await?

@@ -20,7 +20,7 @@ use crate::source::{ANSWER_WAIT, unless_cut_over};
 /// Returns a token of the source cluster, unless this cluster makes the tokens. A read-only copy does,
 /// because its users must be able to log in when the source cluster is lost.
 ///
-/// Errors: those of the source cluster.
+/// Fails with the errors of the source cluster.
 pub(crate) async fn log_in(
     migration: &Migration,
     name: &str,
@@ -70,7 +70,7 @@ where
 
 /// Refuses reads that the source cluster refuses for the caller's token. The copied roles may be older.
 ///
-/// Errors: those of the source cluster about users and roles.
+/// Fails with the errors of the source cluster about users and roles.
 pub(crate) fn check_reads<'a>(
     migration: &'a Migration,
     caller: Option<&'a Caller>,

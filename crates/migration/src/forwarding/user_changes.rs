@@ -24,7 +24,8 @@ use crate::{account, divergence};
 
 /// Has the source cluster change users or roles, if it takes the writes. Passwords must not be hashed yet.
 ///
-/// Errors: those of the source cluster; [`WireError::Timeout`] if the change may get lost in a cutover.
+/// Fails with the errors of the source cluster, and with [`WireError::Timeout`] if the change may get lost in
+/// a cutover.
 pub(crate) fn change_users<'a>(
     migration: &'a Migration,
     caller: Option<&'a Caller>,
@@ -42,9 +43,11 @@ pub(crate) fn change_users<'a>(
         let _in_flight = migration.notes.begin_write();
         users::check(migration, &source.client, caller, request).await?;
         account::check_change(source, request)?;
-        let sending =
-            tokens::as_caller(migration, &source.client, caller, |client| send(client, request));
-        let Some(header) = sending.await.map_err(refusal)? else {
+        let Some(header) =
+            tokens::as_caller(migration, &source.client, caller, |client| send(client, request))
+                .await
+                .map_err(refusal)?
+        else {
             return Err(WireError::NotWhileFollowing.into());
         };
         account::reload_password(source, &source.client).await;
@@ -96,16 +99,13 @@ async fn send(client: Client, request: &Request) -> kvd_client::Result<Option<Re
         Request::AuthUserAdd(add) => client.user_add(&add.name, &add.password).await?.header,
         Request::AuthUserDelete(delete) => client.user_delete(&delete.name).await?.header,
         Request::AuthUserChangePassword(change) if !change.password.is_empty() => {
-            let changing = client.user_change_password(&change.name, &change.password);
-            changing.await?.header
+            client.user_change_password(&change.name, &change.password).await?.header
         }
         Request::AuthUserGrantRole(grant) => {
-            let granting = client.user_grant_role(&grant.user, &grant.role);
-            granting.await?.header
+            client.user_grant_role(&grant.user, &grant.role).await?.header
         }
         Request::AuthUserRevokeRole(revoke) => {
-            let revoking = client.user_revoke_role(&revoke.name, &revoke.role);
-            revoking.await?.header
+            client.user_revoke_role(&revoke.name, &revoke.role).await?.header
         }
         Request::AuthRoleAdd(add) => client.role_add(&add.name).await?.header,
         Request::AuthRoleDelete(delete) => client.role_delete(&delete.role).await?.header,
@@ -114,16 +114,16 @@ async fn send(client: Client, request: &Request) -> kvd_client::Result<Option<Re
             let Ok(kind) = Type::try_from(permission.perm_type) else {
                 return Ok(None);
             };
-            let key = permission.key;
-            let end = permission.range_end;
-            let granting = client.role_grant_permission(&grant.name, kind, key, end);
-            granting.await?.header
+            client
+                .role_grant_permission(&grant.name, kind, permission.key, permission.range_end)
+                .await?
+                .header
         }
         Request::AuthRoleRevokePermission(revoke) => {
-            let key = revoke.key.clone();
-            let end = revoke.range_end.clone();
-            let revoking = client.role_revoke_permission(&revoke.role, key, end);
-            revoking.await?.header
+            client
+                .role_revoke_permission(&revoke.role, revoke.key.clone(), revoke.range_end.clone())
+                .await?
+                .header
         }
         _ => return Ok(None),
     };

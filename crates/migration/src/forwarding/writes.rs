@@ -36,7 +36,7 @@ const REFUSED_PAUSE: Duration = Duration::from_millis(20);
 
 /// Has the cluster that takes the writes carry out a request.
 ///
-/// Errors: those of proposing and of the source cluster.
+/// Fails with the errors of proposing and of the source cluster.
 pub(crate) async fn write(
     migration: &Migration,
     caller: Option<Caller>,
@@ -114,12 +114,13 @@ async fn forward(
     }
     divergence::check(migration)?;
     let floor = divergence::floor(migration);
-    let sending = tokens::as_caller(migration, client, caller, |client| {
+    let (header, applied) = tokens::as_caller(migration, client, caller, |client| {
         send_and_note(Arc::clone(&migration.notes), client, request.clone())
-    });
-    let (header, applied) = sending.await.map_err(refusal)?;
+    })
+    .await
+    .map_err(refusal)?;
     let revision = header.revision;
-    // A write to keys has the revision of its place in the log, also if it has changed nothing.
+    // A write to keys has the revision of its position in the log, also if it has changed nothing.
     let floor = match applied {
         Applied::Put(_) | Applied::DeleteRange(_) | Applied::Txn(_) => floor,
         _ => 0,
@@ -166,14 +167,15 @@ async fn send_and_note(
 fn first_put_key(request: &Request) -> Bytes {
     match request {
         Request::Put(put) => put.key.clone(),
-        Request::Txn(txn) => {
-            let mut ops = txn.success.iter().chain(&txn.failure);
-            let key = ops.find_map(|op| match &op.request {
+        Request::Txn(txn) => txn
+            .success
+            .iter()
+            .chain(&txn.failure)
+            .find_map(|op| match &op.request {
                 Some(Op::RequestPut(put)) => Some(put.key.clone()),
                 _ => None,
-            });
-            key.unwrap_or_default()
-        }
+            })
+            .unwrap_or_default(),
         _ => Bytes::new(),
     }
 }
