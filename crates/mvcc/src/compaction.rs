@@ -1,8 +1,8 @@
-//! Removes records that no reader may see any more.
+//! Compaction: removes the records that no reader can see any more.
 //!
 //! ```text
 //! Writer::compact(R)   reads below R fail from now on; scheduledCompactRev = R
-//! Writer::commit       the schedule is part of a closed unit: the job is queued
+//! Writer::commit       the schedule is part of a closed flush unit: the job is queued
 //! compaction thread    index: remove old revisions slice by slice, and list their records
 //!                      hash the records since the previous compaction
 //!                      records: mark the listed ones as dead, batch by batch
@@ -10,17 +10,19 @@
 //!                      complete the hash with the older records that remain
 //! ```
 //!
-//! It reads no values. A [rewrite](crate::storage::rewrite) returns the space later.
+//! A compaction reads no values. A [rewrite](crate::storage::rewrite) frees the disk space later.
 //!
-//! A job's cost follows the changes since the previous one. All members run it at the same moment, so while
-//! clients write it [rests](Pacer) after each step, which leaves the lock of the index and the CPU to them.
+//! A job's cost is proportional to the changes since the previous job. All members compact at the same
+//! moment, so while clients are writing, the job [pauses](Pacer) after each step to leave them the index lock
+//! and CPU.
 //!
 //! If a crash comes before `finishedCompactRev` is written, the job runs again after the restart.
 //! Removing a record twice does no harm. A job starts no batch while a snapshot or a hash is being
 //! read.
 //!
-//! Before the first batch it waits for the backup. `waitingCompactRev = R` says meanwhile that all records
-//! are there, because a backup must know after a restart if some are missing.
+//! Before its first batch, the job waits for the continuous backup. While it waits, `waitingCompactRev = R`
+//! records that nothing has been removed, because after a restart the backup must know if records are
+//! missing.
 
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -42,7 +44,7 @@ use crate::store::Store;
 use crate::transfer::edits::WAIT_MAX;
 
 impl Store {
-    /// Returns true if a compaction has stopped waiting for the backup, and has records left to remove.
+    /// Returns true if a running compaction is past waiting for the backup, and still has records to remove.
     pub fn is_removing_records(&self) -> bool {
         let parts = self.parts();
         let finished = jobs::decode_revision(self.table_get(Table::Meta, FINISHED));
@@ -50,34 +52,36 @@ impl Store {
         !parts.queue.is_idle() && (is_unfinished || parts.edits.has_gap())
     }
 
-    /// Returns [`Error::Abandoned`] if a compaction or a rewrite has failed its own check since the start.
+    /// Returns [`Error::Abandoned`] if a compaction or segment rewrite was abandoned since the store was
+    /// opened, because it would have lost a record.
     pub fn abandoned_work(&self) -> Option<Error> {
         let work = (*self.parts().records.write_back.abandoned.lock())?;
         Some(Error::Abandoned { work })
     }
 
-    /// Returns true if a compaction has ever kept a replaced key: one that the compacted revision had
-    /// deleted and put again. The compactions of etcd and of kvd up to 0.2.0 lose such a key.
+    /// Returns true if a compaction has ever kept a key that was deleted and put again within the compacted
+    /// revision. Compactions in etcd, and in kvd up to 0.2.0, lose such a key.
     pub fn has_kept_replaced_key(&self) -> bool {
         self.table_get(Table::Meta, REPLACED).is_some()
     }
 
-    /// The same, but also true while a compaction runs that may find such a key.
+    /// Like [`Self::has_kept_replaced_key`], but also true while an unfinished compaction may yet find such a
+    /// key.
     pub fn may_keep_replaced_key(&self) -> bool {
         let finished = self.table_get(Table::Meta, FINISHED);
         finished != self.table_get(Table::Meta, jobs::SCHEDULED) || self.has_kept_replaced_key()
     }
 }
 
-/// Length of the rest after a step, relative to the time that the step took.
+/// A compaction pauses after each step for this multiple of the time that the step took.
 const REST_FACTOR: u32 = 2;
-/// Shortest work that is worth a rest, which costs a system call or two.
+/// A compaction works at least this long between pauses, because each pause costs a system call or two.
 const STEP_MIN: Duration = Duration::from_micros(200);
 
-/// Inserts the pauses between the steps of a job.
+/// Pauses a compaction between its steps, so that clients get the index lock and the CPU.
 struct Pacer<'a> {
     parts: &'a StoreParts,
-    /// The store's revision when the job began.
+    /// The store's revision when the compaction began. A higher one means that clients are writing.
     first_revision: i64,
     step_start: Instant,
 }
@@ -87,8 +91,8 @@ impl<'a> Pacer<'a> {
         Pacer { parts, first_revision: parts.index.current(), step_start: Instant::now() }
     }
 
-    /// Pauses in proportion to the last step, unless nothing was written during the job or the job is
-    /// urgent. Returns true if the job was interrupted.
+    /// Pauses in proportion to the duration of the last step. Skips the pause if no client has written during
+    /// the compaction, or if someone is waiting for it. Returns true if the compaction was interrupted.
     fn rest(&mut self) -> bool {
         if self.step_start.elapsed() < STEP_MIN {
             return false;
@@ -108,26 +112,28 @@ impl<'a> Pacer<'a> {
     }
 }
 
-/// Starts the thread that runs the jobs in the queue.
+/// Starts the thread that runs the queued compactions.
 pub(crate) fn spawn(parts: Arc<StoreParts>) -> Result<JoinHandle<()>> {
-    let spawned = thread::Builder::new().name("mvcc-compaction".into()).spawn(move || {
-        while let Some(job) = parts.queue.next() {
-            match catch_panic("compaction", || run(&parts, job)) {
-                Ok(true) => parts.queue.done(Ok(Some(job.revision))),
-                Ok(false) => parts.queue.done(Ok(None)),
-                Err(error) => {
-                    parts.queue.done(Err(error.to_string()));
-                    if let Some(on_fault) = &parts.options.on_fault {
-                        on_fault(&error);
+    thread::Builder::new()
+        .name("mvcc-compaction".into())
+        .spawn(move || {
+            while let Some(job) = parts.queue.next() {
+                match catch_panic("compaction", || run(&parts, job)) {
+                    Ok(true) => parts.queue.done(Ok(Some(job.revision))),
+                    Ok(false) => parts.queue.done(Ok(None)),
+                    Err(error) => {
+                        parts.queue.done(Err(error.to_string()));
+                        if let Some(on_fault) = &parts.options.on_fault {
+                            on_fault(&error);
+                        }
                     }
                 }
             }
-        }
-    });
-    spawned.map_err(|source| Error::io("the compaction thread", source))
+        })
+        .map_err(|source| Error::io("the compaction thread", source))
 }
 
-/// Continues a compaction that did not finish before the store was closed, or sent as a snapshot.
+/// Requeues a compaction that had not finished when the store was closed, or when its snapshot was taken.
 pub(crate) fn resume(parts: &StoreParts, job: Job) -> Result<()> {
     let waiting = jobs::decode_revision(parts.ledger.get(Table::Meta, WAITING))?;
     if waiting.is_none_or(|revision| revision <= job.previous) {
@@ -138,11 +144,11 @@ pub(crate) fn resume(parts: &StoreParts, job: Job) -> Result<()> {
     Ok(())
 }
 
-/// Runs one job. Returns true if it has finished or is abandoned, and false if it was interrupted.
+/// Runs one compaction. Returns true if it finished or was abandoned, and false if it was interrupted.
 fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     let started = Instant::now();
     let awaited = parts.edits.needs(job.revision).then_some(job.revision);
-    note(parts, WAITING, awaited);
+    set_meta_revision(parts, WAITING, awaited);
     let mut pacer = Pacer::new(parts);
     let Some(compacted) = compact_index(parts, job.revision, &mut pacer) else {
         return Ok(false);
@@ -153,7 +159,7 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         return Ok(true);
     }
     if compacted.replaced_keys > 0 {
-        note(parts, REPLACED, Some(job.revision));
+        set_meta_revision(parts, REPLACED, Some(job.revision));
     }
     report(parts, CompactionStep::Index(started.elapsed()));
     if !wait_for_backup(parts, job.revision) {
@@ -213,8 +219,8 @@ fn hash_recent(
     Some(checksum)
 }
 
-/// Returns the beginning of a hash: the live records below `end`, which must all be in the segments. Returns
-/// `None` if the job was interrupted.
+/// Returns the first part of the compaction's `HashKV`: the checksum of the live records below `end`, which
+/// must all be written to the segments. Returns `None` if the job was interrupted.
 fn hash_older(parts: &StoreParts, end: Revision, pacer: &mut Pacer<'_>) -> Option<Checksum> {
     let segments = parts.records.write_back.segments();
     let mut checksum = Checksum::of_bucket();
@@ -240,7 +246,7 @@ fn remove(
     let limit = parts.options.compaction_batch_limit.max(1);
     let mut removed = 0;
     loop {
-        let in_batch = wait_for_turn(parts)?;
+        let in_batch = wait_for_batch(parts)?;
         let started = Instant::now();
         let deletes: Vec<RevKey> = garbage.by_ref().take(limit).collect();
         removed += deletes.len();
@@ -274,8 +280,9 @@ fn compact_index(parts: &StoreParts, revision: i64, pacer: &mut Pacer<'_>) -> Op
     parts.index.compact(revision, || pacer.rest())
 }
 
-/// Begins a batch when no reader holds compaction back. Returns `None` if the job was interrupted.
-fn wait_for_turn(parts: &StoreParts) -> Option<MutexGuard<'_, ()>> {
+/// Waits until no snapshot or hash is reading the records, and returns the guard under which one batch may be
+/// removed. Returns `None` if the job was interrupted.
+fn wait_for_batch(parts: &StoreParts) -> Option<MutexGuard<'_, ()>> {
     loop {
         let in_batch = parts.records.begin_batch();
         if in_batch.is_some() || parts.queue.pause(HOLD_POLL) {
@@ -284,8 +291,8 @@ fn wait_for_turn(parts: &StoreParts) -> Option<MutexGuard<'_, ()>> {
     }
 }
 
-/// Waits until the backup has what a compaction at `revision` removes, or for [`WAIT_MAX`]. Returns false if
-/// the job was interrupted.
+/// Waits until the backup has uploaded the records that a compaction at `revision` removes, but at most
+/// [`WAIT_MAX`]. Returns false if the job was interrupted.
 fn wait_for_backup(parts: &StoreParts, revision: i64) -> bool {
     let begun = Instant::now();
     while may_be_needed(parts, revision) && begun.elapsed() < WAIT_MAX {
@@ -294,18 +301,19 @@ fn wait_for_backup(parts: &StoreParts, revision: i64) -> bool {
         }
     }
     parts.edits.begin_removal(revision);
-    note(parts, WAITING, None);
+    set_meta_revision(parts, WAITING, None);
     true
 }
 
-/// Returns true if the backup may need the records up to `revision`. After a gap, a reader of the store may
-/// be the full backup that begins the next chain. The job would have to wait for that reader anyway.
+/// Returns true if the backup may need the records up to `revision`. If the backup has already missed
+/// records, a current reader of the store may be the full backup that starts its next chain. The compaction
+/// would have to wait for that reader anyway.
 fn may_be_needed(parts: &StoreParts, revision: i64) -> bool {
     parts.edits.has_gap() && parts.records.compaction_held() || parts.edits.needs(revision)
 }
 
 /// Sets the entry `name` of [`Table::Meta`] to a revision, or removes it.
-fn note(parts: &StoreParts, name: &'static [u8], revision: Option<i64>) {
+fn set_meta_revision(parts: &StoreParts, name: &'static [u8], revision: Option<i64>) {
     let key = Bytes::from_static(name);
     let value = revision.map(encode_revision);
     if parts.ledger.get(Table::Meta, &key) == value {
@@ -322,7 +330,8 @@ fn note(parts: &StoreParts, name: &'static [u8], revision: Option<i64>) {
     });
 }
 
-/// Notes the end of a compaction in memory. Returns the change to write with the last batch.
+/// Records in memory that the compaction has finished. Returns the matching table change, which the caller
+/// writes with the last batch.
 fn finish(parts: &StoreParts, revision: i64) -> TableChange {
     let key = Bytes::from_static(FINISHED);
     let value = encode_revision(revision);

@@ -4,35 +4,22 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 
-/// Result with this crate's [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// An error of the store.
 ///
-/// [`Error::Compacted`] and [`Error::FutureRevision`] are answers to a request, and the same on
-/// every member. All others are faults of this member.
+/// [`Error::Compacted`] and [`Error::FutureRevision`] result from the request and are the same on every
+/// member. All other errors are local to this member.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The requested revision has been compacted.
     #[error("revision {requested} has been compacted (compacted revision is {compacted})")]
-    Compacted {
-        /// The requested revision.
-        requested: i64,
-        /// The store's compacted revision.
-        compacted: i64,
-    },
-    /// The requested revision does not exist yet.
+    Compacted { requested: i64, compacted: i64 },
     #[error("revision {requested} is a future revision (current revision is {current})")]
-    FutureRevision {
-        /// The requested revision.
-        requested: i64,
-        /// The store's current revision.
-        current: i64,
-    },
-    /// The pairs of a range are larger than [`RangeOptions::bytes_max`].
+    FutureRevision { requested: i64, current: i64 },
+    /// The key-value pairs in the range are larger in total than [`RangeOptions::bytes_max`].
     ///
     /// [`RangeOptions::bytes_max`]: crate::RangeOptions::bytes_max
-    #[error("the range holds more bytes than were asked for")]
+    #[error("the range exceeds the size limit for this read")]
     TooLong,
     /// A read inside [`cached_only`](crate::cached_only) would have to wait for the disk.
     #[error("the read would wait for the disk")]
@@ -40,9 +27,8 @@ pub enum Error {
     /// Stored bytes are damaged.
     #[error("corrupt data in {place}: {problem}")]
     Corrupt {
-        /// The file, table or key with the bytes.
+        /// The file, table or key that is damaged.
         place: String,
-        /// The kind of damage.
         problem: String,
     },
     /// The storage engine failed.
@@ -50,95 +36,73 @@ pub enum Error {
     Engine {
         /// The operation that failed, as a verb phrase.
         action: &'static str,
-        /// The engine's message.
         message: String,
     },
     /// The operating system refused an operation on a file.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The file or directory.
         path: PathBuf,
-        /// The system's error.
         #[source]
         source: io::Error,
     },
     /// The directory cannot be written.
     #[error("{} cannot be written: {source}", path.display())]
     ReadOnly {
-        /// The directory or file.
         path: PathBuf,
-        /// The system's error.
         #[source]
         source: io::Error,
     },
-    /// The disk lacks room for a copy. Nothing was changed.
+    /// There is not enough free disk space for a copy of the data. Nothing was changed.
     #[error(
-        "cannot {action}: that needs {} MiB of free disk, and there are {} MiB: free some space or \
-         enlarge the disk",
+        "cannot {action}: {} MiB of disk space is required, but only {} MiB is free: free some \
+         space or enlarge the disk",
         needed.div_ceil(1 << 20),
         free >> 20
     )]
     NoRoom {
-        /// The operation, as a verb phrase.
         action: &'static str,
-        /// The room that it needs, in bytes.
+        /// The disk space that the operation needs, in bytes.
         needed: u64,
-        /// The free bytes on the disk.
         free: u64,
     },
     /// Another process has the directory open.
     #[error("{} is in use by another process", path.display())]
-    Locked {
-        /// The lock file.
-        path: PathBuf,
-    },
+    Locked { path: PathBuf },
     /// The directory or snapshot was written by a newer release.
     #[error(
-        "{place} has format {found}, this release reads up to {supported}: run the release that \
-         wrote it; if no later release has, it is damaged: move it away, and a member with peers \
-         repairs itself"
+        "{place} has format {found}, but this release supports formats up to {supported}: use the \
+         release that wrote it. If no newer release has, it is damaged: move it aside, and a \
+         member that has peers will restore its data from them"
     )]
     NewerFormat {
-        /// The directory or snapshot.
         place: String,
-        /// Its format.
         found: u32,
         /// The newest format that this release reads.
         supported: u32,
     },
     /// The directory was created with another engine.
     #[error("the store was created with engine {found}, not {wanted}")]
-    WrongEngine {
-        /// The engine of the directory.
-        found: String,
-        /// The requested engine.
-        wanted: String,
-    },
-    /// The flush thread had a fault before. Nothing more is written.
-    #[error("the store stopped writing after a fault: {message}")]
+    WrongEngine { found: String, wanted: String },
+    /// An earlier fatal error has stopped all writes to the store.
+    #[error("the store stopped writing after a fatal error: {message}")]
     Failed {
-        /// The first fault.
+        /// The text of that earlier error.
         message: String,
     },
-    /// The defragmentation was cancelled because a snapshot replaces the whole content.
     #[error(
         "the defragmentation was cancelled because a snapshot from the leader replaces all data; \
          no defragmentation is needed after that"
     )]
     Superseded,
-    /// A compaction or a rewrite has failed its own check, and has removed nothing.
+    /// A compaction or segment rewrite found that it would lose a record, and stopped without removing
+    /// anything.
     #[error("a {work} was abandoned, because it would have lost a record")]
-    Abandoned {
-        /// The kind of work.
-        work: &'static str,
-    },
-    /// The store was closed.
+    Abandoned { work: &'static str },
     #[error("the store is closed")]
     Closed,
 }
 
 impl Error {
-    /// Creates an [`Error::Io`] or [`Error::ReadOnly`] for `path`.
     pub(crate) fn io(path: impl Into<PathBuf>, source: io::Error) -> Self {
         let path = path.into();
         match source.kind() {
@@ -149,13 +113,12 @@ impl Error {
         }
     }
 
-    /// Creates an [`Error::Corrupt`] for the bytes at `place`.
     pub(crate) fn corrupt(place: impl Into<String>, problem: impl Into<String>) -> Self {
         Error::Corrupt { place: place.into(), problem: problem.into() }
     }
 
-    /// Returns true if this is an answer to a request, the same on every member, and not a fault of
-    /// this member.
+    /// Returns true if the request caused this error, so that every member returns it. Returns false for a
+    /// local failure.
     pub fn is_answer(&self) -> bool {
         matches!(self, Error::Compacted { .. } | Error::FutureRevision { .. })
     }

@@ -1,10 +1,9 @@
-//! The key index: all keys in order, each with its revisions. It also has the current and the
+//! The in-memory key index: all keys in order, each with its revisions. It also holds the current and the
 //! compacted revision, which limit what can be read.
 //!
-//! One lock protects everything, so a reader that holds it sees whole transactions. A change adds
-//! its revisions one by one above the current revision, where no reader looks. Then it raises the
-//! current revision, which publishes them. Every visit releases the lock after [`SLICE`] keys. The
-//! slices are consistent because they all read at the same revision, not because of the lock.
+//! One lock protects the whole index. A transaction adds its changes one by one above the current revision,
+//! where readers ignore them, and then publishes them all by raising the current revision. A scan releases
+//! the lock after every [`SLICE`] keys. It stays consistent because all its slices read at the same revision.
 
 mod bounded;
 mod content;
@@ -29,7 +28,7 @@ use self::key_tree::{CountLimits, Key, KeySlot, Span};
 use crate::error::{Error, Result};
 use crate::pin::Holds;
 use crate::revision::Revision;
-pub(crate) use bounded::Place;
+pub(crate) use bounded::HistoryPoint;
 pub(crate) use content::IndexContent;
 pub(crate) use garbage::{Compacted, Garbage};
 pub(crate) use loader::IndexLoader;
@@ -63,21 +62,21 @@ impl<'a> KeyRange<'a> {
             [0] => RangeEnd::Unbounded,
             end => RangeEnd::Before(end),
         };
-        let filter = None;
-        KeyRange { key, end, filter }
+        KeyRange { key, end, filter: None }
     }
 
-    /// Has a [visit](Index::visit) skip the keys that do not pass `filter`. It still counts them.
+    /// Makes a [visit](Index::visit) skip the keys that do not pass `filter`. Skipped keys are still counted.
     pub(crate) fn filtered(self, filter: &'a RevisionFilter) -> Self {
-        let filter = Some(filter);
-        KeyRange { filter, ..self }
+        KeyRange { filter: Some(filter), ..self }
     }
 
-    /// Returns the bounds of the range after the key `resume`, or `None` if nothing can be there.
+    /// Returns the bounds of the part of the range after the key `resume`. Returns `None` if that part is
+    /// empty, or if the range is a single key.
     fn span<'s>(&'s self, resume: Option<&'s [u8]>) -> Option<Span<'s>> {
         let start = match (resume, self.key) {
             (Some(resume), _) => Bound::Excluded(resume),
-            // The record that raises a restored revision has the empty key. No client's range includes it.
+            // A restore that bumps the revision writes a record with the empty key. No client's range
+            // includes that key.
             (None, []) => Bound::Unbounded,
             (None, key) => Bound::Included(key),
         };
@@ -91,7 +90,7 @@ impl<'a> KeyRange<'a> {
     }
 }
 
-/// Limits for a visit. `None` means no limit.
+/// Limits on how much of a key range is scanned. `None` means no limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct VisitLimits {
     /// Maximum number of keys passed to the caller.
@@ -100,33 +99,32 @@ pub(crate) struct VisitLimits {
     pub(crate) counted: Option<usize>,
 }
 
-/// The result of a visit, besides the keys.
+/// The totals that a scan of a key range returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Visited {
     /// Number of keys in the range. The limit does not affect it.
     pub(crate) count: i64,
-    /// The store's current revision at the start of the visit.
+    /// The store's current revision when the scan began.
     pub(crate) current: i64,
 }
 
-/// A key's state before a change.
+/// A key's state and lease ID before a change, or `None` if the key did not exist.
 pub(crate) type Previous = Option<(KeyState, i64)>;
 
-/// The key index.
 #[derive(Debug)]
 pub(crate) struct Index {
     state: RwLock<IndexContent>,
-    // Copies for readers that need nothing else. Written under the lock.
+    // Copies of the revisions in `state`, which can be read without the lock. They are written under the
+    // lock.
     current: AtomicI64,
     compacted: AtomicI64,
-    /// Number of times that the content was replaced. Written under the lock.
+    /// Number of times that a snapshot has replaced the index. Written under the lock.
     installs: AtomicU64,
     /// The revisions that compactions must leave readable.
     pub(crate) holds: Arc<Holds>,
 }
 
 impl Index {
-    /// Creates an index with this content.
     pub(crate) fn new(state: IndexContent) -> Self {
         let index = Index {
             current: AtomicI64::new(state.current),
@@ -139,7 +137,7 @@ impl Index {
         index
     }
 
-    /// The last published revision.
+    /// The newest revision that readers can see.
     pub(crate) fn current(&self) -> i64 {
         self.current.load(Ordering::Acquire)
     }
@@ -149,24 +147,21 @@ impl Index {
         self.compacted.load(Ordering::Acquire)
     }
 
-    /// The same as [`Self::compacted`], but waits for an installation in progress.
+    /// Like [`Self::compacted`], but first waits for any snapshot that is being installed.
     pub(crate) fn compacted_after_install(&self) -> i64 {
         self.state.read().compacted
     }
 
-    /// The keys' part of the [logical digest](crate::integrity::logical_digest), including changes above the
-    /// current revision.
+    /// Returns the sum of the hashes of all existing keys, including unpublished changes. It is part of the
+    /// [logical digest](crate::integrity::logical_digest).
     pub(crate) fn digest(&self) -> u64 {
         self.state.read().digest
     }
 
-    /// Number of existing keys.
     pub(crate) fn live(&self) -> i64 {
         let state = self.state.read();
-        let most = CountLimits::default();
-        let (count, _) =
-            state.keys.count((Bound::Unbounded, Bound::Unbounded), state.current, most);
-        count
+        let all = (Bound::Unbounded, Bound::Unbounded);
+        state.keys.count(all, state.current, CountLimits::default()).0
     }
 
     /// Blocks all readers until the guard is passed to [`Self::replace`] or [`Self::unlock`].
@@ -174,11 +169,11 @@ impl Index {
         self.state.write()
     }
 
-    /// Makes the changes visible that were made under [`Self::lock`].
+    /// Publishes the changes that were made under [`Self::lock`], and releases the lock.
     pub(crate) fn unlock(&self, guard: RwLockWriteGuard<'_, IndexContent>) {
         let previous = self.current();
         let current = guard.current;
-        assert!(current >= previous, "the revision goes back from {previous} to {current}");
+        assert!(current >= previous, "the revision went backwards from {previous} to {current}");
         self.store_revisions(&guard);
     }
 
@@ -187,7 +182,6 @@ impl Index {
         self.compacted.store(guard.compacted, Ordering::Release);
     }
 
-    /// Replaces the content.
     pub(crate) fn replace(
         &self,
         mut guard: RwLockWriteGuard<'_, IndexContent>,
@@ -198,20 +192,20 @@ impl Index {
         self.store_revisions(&guard);
     }
 
-    /// Visits the keys that exist in `range` at revision `at`, in order. Calls `each` and counts
-    /// keys up to the limits in `most`. `each` also gets the key's lease, or `None` if the key has
-    /// changed since, because the index has only the newest lease.
+    /// Calls `each`, in key order, for the keys in `range` that exist at revision `at`, and counts them, up
+    /// to the given limits. `each` also receives the key's lease, or `None` if the key has changed since
+    /// `at`, because the index keeps only the newest lease.
     ///
-    /// If `at` is 0 or less, it reads at the current revision. With `hold` it keeps the lock during
-    /// the whole visit.
+    /// An `at` of 0 or less means the current revision. If `hold` is true, the lock is held for the whole
+    /// scan.
     ///
-    /// Errors: [`Error::Compacted`], [`Error::FutureRevision`]. Without `hold` a compaction may
-    /// overtake a visit, even of the current revision. The caller should then try again.
+    /// Fails with [`Error::Compacted`] or [`Error::FutureRevision`] if `at` cannot be read. Without `hold`, a
+    /// concurrent compaction can cause the former even for the current revision, and the caller should retry.
     pub(crate) fn visit(
         &self,
         range: KeyRange<'_>,
         at: i64,
-        most: VisitLimits,
+        limits: VisitLimits,
         hold: bool,
         mut each: impl FnMut(&[u8], KeyState, Option<i64>),
     ) -> Result<Visited> {
@@ -220,7 +214,7 @@ impl Index {
         let current = state.current;
         let at = if at <= 0 { current } else { at };
         state.check(at)?;
-        let mut walk = Walk::new(range, Revision::new(at + 1, 0), most);
+        let mut walk = Walk::new(range, Revision::new(at + 1, 0), limits);
         loop {
             if let Some(count) = walk.advance(&state, slice, &mut each) {
                 return Ok(Visited { count, current });
@@ -236,10 +230,11 @@ impl Index {
         }
     }
 
-    /// Visits the keys in `range` that exist at revision `at`, or have any other revision, until `each`
-    /// returns false. Returns `at`, or the current revision if it is 0 or less.
+    /// Calls `each` for every key in `range` that has any revision in the index, with its state at revision
+    /// `at`, until `each` returns false. Returns the revision that was read: `at`, or the current one if `at`
+    /// is 0 or less.
     ///
-    /// Errors: those of [`visit`](Index::visit), without `hold`.
+    /// Fails like [`visit`](Index::visit) without `hold`.
     pub(crate) fn visit_histories(
         &self,
         range: KeyRange<'_>,
@@ -248,21 +243,21 @@ impl Index {
     ) -> Result<i64> {
         let at = if at <= 0 { self.current() } else { at };
         let mut resume = None;
-        let mut goes_on = true;
+        let mut should_continue = true;
         loop {
             let state = self.state.read();
             state.check(at)?;
             resume = state.slice(range, resume.as_deref(), SLICE, |key, entry| {
-                goes_on = each(key, entry.get(at), entry);
-                goes_on
+                should_continue = each(key, entry.get(at), entry);
+                should_continue
             });
-            if resume.is_none() || !goes_on {
+            if resume.is_none() || !should_continue {
                 return Ok(at);
             }
         }
     }
 
-    /// Estimates the memory of the existing keys, and of the deleted ones.
+    /// Estimates the bytes of memory used by existing keys and by deleted keys, in that order.
     pub(crate) fn memory_bytes(&self) -> (u64, u64) {
         let all = KeyRange::new(&[], &[0]);
         let mut resume = None;
@@ -333,8 +328,9 @@ impl Index {
         })
     }
 
-    /// Adds a put above the current revision. `revision` must be newer than all others. `length`
-    /// returns the length of the encoded pair, which depends on the previous state.
+    /// Adds a put that stays invisible until it is published. `revision` must be newer than all others.
+    /// `length` computes the size of the encoded key-value pair from the key's previous state, which is also
+    /// returned.
     pub(crate) fn put(
         &self,
         key: &[u8],
@@ -343,8 +339,8 @@ impl Index {
         length: impl FnOnce(Previous) -> u32,
     ) -> Previous {
         let mut state = self.state.write();
-        debug_assert!(revision.main > state.current, "readers see no open change");
-        let (previous, latest) = state.keys.change(key, revision.main, |place| match place {
+        debug_assert!(revision.main > state.current, "a change must be above the current revision");
+        let (previous, latest) = state.keys.change(key, revision.main, |slot| match slot {
             KeySlot::Taken(entry) => {
                 let previous = entry.latest();
                 entry.put(revision, lease, length(previous));
@@ -365,9 +361,9 @@ impl Index {
         previous
     }
 
-    /// Adds tombstones above the current revision for those of `keys` that exist, and returns the previous
-    /// state of each key. The first tombstone gets `revision`, and each further one the next `sub`. Readers
-    /// wait meanwhile, so the keys must be few.
+    /// Adds unpublished tombstones for those of `keys` that exist, and returns the previous state of each
+    /// key. The first tombstone gets `revision`, and each further one the next sub-revision. Readers are
+    /// blocked during the call, so pass only a few keys at a time.
     pub(crate) fn delete<'k>(
         &self,
         keys: impl Iterator<Item = &'k [u8]>,
@@ -393,8 +389,8 @@ impl Index {
 
     /// Sets the compacted revision. Reads below it fail from then on. Returns the previous one.
     ///
-    /// Errors: [`Error::Compacted`] unless `revision` is above the compacted revision, and
-    /// [`Error::FutureRevision`] above the current one.
+    /// Fails with [`Error::Compacted`] if `revision` is already compacted, and with [`Error::FutureRevision`]
+    /// if it is above the current revision.
     pub(crate) fn begin_compaction(&self, revision: i64) -> Result<i64> {
         let mut state = self.state.write();
         if revision <= state.compacted {
@@ -407,11 +403,11 @@ impl Index {
         Ok(previous)
     }
 
-    /// Returns the revisions at or below `at` that count in a hash at `at`, in order. No compaction
-    /// may run at the same time.
+    /// Returns, in order, the revisions at or below `at` that a `HashKV` at `at` includes. No compaction may
+    /// run at the same time.
     pub(crate) fn keep(&self, at: i64) -> Vec<Revision> {
         let everything = KeyRange::new(b"", b"\0");
-        // A vector that grew would need up to three times the memory.
+        // Allocate once: a growing vector would need up to three times the memory.
         let mut revisions = Vec::with_capacity(usize::try_from(self.live()).unwrap_or(0));
         let mut resume = None;
         loop {

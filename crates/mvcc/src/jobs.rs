@@ -1,4 +1,4 @@
-//! The compactions that wait for their thread, and their keys in the store.
+//! The queue of pending compactions, and the table entries that record their progress on disk.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,29 +12,26 @@ use crate::error::Result;
 use crate::revision::{RevKey, Revision};
 use crate::storage::ledger::Entries;
 
-/// Key in [`Table::Meta`]: the revision that a compaction must reach, encoded as a
-/// revision.
+/// Key in [`Table::Meta`] whose value is the revision of the last requested compaction.
 pub(crate) const SCHEDULED: &[u8] = b"scheduledCompactRev";
 /// Key in [`Table::Meta`]: the revision that the last finished compaction reached.
 pub(crate) const FINISHED: &[u8] = b"finishedCompactRev";
-/// Key in [`Table::Meta`] while a compaction waits for the backup: its revision. It has
-/// removed no records so far.
+/// Key in [`Table::Meta`] that exists while a compaction waits for the backup and has removed no records. Its
+/// value is the compaction's revision.
 pub(crate) const WAITING: &[u8] = b"waitingCompactRev";
-/// Key in [`Table::Meta`]: the last compaction whose revision had deleted a key and put it again.
+/// Key in [`Table::Meta`] whose value is the last compacted revision that both deleted a key and put it
+/// again.
 pub(crate) const REPLACED: &[u8] = b"replacedCompactRev";
 
-/// Interval at which a job checks if it is still held back.
+/// How often a blocked compaction checks whether readers or the backup still block it.
 pub(crate) const HOLD_POLL: Duration = Duration::from_millis(10);
 
-/// One compaction.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Job {
-    /// The new compacted revision.
     pub(crate) revision: i64,
-    /// The previous compacted revision.
     pub(crate) previous: i64,
-    /// True if the previous compaction had finished. Only then does this one's hash cover all
-    /// records that it should.
+    /// True if the previous compaction had finished when this one was requested. Only then is the hash that
+    /// this compaction computes complete.
     pub(crate) previous_finished: bool,
 }
 
@@ -50,12 +47,11 @@ pub(crate) fn decode_revision(value: Option<Bytes>) -> Result<Option<i64>> {
 
 /// Returns the revision that `tables` have under [`SCHEDULED`] or [`FINISHED`].
 pub(crate) fn stored_revision(tables: &Entries, name: &[u8]) -> Result<Option<i64>> {
-    let mut entries = tables.iter();
-    let entry = entries.find(|(table, key, _)| *table == Table::Meta && key == name);
+    let entry = tables.iter().find(|(table, key, _)| *table == Table::Meta && key == name);
     decode_revision(entry.map(|(_, _, value)| value.clone()))
 }
 
-/// The waiting jobs. Callers can wait for their end.
+/// The compactions that are waiting for the compaction thread. Callers can block until one has finished.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     state: Mutex<QueueState>,
@@ -64,7 +60,7 @@ pub(crate) struct Queue {
     waiters: AtomicUsize,
 }
 
-/// Marks the running job as [urgent](Queue::is_urgent) until it is dropped.
+/// While this exists, someone is waiting for the running compaction, so it skips its optional pauses.
 pub(crate) struct Waiter<'a>(&'a Queue);
 
 impl Drop for Waiter<'_> {
@@ -76,41 +72,41 @@ impl Drop for Waiter<'_> {
 #[derive(Debug, Default)]
 struct QueueState {
     jobs: VecDeque<Job>,
-    /// True while a job runs.
     busy: bool,
-    /// True if the running job must end early.
+    /// Tells the running job to stop early.
     interrupted: bool,
     stopped: bool,
-    /// The highest finished revision.
+    /// The revision of the newest finished compaction.
     finished: i64,
     failure: Option<String>,
 }
 
 impl Queue {
-    /// Adds jobs, in order of revision.
     pub(crate) fn extend(&self, jobs: impl IntoIterator<Item = Job>) {
         self.state.lock().jobs.extend(jobs);
         self.changed.notify_all();
     }
 
-    /// Sets the revision that was finished before the store was opened or replaced.
+    /// Sets the revision of the last finished compaction, after the store is opened or a snapshot is
+    /// installed.
     pub(crate) fn set_finished(&self, revision: i64) {
         self.state.lock().finished = revision;
         self.changed.notify_all();
     }
 
-    /// Registers a caller that waits for the running job.
+    /// Registers a caller that waits for the running compaction, which then skips its optional pauses.
     pub(crate) fn add_waiter(&self) -> Waiter<'_> {
         self.waiters.fetch_add(1, Ordering::Relaxed);
         Waiter(self)
     }
 
-    /// Returns true if a caller or another job waits for the running job.
+    /// Returns true if a caller or a queued compaction is waiting for the running one, which should then
+    /// hurry.
     pub(crate) fn is_urgent(&self) -> bool {
         self.waiters.load(Ordering::Relaxed) > 0 || !self.state.lock().jobs.is_empty()
     }
 
-    /// Blocks until a job has reached `revision`, or the store stops.
+    /// Blocks until the compaction at `revision` has finished, or the store has closed or failed.
     pub(crate) fn wait(&self, revision: i64) {
         let _waiter = self.add_waiter();
         let mut state = self.state.lock();
@@ -119,7 +115,8 @@ impl Queue {
         }
     }
 
-    /// Like [`wait`](Queue::wait), but returns early if `is_held` reports that no job can continue.
+    /// Like [`wait`](Queue::wait), but polls `is_held` and returns early if it reports that compaction is
+    /// blocked.
     pub(crate) fn wait_unless(&self, revision: i64, mut is_held: impl FnMut() -> bool) {
         let _waiter = self.add_waiter();
         let mut state = self.state.lock();
@@ -128,8 +125,8 @@ impl Queue {
         }
     }
 
-    /// Drops the waiting jobs and interrupts the running one. Returns when no job runs. The caller
-    /// must not add jobs at the same time.
+    /// Discards the queued compactions, interrupts the running one, and waits until it has stopped. The
+    /// caller must not queue any at the same time.
     pub(crate) fn interrupt(&self) {
         let mut state = self.state.lock();
         state.jobs.clear();
@@ -141,7 +138,7 @@ impl Queue {
         state.interrupted = false;
     }
 
-    /// Ends the thread.
+    /// Interrupts the running job and makes the compaction thread exit.
     pub(crate) fn stop(&self) {
         let mut state = self.state.lock();
         state.stopped = true;
@@ -149,7 +146,7 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// The error that ended the thread.
+    /// The error that stopped the compaction thread, if any.
     pub(crate) fn failure(&self) -> Option<String> {
         self.state.lock().failure.clone()
     }
@@ -181,7 +178,6 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// Returns true if no job runs.
     pub(crate) fn is_idle(&self) -> bool {
         !self.state.lock().busy
     }

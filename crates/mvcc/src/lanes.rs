@@ -1,10 +1,9 @@
 //! Batches wake-ups: one per thread instead of one per task.
 //!
-//! To wake a task on another thread's runtime costs a lock. It also costs a system call if that
-//! runtime has only one thread, as those that serve clients. But one log entry may answer many
-//! callers on few threads, and one change may concern many watchers. So each such thread has one
-//! task that is woken for all of them. That task then wakes the others, which is cheap on the same
-//! thread.
+//! Waking a task on another thread's runtime takes a lock. If that runtime is single-threaded, like those
+//! that serve clients, it also takes a system call. One log entry may complete many calls, and one change may
+//! notify many watchers, on only a few threads. So each such thread has a *lane*: one task that is woken once
+//! per batch and then wakes the other tasks, which is cheap on the same thread.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -15,9 +14,9 @@ use parking_lot::Mutex;
 use tokio::runtime::{Handle, Id, RuntimeFlavor};
 use tokio::sync::Notify;
 
-/// Something to deliver to one task.
+/// A notification for one task, such as a waker or the result of a write.
 pub trait Parcel: Send + 'static {
-    /// Delivers it to the task and wakes the task.
+    /// Delivers the notification and wakes its task.
     fn arrive(self);
 }
 
@@ -27,21 +26,21 @@ impl Parcel for Waker {
     }
 }
 
-/// The lane of a thread, with the ID of the runtime that its task runs on. There is a thread-local
-/// of this type for each type of parcel. It starts as `None`.
+/// The content of a thread-local that caches the thread's lane, with the ID of the runtime that runs it.
+/// Declare one for each type of parcel, initially `None`.
 pub type OfThread<T> = RefCell<Option<(Id, Arc<Lane<T>>)>>;
 
-/// Delivers parcels to the tasks of one thread.
+/// Delivers notifications to the tasks of one thread, with a single cross-thread wake-up for each batch.
 #[derive(Debug)]
 pub struct Lane<T> {
-    /// The waiting parcels, or `None` once the thread's runtime has ended.
+    /// The undelivered parcels, or `None` once the thread's runtime has shut down.
     waiting: Mutex<Option<Vec<T>>>,
     wake: Notify,
 }
 
 impl<T: Parcel> Lane<T> {
-    /// Returns the lane of the runtime that this thread runs. Returns `None` if there is no
-    /// runtime, or the runtime has several threads.
+    /// Returns this thread's lane, creating it on first use. Returns `None` unless the thread runs a
+    /// single-threaded Tokio runtime.
     pub fn of_this_thread(lane: &'static LocalKey<OfThread<T>>) -> Option<Arc<Lane<T>>> {
         let runtime = Handle::try_current().ok()?;
         if runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
@@ -62,15 +61,16 @@ impl<T: Parcel> Lane<T> {
         })
     }
 
-    /// Hands parcels over. They are delivered even if the thread is about to end.
-    fn deliver(&self, heap: Vec<T>) {
+    /// Queues a batch for the lane's thread. If its runtime has shut down, the calling thread delivers the
+    /// batch.
+    fn deliver(&self, batch: Vec<T>) {
         let mut waiting = self.waiting.lock();
         match &mut *waiting {
-            Some(waiting) if waiting.is_empty() => *waiting = heap,
-            Some(waiting) => waiting.extend(heap),
+            Some(waiting) if waiting.is_empty() => *waiting = batch,
+            Some(waiting) => waiting.extend(batch),
             None => {
                 drop(waiting);
-                return arrive(heap);
+                return arrive(batch);
             }
         }
         drop(waiting);
@@ -80,17 +80,17 @@ impl<T: Parcel> Lane<T> {
     async fn run(&self) {
         loop {
             self.wake.notified().await;
-            let heap = self.waiting.lock().as_mut().map(std::mem::take);
-            arrive(heap.unwrap_or_default());
+            let batch = self.waiting.lock().as_mut().map(std::mem::take);
+            arrive(batch.unwrap_or_default());
         }
     }
 }
 
-fn arrive<T: Parcel>(heap: Vec<T>) {
-    heap.into_iter().for_each(Parcel::arrive);
+fn arrive<T: Parcel>(batch: Vec<T>) {
+    batch.into_iter().for_each(Parcel::arrive);
 }
 
-/// Closes the lane when its task ends with the runtime.
+/// Closes the lane and delivers its remaining parcels when the runtime drops the lane's task.
 struct End<T: Parcel>(Arc<Lane<T>>);
 
 impl<T: Parcel> Drop for End<T> {
@@ -100,7 +100,7 @@ impl<T: Parcel> Drop for End<T> {
     }
 }
 
-/// Parcels sorted by lane. They are sent when this is dropped.
+/// Notifications grouped by the thread that receives them. They are sent when this is dropped.
 #[derive(Debug)]
 pub struct Heaps<T: Parcel> {
     heaps: Vec<(Arc<Lane<T>>, Vec<T>)>,
@@ -113,14 +113,13 @@ impl<T: Parcel> Default for Heaps<T> {
 }
 
 impl<T: Parcel> Heaps<T> {
-    /// Adds a parcel for a task on `lane`'s thread. Without a lane it is delivered at once.
+    /// Adds a notification for a task on `lane`'s thread. Without a lane, it is delivered at once.
     pub fn add(&mut self, lane: Option<Arc<Lane<T>>>, parcel: T) {
         let Some(lane) = lane else {
             return parcel.arrive();
         };
-        let mut heaps = self.heaps.iter_mut();
-        match heaps.find(|(other, _)| Arc::ptr_eq(other, &lane)) {
-            Some((_, heap)) => heap.push(parcel),
+        match self.heaps.iter_mut().find(|(other, _)| Arc::ptr_eq(other, &lane)) {
+            Some((_, batch)) => batch.push(parcel),
             None => self.heaps.push((lane, vec![parcel])),
         }
     }
@@ -128,12 +127,12 @@ impl<T: Parcel> Heaps<T> {
 
 impl<T: Parcel> Drop for Heaps<T> {
     fn drop(&mut self) {
-        for (lane, heap) in self.heaps.drain(..) {
-            if heap.len() == 1 {
-                // The lane's task would be woken for this single parcel.
-                arrive(heap);
+        for (lane, batch) in self.heaps.drain(..) {
+            if batch.len() == 1 {
+                // Going through the lane would save no wake-up for a single parcel.
+                arrive(batch);
             } else {
-                lane.deliver(heap);
+                lane.deliver(batch);
             }
         }
     }

@@ -10,7 +10,7 @@
 //!                   ├─► index     key → head (mod, version, create, lease), and older revisions
 //!                   └─► records   revision → encoded KeyValue, in memory, readable at once
 //!  WriteTxn::end ── the revision is published: readers see all of it or none
-//!  Writer::commit(position) ── closes the unit: all changes of the log up to `position`
+//!  Writer::commit(position) ── closes the flush unit: all changes of the log up to `position`
 //!                   │
 //!                   └─► flush thread ─┬─► segments: the records, appended
 //!                                     └─► engine: the position, the small tables, the manifest
@@ -22,30 +22,32 @@
 //!
 //! # Terms
 //!
-//! - *revision*: `main` is the store-wide counter, `sub` the place inside one transaction.
-//! - *generation*: one life of a key, from its creation to the tombstone that ends it.
+//! - *revision*: `main` is the store-wide counter, `sub` the position inside one transaction.
+//! - *generation*: one life of a key, from its creation to the tombstone that ends it. In the
+//!   storage layer, a generation is instead one complete set of the store's files.
 //! - *tombstone*: the record of a deletion. Its key is marked with `t`.
-//! - *unit*: everything between two [`Writer::commit`]s. A crash keeps all of it or nothing.
+//! - *record*: the encoded key-value pair that one revision wrote. A compaction marks obsolete records
+//!   *dead*, and a *rewrite* later frees their space.
+//! - *small tables*: the replicated state besides the keys, such as leases and users. See [`Table`].
+//! - *flush unit*: everything between two [`Writer::commit`]s. A crash keeps all of it or nothing.
 //! - *segment*: an append-only file of records. The *manifest* lists them, and their dead records.
-//! - *position*: the log's name for the end of a unit. The store does not interpret it.
+//! - *position*: the last log entry of a flush unit. The store does not interpret it.
 //!
 //! # Damage
 //!
-//! Every read checks the crc of each pair, and a start compares the digest of all with the stored one.
-//! Damage is [`Error::Corrupt`], never a shorter answer. [`Store::scrub`] looks for it. The owner can
-//! [mend](Store::mend) single records. Other damage fails the store ([`Options::on_fault`]), and a
-//! [`Replacement`] repairs it.
+//! Every read verifies each record's CRC, and opening the store verifies a digest of all records. Damage
+//! causes [`Error::Corrupt`], never an incomplete result, and [`Store::scrub`] searches for it in advance.
+//! The member can [repair](Store::mend) single records with copies from its peers. Other damage
+//! fails the store ([`Options::on_fault`]), and a [`Replacement`] repairs it.
 //!
 //! # Layers
 //!
-//! [`Store`] is shared and reads. [`Writer`] exists once and makes all changes. Both use the key
-//! index, which has the revisions, and the records, which have their content. The records use
-//! segments and an engine. This crate does not know about consensus, clients or permissions. It measures the
-//! [`Usage`] of prefixes, but does not limit it.
+//! [`Store`] is the shared read handle, and the single [`Writer`] makes all changes. Both use the key index,
+//! which maps keys to revisions, and the records, which map revisions to content. This crate knows nothing
+//! about consensus, clients or permissions. It measures the [`Usage`] of prefixes, but does not limit it.
 
 // Only kvd uses this crate, so an item whose name says everything needs no comment.
 #![allow(missing_docs)]
-
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod backend;
@@ -57,12 +59,12 @@ mod jobs;
 pub mod lanes;
 mod lease;
 mod listing;
-mod mend;
 mod open;
 mod options;
 mod parts;
 mod pin;
 mod read;
+mod repair;
 mod revision;
 mod storage;
 mod store;
@@ -81,13 +83,13 @@ pub use integrity::local_digest::Summary;
 pub use integrity::logical_digest::LogicalDigest;
 pub use lease::{Expiry, Lease, LeaseChange, Lessor};
 pub use listing::{ListOptions, Listing, LongRange, RangeSize, Weight};
-pub use mend::{Findings, patiently};
 pub use open::open;
 pub use options::{
     Access, CompactionStep, EngineKind, OnCompaction, OnFault, OnFlush, OnWait, Options, Position,
 };
 pub use pin::{Hold, Pin};
 pub use read::{RangeOptions, RangeResult};
+pub use repair::{Findings, patiently};
 pub use revision::{RevKey, Revision};
 pub use storage::cold::cached_only;
 pub use storage::directory::{engine_of, needs_conversion};

@@ -1,8 +1,8 @@
-//! Ranges that may not fit into memory.
+//! Reads key ranges that may not fit into memory.
 //!
-//! An answer begins with its length, which the index knows. A short range is read at once. The
-//! caller reads a long one piece by piece, in the order of keys. Records never change, and a
-//! [`Hold`] keeps compaction from removing them in between.
+//! A response must begin with its length, which the index can compute without reading values. A short range
+//! is read at once. A long range is read by the caller in pieces, in key order. Records never change, and a
+//! [`Hold`] keeps compaction from removing them between pieces.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,80 +16,77 @@ use crate::revision::Revision;
 use crate::storage::records::Records;
 use crate::watch::Event;
 
-/// Options for listing a range of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ListOptions {
     /// The revision to read at. Zero or less means the current one.
     pub revision: i64,
-    /// Maximum number of pairs. Zero means all.
+    /// Maximum number of key-value pairs. 0 means no limit.
     pub limit: usize,
-    /// Maximum size of a range that is returned whole, in bytes.
+    /// A range of up to this many bytes is read into memory at once. A larger one is returned as a
+    /// [`LongRange`].
     pub whole_bytes: usize,
 }
 
-/// The pairs of a range.
 pub enum Listing {
-    /// All pairs, in memory.
+    /// All key-value pairs, in memory.
     Whole(RangeResult),
     /// A range that the caller reads piece by piece.
     Long(LongRange),
 }
 
-/// A long range, to be read piece by piece.
+/// A key range that is too large to read at once. It lists the records, which the caller reads in pieces.
 pub struct LongRange {
     records: Records,
     revisions: Vec<Revision>,
-    /// The length of each encoded pair. 0 stands for a place without a pair.
+    /// The encoded size of each key-value pair, in bytes. 0 marks a position that has no pair.
     pub lengths: Vec<u32>,
     /// Number of keys in the range, whatever the limit.
     pub count: i64,
-    /// The store's current revision.
+    /// The store's current revision when the range was listed.
     pub revision: i64,
-    /// Keeps compaction from removing the pairs.
+    /// Keeps compaction from removing the key-value pairs.
     pub hold: Option<Hold>,
 }
 
 impl LongRange {
-    /// Passes the encoded pairs at `places` to `each`, with their places, in any order. Call it from
-    /// a thread that may block.
+    /// Passes each encoded key-value pair in `positions` to `each` with its position, in any order. May block
+    /// on the disk.
     ///
-    /// Errors: [`Error::Engine`] if a pair was compacted after the [`Hold`] was dropped, or if the
-    /// store fails.
-    pub fn read(&self, places: Range<usize>, mut each: impl FnMut(usize, &[u8])) -> Result<()> {
-        let places: Vec<usize> = places.filter(|place| self.lengths[*place] > 0).collect();
-        let revisions: Vec<Revision> = places.iter().map(|at| self.revisions[*at]).collect();
-        let mut left = places.len();
+    /// Fails with [`Error::Engine`] if a pair was compacted after the [`Hold`] was dropped, or on a storage
+    /// error.
+    pub fn read(&self, positions: Range<usize>, mut each: impl FnMut(usize, &[u8])) -> Result<()> {
+        let positions: Vec<usize> =
+            positions.filter(|position| self.lengths[*position] > 0).collect();
+        let revisions: Vec<Revision> = positions.iter().map(|at| self.revisions[*at]).collect();
+        let mut left = positions.len();
         self.records.get_each(&revisions, |index, record| {
             left -= 1;
-            each(places[index], record);
+            each(positions[index], record);
         })?;
         if left > 0 {
             return Err(Error::Engine {
-                action: "read a range to its end",
-                message: "the rest of it was compacted: read faster, or in pages".into(),
+                action: "finish reading a range",
+                message: "the remaining keys were compacted: read faster, or use pagination".into(),
             });
         }
         Ok(())
     }
 }
 
-/// The size of a range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RangeSize {
-    /// Number of pairs.
     pub pairs: u64,
-    /// Total size of their keys, in bytes.
     pub key_bytes: u64,
-    /// Total size of the encoded pairs, in bytes.
+    /// Total size of the encoded key-value pairs, in bytes.
     pub bytes: u64,
 }
 
-/// The work of reading a short range.
+/// The estimated cost of a range request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Weight {
-    /// Number of visited keys, deleted ones included.
+    /// Number of index entries that the read visits, including deleted keys.
     pub visited: usize,
-    /// The size of the returned pairs.
+    /// The size of the returned key-value pairs.
     pub size: RangeSize,
 }
 
@@ -108,28 +105,28 @@ pub(crate) fn measure(
     options: &RangeOptions,
 ) -> Result<RangeSize> {
     let range = range.filtered(&options.filter);
-    let most = RangeOptions { count_max: options.limit, ..*options };
+    let limits = RangeOptions { count_max: options.limit, ..*options }.limits();
     let (size, _) =
-        view.visit(index, range, most.most(), |size: &mut RangeSize, key, key_state, _| {
+        view.visit(index, range, limits, |size: &mut RangeSize, key, key_state, _| {
             size.add(key, key_state.length)
         })?;
     Ok(size)
 }
 
-/// Lists the pairs that the `events` have replaced, one place for each event. Omits those that a compaction
-/// may be removing.
+/// Lists, for each of the `events`, the key-value pair that it replaced. The length is 0 if there was none,
+/// or if a compaction may be removing it.
 pub(crate) fn previous(parts: &StoreParts, events: &[Arc<Event>]) -> LongRange {
     let revision = events.first().map_or(0, |event| event.mod_revision() - 1);
     let hold = parts.index.holds.hold(revision);
-    // A snapshot may have brought an older compaction.
+    // An installed snapshot may have lowered the compacted revision.
     let floor = parts.index.holds.floor().min(parts.index.compacted());
     let (revisions, lengths) = events
         .iter()
-        .map(|event| {
-            let key_state = parts.index.get(&event.key(), event.mod_revision() - 1);
-            let key_state =
-                key_state.filter(|_| event.mod_revision() > floor && !event.is_create());
-            key_state.map_or_else(Default::default, |it| (it.modified, it.length))
+        .map(|event| match parts.index.get(&event.key(), event.mod_revision() - 1) {
+            Some(previous) if event.mod_revision() > floor && !event.is_create() => {
+                (previous.modified, previous.length)
+            }
+            _ => Default::default(),
         })
         .unzip();
     LongRange {
@@ -142,7 +139,7 @@ pub(crate) fn previous(parts: &StoreParts, events: &[Arc<Event>]) -> LongRange {
     }
 }
 
-/// Lists a range. The `hold` comes first, so that all pairs in the index stay readable.
+/// Lists a range. The caller must take `hold` first, so that every record found in the index stays readable.
 pub(crate) fn list(
     parts: &StoreParts,
     view: View,
@@ -153,10 +150,10 @@ pub(crate) fn list(
 ) -> Result<Listing> {
     let index = &parts.index;
     let records = &parts.records;
-    let most = RangeOptions { limit, ..RangeOptions::default() }.most();
+    let limits = RangeOptions { limit, ..RangeOptions::default() }.limits();
     let mut long = None;
     let whole = read::retry_if_compacted(|| {
-        let (pairs, visited) = read::revisions(index, view, range, most)?;
+        let (pairs, visited) = read::revisions(index, view, range, limits)?;
         if pairs.bytes() <= whole_bytes as u64 {
             return read::fetch(pairs, visited, records);
         }

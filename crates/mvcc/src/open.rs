@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::index::Index;
 use crate::index::restore::{build_index, resume};
 use crate::integrity::hash_kv::CompactionHashes;
-use crate::integrity::logical_digest::Marks;
+use crate::integrity::logical_digest::RecentDigests;
 use crate::jobs::Queue;
 use crate::options::Options;
 use crate::parts::{OpenStore, StoreParts};
@@ -21,13 +21,12 @@ use crate::transfer::edits::Edits;
 use crate::watch::{self, Hub};
 use crate::write::Writer;
 
-/// Opens the store in `dir`, and restores the key index and the small tables. Reads and checks the values of
-/// the open segment only; [`Store::scrub`] checks the others. Converts an older format. Creates
-/// the directory with mode 0700 if it does not exist. A compaction that a crash interrupted continues in the
-/// background.
+/// Opens the store in `dir`, and restores the key index and the small tables. Creates the directory with mode
+/// 0700 if it does not exist, and converts an older format. Verifies only the values in the open segment;
+/// [`Store::scrub`] verifies the rest. A compaction that a crash interrupted continues in the background.
 ///
-/// Errors: [`Locked`](crate::Error::Locked) if another process has it open, and those of its files and its
-/// engine.
+/// Fails with [`Locked`](crate::Error::Locked) if another process has the store open, or if its files are
+/// unreadable or damaged.
 pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
     let (records, recovered, mut state) = Records::open(dir, &options, build_index)?;
     let unfinished = resume(&mut state, &recovered.tables)?;
@@ -41,7 +40,7 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
         queue,
         edits: Edits::new(options.is_backed_up),
         hashes: CompactionHashes::default(),
-        marks: Marks::default(),
+        recent_digests: RecentDigests::default(),
         keep_gate: Mutex::new(()),
         options,
     });
@@ -51,7 +50,7 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
     if let Some(job) = unfinished {
         compaction::resume(&parts, job)?;
     }
-    parts.mark(index);
+    parts.remember_digest(index);
     let threads = vec![compaction::spawn(parts.clone())?, watch::spawn(parts.clone())?];
     let writer = Writer::new(OpenStore::new(parts, threads));
     Ok((writer.store(), writer))

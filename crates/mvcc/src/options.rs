@@ -10,12 +10,11 @@ use bytes::Bytes;
 use crate::error::Error;
 use crate::revision::RevKey;
 
-/// The storage engine of the small tables and the manifest.
+/// The embedded database that stores the small tables and the list of segment files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EngineKind {
-    /// sled 1.0.
     Sled,
-    /// redb 4. The default, because sled has failed power cuts (ARCHITECTURE.md).
+    /// redb 4. The default, because sled failed power-cut tests (see ARCHITECTURE.md).
     #[default]
     Redb,
     /// Nothing on disk, for tests and benchmarks.
@@ -40,30 +39,26 @@ impl FromStr for EngineKind {
             "sled" => Ok(EngineKind::Sled),
             "redb" => Ok(EngineKind::Redb),
             "memory" => Ok(EngineKind::Memory),
-            _ => Err(format!("unknown engine {name:?}: sled, redb or memory")),
+            _ => Err(format!("unknown engine {name:?}: use redb, sled or memory")),
         }
     }
 }
 
-/// The flush thread calls it with the log index up to which the log may be purged, and the time
-/// that the flush took.
+/// Called by the flush thread with the log index up to which the log may be purged, and the flush's duration.
 pub type OnFlush = Arc<dyn Fn(u64, Duration) + Send + Sync>;
-/// Called with the fault after which nothing more is written, by the thread that has met it. It must not use
-/// the store.
+/// Called with the fatal error that stops all writes, on the thread that hit it. It must not use the store.
 pub type OnFault = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// A finished step of a compaction, for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionStep {
-    /// The index has removed old revisions, in this time.
+    /// The old revisions were removed from the in-memory index, which took this long.
     Index(Duration),
-    /// A batch of records was checked, in this time.
+    /// One batch of records was marked as dead, which took this long.
     Batch(Duration),
-    /// The compaction has ended.
     Finished {
         /// The total time, including pauses.
         took: Duration,
-        /// Number of removed records.
         removed: usize,
     },
 }
@@ -71,21 +66,20 @@ pub enum CompactionStep {
 /// The compaction thread calls it after each step.
 pub type OnCompaction = Arc<dyn Fn(CompactionStep) + Send + Sync>;
 
-/// Runs a function that blocks, so that the owner can move other work off the thread.
+/// Runs a blocking function. The member supplies it so that it can move other tasks off the thread first.
 pub type OnWait = fn(&mut dyn FnMut());
 
-/// The way in which a store uses its files.
+/// Whether opening a store may change its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Reads and writes them.
     Write,
-    /// Changes none of them. The store must exist, and need no conversion.
+    /// Read-only. The store must exist and be in the current format.
     Read,
-    /// The same, but leaves out damaged records, and lists them in its [`Findings`](crate::Findings).
+    /// Read-only, but omits damaged records instead of failing, and lists them in
+    /// [`Findings`](crate::Findings).
     Salvage,
 }
 
-/// The settings of a store.
 #[derive(Clone)]
 pub struct Options {
     /// The engine. An existing directory can only be opened with the engine that created it.
@@ -96,33 +90,31 @@ pub struct Options {
     pub engine_cache_bytes: usize,
     /// Size at which a segment of a small store is full, in bytes. Larger stores have larger segments.
     pub segment_bytes_min: u64,
-    /// Time until a committed unit is flushed. A trickle of small changes extends it up to tenfold.
+    /// The delay between a commit and its flush to disk. A slow stream of small changes extends it up to
+    /// tenfold.
     pub flush_interval: Duration,
     /// Number of unflushed bytes that start a flush before `flush_interval` has passed.
     pub flush_bytes: usize,
-    /// Maximum number of bytes of committed units that wait for the flush thread. Above it, the
-    /// writer waits.
+    /// The writer blocks while more than this many committed bytes are waiting for the flush thread.
     pub unflushed_bytes_max: usize,
-    /// Maximum size of the events that wait for all watch streams together, in bytes. 0 means no maximum.
+    /// Maximum total size of the events queued for all watch streams, in bytes. 0 means no limit.
     pub watch_bytes: usize,
     /// Maximum number of records that a compaction removes between two pauses.
     pub compaction_batch_limit: usize,
     /// The pause between two batches of a compaction.
     pub compaction_sleep: Duration,
-    /// Keeps the changes of the small tables for a continuous backup, and lets compactions wait for it.
+    /// True if a continuous backup runs. The store then keeps table changes for it, and compactions wait for
+    /// it.
     pub is_backed_up: bool,
-    /// Called after each flush.
     pub on_flush: Option<OnFlush>,
-    /// Called after each step of a compaction.
     pub on_compaction: Option<OnCompaction>,
-    /// Called at the first fault of a background thread, and at the first damage that a read finds.
+    /// Called on the first fatal error: a failure of a background thread, or damage that cannot be repaired.
     pub on_fault: Option<OnFault>,
-    /// Wraps reads that wait for the disk or for a repair. An owner that sets it must
-    /// [mend](crate::Store::mend) damaged records, which then do not fail the store.
+    /// Wraps reads that wait for the disk or for a repair. If it is set, a damaged record does not fail the
+    /// store, and the caller must [repair](crate::Store::mend) it instead.
     pub on_wait: Option<OnWait>,
-    /// Copies of the damaged records that a [`Recheck`](crate::Recheck) has found.
+    /// Good copies to use in place of the damaged records that a [`Recheck`](crate::Recheck) has found.
     pub patches: Vec<(RevKey, Bytes)>,
-    /// The use of the files.
     pub access: Access,
 }
 
@@ -163,11 +155,10 @@ impl fmt::Debug for Options {
     }
 }
 
-/// The position in the log at the end of a unit of changes.
+/// The last Raft log entry that a set of changes includes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
-    /// The log index.
     pub index: u64,
-    /// Other data of the log's owner, stored as it is.
+    /// Opaque data that the caller stores with the index.
     pub bytes: Bytes,
 }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::index::Index;
 use crate::integrity::hash_kv::CompactionHashes;
-use crate::integrity::logical_digest::Marks;
+use crate::integrity::logical_digest::RecentDigests;
 use crate::jobs::Queue;
 use crate::options::Options;
 use crate::storage::ledger::Ledger;
@@ -15,7 +15,6 @@ use crate::storage::records::Records;
 use crate::transfer::edits::Edits;
 use crate::watch::Hub;
 
-/// The state that readers, the writer and the compaction thread share.
 pub(crate) struct StoreParts {
     pub(crate) index: Index,
     pub(crate) records: Records,
@@ -24,13 +23,13 @@ pub(crate) struct StoreParts {
     pub(crate) edits: Edits,
     pub(crate) hashes: CompactionHashes,
     pub(crate) hub: Hub,
-    pub(crate) marks: Marks,
-    /// Locked while the index is compacted, or while a hash asks it for the revisions to keep.
+    pub(crate) recent_digests: RecentDigests,
+    /// Held while the index is compacted or replaced, and while a hash collects its revisions from the index.
     pub(crate) keep_gate: Mutex<()>,
     pub(crate) options: Options,
 }
 
-/// An open store: its parts and its threads, which end with the last handle.
+/// An open store and its background threads, which stop when the last handle is dropped.
 pub(crate) struct OpenStore {
     pub(crate) parts: Arc<StoreParts>,
     threads: Mutex<Vec<JoinHandle<()>>>,

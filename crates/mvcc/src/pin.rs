@@ -1,9 +1,10 @@
-//! Keeps one state of the store readable, so that a long read can follow the write that asked for it.
+//! Keeps one state of the store readable, so that a long read can run after the transaction that requested
+//! it.
 //!
-//! A compaction refuses new reads below its revision at once. But it removes nothing while a [`Hold`] on a
-//! lower revision lives. Reads that begin later hold higher revisions, so they never delay it.
+//! A compaction rejects new reads below its revision at once, but removes nothing while a [`Hold`] on a lower
+//! revision exists. Reads that begin later hold higher revisions, so they never delay it.
 //!
-//! A [`Pin`] is a hold and a place in the history. That place may be in the middle of a transaction.
+//! A [`Pin`] combines a hold with a point in the history, which may be in the middle of a transaction.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,35 +14,36 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use parking_lot::Mutex;
 
 use crate::error::Result;
-use crate::index::{KeyRange, Place};
+use crate::index::{HistoryPoint, KeyRange};
 use crate::listing::{self, Listing, RangeSize};
 use crate::parts::StoreParts;
 use crate::read::{self, RangeOptions, RangeResult, View};
 use crate::revision::Revision;
 
-/// The holds of a store.
+/// The revisions that readers are using, and that compaction must therefore not remove yet.
 #[derive(Debug, Default)]
 pub(crate) struct Holds {
-    /// The number of holds on each revision.
+    /// For each revision in use, the number of readers that hold it.
     counts: Mutex<BTreeMap<i64, usize>>,
-    /// The revision of the last compaction that has begun. It changes under the lock.
+    /// The revision of the last compaction that has begun removing. Written only while `counts` is locked.
     floor: AtomicI64,
 }
 
 impl Holds {
-    /// Holds `revision`. The caller must check afterwards that it is not compacted.
+    /// Keeps `revision` from being removed. The caller must check afterwards that it was not already
+    /// compacted.
     pub(crate) fn hold(self: &Arc<Self>, revision: i64) -> Hold {
         *self.counts.lock().entry(revision).or_default() += 1;
-        let holds = Arc::clone(self);
-        Hold(Arc::new(Held { holds, revision }))
+        Hold(Arc::new(Held { holds: Arc::clone(self), revision }))
     }
 
-    /// Returns true if a compaction at `revision` must wait.
+    /// Returns true if a reader holds a revision below `revision`, so that a compaction there must wait.
     pub(crate) fn has_below(&self, revision: i64) -> bool {
         self.counts.lock().range(..revision).next().is_some()
     }
 
-    /// Lets a compaction at `revision` begin. Returns false if it must wait.
+    /// Lets a compaction at `revision` begin, unless a reader holds an older revision. Returns false if it
+    /// must wait.
     pub(crate) fn admit_compaction(&self, revision: i64) -> bool {
         let counts = self.counts.lock();
         let is_free = counts.range(..revision).next().is_none();
@@ -51,18 +53,17 @@ impl Holds {
         is_free
     }
 
-    /// Returns the revision below which a hold has come too late.
+    /// Returns the revision of the last compaction that has begun removing. A hold below it protects nothing.
     pub(crate) fn floor(&self) -> i64 {
         self.floor.load(Ordering::Relaxed)
     }
 }
 
-/// Delays the physical part of compactions above a revision while it lives.
+/// Keeps a revision's records readable: compactions above it remove nothing until this is dropped.
 #[derive(Clone)]
 pub struct Hold(Arc<Held>);
 
 impl Hold {
-    /// The revision that stays readable.
     pub fn revision(&self) -> i64 {
         self.0.revision
     }
@@ -83,70 +84,68 @@ impl Drop for Held {
     }
 }
 
-/// A state of the store that stays readable, also after a compaction. Only the installation of a snapshot
-/// can end that.
+/// A state of the store that stays readable even if it is compacted. Only installing a snapshot invalidates
+/// it.
 #[derive(Clone)]
 pub struct Pin {
     parts: Arc<StoreParts>,
-    place: Place,
+    point: HistoryPoint,
     hold: Hold,
 }
 
 impl Pin {
-    /// Pins the state before the change `before`.
+    /// Pins the state just before the change `before`.
     ///
-    /// Errors: [`Compacted`](crate::Error::Compacted) and [`FutureRevision`](crate::Error::FutureRevision)
-    /// for the revision before its transaction.
+    /// Fails if revision `before.main - 1` is compacted or does not exist yet.
     pub(crate) fn new(parts: &Arc<StoreParts>, before: Revision) -> Result<Pin> {
         let hold = parts.index.holds.hold(before.main - 1);
-        Ok(Pin { place: parts.index.place(before)?, parts: Arc::clone(parts), hold })
+        Ok(Pin { point: parts.index.point(before)?, parts: Arc::clone(parts), hold })
     }
 
-    /// The last revision that is completely a part of the state.
+    /// The last revision that the pinned state includes completely.
     pub fn revision(&self) -> i64 {
-        self.place.before.main - 1
+        self.point.before.main - 1
     }
 
     /// Reads like [`Store::range`](crate::Store::range), but ignores the revision in `options`.
     ///
-    /// Errors: faults of this member.
+    /// Fails on a storage error, or if a snapshot has replaced the pinned state.
     pub fn range(&self, key: &[u8], end: &[u8], options: &RangeOptions) -> Result<RangeResult> {
         let parts = &self.parts;
         let range = KeyRange::new(key, end);
         read::range(&parts.index, self.view(), range, options, &parts.records)
     }
 
-    /// Lists up to `limit` pairs, or all if it is 0. Reads none of them.
+    /// Lists up to `limit` key-value pairs, or all of them if `limit` is 0, without reading their values.
     ///
-    /// Errors: faults of this member.
+    /// Fails if a snapshot has replaced the pinned state.
     pub fn list(&self, key: &[u8], end: &[u8], limit: usize) -> Result<Listing> {
         let range = KeyRange::new(key, end);
         let hold = self.hold.clone();
         listing::list(&self.parts, self.view(), hold, range, limit, 0)
     }
 
-    /// Measures like [`Store::measure`](crate::Store::measure).
-    ///
-    /// Errors: faults of this member.
+    /// Like [`Store::measure`](crate::Store::measure), for the pinned state. Fails if a snapshot has replaced
+    /// it.
     pub fn measure(&self, key: &[u8], end: &[u8], options: &RangeOptions) -> Result<RangeSize> {
         let range = KeyRange::new(key, end);
         listing::measure(&self.parts.index, self.view(), range, options)
     }
 
     fn view(&self) -> View {
-        View::Pinned(self.place)
+        View::Pinned(self.point)
     }
 }
 
 impl fmt::Debug for Pin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the state before {}", self.place.before)
+        write!(f, "the state before {}", self.point.before)
     }
 }
 
 impl PartialEq for Pin {
     fn eq(&self, other: &Pin) -> bool {
-        self.place.before == other.place.before
+        self.point.before == other.point.before
     }
 }
 

@@ -1,8 +1,8 @@
 //! Reads ranges of keys at a revision.
 //!
-//! The index returns the revisions, and the records are read after its lock is released. A
-//! compaction may remove one of them in between. The range is then read again. Either the compacted
-//! revision is then above the requested one, or there is a newer state to return.
+//! The index returns the revisions, and the records are read after the index lock is released. If a
+//! compaction removes one of them in between, the range is read again. The retry either fails because the
+//! requested revision is compacted, or returns a newer state.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kvd_api::pb::mvccpb::KeyValue;
@@ -11,46 +11,43 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 
 use crate::error::{Error, Result};
 use crate::index::key_index::KeyState;
-use crate::index::{Index, KeyRange, Place, RevisionFilter, VisitLimits, Visited};
+use crate::index::{HistoryPoint, Index, KeyRange, RevisionFilter, VisitLimits, Visited};
 use crate::revision::Revision;
 use crate::storage::records::Records;
 
-/// Number of tries to read a range if compaction removes records at the same time.
+/// Number of attempts to read a range while compaction is removing its records.
 const ATTEMPTS: usize = 8;
-/// Number of tries to visit the current state if compactions overtake the visit. The last one holds
-/// the lock of the index all the time.
+/// Number of attempts to scan the index at the current revision if compactions keep passing that revision.
+/// The last attempt holds the index lock throughout, so it cannot fail.
 const VISITS: usize = 4;
 
-/// Maximum number of pairs of a range that are added to the value cache. More would evict what is read
-/// often.
+/// A range with more key-value pairs than this bypasses the value cache, so that it cannot evict hot entries.
 const CACHED_MAX: usize = 64;
 
-/// Options for reading a range of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RangeOptions {
     /// The revision to read at. 0 or less means the current one.
     pub revision: i64,
-    /// Maximum number of returned pairs. 0 means no limit.
+    /// Maximum number of returned key-value pairs. 0 means no limit.
     pub limit: usize,
-    /// Returns only the number of pairs.
+    /// Returns only the number of key-value pairs.
     pub count_only: bool,
-    /// Returns pairs without values. This reads only the index, except for the leases of pairs that
+    /// Returns key-value pairs without values. This reads only the index, except for the leases of pairs that
     /// have changed since the revision.
     pub keys_only: bool,
-    /// Number of keys after which counting stops, once the limit is reached. 0 counts all keys. It
-    /// limits the work for a truncated range. If [`RangeResult::count`] is at least this number, it
-    /// is a lower bound.
+    /// Stops counting after this many keys once `limit` is reached, which bounds the work for a truncated
+    /// range. 0 counts all keys. If [`RangeResult::count`] reaches this number, it is only a lower bound.
     pub count_max: usize,
-    /// Maximum size of all pairs, in bytes. A longer range is not read, and fails with
+    /// Maximum size of all key-value pairs, in bytes. A longer range is not read, and fails with
     /// [`Error::TooLong`]. Zero means no maximum.
     pub bytes_max: usize,
-    /// The pairs that are read. The others count for the limit and for [`RangeResult::count`]. A
-    /// transaction that writes ignores it.
+    /// Selects the key-value pairs to return. The others still count towards `limit` and
+    /// [`RangeResult::count`]. It is ignored when a write transaction reads its own changes.
     pub filter: RevisionFilter,
 }
 
 impl RangeOptions {
-    pub(crate) fn most(&self) -> VisitLimits {
+    pub(crate) fn limits(&self) -> VisitLimits {
         VisitLimits {
             visited: (self.limit > 0).then_some(self.limit),
             counted: (self.count_max > 0).then_some(self.count_max),
@@ -58,7 +55,6 @@ impl RangeOptions {
     }
 }
 
-/// The result of reading a range of keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeResult {
     /// Encoded `mvccpb.KeyValue`s, in byte order of key.
@@ -69,7 +65,7 @@ pub struct RangeResult {
     pub revision: i64,
 }
 
-/// The source of a range's records.
+/// Where a range read gets its records: the store, or a transaction with its own uncommitted changes.
 pub(crate) trait Fetch {
     /// Returns the records of `revisions`, in the same order, with `None` for a compacted one.
     fn all(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>>;
@@ -84,62 +80,62 @@ impl Fetch for Records {
     }
 }
 
-/// The state of the index to read.
+/// Which version of the key index a read sees.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum View {
     /// The state at a revision. 0 or less means the current one.
     At(i64),
-    /// The current state with all of the writer's changes, which have this revision.
+    /// The newest state, including the open transaction's changes. The number is the revision to report.
     Pending(i64),
     /// The state that a [`Pin`](crate::Pin) keeps.
-    Pinned(Place),
+    Pinned(HistoryPoint),
 }
 
 impl View {
-    /// Visits the range's keys. `each` adds each key to the returned state, up to the limits in
-    /// `most`.
+    /// Folds the range's keys into a new `T` by calling `each` for every key, up to the given limits.
     pub(crate) fn visit<T: Default>(
         self,
         index: &Index,
         range: KeyRange<'_>,
-        most: VisitLimits,
+        limits: VisitLimits,
         each: impl Fn(&mut T, &[u8], KeyState, Option<i64>),
     ) -> Result<(T, Visited)> {
         let mut state = T::default();
         let at = match self {
             View::At(revision) => revision,
-            View::Pinned(place) => {
-                let visited = index.visit_pinned(range, place, most, |key, key_state, lease| {
-                    each(&mut state, key, key_state, lease)
-                })?;
+            View::Pinned(point) => {
+                let visited =
+                    index.visit_pinned(range, point, limits, |key, key_state, lease| {
+                        each(&mut state, key, key_state, lease)
+                    })?;
                 return Ok((state, visited));
             }
             View::Pending(current) => {
-                let count = index.visit_latest(range, most.visited, |key, key_state, lease| {
+                let count = index.visit_latest(range, limits.visited, |key, key_state, lease| {
                     each(&mut state, key, key_state, Some(lease))
                 });
                 return Ok((state, Visited { count, current }));
             }
         };
         for _ in 1..VISITS {
-            match index.visit(range, at, most, false, |key, key_state, lease| {
+            match index.visit(range, at, limits, false, |key, key_state, lease| {
                 each(&mut state, key, key_state, lease)
             }) {
                 Err(Error::Compacted { .. }) if at <= 0 => state = T::default(),
                 visited => return visited.map(|visited| (state, visited)),
             }
         }
-        let visited = index.visit(range, at, most, true, |key, key_state, lease| {
+        let visited = index.visit(range, at, limits, true, |key, key_state, lease| {
             each(&mut state, key, key_state, lease)
         })?;
         Ok((state, visited))
     }
 }
 
-/// Reads `range` from `records`.
+/// Reads `range`, with the revisions from `index` and their content from `records`.
 ///
-/// Errors: [`Error::Compacted`], [`Error::FutureRevision`], [`Error::TooLong`], and those of
-/// `records`.
+/// Fails with [`Error::Compacted`] or [`Error::FutureRevision`] if the revision cannot be read, with
+/// [`Error::TooLong`] if the result is too large, or on a storage error.
 pub(crate) fn range(
     index: &Index,
     view: View,
@@ -147,19 +143,22 @@ pub(crate) fn range(
     options: &RangeOptions,
     records: &impl Fetch,
 ) -> Result<RangeResult> {
-    let mut most = options.most();
+    let mut limits = options.limits();
     let range = range.filtered(&options.filter);
     if options.count_only {
-        most.visited = Some(0);
-        let ((), visited) = view.visit(index, range, most, |(), _, _, _| {})?;
-        let Visited { count, current } = visited;
-        return Ok(RangeResult { kvs: Vec::new(), count, revision: current });
+        limits.visited = Some(0);
+        let ((), visited) = view.visit(index, range, limits, |(), _, _, _| {})?;
+        return Ok(RangeResult {
+            kvs: Vec::new(),
+            count: visited.count,
+            revision: visited.current,
+        });
     }
     retry_if_compacted(|| {
         if options.keys_only {
-            keys_only(index, view, range, most, records)
+            keys_only(index, view, range, limits, records)
         } else {
-            pairs(index, view, range, most, options.bytes_max, records)
+            pairs(index, view, range, limits, options.bytes_max, records)
         }
     })
 }
@@ -174,36 +173,36 @@ pub(crate) fn retry_if_compacted<T>(mut read: impl FnMut() -> Result<Attempt<T>>
         }
     }
     let place = missing.map_or_else(String::new, |revision| format!("the record of {revision}"));
-    Err(Error::corrupt(place, "the segments do not have it, but the index does"))
+    Err(Error::corrupt(place, "it is in the index but missing from the segments"))
 }
 
-/// The result of a range, or the revision of a record that a compaction has just removed.
+/// The result of one read attempt. `Err` holds the revision of a record that was compacted during the read.
 pub(crate) type Attempt<T> = std::result::Result<T, Revision>;
 
-/// The pairs of a range, before they are read.
+/// The key-value pairs of a range as the index knows them, before their records are read.
 #[derive(Default)]
 pub(crate) struct Pairs {
     /// Their revisions, in order of key.
     pub(crate) revisions: Vec<Revision>,
-    /// The length of each encoded pair.
+    /// The length of each encoded key-value pair.
     pub(crate) lengths: Vec<u32>,
 }
 
 impl Pairs {
-    /// Total size of the encoded pairs.
+    /// Total size of the encoded key-value pairs.
     pub(crate) fn bytes(&self) -> u64 {
         self.lengths.iter().map(|length| u64::from(*length)).sum()
     }
 }
 
-/// Returns the revisions of the pairs in `range`.
+/// Returns the revisions of the key-value pairs in `range`.
 pub(crate) fn revisions(
     index: &Index,
     view: View,
     range: KeyRange<'_>,
-    most: VisitLimits,
+    limits: VisitLimits,
 ) -> Result<(Pairs, Visited)> {
-    view.visit(index, range, most, |pairs: &mut Pairs, _, key_state, _| {
+    view.visit(index, range, limits, |pairs: &mut Pairs, _, key_state, _| {
         pairs.revisions.push(key_state.modified);
         pairs.lengths.push(key_state.length);
     })
@@ -213,24 +212,24 @@ fn pairs(
     index: &Index,
     view: View,
     range: KeyRange<'_>,
-    most: VisitLimits,
+    limits: VisitLimits,
     bytes_max: usize,
     records: &impl Fetch,
 ) -> Result<Attempt<RangeResult>> {
-    let (pairs, visited) = revisions(index, view, range, most)?;
+    let (pairs, visited) = revisions(index, view, range, limits)?;
     if bytes_max > 0 && pairs.bytes() > bytes_max as u64 {
         return Err(Error::TooLong);
     }
     fetch(pairs, visited, records)
 }
 
-/// Reads the pairs from `records`.
+/// Reads the key-value pairs from `records`.
 pub(crate) fn fetch(
     Pairs { revisions, .. }: Pairs,
     Visited { count, current }: Visited,
     records: &impl Fetch,
 ) -> Result<Attempt<RangeResult>> {
-    // Collecting reuses the memory of the records' vector.
+    // `collect` reuses the allocation of the vector of records.
     let encoded_pairs = records.all(&revisions)?.into_iter().zip(revisions);
     let kvs: Attempt<_> = encoded_pairs.map(|(kv, at)| kv.ok_or(at)).collect();
     Ok(kvs.map(|kvs| RangeResult { kvs, count, revision: current }))
@@ -240,13 +239,13 @@ fn keys_only(
     index: &Index,
     view: View,
     range: KeyRange<'_>,
-    most: VisitLimits,
+    limits: VisitLimits,
     records: &impl Fetch,
 ) -> Result<Attempt<RangeResult>> {
     let ((buffer, ends), Visited { count, current }) = view.visit(
         index,
         range,
-        most,
+        limits,
         |(buffer, ends): &mut (BytesMut, Vec<_>), key, key_state, lease| {
             encode_key(key, key_state, buffer);
             encode_lease(lease.unwrap_or_default(), buffer);
@@ -275,9 +274,9 @@ fn keys_only(
     Ok(Ok(RangeResult { kvs, count, revision: current }))
 }
 
-/// Returns the leases of the pairs that were put at `revisions`.
+/// Returns the leases of the key-value pairs that were put at `revisions`.
 fn leases_at(revisions: &[Revision], records: &impl Fetch) -> Result<Attempt<Vec<i64>>> {
-    /// Number of overlapping reads. Their values are in memory together.
+    /// Number of records that are read concurrently. All their values are in memory at the same time.
     const BATCH: usize = 8;
     let mut leases = Vec::with_capacity(revisions.len());
     for batch in revisions.chunks(BATCH) {

@@ -21,20 +21,18 @@ const MARKED_LEN: usize = 18;
 const SEPARATOR: u8 = b'_';
 const TOMBSTONE: u8 = b't';
 
-/// The place of one change in the store's history.
+/// Identifies one change in the store's history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
-    /// The store-wide counter. All changes of one transaction have the same.
+    /// The store-wide counter, which all changes of one transaction share.
     pub main: i64,
-    /// The place inside the transaction, from 0.
+    /// The position of the change in its transaction, starting at 0.
     pub sub: i64,
 }
 
 impl Revision {
-    /// The highest revision.
     pub(crate) const LAST: Revision = Revision::new(i64::MAX, i64::MAX);
 
-    /// Creates the revision `main.sub`.
     pub const fn new(main: i64, sub: i64) -> Self {
         Revision { main, sub }
     }
@@ -71,7 +69,6 @@ impl fmt::Display for Revision {
 pub struct RevKey([u8; MARKED_LEN]);
 
 impl RevKey {
-    /// Encodes `revision`.
     pub fn new(revision: Revision, tombstone: bool) -> Self {
         let mut bytes = [0; MARKED_LEN];
         bytes[..8].copy_from_slice(&revision.main.to_be_bytes());
@@ -85,7 +82,7 @@ impl RevKey {
 
     /// Decodes a stored key.
     ///
-    /// Errors: [`Error::Corrupt`] if the bytes are not an encoded revision.
+    /// Fails with [`Error::Corrupt`] if the bytes are not an encoded revision.
     pub fn decode(key: &[u8]) -> Result<Self> {
         let tombstone = match key.len() {
             LEN => false,
@@ -104,19 +101,16 @@ impl RevKey {
         Error::corrupt("the records' keys", format!("{key:02x?} is not a revision"))
     }
 
-    /// The stored bytes.
     pub fn as_bytes(&self) -> &[u8] {
         if self.is_tombstone() { &self.0 } else { &self.0[..LEN] }
     }
 
-    /// The revision, without the mark.
+    /// The revision, without the tombstone marker.
     pub fn revision(&self) -> Revision {
         Revision::new(integer(&self.0[..8]), integer(&self.0[9..LEN]))
     }
 
-    /// Decodes the pair of the record with this key.
-    ///
-    /// Errors: [`Error::Corrupt`].
+    /// Decodes the content of the record with this key. Fails with [`Error::Corrupt`] if it is malformed.
     pub(crate) fn decode_pair(&self, pair: Bytes) -> Result<KeyValue> {
         KeyValue::decode(pair).map_err(|error| {
             let place = format!("the record of {}", self.revision());
@@ -124,7 +118,6 @@ impl RevKey {
         })
     }
 
-    /// Returns true if the record is a deletion.
     pub fn is_tombstone(&self) -> bool {
         self.0[LEN] == TOMBSTONE
     }

@@ -1,4 +1,4 @@
-//! The read access to a store.
+//! The read side of a store: ranges, hashes, sizes, snapshots and watch streams.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -23,14 +23,13 @@ use crate::transfer::edits::Changes;
 use crate::transfer::snapshot::SnapshotReader;
 use crate::watch::{self, Event, WatchLag, WatchStats, WatchStream};
 
-/// The shared read access to the store. Clones are handles to the same store.
+/// A read handle to the store. Clones refer to the same store.
 #[derive(Clone)]
 pub struct Store {
     open: Arc<OpenStore>,
 }
 
 impl Store {
-    /// Makes another handle.
     pub(crate) fn of(open: Arc<OpenStore>) -> Self {
         Store { open }
     }
@@ -61,12 +60,11 @@ impl Store {
         self.parts().ledger.applied()
     }
 
-    /// Reads the pairs in `[key, range_end)` in byte order of key. If `range_end` is empty, the
+    /// Reads the key-value pairs in `[key, range_end)` in byte order of key. If `range_end` is empty, the
     /// range is `key` alone. If it is a zero byte, the range has all keys from `key` on.
     ///
-    /// Errors: [`Error::Compacted`] below the compacted revision, and [`Error::FutureRevision`]
-    /// above the current one. All others are faults of this member. Source: etcd `KV.Range`,
-    /// `storage/mvcc/kvstore_txn.go`.
+    /// Fails with [`Error::Compacted`] below the compacted revision, with [`Error::FutureRevision`] above the
+    /// current one, or on a storage error. Source: etcd `KV.Range`, `storage/mvcc/kvstore_txn.go`.
     pub fn range(
         &self,
         key: &[u8],
@@ -82,7 +80,7 @@ impl Store {
     /// Reads a range of any length. A [`Listing`] of more than `whole_bytes` is not kept in memory;
     /// the caller reads it piece by piece. Call it from a thread that may block.
     ///
-    /// Errors: those of [`range`](Store::range).
+    /// Fails like [`range`](Store::range).
     pub fn list(&self, key: &[u8], range_end: &[u8], options: &ListOptions) -> Result<Listing> {
         let parts = self.parts();
         let hold = parts.index.holds.hold(self.revision_at(options.revision));
@@ -93,7 +91,7 @@ impl Store {
 
     /// Keeps the state at `revision` readable, or the current one if it is 0 or less.
     ///
-    /// Errors: [`Error::Compacted`], [`Error::FutureRevision`].
+    /// Fails if the revision is compacted or in the future.
     pub fn pin(&self, revision: i64) -> Result<Pin> {
         loop {
             let after = self.revision_at(revision).saturating_add(1);
@@ -111,8 +109,8 @@ impl Store {
         }
     }
 
-    /// Returns the work of reading a range with the revision and the limits in `options`. Returns `None` if
-    /// it visits more than `visited_max` keys. Reads only the index, and no further than that.
+    /// Estimates the cost of a range request from the index alone. Returns `None` as soon as it is clear that
+    /// the request would visit more than `visited_max` keys.
     pub fn weigh(
         &self,
         key: &[u8],
@@ -129,9 +127,9 @@ impl Store {
         (self.parts().index).weigh(range, options.revision, limit, visited_max)
     }
 
-    /// Returns the size of the pairs that a range with these `options` reads. Reads only the index.
+    /// Returns the size of the key-value pairs that a range with these `options` reads. Reads only the index.
     ///
-    /// Errors: [`Error::Compacted`], [`Error::FutureRevision`].
+    /// Fails if the revision is compacted or in the future.
     pub fn measure(
         &self,
         key: &[u8],
@@ -154,7 +152,6 @@ impl Store {
         self.parts().ledger.scan(table)
     }
 
-    /// Number of existing keys.
     pub fn keys_count(&self) -> u64 {
         self.parts().index.live().unsigned_abs()
     }
@@ -170,21 +167,19 @@ impl Store {
     /// Passes the [leased keys](Store::leased_keys) to `each`, which must not use the store.
     pub fn visit_leased_keys(&self, mut each: impl FnMut(Bytes, i64)) {
         let everything = KeyRange::new(b"", b"\0");
-        let index = &self.parts().index;
-        index.visit_latest(everything, None, |key, _, lease| {
+        self.parts().index.visit_latest(everything, None, |key, _, lease| {
             if lease != 0 {
                 each(Bytes::copy_from_slice(key), lease);
             }
         });
     }
 
-    /// Returns the hash of all pairs up to `revision`, or up to the current revision if it is 0.
-    /// For the same history it equals etcd's. If there was a compaction at `revision`, it returns
-    /// the hash of that compaction. It visits all keys but reads no values. Call it from a thread
-    /// that may block.
+    /// Returns the hash of the history up to `revision`, or up to the current revision if it is 0. It equals
+    /// etcd's hash for the same history. If a recent compaction was at `revision`, returns the hash that it
+    /// computed. Visits all keys but reads no values. Call it from a thread that may block.
     ///
-    /// Errors: [`Error::Compacted`], [`Error::FutureRevision`], and faults of this member. Source:
-    /// etcd `Maintenance.HashKV`, `storage/mvcc/hash.go`.
+    /// Fails if `revision` is compacted or in the future. Source: etcd `Maintenance.HashKV`,
+    /// `storage/mvcc/hash.go`.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv> {
         let parts = self.parts();
         match parts.hashes.get(revision) {
@@ -193,10 +188,10 @@ impl Store {
         }
     }
 
-    /// The same as [`hash_kv`](Store::hash_kv), but never returns the hash of a compaction. So another store
-    /// with the same history and compacted revision returns the same.
+    /// Like [`hash_kv`](Store::hash_kv), but always computes the hash instead of reusing a compaction's. Any
+    /// store with the same history and compacted revision therefore returns the same value.
     ///
-    /// Errors: those of [`hash_kv`](Store::hash_kv).
+    /// Fails like [`hash_kv`](Store::hash_kv).
     pub fn hash_history(&self, revision: i64) -> Result<HashKv> {
         let parts = self.parts();
         // Stops compactions from starting another batch.
@@ -222,7 +217,8 @@ impl Store {
         let mut checksum = Checksum::of_bucket();
         let last = Revision::new(revision, i64::MAX);
         parts.records.each_summary(last, |record| {
-            // `keep` lists no tombstones.
+            // At or below the compacted revision, only the records in `keep` count, and it lists no
+            // tombstones.
             let at = record.key.revision();
             if at.main > compacted || keep.seek(at) {
                 checksum = checksum.and_record(record);
@@ -243,8 +239,6 @@ impl Store {
     }
 
     /// Returns the CRC-32C of everything stored: all records, then all small tables. Reads no values.
-    ///
-    /// Errors: only faults of this member.
     pub fn hash(&self) -> Result<u32> {
         let parts = self.parts();
         let _hold = parts.records.compaction_hold();
@@ -261,11 +255,10 @@ impl Store {
         Ok(hash)
     }
 
-    /// Sets the size that the store should stay below. Near it, the space of compacted records is returned
-    /// sooner.
+    /// Sets the size that the store should stay below. The closer the store is to it, the sooner the space of
+    /// compacted records is reclaimed.
     pub fn set_quota(&self, bytes: u64) {
-        let quota = &self.parts().records.write_back.quota;
-        quota.store(bytes, Ordering::Relaxed);
+        self.parts().records.write_back.quota.store(bytes, Ordering::Relaxed);
     }
 
     /// Number of bytes on disk, including unflushed changes.
@@ -273,14 +266,12 @@ impl Store {
         self.parts().records.size()
     }
 
-    /// Number of the bytes on disk that the records of deletions take. A compaction leaves those of its own
-    /// revision.
+    /// Bytes on disk used by tombstones. A compaction keeps the tombstones of the compacted revision itself.
     pub fn tombstone_bytes(&self) -> u64 {
-        let write_back = &self.parts().records.write_back;
-        write_back.tombstone_bytes.load(Ordering::Relaxed)
+        self.parts().records.write_back.tombstone_bytes.load(Ordering::Relaxed)
     }
 
-    /// Number of bytes that the changes so far may still need on the disk.
+    /// Bytes of disk space that the changes made so far may still need before they are durable.
     pub fn waiting_bytes(&self) -> u64 {
         let records = &self.parts().records;
         records.waiting_bytes() + records.flush_room()
@@ -291,15 +282,15 @@ impl Store {
         self.parts().records.size_in_use()
     }
 
-    /// The log index up to which the log may be purged. It is that of the flush before the last
-    /// one, so that the log can replay a bad flush. It is 0 before the second flush.
+    /// The log index up to which the log may be purged. It lags one flush behind, so that the log can still
+    /// replay the last flush if that turns out to be damaged. It is 0 before the second flush.
     pub fn purgeable_index(&self) -> Arc<AtomicU64> {
         self.parts().records.purgeable_index()
     }
 
     /// Blocks until everything that was committed before is durable.
     ///
-    /// Errors: [`Error::Failed`] if the flush thread had a fault.
+    /// Fails with [`Error::Failed`] if the flush thread has stopped on an error.
     pub fn flush(&self) -> Result<()> {
         self.parts().records.flush()
     }
@@ -310,26 +301,27 @@ impl Store {
         self.parts().records.is_behind()
     }
 
-    /// Starts a snapshot of the state at the last commit. Waits for an open unit to close. The
-    /// snapshot needs limited memory. Compactions are held back until the reader is dropped.
+    /// Starts a snapshot of the state at the last commit, after waiting for the writer to commit any open
+    /// changes. The snapshot is streamed in bounded memory. Compactions remove nothing until the reader is
+    /// dropped.
     ///
-    /// Errors: only faults of this member.
+    /// Fails only on a storage error.
     pub fn snapshot(&self) -> Result<SnapshotReader> {
         Ok(SnapshotReader::new(self.content()?))
     }
 
-    /// Writes the chunks of another store's snapshot beside the current content, as that of `position`.
-    /// Rewrites wait until the result is installed or dropped.
+    /// Writes another member's snapshot to disk next to the current data, as the state at `position`. Segment
+    /// rewrites wait until the result is installed or dropped.
     ///
-    /// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] for the snapshot; faults of the disk. The store
-    /// continues to work.
+    /// Fails if the snapshot is damaged or in a newer format, or on an I/O error. The store remains usable.
     pub fn prepare(&self, snapshot: &mut dyn Read, position: Position) -> Result<Prepared> {
         self.parts().records.prepare_install(snapshot, position)
     }
 
-    /// Returns the content at the last commit, under the same conditions as [`Store::snapshot`].
+    /// Returns a reader for all records and tables as of the last commit. It waits and blocks compactions
+    /// like [`Store::snapshot`].
     ///
-    /// Errors: only faults of this member.
+    /// Fails only on a storage error.
     pub fn content(&self) -> Result<Content> {
         let parts = self.parts();
         let hold = parts.records.compaction_hold();
@@ -340,11 +332,11 @@ impl Store {
         Content::new(records, hold, installs, tables, revision, position)
     }
 
-    /// Returns the changes after a revision and a log index, up to the last commit. Compactions are held
-    /// back until the content is dropped.
+    /// Returns the records after `revision` and the table changes after log `index`, up to the last commit,
+    /// for the continuous backup. Compactions remove nothing until the result is dropped.
     ///
-    /// Errors: [`Error::Compacted`] if a compaction may have removed records after `revision`, and faults
-    /// of this member.
+    /// Fails with [`Error::Compacted`] if a compaction may have removed records after `revision`, or on a
+    /// storage error.
     pub fn changes(&self, revision: i64, index: u64) -> Result<Changes> {
         let parts = self.parts();
         let hold = parts.records.compaction_hold();
@@ -366,14 +358,13 @@ impl Store {
         Ok(Changes { content, edits, times })
     }
 
-    /// Returns true if there may be changes after a revision and a log index that a backup needs.
+    /// Returns true if there may be records after `revision` or table changes after log `index` to back up.
     pub fn has_changed(&self, revision: i64, index: u64) -> bool {
         let parts = self.parts();
         parts.index.current() > revision || parts.edits.has_after(index)
     }
 
-    /// Returns revisions after one with their times in seconds since 1970, as far as they are known. The
-    /// revisions ascend.
+    /// Returns the known `(revision, Unix time in seconds)` entries after `revision`, in ascending order.
     pub fn times_after(&self, revision: i64) -> Vec<(i64, i64)> {
         // After a restart only the tables know the times of older revisions.
         let mut times = self.revision_times();
@@ -384,27 +375,28 @@ impl Store {
         times
     }
 
-    /// Notes that a backup has everything up to a log index and a revision.
+    /// Records that the backup has uploaded everything up to log `index` and `revision`.
     pub fn note_backup(&self, index: u64, revision: i64) {
         self.parts().edits.note_backup(index, revision);
     }
 
-    /// Sets whether the backup pauses. Compactions do not wait for one that does.
+    /// Records whether the backup is paused. Compactions do not wait for a paused backup.
     pub fn set_backup_paused(&self, is_paused: bool) {
         self.parts().edits.set_paused(is_paused);
     }
 
-    /// Returns true if a compaction waits for a backup.
+    /// Returns true if a compaction is waiting for the continuous backup to upload the records that it will
+    /// remove.
     pub fn backup_is_awaited(&self) -> bool {
         let parts = self.parts();
         parts.edits.needs(parts.index.compacted()) && !parts.queue.is_idle()
     }
 
-    /// Returns the space of all compacted records now; most of it also returns by itself. Reads and writes
-    /// continue. It first waits for a requested compaction, unless a snapshot or the backup holds that back.
-    /// It needs disk space for one segment. Call it from a thread that may block.
+    /// Reclaims the disk space of all compacted records now; background rewrites would reclaim most of it
+    /// anyway. Reads and writes continue. First waits for any pending compaction, unless a reader or the
+    /// backup blocks it. Needs free disk space for one segment. Call it from a thread that may block.
     ///
-    /// Errors: faults of this member, such as a full disk. The store then continues to work.
+    /// Fails on a storage error, such as a full disk. The store remains usable.
     pub fn defragment(&self) -> Result<Defragmented> {
         let parts = self.parts();
         let compacted = parts.index.compacted();
@@ -433,7 +425,8 @@ impl Store {
         self.open_contents() > 0 || holds.floor() < revision && holds.has_below(revision)
     }
 
-    /// Returns the number of open [contents](Store::content). Each holds compactions back.
+    /// Returns the number of snapshots, backups and hashes that are reading the records and blocking
+    /// compaction.
     pub fn open_contents(&self) -> usize {
         self.parts().records.write_back.holds.load(Ordering::Acquire)
     }
@@ -441,7 +434,7 @@ impl Store {
     /// Estimates the bytes that the requested compactions have yet to remove. Visits every key, so call it
     /// from a thread that may block.
     ///
-    /// Errors: [`Error::Compacted`] if another compaction comes at the same moment.
+    /// Fails with [`Error::Compacted`] if another compaction comes at the same moment.
     pub fn compactable_bytes(&self) -> Result<u64> {
         let pin = self.pin(self.compacted_revision())?;
         let kept = pin.measure(&[0], &[0], &RangeOptions::default())?.bytes;
@@ -451,8 +444,8 @@ impl Store {
         Ok(stored.saturating_sub(kept))
     }
 
-    /// Estimates the memory of the index in bytes: of the existing keys, and of the deleted ones. Visits
-    /// every key, so call it from a thread that may block.
+    /// Estimates the bytes of memory that the index uses for existing keys and for deleted keys, in that
+    /// order. Visits every key, so call it from a thread that may block.
     pub fn index_bytes(&self) -> (u64, u64) {
         let slots = self.parts().records.write_back.segments().memory_bytes();
         let (existing, deleted) = self.parts().index.memory_bytes();
@@ -465,28 +458,25 @@ impl Store {
         scheduled > self.table_get(Table::Meta, crate::jobs::FINISHED)
     }
 
-    /// Creates an empty set of watchers for a client. It does not keep the store open.
+    /// Opens a watch stream for one client, initially without watchers. The stream does not keep the store
+    /// open.
     pub fn watch_stream(&self) -> WatchStream {
         WatchStream::new(self.open.parts.clone())
     }
 
-    /// Returns `event` as `mvccpb.Event` with the previous pair, unless there was none or it is
-    /// compacted.
-    pub fn event_with_prev(&self, event: &Event) -> Bytes {
-        let encoded = watch::encode_with_prev(self.parts(), event, 0);
-        encoded.unwrap_or_else(|_| event.encoded())
-    }
-
-    /// The same as [`event_with_prev`](Store::event_with_prev), for a pair of at most `bytes_max` bytes.
+    /// Encodes `event` as `mvccpb.Event`, including the key's previous value unless there was none or it has
+    /// been compacted.
     ///
-    /// Errors: [`Error::TooLong`], and faults of this member.
+    /// Fails with [`Error::TooLong`] if the previous key-value pair exceeds `bytes_max` bytes, or on a
+    /// storage error.
     pub fn event_with_short_prev(&self, event: &Event, bytes_max: usize) -> Result<Bytes> {
         watch::encode_with_prev(self.parts(), event, bytes_max.max(1))
     }
 
-    /// Loads the previous pairs of the first `events` into the value cache, up to `bytes_max` bytes. Blocks.
+    /// Loads the values that the first `events` replaced into the value cache, up to `bytes_max` bytes in
+    /// total. Blocks on the disk.
     ///
-    /// Errors: faults of this member.
+    /// Fails only on a storage error.
     pub fn cache_previous_pairs(&self, events: &[Arc<Event>], bytes_max: usize) -> Result<()> {
         let parts = self.parts();
         let mut bytes = 0;
@@ -502,37 +492,37 @@ impl Store {
         Ok(())
     }
 
-    /// Lists the previous pair of each event, without reading it. The events must be in order.
+    /// Lists the key-value pair that each event replaced, without reading it. The events must be in revision
+    /// order.
     pub fn previous_pairs(&self, events: &[Arc<Event>]) -> LongRange {
         listing::previous(self.parts(), events)
     }
 
-    /// Number of watchers that a write may have to serve.
+    /// Number of watchers that have caught up, and so get their events directly from the writer.
     pub fn synced_watchers(&self) -> usize {
         self.parts().hub.synced_count()
     }
 
-    /// Returns counts of watchers and waiting events. Checks the queue of every client.
+    /// Returns the numbers of streams, watchers and queued events. Scans every client's queue.
     pub fn watch_stats(&self) -> WatchStats {
         self.parts().hub.stats()
     }
 
-    /// Number of open watch streams.
     pub fn watch_streams(&self) -> i64 {
         self.parts().hub.streams()
     }
 
-    /// Returns the lag of the watchers' clients. Checks the queue of every client.
+    /// Returns how many revisions the watch clients are behind. Scans every client's queue.
     pub fn watch_lag(&self) -> WatchLag {
         self.parts().hub.lag()
     }
 
-    /// Ends all watch streams, and any that are opened later. Everything else continues to work.
+    /// Closes all watch streams, including any that are opened later. The rest of the store keeps working.
     pub fn stop_watches(&self) {
         self.parts().hub.stop();
     }
 
-    /// The fault of a background thread, if any. Nothing is written after it, so the member must
+    /// The fatal error of a background thread, if any. The store writes nothing after it, so the member must
     /// stop.
     pub fn failure(&self) -> Option<String> {
         self.parts().records.failure().or_else(|| self.parts().queue.failure())

@@ -1,19 +1,18 @@
-//! The times of revisions.
+//! Records when revisions were written.
 //!
 //! ```text
 //! Table::Meta   "time" revision (8) ─► seconds since 1970 (8)
 //! ```
 //!
-//! An entry says when its revision was written. There is one for every second of the clock with writes, so
-//! the revisions up to the next entry are of the same second. After a day, only one entry of each [`STEP`] is
-//! kept, because the table is in memory. Members whose entries differ after an upgrade agree again from
-//! the next second on.
+//! There is one entry for each second in which there were writes, and it also applies to the following
+//! revisions, up to the next entry. After a day, only one entry per [`STEP`] is kept, because the table is in
+//! memory. Members whose entries differ after an upgrade agree again from the next second on.
 //!
-//! Times only grow: a clock that goes back has no effect until it has caught up. Compaction removes entries
-//! with their revisions.
+//! Times never decrease: a clock that is set back is ignored until it has caught up. Compaction removes
+//! entries with their revisions.
 //!
-//! The times are in the small tables, so that they are replicated, stored and sent in snapshots like
-//! those. Older releases and etcd ignore them.
+//! The times are in a small table, so they are replicated, stored and included in snapshots. Older releases
+//! and etcd ignore them.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -21,9 +20,9 @@ use crate::backend::schema::Table;
 use crate::store::Store;
 use crate::write::Writer;
 
-/// Length of the steps in seconds. A step that is older than [`EXACT`] has one entry at most.
+/// The resolution, in seconds, of revision times that are older than [`EXACT`].
 pub const STEP: i64 = 10;
-/// Age in seconds up to which each second keeps its entry.
+/// Revision times younger than this many seconds keep a resolution of one second.
 const EXACT: i64 = 24 * HOUR;
 const HOUR: i64 = 3600;
 const PREFIX: &[u8] = b"time";
@@ -42,8 +41,8 @@ fn decode((key, value): &(Bytes, Bytes)) -> Option<(i64, i64)> {
 }
 
 impl Writer {
-    /// Notes that the current revision was written at this time, in seconds since 1970. Does nothing if
-    /// the last noted time is the same, or later.
+    /// Records that the current revision was written at the Unix time `seconds`. Does nothing unless that is
+    /// later than the last recorded time.
     pub fn note_time(&mut self, seconds: i64) {
         let current = self.store().current_revision();
         let last = self.store().table_last(Table::Meta, PREFIX).as_ref().and_then(decode);
@@ -56,7 +55,7 @@ impl Writer {
         }
     }
 
-    /// Removes the entries before a time that are not the first of their step.
+    /// Keeps only the first entry of each [`STEP`] among those older than the Unix time `before`.
     fn thin_times(&mut self, before: i64) {
         for pair in self.store().revision_times().windows(2) {
             let (_, earlier) = pair[0];
@@ -67,10 +66,10 @@ impl Writer {
         }
     }
 
-    /// Removes the times that no revision after a compaction needs.
+    /// Removes the times of the revisions that a compaction at `revision` discards.
     pub(crate) fn compact_times(&mut self, revision: i64) {
         let times = self.store().revision_times();
-        // The newest one at or below the compacted revision tells the age of what is left.
+        // Keep the newest entry at or below the compacted revision: it dates the oldest remaining revisions.
         let gone = times.partition_point(|(noted, _)| *noted <= revision).saturating_sub(1);
         for (noted, _) in &times[..gone] {
             self.table_delete(Table::Meta, &key(*noted));
@@ -79,7 +78,7 @@ impl Writer {
 }
 
 impl Store {
-    /// Returns revisions with the time when they were written, in seconds since 1970. Both ascend.
+    /// Returns the recorded `(revision, Unix time in seconds)` entries. Both numbers ascend.
     pub fn revision_times(&self) -> Vec<(i64, i64)> {
         self.table_scan(Table::Meta).iter().filter_map(decode).collect()
     }

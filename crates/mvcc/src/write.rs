@@ -1,4 +1,4 @@
-//! The writer and its transactions. There is only one writer.
+//! The store's single writer, and its transactions.
 
 mod delete;
 
@@ -26,7 +26,7 @@ use crate::storage::records::Prepared;
 use crate::storage::records::TableChange;
 use crate::store::Store;
 
-/// Data of the pair that a put has replaced, without its key and value.
+/// The metadata of the key-value pair that a put replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrevKv {
     /// The revision that created the key.
@@ -35,11 +35,11 @@ pub struct PrevKv {
     pub mod_revision: i64,
     /// Number of changes since the key was created.
     pub version: i64,
-    /// Its lease, or 0 if it had none.
+    /// The ID of the key's lease, or 0 if it had none.
     pub lease: i64,
 }
 
-/// The only way to change the store.
+/// The only handle that can change the store. There is exactly one per store.
 pub struct Writer {
     store: Arc<OpenStore>,
     /// True if there was a change since the last commit.
@@ -53,7 +53,6 @@ impl Writer {
         Writer { store, open: false, jobs: Vec::new() }
     }
 
-    /// Returns the read side.
     pub fn store(&self) -> Store {
         Store::of(self.store.clone())
     }
@@ -71,8 +70,8 @@ impl Writer {
         }
     }
 
-    /// Sets `key` in a small table. Readers see it at once. It becomes durable with the unit's
-    /// flush.
+    /// Sets `key` in a small table. Readers see the change at once, and it becomes durable with the flush
+    /// after the next commit.
     pub fn table_put(&mut self, table: Table, key: Bytes, value: Bytes) {
         self.open_unit();
         let parts = &self.store.parts;
@@ -91,12 +90,11 @@ impl Writer {
         parts.records.stage(Vec::new(), vec![TableChange { table, key, value: None }]);
     }
 
-    /// Compacts at `revision`: reads below it fail from now on. The next [`Self::commit`] makes the
-    /// compaction part of a unit. After that, records that are not visible any more are removed in
-    /// the background; see [`crate::Store::wait_compacted`].
+    /// Compacts at `revision`, so that reads below it fail from now on. After the next [`Self::commit`], the
+    /// obsolete records are removed in the background; see [`crate::Store::wait_compacted`].
     ///
-    /// Errors: [`Error::Compacted`] unless `revision` is above the compacted revision, and
-    /// [`Error::FutureRevision`] above the current one. Source: etcd `KV.Compact`.
+    /// Fails with [`Error::Compacted`] if `revision` is already compacted, and with [`Error::FutureRevision`]
+    /// if it is above the current revision. Source: etcd `KV.Compact`.
     pub fn compact(&mut self, revision: i64) -> Result<()> {
         let previous = self.store.parts.index.begin_compaction(revision)?;
         self.schedule(revision, previous);
@@ -114,57 +112,57 @@ impl Writer {
         self.jobs.push(Job { revision, previous, previous_finished });
     }
 
-    /// Notes the time of a command in seconds since 1970, for a [backup](crate::Store::changes).
+    /// Records the Unix time of the command being applied, which dates its revision in a
+    /// [backup](crate::Store::changes).
     pub fn tell_time(&mut self, seconds: i64) {
         self.store.parts.edits.tell_time(seconds);
     }
 
-    /// Ends the command at a log index, so that its changes of small tables get the current revision for a
-    /// [backup](crate::Store::changes).
+    /// Marks the end of the command at log `index`. Its table changes are tagged with the current revision,
+    /// so that a [backup](crate::Store::changes) can restore the tables as of any revision.
     pub fn end_command(&mut self, index: u64) {
         let parts = &self.store.parts;
         parts.edits.end_command(index, parts.index.current());
     }
 
-    /// Closes the unit. It has all changes since the last call, and ends at `position` in the log.
-    /// A crash keeps all of it or nothing. It is not durable on return, because the flush thread
-    /// writes it later; see [`crate::Store::flush`].
+    /// Closes the flush unit, which contains all changes since the last call and ends at `position` in the
+    /// log. A crash keeps all of those changes or none. They are not yet durable on return, because the flush
+    /// thread writes them later; see [`crate::Store::flush`].
     pub fn commit(&mut self, position: Position) {
         let parts = &self.store.parts;
         parts.edits.end_command(position.index, parts.index.current());
         parts.records.commit(position.clone());
         parts.ledger.close_unit(position);
         self.open = false;
-        // Most units have no jobs, and the compaction thread can sleep.
+        // Most commits schedule no compaction, so avoid waking the compaction thread.
         if !self.jobs.is_empty() {
             parts.queue.extend(self.jobs.drain(..));
         }
     }
 
-    /// Replaces the whole content by that of a snapshot file for `position`. The file is checked
-    /// first. On return the new content is durable, and all clones of the store use it. A crash
-    /// leaves either the old content or the new.
+    /// Verifies a snapshot file and replaces all data with it, as the state at `position`. On return the new
+    /// data is durable and visible through every handle. A crash leaves either the old data or the new.
     ///
-    /// Errors: [`Error::Corrupt`] or [`Error::NewerFormat`] for the file; nothing is changed then.
-    /// [`Error::Io`], [`Error::Engine`].
+    /// Fails without changing anything if the file is damaged or in a newer format. Also fails on a storage
+    /// error.
     pub fn install(&mut self, snapshot: &Path, position: Position) -> Result<()> {
         let mut file = File::open(snapshot).map_err(|error| Error::io(snapshot, error))?;
         self.switch_to(self.store().prepare(&mut file, position)?)
     }
 
-    /// The same as [`install`](Writer::install), for a snapshot that [`Store::prepare`] has written.
+    /// Like [`install`](Writer::install), for a snapshot that [`Store::prepare`] has written.
     ///
-    /// Errors: faults of this member.
+    /// Fails only on a storage error.
     pub fn switch_to(&mut self, prepared: Prepared) -> Result<()> {
         let parts = &self.store.parts;
         self.jobs.clear();
         parts.queue.interrupt();
-        // Readers wait from here on, until the whole new content is visible.
+        // Block readers from here on, until all of the new data is visible.
         let _gate = parts.keep_gate.lock();
         let mut guard = parts.index.lock();
-        parts.marks.clear();
+        parts.recent_digests.clear();
         let recovered = parts.records.finish_install(prepared)?;
-        // Freed first, because there may be no memory for two indexes.
+        // Free the old index first, because two indexes may not fit into memory.
         *guard = IndexContent::default();
         let write_back = &parts.records.write_back;
         let mut state = write_back.report_damage(build_index(&write_back.segments()))?;
@@ -180,7 +178,7 @@ impl Writer {
         if let Some(job) = unfinished {
             compaction::resume(parts, job)?;
         }
-        parts.mark(index);
+        parts.remember_digest(index);
         Ok(())
     }
 
@@ -196,7 +194,7 @@ impl Writer {
     }
 }
 
-/// A transaction that changes pairs. Its reads see its own changes. Other readers see them only
+/// A transaction that puts and deletes keys. Its reads see its own changes, but other readers see them only
 /// after [`WriteTxn::end`].
 ///
 /// A transaction cannot be rolled back. Dropping it also ends it.
@@ -205,9 +203,9 @@ pub struct WriteTxn<'a> {
     main: i64,
     /// Number of changes that a large deletion has already passed to the store.
     staged: usize,
-    /// The changes after those, in order of their `sub` revisions.
+    /// The changes that have not been passed to the store, in order of their `sub` revisions.
     records: Vec<(RevKey, Bytes)>,
-    /// The memory of the tombstones among them.
+    /// Bytes of memory used by the tombstones in `records`.
     tombstone_bytes: usize,
     lease_changes: Vec<LeaseChange>,
 }
@@ -216,7 +214,7 @@ impl WriteTxn<'_> {
     /// Reads like [`crate::Store::range`]. If `options.revision` is 0 or less, the result includes
     /// this transaction's changes.
     ///
-    /// Errors: [`Error::Compacted`], [`Error::FutureRevision`], and faults of this member.
+    /// Fails if the revision is compacted or in the future, or on a storage error.
     pub fn range(
         &self,
         key: &[u8],
@@ -235,10 +233,10 @@ impl WriteTxn<'_> {
         Ok(result)
     }
 
-    /// Keeps the state readable that [`Self::range`] would read at `revision`. Read it only after the end of
-    /// the transaction.
+    /// Pins the state that [`Self::range`] would read at `revision`. Read from the pin only after the
+    /// transaction has ended.
     ///
-    /// Errors: [`Error::Compacted`], [`Error::FutureRevision`].
+    /// Fails if the revision is compacted or in the future.
     pub fn pin(&self, revision: i64) -> Result<Pin> {
         let before = if revision <= 0 || revision == self.current() {
             self.next()
@@ -248,9 +246,9 @@ impl WriteTxn<'_> {
         Pin::new(&self.writer.store.parts, before)
     }
 
-    /// Returns the current pair, including this transaction's changes.
+    /// Returns the current key-value pair of `key`, including this transaction's changes.
     ///
-    /// Errors: only faults of this member.
+    /// Fails only on a storage error.
     pub fn get(&self, key: &[u8]) -> Result<Option<KeyValue>> {
         let index = &self.writer.store.parts.index;
         let Some((key_state, _)) = index.latest(key) else {
@@ -259,21 +257,21 @@ impl WriteTxn<'_> {
         let revision = key_state.modified;
         let Some(record) = self.fetch(revision)? else {
             let place = format!("the record of {revision}");
-            return Err(Error::corrupt(place, "the segments do not have it, but the index does"));
+            return Err(Error::corrupt(place, "it is in the index but missing from the segments"));
         };
         KeyValue::decode(record)
             .map(Some)
             .map_err(|error| Error::corrupt(format!("the record of {revision}"), error.to_string()))
     }
 
-    /// Returns the data of `key`'s current pair without its value, or `None` if the key does not
-    /// exist. This is faster than [`Self::get`].
+    /// Returns the revisions, version and lease of `key`, or `None` if it does not exist. Reads only the
+    /// index, so it is faster than [`Self::get`].
     pub fn head(&self, key: &[u8]) -> Option<PrevKv> {
         self.writer.store.parts.index.latest(key).map(prev_kv)
     }
 
-    /// Sets `key`. Returns the data of the replaced pair. To get its value, call [`Self::get`]
-    /// before. `lease` is stored as it is, and 0 means none.
+    /// Sets `key`, and returns the metadata of the key-value pair that it replaces. To get the old value,
+    /// call [`Self::get`] first. `lease` is not validated, and 0 means no lease.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Result<Option<PrevKv>> {
         let revision = self.next();
         let mut record = KeyValue {
@@ -290,7 +288,7 @@ impl WriteTxn<'_> {
                 record.create_revision = previous.created;
                 record.version = previous.version + 1;
             }
-            // A record is never longer than a message of the log.
+            // A record is no larger than the log entry that carried it, so its length always fits.
             u32::try_from(record.encoded_len()).unwrap_or(u32::MAX)
         });
         if let Some((previous, _)) = &previous {
@@ -305,10 +303,14 @@ impl WriteTxn<'_> {
         Ok(previous)
     }
 
-    /// Returns the deleted keys that had a lease, with the lease, in order of deletion.
+    /// Returns the keys that this transaction has detached from a lease without attaching them to another,
+    /// each with its former lease, in order.
     pub fn detached(&self) -> Vec<(Bytes, i64)> {
-        let detached = self.lease_changes.iter().filter(|change| change.to == 0);
-        detached.map(|change| (change.key.clone(), change.from)).collect()
+        self.lease_changes
+            .iter()
+            .filter(|change| change.to == 0)
+            .map(|change| (change.key.clone(), change.from))
+            .collect()
     }
 
     /// Returns the keys whose lease this transaction has changed, in the order of the changes.
@@ -316,7 +318,6 @@ impl WriteTxn<'_> {
         &self.lease_changes
     }
 
-    /// Returns true if the transaction has changes.
     pub fn changed(&self) -> bool {
         self.next().sub > 0
     }
@@ -338,12 +339,12 @@ impl WriteTxn<'_> {
             self.writer.open_unit();
             let parts = &self.writer.store.parts;
             let records = std::mem::take(&mut self.records);
-            // Makes the call that follows from `drop` do nothing.
+            // `drop` calls `publish` again, and must find no changes.
             self.staged = 0;
-            let watched = parts.hub.is_listened_to().then(|| records.clone());
+            let for_watchers = parts.hub.has_synced_watchers().then(|| records.clone());
             parts.records.stage(records, Vec::new());
             parts.index.publish(self.main);
-            parts.hub.publish(self.main, watched);
+            parts.hub.publish(self.main, for_watchers);
         }
         current
     }
@@ -364,13 +365,13 @@ impl WriteTxn<'_> {
         }
     }
 
-    /// Returns a record that only this transaction has.
+    /// Returns the record at `revision` if this transaction wrote it and has not yet passed it to the store.
     fn unstaged(&self, revision: Revision) -> Option<Bytes> {
         if revision.main != self.main {
             return None;
         }
-        let place = usize::try_from(revision.sub).ok()?;
-        let (_, record) = self.records.get(place.checked_sub(self.staged)?)?;
+        let sub = usize::try_from(revision.sub).ok()?;
+        let (_, record) = self.records.get(sub.checked_sub(self.staged)?)?;
         Some(record.clone())
     }
 }

@@ -1,8 +1,9 @@
 //! Wraps an engine whose files may be damaged.
 //!
-//! Engines trust their pages. A damaged one makes them panic, or return keys in any order. Both become
-//! [`Error::Corrupt`] here. After a panic or damage the engine's state is unknown, so later calls are
-//! refused. It is never closed, which would write, and may hang.
+//! Engines trust their pages, so a damaged page can make them panic or return keys out of order. This wrapper
+//! turns both into [`Error::Corrupt`]. After a panic or reported damage, the engine's state is unknown, so
+//! later calls are refused. The engine is then never closed, because closing writes to the files and may
+//! hang.
 
 use std::any::Any;
 use std::mem;
@@ -16,22 +17,19 @@ use crate::error::{Error, Result};
 
 const PLACE: &str = "the engine's files";
 
-/// A [`Backend`] that never panics, and whose scans ascend.
+/// Wraps a [`Backend`] to turn its panics and out-of-order scans into errors.
 pub(super) struct Guarded {
     /// `None` only while this is dropped.
     engine: Option<Box<dyn Backend>>,
-    /// The place and the kind of the first damage that the engine has met.
+    /// The location and description of the first damage that the engine reported.
     damage: OnceLock<(String, String)>,
 }
 
 impl Guarded {
-    /// Opens an engine.
     pub(super) fn open(open: impl FnOnce() -> Result<Box<dyn Backend>>) -> Result<Guarded> {
-        let opened = catch_unwind(AssertUnwindSafe(open));
-        Ok(Guarded {
-            engine: Some(opened.map_err(|panic| panicked(panic_text(&*panic)))??),
-            damage: OnceLock::new(),
-        })
+        let engine = catch_unwind(AssertUnwindSafe(open))
+            .map_err(|panic| panicked(panic_text(&*panic)))??;
+        Ok(Guarded { engine: Some(engine), damage: OnceLock::new() })
     }
 
     fn call<T>(&self, call: impl FnOnce(&dyn Backend) -> Result<T>) -> Result<T> {
@@ -109,12 +107,10 @@ impl Drop for Guarded {
     }
 }
 
-/// Returns the error for a panic of an engine.
 pub(super) fn panicked(message: &str) -> Error {
     Error::corrupt(PLACE, format!("the engine panicked: {message}"))
 }
 
-/// Returns the message of a panic.
 pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
     formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")

@@ -1,4 +1,4 @@
-//! Opens a copy of an engine, because engines write to the files that they open.
+//! Opens an in-memory copy of an engine for read-only use, because engines write to any files that they open.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::options::{EngineKind, Options};
 use crate::storage::directory::{create_dir, engine_files, io_at};
 
-/// The files of an engine, by their relative paths. They hold no records, so they fit into memory.
+/// A copy of an engine's files, by relative path. They contain no records, so they fit into memory.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Image(Vec<(PathBuf, Vec<u8>)>);
 
@@ -36,7 +36,7 @@ impl Image {
         Ok(Image(files))
     }
 
-    /// Returns the engine that these files are named after.
+    /// Infers the kind of engine from the file names.
     pub(crate) fn engine(&self) -> EngineKind {
         if self.0.iter().any(|(name, _)| name == Path::new(FILE)) {
             EngineKind::Redb
@@ -64,7 +64,8 @@ impl Image {
         Ok(Box::new(engine))
     }
 
-    /// sled works only on files.
+    /// sled cannot open data in memory, so this opens a temporary copy and loads its entries into a
+    /// [`Memory`].
     fn open_through_files(&self, options: &Options) -> Result<Box<dyn Backend>> {
         let folder = tempfile::tempdir().map_err(io_at(&std::env::temp_dir()))?;
         let dir = folder.path().join("engine");

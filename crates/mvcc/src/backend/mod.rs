@@ -35,36 +35,35 @@ pub trait Backend: Send + Sync {
     /// opened after a crash. The batch is durable after the next [`flush`](Backend::flush). A crash
     /// loses a suffix of the batches.
     ///
-    /// Errors: [`Error::Engine`], also if the disk is full.
+    /// Fails with [`Error::Engine`] on any I/O error, including a full disk.
     fn write(&self, batch: &Batch) -> Result<()>;
 
     /// Blocks until all earlier batches would survive a power cut.
     fn flush(&self) -> Result<()>;
 
-    /// Returns the value of `key`.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
     /// Passes the values of `keys` to `each`, with the position of their key. The keys must ascend.
     /// Omits missing ones. Engines can read neighbours together.
     fn get_each(&self, keys: &[Bytes], each: &mut dyn FnMut(usize, &[u8])) -> Result<()> {
-        for (place, key) in keys.iter().enumerate() {
+        for (position, key) in keys.iter().enumerate() {
             if let Some(value) = self.get(key)? {
-                each(place, &value);
+                each(position, &value);
             }
         }
         Ok(())
     }
 
-    /// Returns a page of the pairs with `from <= key < to`, in byte order. The page is not a
-    /// snapshot: a batch that is written at the same time may be included in part. Only an empty
-    /// page means the end, not a short one.
+    /// Returns a page of the entries with `from <= key < to`, in byte order. The page is not a snapshot: a
+    /// batch that is written at the same time may be included in part. Only an empty page means the end, not
+    /// a short one.
     fn scan(&self, from: &[u8], to: &[u8], page: Page) -> Result<Vec<(Bytes, Bytes)>>;
 
-    /// Returns the bytes used on disk. Engines make their files longer than their content. Holes in
-    /// the files do not count.
+    /// Returns the bytes that the engine's files occupy on disk. The files may be sparse, and holes do not
+    /// count.
     fn size(&self) -> Result<u64>;
 
-    /// Returns the engine's own overhead in bytes, if it is significant.
+    /// Returns the bytes on disk that the engine uses even when it is empty, if that is significant.
     fn overhead(&self) -> u64 {
         0
     }
@@ -81,8 +80,8 @@ pub trait Backend: Send + Sync {
         Ok(())
     }
 
-    /// Flushes, closes the files and opens them again, so that later reads get nothing from the engine's
-    /// cache. Readers wait. No other thread may write meanwhile.
+    /// Flushes, closes and reopens the files, which empties the engine's cache. Readers wait during the call,
+    /// and no other thread may write.
     fn reopen(&self) -> Result<()> {
         Ok(())
     }
@@ -91,52 +90,48 @@ pub trait Backend: Send + Sync {
     fn close(&self) -> Result<()>;
 }
 
-/// Limits for a page of a scan. The page has at least one pair, if there is any.
+/// Limits for one page of a scan. A page always includes at least one entry, if any remain.
 #[derive(Clone, Copy, Debug)]
 pub struct Page {
-    /// Maximum number of pairs.
+    /// Maximum number of entries.
     pub pairs: usize,
-    /// Bytes of values after which the page ends.
+    /// The page ends once its values total this many bytes.
     pub bytes: usize,
 }
 
 impl Page {
-    /// The page of a long scan.
+    /// The default limits for long scans.
     pub(crate) const USUAL: Page = Page { pairs: 1000, bytes: 4 << 20 };
 
-    /// A page of up to `pairs` pairs of any size.
+    /// A page of up to `pairs` entries of any size.
     pub fn pairs(pairs: usize) -> Self {
         Page { pairs, bytes: usize::MAX }
     }
 
-    /// Returns true if a page with `pairs` pairs and `bytes` bytes has room for another pair.
+    /// Returns true if a page that holds `pairs` entries and `bytes` bytes can take another entry.
     pub(crate) fn has_room(&self, pairs: usize, bytes: usize) -> bool {
         pairs < self.pairs && bytes < self.bytes
     }
 }
 
-/// Size of a file system block in [`std::fs::Metadata`].
+/// The unit of `st_blocks` in [`std::fs::Metadata`], in bytes.
 pub(crate) const BLOCK: u64 = 512;
 
-/// Changes that are applied atomically and in order. If two concern the same key, the later one
-/// counts.
+/// Changes that are applied atomically and in order, so the last change to a key wins.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     changes: Vec<Change>,
     bytes: usize,
 }
 
-/// One change of a batch.
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// The key.
     pub key: Bytes,
     /// The new value, or `None` to delete the key.
     pub value: Option<Bytes>,
 }
 
 impl Batch {
-    /// Sets `key` to `value`.
     pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.push(key.into(), Some(value.into()));
     }
@@ -151,7 +146,6 @@ impl Batch {
         self.changes.push(Change { key, value });
     }
 
-    /// The changes in order.
     pub fn changes(&self) -> &[Change] {
         &self.changes
     }
@@ -161,7 +155,6 @@ impl Batch {
         self.bytes
     }
 
-    /// Returns true if the batch has no changes.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
@@ -183,7 +176,7 @@ pub fn open(kind: EngineKind, dir: &Path, cache_bytes: usize) -> Result<Box<dyn 
     Ok(Box::new(engine))
 }
 
-/// Passes all pairs with `from <= key < to` to `each`, page by page.
+/// Passes all entries with `from <= key < to` to `each`, page by page.
 pub(crate) fn each_page(
     engine: &dyn Backend,
     (from, to): (&[u8], &[u8]),
@@ -205,16 +198,16 @@ pub(crate) fn key_after(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
-/// Returns true if an engine's error means that its files are damaged. An input/output error does only for
-/// a read, because a failed write says nothing about the stored data.
+/// Returns true if an engine's error means that its files are damaged. `EIO` counts only for a read, because
+/// a failed write says nothing about the stored data.
 pub(crate) fn is_damage(error: &io::Error, is_read: bool) -> bool {
     use io::ErrorKind::{InvalidData, InvalidInput, NotFound, UnexpectedEof};
-    // sled passes the system's error on as text.
+    // sled keeps only the text of the OS error. 5 is `EIO`.
     let is_unreadable = is_read && error.to_string().contains("(os error 5)");
     is_unreadable || matches!(error.kind(), InvalidData | InvalidInput | NotFound | UnexpectedEof)
 }
 
-/// Converts the error of reading an engine's file, which must exist.
+/// Converts an error from reading a file that must exist. A missing or unreadable file is [`Error::Corrupt`].
 pub(crate) fn read_error(path: &Path, error: io::Error) -> Error {
     if is_damage(&error, true) {
         Error::corrupt(path.display().to_string(), error.to_string())

@@ -30,7 +30,6 @@ pub(super) const FILE: &str = "data.redb";
 const OVERHEAD: u64 = 128 << 10;
 const PAIRS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("kvd");
 
-/// A [`Backend`] that uses one redb file.
 pub struct Redb {
     /// The file, or `None` if the caller supplied the storage.
     file: Option<PathBuf>,
@@ -48,7 +47,7 @@ impl fmt::Debug for Redb {
 impl Redb {
     /// Opens or creates `data.redb` in `dir`.
     ///
-    /// Errors: [`Error::Engine`] if redb cannot read it.
+    /// Fails with [`Error::Engine`] if redb cannot read it.
     pub fn open(dir: &Path, cache_bytes: usize) -> Result<Self> {
         let file = dir.join(FILE);
         let database =
@@ -125,8 +124,7 @@ impl Backend for Redb {
         self.with("read", |database| {
             let read = database.begin_read()?;
             let pairs = read.open_table(PAIRS)?;
-            let value = pairs.get(key)?;
-            value.map(|value| join_pieces(&read, key, value.value())).transpose()
+            pairs.get(key)?.map(|value| join_pieces(&read, key, value.value())).transpose()
         })
     }
 
@@ -171,27 +169,30 @@ impl Backend for Redb {
         self.flush()?;
         let mut database = self.database.write();
         drop(database.take().ok_or(Error::Closed)?);
-        let opened = file::open(file, false, self.cache_bytes);
-        *database = Some(opened.map_err(|error| failed("open", error))?);
+        *database =
+            Some(file::open(file, false, self.cache_bytes).map_err(|error| failed("open", error))?);
         Ok(())
     }
 
     fn shrink(&self) -> Result<()> {
         self.flush()?;
         let mut database = self.database.write();
-        let compacted = database.as_mut().ok_or(Error::Closed)?.compact(CompactionMode::Balanced);
-        compacted.map_err(|error| failed("shrink", error.into()))?;
+        database
+            .as_mut()
+            .ok_or(Error::Closed)?
+            .compact(CompactionMode::Balanced)
+            .map_err(|error| failed("shrink", error.into()))?;
         drop(database);
         self.flush()
     }
 
     fn close(&self) -> Result<()> {
-        let flushed = match self.flush() {
+        let result = match self.flush() {
             Err(Error::Closed) => return Ok(()),
             other => other,
         };
         drop(self.database.write().take());
-        flushed
+        result
     }
 }
 
@@ -201,7 +202,7 @@ fn failed(action: &'static str, error: ::redb::Error) -> Error {
     match error {
         Redb::Corrupted(problem) => Error::corrupt(FILE, problem),
         Redb::Io(error) if is_damage(&error, is_read) => Error::corrupt(FILE, error.to_string()),
-        // No release has written such a file.
+        // No release of kvd writes a file that causes these errors, so the file must be damaged.
         error @ (Redb::UpgradeRequired(_)
         | Redb::TableDoesNotExist(_)
         | Redb::TableIsMultimap(_)

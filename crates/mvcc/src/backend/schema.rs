@@ -15,7 +15,7 @@
 //! The crc covers the key, so that a value under a wrong key is detected.
 //!
 //! `D` has the sum of the records' crcs, and the number, size and sum of the entries under `S` and `T`, 8
-//! bytes each. It counts only if `tag`, 4 bytes, is the crc of `P`, because 0.1.0 leaves it as it is.
+//! bytes each. It is valid only if the 4-byte `tag` is the crc of `P`, because 0.1.0 does not update `D`.
 //!
 //! Formats 1 and 2 have the records in the engine, under `k` and their revision key. A record's crc still
 //! covers that name, because members compare sums of these crcs. Format 1 has `p` and `t` instead of `P` and
@@ -37,35 +37,30 @@ pub(crate) const DIGEST: &[u8] = b"D";
 pub(crate) const LAYOUT: &[u8] = b"L";
 const SEGMENT: u8 = b'S';
 const TABLE: u8 = b'T';
-/// Length of the fixed part of the durable position.
+/// Size in bytes of the fixed-length fields of an encoded [`DurablePosition`].
 const POSITION_LEN: usize = 40;
 
-/// The small replicated tables. They are completely in memory, and written to disk later, with the
-/// records.
+/// The replicated state besides the keys. These tables are small enough to stay in memory, and their changes
+/// are flushed to disk together with the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Table {
     /// The store's own data, such as compacted revisions.
     Meta = 1,
-    /// Active alarms.
     Alarm = 2,
-    /// Members of the cluster.
     Members = 3,
     /// IDs of removed members, which must never be used again.
     MembersRemoved = 4,
     /// The cluster's version and downgrade state.
     Cluster = 5,
-    /// Leases.
     Lease = 6,
-    /// Settings of authentication: enabled or not, and the revision.
+    /// Whether authentication is enabled, and the auth revision.
     Auth = 7,
-    /// Users.
     AuthUsers = 8,
-    /// Roles.
     AuthRoles = 9,
-    /// Quotas by prefix. The store keeps the [usage](crate::Store::usage) of each key as a prefix.
+    /// Quotas, keyed by prefix. The store tracks the [usage](crate::Store::usage) of every prefix in this
+    /// table.
     Quotas = 10,
-    /// Rate limits of clients.
     RateLimits = 11,
 }
 
@@ -98,20 +93,18 @@ pub(crate) fn segment_key(id: u64) -> Bytes {
 
 /// Returns the ID in a [`segment_key`], or `None` for another key.
 pub(crate) fn decode_segment_key(key: &[u8]) -> Option<u64> {
-    let id = key.strip_prefix(&[SEGMENT])?;
-    id.try_into().ok().map(u64::from_be_bytes)
+    key.strip_prefix(&[SEGMENT])?.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// Returns true if `key` lies among the records.
+/// Returns true if `key` is the engine key of a record. Only formats 1 and 2 have such keys.
 pub(crate) fn is_record(key: &[u8]) -> bool {
     key.first() == Some(&RECORD)
 }
 
-/// Decodes a record's key.
 fn decode_record_key(key: &[u8]) -> Result<RevKey> {
     match key.split_first() {
         Some((&RECORD, rest)) => RevKey::decode(rest),
-        _ => Err(Error::corrupt("the records", format!("key {key:02x?} is not a record's"))),
+        _ => Err(Error::corrupt("the records", format!("key {key:02x?} is not a record key"))),
     }
 }
 
@@ -120,10 +113,10 @@ pub(crate) fn table_key(table: Table, key: &[u8]) -> Bytes {
     prefixed(&[TABLE, table as u8], key)
 }
 
-/// The bounds of all keys.
+/// Scan bounds that include every key in the engine.
 pub(crate) const ALL_BOUNDS: (&[u8], &[u8]) = (b"", &[0xff; 32]);
 
-/// Returns the name of a key in the current format, if it has changed since format 1.
+/// Translates a key of format 1 to the current format. Returns `None` if the key is the same in both.
 pub(crate) fn current_name(key: &[u8]) -> Option<Bytes> {
     match key.split_first() {
         Some((b'p', [])) => Some(Bytes::from_static(POSITION)),
@@ -135,12 +128,15 @@ pub(crate) fn current_name(key: &[u8]) -> Option<Bytes> {
 /// Decodes the key of a table's entry.
 pub(crate) fn decode_table_key(key: &Bytes) -> Result<(Table, Bytes)> {
     let table = key.get(1).and_then(|&number| Table::from_number(number)).ok_or_else(|| {
-        Error::corrupt("the tables", format!("key {key:02x?} has no table that this release knows"))
+        Error::corrupt(
+            "the tables",
+            format!("key {key:02x?} belongs to no table known to this release"),
+        )
     })?;
     Ok((table, key.slice(2..)))
 }
 
-/// The position up to which the engine has everything, and the size of its content.
+/// The log position up to which the store is durable, with digests to verify its content at that position.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DurablePosition {
     pub(crate) position: Position,
@@ -164,12 +160,11 @@ pub(crate) fn put_position(batch: &mut Batch, durable: &DurablePosition) {
     batch.put(POSITION, position);
 }
 
-/// Completes the digests of `durable` from the value of [`DIGEST`]. Returns false if that belongs to another
-/// position.
+/// Completes the digests of `durable` from the value stored under [`DIGEST`]. Returns false, and changes
+/// nothing, if that value was written for another position.
 pub(crate) fn decode_digests(value: &[u8], durable: &mut DurablePosition) -> bool {
     let tag = checksum(POSITION, &encode_position(durable)).to_be_bytes();
-    let numbers = value.strip_prefix(&tag);
-    let Some(mut numbers) = numbers.filter(|numbers| numbers.len() >= 32) else {
+    let Some(mut numbers) = value.strip_prefix(&tag).filter(|numbers| numbers.len() >= 32) else {
         return false;
     };
     durable.records.sum = numbers.get_u64();
@@ -178,7 +173,7 @@ pub(crate) fn decode_digests(value: &[u8], durable: &mut DurablePosition) -> boo
     true
 }
 
-/// Returns the digest of one pair, by the crc that is stored with it. The size leaves out the crc and the
+/// Returns the digest of one engine entry, using the CRC stored with it. The size excludes the CRC and the
 /// key's first byte.
 pub(crate) fn digest(key: &[u8], sealed: &[u8]) -> Digest {
     let crc = sealed.first_chunk().copied().map_or(0, u32::from_be_bytes);
@@ -189,7 +184,7 @@ pub(crate) fn digest(key: &[u8], sealed: &[u8]) -> Digest {
     }
 }
 
-/// Returns the crc that is stored with a record.
+/// Returns the CRC that is stored with a record.
 pub(crate) fn record_crc(key: &RevKey, value: &[u8]) -> u32 {
     let key = key.as_bytes();
     let mut name = [RECORD; 1 + size_of::<RevKey>()];
@@ -197,12 +192,12 @@ pub(crate) fn record_crc(key: &RevKey, value: &[u8]) -> u32 {
     checksum(&name[..=key.len()], value)
 }
 
-/// Returns the CRC-32C of the bytes that a [`record_crc`] covers before the revision key.
+/// Returns the CRC-32C of the constant prefix with which every [`record_crc`] begins.
 pub(crate) fn record_prefix_crc() -> u32 {
     crc32c::crc32c(&[RECORD])
 }
 
-/// Encodes the durable position, without the crc.
+/// Encodes the durable position, without the CRC.
 fn encode_position(durable: &DurablePosition) -> Bytes {
     let mut value = BytesMut::with_capacity(POSITION_LEN + durable.position.bytes.len());
     value.put_u64(durable.position.index);
@@ -214,9 +209,10 @@ fn encode_position(durable: &DurablePosition) -> Bytes {
     value.freeze()
 }
 
-/// Decodes the durable position. [`decode_digests`] adds the rest.
+/// Decodes the durable position. Its digests are incomplete until [`decode_digests`] has been called.
 pub(crate) fn decode_position(value: &Bytes) -> Result<DurablePosition> {
-    let corrupt = || Error::corrupt("the durable position", format!("{} bytes", value.len()));
+    let corrupt =
+        || Error::corrupt("the durable position", format!("only {} bytes long", value.len()));
     let number = |at: usize| -> Result<u64> {
         let bytes = value.get(at..at + 8).ok_or_else(corrupt)?;
         Ok(u64::from_be_bytes(bytes.try_into().map_err(|_| corrupt())?))
@@ -229,7 +225,7 @@ pub(crate) fn decode_position(value: &Bytes) -> Result<DurablePosition> {
     })
 }
 
-/// Returns `value` with its crc in front.
+/// Prefixes `value` with a CRC that covers both `key` and `value`.
 pub(crate) fn seal(key: &[u8], value: &[u8]) -> Bytes {
     let mut sealed = BytesMut::with_capacity(CRC + value.len());
     sealed.put_u32(checksum(key, value));
@@ -237,23 +233,24 @@ pub(crate) fn seal(key: &[u8], value: &[u8]) -> Bytes {
     sealed.freeze()
 }
 
-/// Checks the crc and returns the value without it.
-///
-/// Errors: [`Error::Corrupt`] with the key.
+/// Verifies and strips the CRC that [`seal`] added. Fails with [`Error::Corrupt`] if it does not match.
 pub(crate) fn unseal(key: &[u8], sealed: &Bytes) -> Result<Bytes> {
     check(key, sealed).map(|value| sealed.slice_ref(value))
 }
 
-/// Does the same as [`unseal`] for borrowed bytes.
+/// Like [`unseal`] for borrowed bytes.
 fn check<'a>(key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8]> {
     let stored = sealed.first_chunk::<CRC>().map(|bytes| u32::from_be_bytes(*bytes));
     match stored {
         Some(crc) if crc == checksum(key, &sealed[CRC..]) => Ok(&sealed[CRC..]),
         Some(crc) => Err(Error::corrupt(
             describe(key),
-            format!("the crc is {:08x}, but {crc:08x} was written", checksum(key, &sealed[CRC..])),
+            format!(
+                "checksum mismatch: computed {:08x}, expected {crc:08x}",
+                checksum(key, &sealed[CRC..])
+            ),
         )),
-        None => Err(Error::corrupt(describe(key), format!("only {} bytes", sealed.len()))),
+        None => Err(Error::corrupt(describe(key), format!("only {} bytes long", sealed.len()))),
     }
 }
 

@@ -33,22 +33,21 @@ use super::{BLOCK, Backend, Batch, Page, is_damage, read_error};
 use crate::error::{Error, Result};
 use crate::storage::directory::SEGMENTS;
 
-/// Number of pairs in a leaf. Files with another fan-out cannot be read.
+/// Number of entries in a leaf. Files written with another fan-out cannot be read.
 const LEAF_FANOUT: usize = 64;
-/// Number of bytes after which a handle is recycled: this fraction of the files' size, within the
-/// bounds below. Opening takes time in proportion to the size.
+/// sled is reopened to free its memory after `file size / RECYCLE_PART` bytes were written or scanned, within
+/// the bounds below. The threshold grows with the files because reopening takes longer for larger ones.
 const RECYCLE_PART: u64 = 16;
 const RECYCLE_MIN: u64 = 32 << 20;
 const RECYCLE_MAX: u64 = 512 << 20;
-/// Memory that sled needs for a pair besides its bytes.
+/// Bytes of memory that sled needs for an entry besides its key and value.
 const PAIR_OVERHEAD: usize = 64;
 /// Maximum number of handles for readers.
 const READERS_MAX: usize = 8;
-/// A fast level, which only matches and does not compress literals. Level 1 needs twice the CPU
-/// time.
+/// A fast zstd level, which finds matches but does not compress literals. Level 1 needs twice the CPU time.
 const ZSTD_LEVEL: i32 = -5;
-/// Time to wait for sled's lock. After the last handle is dropped, sled's threads hold the lock for a
-/// moment, and so does any process that is being started.
+/// How long to wait for sled's file lock. After the last handle is dropped, sled's threads hold the lock for
+/// a moment, and so does a child process between fork and exec.
 const UNLOCK_TIME: Duration = Duration::from_secs(2);
 const UNLOCK_POLL: Duration = Duration::from_millis(20);
 /// sled's flush interval: 100 years, which means never.
@@ -61,13 +60,12 @@ const SETTINGS: &str = "durability_cookie";
 
 type Db = ::sled::Db<LEAF_FANOUT>;
 
-/// A [`Backend`] that uses a sled directory.
 pub struct Sled {
     dir: PathBuf,
     cache_bytes: usize,
-    /// Every call locks it for reading, a recycle or close for writing. `None` once closed.
+    /// Normal calls lock this for reading; reopening and closing lock it for writing. `None` once closed.
     state: RwLock<Option<Handles>>,
-    /// Number of bytes written and scanned since the last recycle.
+    /// Bytes written and scanned since sled was last reopened to free its memory.
     used: AtomicU64,
     /// Size of the files when it was last measured.
     size: AtomicU64,
@@ -84,7 +82,7 @@ struct Handles {
 impl Sled {
     /// Opens or creates sled's files in `dir`.
     ///
-    /// Errors: [`Error::Engine`] if sled cannot read them.
+    /// Fails with [`Error::Engine`] if sled cannot read them.
     pub fn open(dir: &Path, cache_bytes: usize) -> Result<Self> {
         let engine = Sled {
             dir: dir.to_owned(),
@@ -103,8 +101,9 @@ impl Sled {
     /// and cannot open a directory with incomplete settings.
     fn sync_settings(&self) -> Result<()> {
         let path = self.dir.join(SETTINGS);
-        let synced = fs::File::open(&path).and_then(|file| file.sync_all());
-        synced.map_err(|source| Error::io(path, source))
+        fs::File::open(&path)
+            .and_then(|file| file.sync_all())
+            .map_err(|source| Error::io(path, source))
     }
 
     /// Adds an empty log if sled's metadata has a snapshot but no log after it.
@@ -158,7 +157,7 @@ impl Sled {
     /// Calls sled and converts its error or panic.
     fn guarded<T>(&self, action: &'static str, call: impl FnOnce() -> io::Result<T>) -> Result<T> {
         if self.failed.load(Ordering::Acquire) {
-            return Err(failed(action, &io::Error::other("it failed before")));
+            return Err(failed(action, &io::Error::other("unusable after an earlier failure")));
         }
         match catch_unwind(AssertUnwindSafe(call)) {
             Ok(Ok(value)) => Ok(value),
@@ -186,7 +185,7 @@ impl Sled {
         result
     }
 
-    /// Repeats a failed read once.
+    /// Runs a read on a free handle, and retries it once if it fails.
     fn read<T>(&self, action: &'static str, call: impl Fn(&Db) -> io::Result<T>) -> Result<T> {
         let state = self.state.read();
         let handles = state.as_ref().ok_or(Error::Closed)?;
@@ -197,7 +196,7 @@ impl Sled {
         self.guarded(action, || call(&db).or_else(|_| call(&db)))
     }
 
-    /// Counts bytes that went through the handle. Returns true if it should be recycled.
+    /// Adds to the bytes written and scanned. Returns true if sled should be reopened to free its memory.
     fn count(&self, pairs: usize, bytes: usize) -> bool {
         let bytes = (bytes + pairs * PAIR_OVERHEAD) as u64;
         let used = self.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -209,7 +208,7 @@ impl Sled {
         (size / RECYCLE_PART).clamp(RECYCLE_MIN, RECYCLE_MAX)
     }
 
-    /// Frees sled's memory, unless another thread has just done so.
+    /// Reopens sled to free its memory. Does nothing if little was written or scanned since the last time.
     fn recycle(&self) -> Result<()> {
         let mut state = self.state.write();
         if self.used.load(Ordering::Relaxed) < self.recycle_bytes() {
@@ -219,8 +218,7 @@ impl Sled {
         let Some(handles) = state.take() else {
             return Ok(());
         };
-        let flushed = self.guarded("flush", || handles.writer.lock().flush().map(|_| ()));
-        if let Err(error) = flushed {
+        if let Err(error) = self.guarded("flush", || handles.writer.lock().flush().map(|_| ())) {
             self.failed.store(true, Ordering::Release);
             mem::forget(handles);
             return Err(error);
@@ -299,19 +297,17 @@ impl Backend for Sled {
     }
 
     fn close(&self) -> Result<()> {
-        let flushed = match self.flush() {
+        match self.flush() {
             Err(Error::Closed) => return Ok(()),
-            other => other,
-        };
-        if flushed.is_ok()
-            && let Some(handles) = self.state.write().take()
-        {
+            result => result?,
+        }
+        if let Some(handles) = self.state.write().take() {
             self.guarded("close", || {
                 drop(handles);
                 Ok(())
             })?;
         }
-        flushed
+        Ok(())
     }
 }
 
@@ -338,7 +334,7 @@ fn failed(action: &'static str, error: &io::Error) -> Error {
     let message = error.to_string();
     let text = message.rsplit(" -> ").next().unwrap_or(&message);
     if text.contains("corrupt") || is_damage(error, matches!(action, "open" | "read" | "scan")) {
-        return Error::corrupt("sled's files", format!("{text} (on {action})"));
+        return Error::corrupt("sled's files", format!("{text} (during {action})"));
     }
     Error::Engine { action, message: format!("sled: {text}") }
 }

@@ -1,9 +1,9 @@
-//! Wraps an engine that may loop for ever on damaged files.
+//! Wraps an engine that may loop forever on damaged files.
 //!
-//! sled retries without end if a slot holds another leaf than it expects, as after a misplaced write. No
-//! thread can be interrupted, so each call runs on a thread of its own while the caller watches that thread's
-//! CPU time. A slow disk or a paused process uses none. A thread that loops is left behind until the process
-//! ends.
+//! sled retries endlessly if a slot holds a different leaf than it expects, as after a misdirected write. A
+//! thread cannot be interrupted, so each call runs on a worker thread while the caller monitors that thread's
+//! CPU time. A slow disk or a paused process uses no CPU time, so neither is mistaken for a loop. A looping
+//! thread is abandoned until the process exits.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use super::sled::size_of_dir;
 use super::{Backend, Batch, Page};
 use crate::error::{Error, Result};
 
-/// Time between two looks at a call.
+/// How often the caller checks the CPU time of a running call.
 const POLL: Duration = Duration::from_millis(250);
-/// CPU time after which a call counts as endless.
+/// A call that uses more CPU time than this is considered to be in an endless loop.
 const CPU_MAX: Duration = Duration::from_secs(4);
-/// Bytes of files for which a call gets another second, because it may open them again.
+/// A call gets one extra second of CPU time per this many bytes of files, because it may have to reopen them.
 const BYTES_PER_SECOND: u64 = 32 << 20;
 /// Unit of the CPU times in `/proc`.
 const TICK: Duration = Duration::from_millis(10);
-/// Number of values that one call reads.
+/// Maximum number of values fetched in one call to the worker thread.
 const VALUES_AT_ONCE: usize = 64;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -35,7 +35,7 @@ type Job = Box<dyn FnOnce() + Send>;
 /// A thread that runs jobs until this is dropped.
 struct Worker {
     jobs: Sender<Job>,
-    /// Its directory in `/proc`.
+    /// The thread's directory in `/proc`, if there is one.
     task: Option<PathBuf>,
 }
 
@@ -43,16 +43,18 @@ impl Worker {
     fn start() -> Result<Worker> {
         let (jobs, queue) = mpsc::channel::<Job>();
         let (sender, task) = mpsc::channel();
-        let spawned = thread::Builder::new().name("mvcc-engine".into()).spawn(move || {
-            let _caller_waits = sender.send(fs::canonicalize("/proc/thread-self").ok());
-            queue.into_iter().for_each(|job| job());
-        });
-        spawned.map_err(|error| Error::io("thread mvcc-engine", error))?;
+        thread::Builder::new()
+            .name("mvcc-engine".into())
+            .spawn(move || {
+                let _caller_waits = sender.send(fs::canonicalize("/proc/thread-self").ok());
+                queue.into_iter().for_each(|job| job());
+            })
+            .map_err(|error| Error::io("thread mvcc-engine", error))?;
         let task = task.recv().ok().flatten();
         Ok(Worker { jobs, task })
     }
 
-    /// Returns the time that it has spent in user and kernel mode, if the system tells it.
+    /// Returns the thread's user and system CPU time, or `None` if `/proc` does not report it.
     fn cpu_time(&self) -> Option<Duration> {
         let stat = fs::read_to_string(self.task.as_ref()?.join("stat")).ok()?;
         let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
@@ -60,11 +62,11 @@ impl Worker {
     }
 }
 
-/// Runs calls and gives up on those that loop.
+/// Runs calls on worker threads, and abandons a call that seems to loop forever.
 struct Watchdog {
     dir: PathBuf,
     idle: Mutex<Vec<Worker>>,
-    /// True once a call has looped. It may hold locks, so all others give up too.
+    /// True once a call has been abandoned. It may hold locks, so all other calls fail too.
     is_stuck: AtomicBool,
 }
 
@@ -79,7 +81,7 @@ impl Watchdog {
         let idle = self.idle.lock().pop();
         let worker = idle.map_or_else(Worker::start, Ok)?;
         let (sender, result) = mpsc::sync_channel(1);
-        // Either error means that the worker has panicked, which the wait below notices.
+        // Sending fails only if the worker has panicked, which the loop below detects.
         let _panicked = worker.jobs.send(Box::new(move || drop(sender.send(call()))));
         let mut first_time = None;
         while !self.is_stuck.load(Ordering::Relaxed) {
@@ -107,14 +109,13 @@ impl Watchdog {
     }
 }
 
-/// A [`Backend`] whose calls always return.
+/// Wraps a [`Backend`] so that a call that loops forever returns an error instead.
 pub(super) struct Watched {
     engine: Arc<dyn Backend>,
     watchdog: Watchdog,
 }
 
 impl Watched {
-    /// Opens the engine whose files are in `dir`.
     pub(super) fn open<B: Backend + 'static>(
         dir: &Path,
         open: impl FnOnce(&Path) -> Result<B> + Send + 'static,
@@ -157,9 +158,9 @@ impl Backend for Watched {
         for (number, keys) in keys.chunks(VALUES_AT_ONCE).map(<[Bytes]>::to_vec).enumerate() {
             let values: Vec<Option<Bytes>> =
                 self.call(move |engine| keys.iter().map(|key| engine.get(key)).collect())?;
-            for (place, value) in (number * VALUES_AT_ONCE..).zip(values) {
+            for (position, value) in (number * VALUES_AT_ONCE..).zip(values) {
                 if let Some(value) = value {
-                    each(place, &value);
+                    each(position, &value);
                 }
             }
         }
@@ -198,5 +199,5 @@ impl Backend for Watched {
 }
 
 fn endless() -> Error {
-    Error::corrupt("the engine's files", "the engine loops without end")
+    Error::corrupt("the engine's files", "the engine is stuck in an endless loop")
 }

@@ -1,4 +1,4 @@
-//! Visits that keep a read short, or let it happen later: its weight, and the state at a pinned place.
+//! Index operations that bound a read: estimating its cost in advance, and reading a pinned state later.
 
 use std::sync::atomic::Ordering;
 
@@ -9,32 +9,33 @@ use crate::index::key_tree::CountLimits;
 use crate::listing::Weight;
 use crate::revision::Revision;
 
-/// Number of keys that a count visits at the two ends of a range, if the rest has not changed.
+/// Number of keys that counting a range normally visits: those at its two edges, if the middle is unchanged.
 const EDGE_KEYS: usize = 64;
 
-/// A place in the history of one content.
+/// A point in the store's history. It remembers whether a snapshot has replaced the index since.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
-    /// The first change that is not a part of the state.
+pub(crate) struct HistoryPoint {
+    /// The first change that the state at this point does not include.
     pub(crate) before: Revision,
     installs: u64,
 }
 
 impl Index {
-    /// Returns the state of `key` at revision `at`, or `None` if it did not exist. Answers for a compacted
-    /// revision too, so the caller needs a hold that has come in time.
+    /// Returns the state of `key` at revision `at`, or `None` if it did not exist. Does not check whether
+    /// `at` is compacted, so the caller must have taken a hold before compaction began.
     pub(crate) fn get(&self, key: &[u8], at: i64) -> Option<KeyState> {
         self.state.read().keys.get(key)?.get(at)
     }
 
-    /// Returns the work of reading `limit` pairs of `range` at `at` and counting the rest. Returns `None` if
-    /// that visits more than `most` keys. A revision that cannot be read takes no work.
+    /// Estimates the cost of reading `limit` key-value pairs of `range` at revision `at` and counting the
+    /// rest. Returns `None` if that visits more than `max` keys. A compacted or future revision costs
+    /// nothing.
     pub(crate) fn weigh(
         &self,
         range: KeyRange<'_>,
         at: i64,
         limit: u64,
-        most: usize,
+        max: usize,
     ) -> Option<Weight> {
         let state = self.state.read();
         let at = if at <= 0 { state.current } else { at };
@@ -44,7 +45,7 @@ impl Index {
             return Some(weight);
         }
         if limit > 0 {
-            resume = state.slice_at(range, None, Some(at), most + 1, |key, entry| {
+            resume = state.slice_at(range, None, Some(at), max + 1, |key, entry| {
                 weight.visited += 1;
                 if let Some(key_state) = entry.get(at) {
                     weight.size.add(key, key_state.length);
@@ -52,45 +53,45 @@ impl Index {
                 weight.size.pairs < limit
             });
         }
-        let left = most.checked_sub(weight.visited)?;
+        let left = max.checked_sub(weight.visited)?;
         if limit > 0 && resume.is_none() {
             return Some(weight);
         }
         weight.visited += [left.min(EDGE_KEYS), left].into_iter().find(|visited| {
-            let most = CountLimits { visited: *visited, ..CountLimits::default() };
-            state.count(range, resume.as_deref(), at, most).1.is_none()
+            let limits = CountLimits { visited: *visited, ..CountLimits::default() };
+            state.count(range, resume.as_deref(), at, limits).1.is_none()
         })?;
         Some(weight)
     }
 
-    /// Returns the place before a change.
+    /// Returns the point just before the change `before`.
     ///
-    /// Errors: [`Error::Compacted`] and [`Error::FutureRevision`] for the revision before its transaction.
-    pub(crate) fn place(&self, before: Revision) -> Result<Place> {
+    /// Fails if revision `before.main - 1` is compacted or does not exist yet.
+    pub(crate) fn point(&self, before: Revision) -> Result<HistoryPoint> {
         let state = self.state.read();
         state.check(before.main - 1)?;
         let installs = self.installs.load(Ordering::Relaxed);
-        Ok(Place { before, installs })
+        Ok(HistoryPoint { before, installs })
     }
 
-    /// Visits like [`visit`](Index::visit) at a place that is held, even if it is compacted.
+    /// Like [`visit`](Index::visit), but reads a state that the caller holds, even if it has been compacted.
     ///
-    /// Errors: [`Error::Engine`] if a snapshot without that place has replaced the content.
+    /// Fails with [`Error::Engine`] if a snapshot that lacks this state has been installed.
     pub(crate) fn visit_pinned(
         &self,
         range: KeyRange<'_>,
-        Place { before, installs }: Place,
-        most: VisitLimits,
+        HistoryPoint { before, installs }: HistoryPoint,
+        limits: VisitLimits,
         mut each: impl FnMut(&[u8], KeyState, Option<i64>),
     ) -> Result<Visited> {
         let at = before.main - 1;
-        let mut walk = Walk::new(range, before, most);
+        let mut walk = Walk::new(range, before, limits);
         loop {
             let state = self.state.read();
             if at < state.compacted && installs != self.installs.load(Ordering::Relaxed) {
                 return Err(Error::Engine {
                     action: "read a range",
-                    message: "a snapshot of the leader has replaced the store".into(),
+                    message: "a snapshot from the leader replaced the data during the read".into(),
                 });
             }
             if let Some(count) = walk.advance(&state, SLICE, &mut each) {

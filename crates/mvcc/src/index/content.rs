@@ -8,7 +8,6 @@ use crate::index::key_tree::{CountLimits, Key, KeySlot, KeyTree};
 use crate::integrity::logical_digest::key_change;
 use crate::revision::Revision;
 
-/// The index's content.
 #[derive(Debug)]
 pub(crate) struct IndexContent {
     pub(super) keys: KeyTree,
@@ -16,8 +15,8 @@ pub(crate) struct IndexContent {
     pub(super) compacted: i64,
     pub(super) digest: u64,
     pub(super) meters: Meters,
-    /// Records that no key refers to, because the revisions after them were compacted before they were
-    /// loaded or copied. The next compaction removes them.
+    /// Records that no key refers to, because the revisions that followed them were compacted before the
+    /// store was loaded or copied. The next compaction removes them.
     pub(super) orphans: Vec<RecordId>,
 }
 
@@ -35,10 +34,10 @@ impl Default for IndexContent {
 }
 
 impl IndexContent {
-    /// Adds a put from a record. Records must come in order of revision.
+    /// Adds a put that was read from a stored record. Records must be added in revision order.
     pub(crate) fn restore_put(&mut self, key: &[u8], key_state: KeyState, lease: i64) {
         let revision = key_state.modified;
-        let previous = self.keys.change(key, revision.main, |place| match place {
+        let previous = self.keys.change(key, revision.main, |slot| match slot {
             KeySlot::Taken(entry) => {
                 let previous = entry.latest();
                 entry.restore(key_state, lease, &mut self.orphans);
@@ -53,9 +52,9 @@ impl IndexContent {
         self.current = key_state.modified.main;
     }
 
-    /// Adds a tombstone from a record. Records must come in order of revision.
+    /// Adds a tombstone that was read from a stored record. Records must be added in revision order.
     pub(crate) fn restore_tombstone(&mut self, key: &[u8], revision: Revision) {
-        let previous = self.keys.change(key, revision.main, |place| match place {
+        let previous = self.keys.change(key, revision.main, |slot| match slot {
             KeySlot::Taken(entry) => entry.restore_tombstone(revision, &mut self.orphans),
             KeySlot::Free(vacancy) => {
                 vacancy.insert(KeyIndex::from_tombstone(revision));
@@ -66,7 +65,7 @@ impl IndexContent {
         self.current = revision.main;
     }
 
-    /// Removes the orphans up to revision `at`, and returns them.
+    /// Removes and returns the unreferenced records up to revision `at`.
     pub(super) fn take_orphans(&mut self, at: i64) -> Vec<RecordId> {
         let mut due = std::mem::take(&mut self.orphans);
         self.orphans = due.extract_if(.., |it| it.revision().main > at).collect();
@@ -75,8 +74,7 @@ impl IndexContent {
 
     /// Returns the lease of a key, or 0 if it has none or does not exist.
     pub(crate) fn lease(&self, key: &[u8]) -> i64 {
-        let latest = self.keys.get(key).and_then(KeyIndex::latest);
-        latest.map_or(0, |(_, lease)| lease)
+        self.keys.get(key).and_then(KeyIndex::latest).map_or(0, |(_, lease)| lease)
     }
 
     /// Raises the current revision to at least `revision`, even if all its records are compacted.
@@ -84,13 +82,11 @@ impl IndexContent {
         self.current = self.current.max(revision);
     }
 
-    /// Sets the compacted revision.
     pub(crate) fn set_compacted(&mut self, revision: i64) {
         self.compacted = revision;
         self.meters.compact(revision);
     }
 
-    /// The newest revision.
     pub(crate) fn current(&self) -> i64 {
         self.current
     }
@@ -112,7 +108,7 @@ impl IndexContent {
 
     /// Adds a tombstone. Returns the deleted state, or `None` if the key does not exist.
     pub(super) fn delete(&mut self, key: &[u8], revision: Revision) -> Previous {
-        let previous = self.keys.change(key, revision.main, |place| match place {
+        let previous = self.keys.change(key, revision.main, |slot| match slot {
             KeySlot::Taken(entry) => entry.tombstone(revision),
             KeySlot::Free(_) => None,
         });
@@ -120,7 +116,7 @@ impl IndexContent {
         previous
     }
 
-    /// Updates the digest and the meters after a change of `key`.
+    /// Updates the logical digest and the usage of quota prefixes after a change of `key`.
     pub(super) fn note(&mut self, key: &[u8], before: Previous, after: Previous) {
         self.digest = self.digest.wrapping_add(key_change(key, before, after));
         if !self.meters.is_empty() {
@@ -128,25 +124,25 @@ impl IndexContent {
         }
     }
 
-    /// Visits up to `most` entries of `range` after `resume`, until `each` returns false. Returns the
-    /// last one's key if there may be more.
+    /// Calls `each` for up to `max` entries of `range` after the key `resume`, until it returns false.
+    /// Returns the key to resume after, or `None` at the end of the range.
     pub(super) fn slice(
         &self,
         range: KeyRange<'_>,
         resume: Option<&[u8]>,
-        most: usize,
+        max: usize,
         each: impl FnMut(&[u8], &KeyIndex) -> bool,
     ) -> Option<Key> {
-        self.slice_at(range, resume, None, most, each)
+        self.slice_at(range, resume, None, max, each)
     }
 
-    /// The same, but skips runs of keys that were deleted at or before the revision `at`.
+    /// Like [`Self::slice`], but may skip subtrees whose keys were all deleted at or before revision `at`.
     pub(super) fn slice_at(
         &self,
         range: KeyRange<'_>,
         resume: Option<&[u8]>,
         at: Option<i64>,
-        most: usize,
+        max: usize,
         mut each: impl FnMut(&[u8], &KeyIndex) -> bool,
     ) -> Option<Key> {
         if let RangeEnd::Single = range.end {
@@ -155,15 +151,15 @@ impl IndexContent {
             }
             return None;
         }
-        let mut left = most;
+        let mut left = max;
         let mut last = None;
         self.keys.visit(range.span(resume)?, at, |key, entry| {
             left -= 1;
-            let goes_on = each(key, entry) && left > 0;
-            if !goes_on {
+            let should_continue = each(key, entry) && left > 0;
+            if !should_continue {
                 last = Some(key.clone());
             }
-            goes_on
+            should_continue
         });
         last
     }
@@ -175,15 +171,14 @@ impl IndexContent {
         range: KeyRange<'_>,
         resume: Option<&[u8]>,
         at: i64,
-        most: CountLimits,
+        limits: CountLimits,
     ) -> (i64, Option<Key>) {
         match (range.end, range.span(resume)) {
             (RangeEnd::Single, _) => {
-                let entry = self.keys.get(range.key);
-                let exists = entry.is_some_and(|entry| entry.get(at).is_some());
+                let exists = self.keys.get(range.key).is_some_and(|entry| entry.get(at).is_some());
                 (i64::from(exists), None)
             }
-            (_, Some(span)) => self.keys.count(span, at, most),
+            (_, Some(span)) => self.keys.count(span, at, limits),
             (_, None) => (0, None),
         }
     }

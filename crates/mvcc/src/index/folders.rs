@@ -1,4 +1,4 @@
-//! Counts the keys of folders and their bytes. It reads the index alone, not the records.
+//! Counts keys and bytes per folder, which is a common prefix of keys. Reads only the index.
 
 use kvd_api::folders::{Folder, FolderQuery, Folders, folder};
 
@@ -6,14 +6,13 @@ use crate::error::{Error, Result};
 use crate::index::{Index, KeyRange};
 use crate::store::Store;
 
-/// Number of tries if compactions overtake the count.
+/// Number of attempts if the revision being counted is compacted during the count.
 const ATTEMPTS: usize = 4;
 
 impl Store {
-    /// Counts keys by folder. A folder without keys is returned if revisions of
-    /// its former keys are not compacted yet.
+    /// Counts keys per folder. A folder whose keys are all deleted is still listed until they are compacted.
     ///
-    /// Errors: [`Error::Compacted`], [`Error::FutureRevision`].
+    /// Fails if the revision is compacted or in the future.
     pub fn folders(&self, query: &FolderQuery) -> Result<Folders> {
         let mut tries = 1;
         loop {
@@ -36,7 +35,7 @@ fn count(index: &Index, query: &FolderQuery) -> Result<Folders> {
             return true;
         }
         let name = folder(key, query.skip, query.depth);
-        // Keys come in order, so those of a folder follow each other.
+        // Keys arrive in order, so the keys of a folder are consecutive.
         if counted.folders.last().is_none_or(|last| last.name != name) {
             if counted.folders.len() == query.most {
                 counted.next = Some(key.to_vec().into());
@@ -137,7 +136,7 @@ mod tests {
         }
     }
 
-    /// Returns the length of an encoded pair that revision 2 creates.
+    /// Returns the length of an encoded key-value pair that revision 2 creates.
     fn kvd_pair(key: &[u8], value: usize) -> u64 {
         let pair = kvd_api::pb::mvccpb::KeyValue {
             key: Bytes::copy_from_slice(key),

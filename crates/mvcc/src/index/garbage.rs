@@ -1,8 +1,8 @@
 //! Compacts the index, and lists the records that this makes garbage.
 //!
-//! The [tree](super::key_tree) leads to the keys that have garbage, so the cost follows the garbage and not
-//! the number of keys. It finds the records in order of key, but they are removed in order of revision, so
-//! that segments empty one after another. They are therefore sorted in runs, and the runs are merged.
+//! The [tree](super::key_tree) knows which nodes contain garbage, so the cost is proportional to the garbage
+//! rather than to the number of keys. The records are found in key order, but must be removed in revision
+//! order so that segments empty one after another. They are therefore sorted in runs, which are then merged.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -17,22 +17,21 @@ use crate::revision::RevKey;
 /// Number of records that are sorted at once.
 const RUN_RECORDS: usize = 8 * SLICE;
 
-/// The result of a compaction of the index.
 #[derive(Debug, Default)]
 pub(crate) struct Compacted {
     pub(crate) garbage: Garbage,
-    /// See [`HashKv::has_keys`](crate::HashKv::has_keys).
+    /// True if any key exists at the compacted revision; see [`HashKv::has_keys`](crate::HashKv::has_keys).
     pub(crate) has_keys: bool,
-    /// Number of keys that the compacted revision has deleted and put again.
+    /// Number of keys that were deleted and put again within the compacted revision.
     pub(crate) replaced_keys: i64,
-    /// True if a value that a read at the compacted revision returns would be lost. That is a bug.
+    /// True if the compaction would remove a value that is still visible. That can only be a bug.
     pub(crate) lacks_value: bool,
 }
 
-/// Records that no reader needs. Iterates over them in order of revision.
+/// The records that a compaction removes. Iterates over them in revision order.
 #[derive(Debug, Default)]
 pub(crate) struct Garbage {
-    /// The oldest record of each run, and its other records with the newest first.
+    /// Sorted runs to merge. Each is its oldest record, followed by the rest with the newest first.
     runs: BinaryHeap<Reverse<(RecordId, Vec<RecordId>)>>,
 }
 
@@ -40,7 +39,7 @@ impl Garbage {
     fn add_run(&mut self, mut records: Vec<RecordId>) {
         records.sort_unstable_by_key(|record| Reverse(*record));
         if let Some(oldest) = records.pop() {
-            // A copy, because allocators rarely free a part of an allocation.
+            // Copy to shed the spare capacity, because allocators rarely free part of an allocation.
             self.runs.push(Reverse((oldest, records.to_vec())));
         }
     }
@@ -66,7 +65,7 @@ impl Iterator for Garbage {
 }
 
 impl Compacted {
-    /// Compacts and checks one key. Returns false if it has no revisions left.
+    /// Compacts one key, and verifies that its visible value survives. Returns false if no revision is left.
     fn compact_key(&mut self, entry: &mut KeyIndex, at: i64, removed: &mut Vec<RecordId>) -> bool {
         let visible = entry.get(at);
         self.replaced_keys += i64::from(visible.is_some() && entry.keep(at).is_none());
@@ -80,8 +79,8 @@ impl Compacted {
 }
 
 impl Index {
-    /// Removes revisions that are not visible at `at` or above. `at` must already be the compacted
-    /// revision. Returns `None` if `stop` returned true. It is called between slices, without the lock.
+    /// Removes the revisions that are not visible at `at` or later. `at` must already be the compacted
+    /// revision. Calls `stop` between slices, without the lock, and returns `None` if it returns true.
     pub(crate) fn compact(&self, at: i64, mut stop: impl FnMut() -> bool) -> Option<Compacted> {
         let mut compacted = Compacted::default();
         let mut removed = self.state.write().take_orphans(at);
@@ -111,9 +110,9 @@ impl Index {
         let mut resume: Option<Key> = None;
         loop {
             let start = resume.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            let most = CountLimits { counted: count + 1, visited: SLICE };
+            let limits = CountLimits { counted: count + 1, visited: SLICE };
             let (counted, last) =
-                (self.state.read().keys).count((start, Bound::Unbounded), at, most);
+                (self.state.read().keys).count((start, Bound::Unbounded), at, limits);
             count -= counted;
             if count < 0 || last.is_none() {
                 return count < 0;

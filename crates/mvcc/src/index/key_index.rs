@@ -29,36 +29,38 @@ use prost::encoding::encoded_len_varint;
 
 pub(crate) use self::history::{Change, RecordId};
 use self::history::{Changes, History};
-use self::packed::{Fate, Put, TwoPuts};
+use self::packed::{Liveness, Put, TwoPuts};
 use crate::revision::Revision;
 
-/// The state of a key at some revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct KeyState {
-    /// The revision with the value.
+    /// The revision that wrote the value.
     pub(crate) modified: Revision,
-    /// The main revision of the generation's first put, or 0 if that was compacted.
+    /// The main revision that created the key, or 0 if that was compacted.
     pub(crate) created: i64,
-    /// Number of changes since then, starting at 1.
+    /// Number of puts since the key was created, starting at 1.
     pub(crate) version: i64,
-    /// Length of the encoded pair.
+    /// Length of the encoded key-value pair.
     pub(crate) length: u32,
 }
 
 impl KeyState {
-    /// Returns the length of the value in the encoded pair, which also has this key and lease.
+    /// Computes the length of the value from the encoded size, by subtracting `key`, `lease` and the other
+    /// fields.
     pub(crate) fn value_length(&self, key: &[u8], lease: i64) -> u64 {
         let numbers = [self.created, self.modified.main, self.version, lease];
         let numbers: u64 = numbers.map(|it| head_bytes(it.cast_unsigned())).iter().sum();
         let key = key.len() as u64;
         let field = u64::from(self.length).saturating_sub(head_bytes(key) + key + numbers);
-        let mut lengths = (2..=6).filter_map(|head| field.checked_sub(head));
-        let length = lengths.find(|value| head_bytes(*value) + value == field);
-        length.unwrap_or(0)
+        (2..=6)
+            .filter_map(|head| field.checked_sub(head))
+            .find(|value| head_bytes(*value) + value == field)
+            .unwrap_or(0)
     }
 }
 
-/// A field has a byte for its tag, and a number or a length. One that is 0 or empty has neither.
+/// Returns the size of a protobuf field's tag and its varint value or length. A zero or empty field is
+/// omitted.
 fn head_bytes(number: u64) -> u64 {
     match number {
         0 => 0,
@@ -72,10 +74,10 @@ pub(crate) struct KeyIndex(Form);
 
 #[derive(Clone, Debug)]
 enum Form {
-    One(Put, Fate),
-    /// Two puts of the same generation.
-    Two(Box<TwoPuts>, Fate),
-    /// A tombstone whose generation is compacted.
+    One(Put, Liveness),
+    /// Two puts with no deletion between them.
+    Two(Box<TwoPuts>, Liveness),
+    /// Only a tombstone: the puts before it have been compacted.
     Tombstone(Change),
     /// Anything else, including numbers that are too large to pack.
     Many(Box<History>),
@@ -95,36 +97,36 @@ impl KeyIndex {
         KeyIndex::pack(changes)
     }
 
-    /// Creates a key with only a tombstone, because the generation that it ended is compacted.
+    /// Creates a key that has only a tombstone, because the puts before it have been compacted.
     pub(crate) fn from_tombstone(revision: Revision) -> Self {
         KeyIndex(Form::Tombstone(Change::new(revision, 0)))
     }
 
-    /// Returns the smallest form that can hold `changes`.
+    /// Returns the most compact representation that can hold `changes`.
     fn pack(changes: Changes<'_>) -> Self {
-        let fate = match (changes.puts.last(), changes.tombstones) {
+        let liveness = match (changes.puts.last(), changes.tombstones) {
             (None, [tombstone]) => return KeyIndex(Form::Tombstone(*tombstone)),
-            (Some(_), []) => Some(Fate::live(changes.lease)),
-            (Some(put), [tombstone]) => Fate::deleted(put.revision(), tombstone.revision()),
+            (Some(_), []) => Some(Liveness::live(changes.lease)),
+            (Some(put), [tombstone]) => Liveness::deleted(put.revision(), tombstone.revision()),
             _ => None,
         };
-        let packed = fate.and_then(|fate| match changes.puts.len() {
-            1 => Some(Form::One(Put::new(changes.key_state(0))?, fate)),
+        let packed = liveness.and_then(|liveness| match changes.puts.len() {
+            1 => Some(Form::One(Put::new(changes.key_state(0))?, liveness)),
             2 => {
                 let puts = TwoPuts::new(changes.key_state(0), changes.key_state(1))?;
-                Some(Form::Two(Box::new(puts), fate))
+                Some(Form::Two(Box::new(puts), liveness))
             }
             _ => None,
         });
         KeyIndex(packed.unwrap_or_else(|| Form::Many(Box::new(History::new(changes)))))
     }
 
-    /// Passes the key's changes to `read`, whatever their form.
+    /// Passes a uniform view of the key's changes to `read`, whichever representation they are stored in.
     #[inline]
     fn read<T>(&self, read: impl FnOnce(Changes<'_>) -> T) -> T {
-        let (oldest, newest, count, fate) = match &self.0 {
-            Form::One(put, fate) => (put.key_state(), put.key_state(), 1, fate),
-            Form::Two(puts, fate) => (puts.older(), puts.newer.key_state(), 2, fate),
+        let (oldest, newest, count, liveness) = match &self.0 {
+            Form::One(put, liveness) => (put.key_state(), put.key_state(), 1, liveness),
+            Form::Two(puts, liveness) => (puts.older(), puts.newer.key_state(), 2, liveness),
             Form::Tombstone(tombstone) => {
                 return read(Changes { tombstones: &[*tombstone], ..Changes::default() });
             }
@@ -133,14 +135,14 @@ impl KeyIndex {
         let puts = [oldest, newest].map(|put| Change::new(put.modified, put.length));
         read(Changes {
             puts: &puts[..count],
-            tombstones: fate.tombstone(newest.modified).as_slice(),
+            tombstones: liveness.tombstone(newest.modified).as_slice(),
             created: oldest.created,
             version: oldest.version,
-            lease: fate.lease().unwrap_or(0),
+            lease: liveness.lease().unwrap_or(0),
         })
     }
 
-    /// Converts the key to the form that can hold any change.
+    /// Converts the key to the general [`History`] form, which can hold any change.
     fn unpack(&mut self) -> &mut History {
         if !matches!(self.0, Form::Many(_)) {
             self.0 = Form::Many(Box::new(self.read(History::new)));
@@ -151,22 +153,23 @@ impl KeyIndex {
         }
     }
 
-    /// Adds a put at `revision`, which must be the newest. `length` is that of the encoded pair.
+    /// Adds a put at `revision`, which must be the newest. `length` is that of the encoded key-value pair.
     pub(crate) fn put(&mut self, revision: Revision, lease: i64, length: u32) {
-        if let Form::One(put, Fate::Live { .. }) = &self.0 {
+        if let Form::One(put, Liveness::Live { .. }) = &self.0 {
             let older = put.key_state();
             let newer =
                 KeyState { modified: revision, version: older.version + 1, length, ..older };
             if let Some(puts) = TwoPuts::new(older, newer) {
-                self.0 = Form::Two(Box::new(puts), Fate::live(lease));
+                self.0 = Form::Two(Box::new(puts), Liveness::live(lease));
                 return;
             }
         }
         self.unpack().put(Change::new(revision, length), lease);
     }
 
-    /// Adds a put from a record, which must be the newest. If the puts before it are compacted, only this one
-    /// remains, and the key's older records are added to `orphans`.
+    /// Adds a put from a stored record, which must be the key's newest. If its version shows that the puts
+    /// just before it were compacted, it replaces the key's history, and the older records are added to
+    /// `orphans`.
     pub(crate) fn restore(&mut self, key_state: KeyState, lease: i64, orphans: &mut Vec<RecordId>) {
         let (created, version) = match self.latest() {
             Some((latest, _)) => (latest.created, latest.version + 1),
@@ -195,12 +198,12 @@ impl KeyIndex {
         previous
     }
 
-    /// Ends the current generation at `revision`. Returns the deleted state with its lease. If the
-    /// key does not exist, it returns `None` and changes nothing.
+    /// Deletes the key at `revision`, and returns its last state and lease. If the key does not exist,
+    /// returns `None` and changes nothing.
     pub(crate) fn tombstone(&mut self, revision: Revision) -> Option<(KeyState, i64)> {
         let (latest, lease) = self.latest()?;
-        match (&mut self.0, Fate::deleted(latest.modified, revision)) {
-            (Form::One(_, fate) | Form::Two(_, fate), Some(deleted)) => *fate = deleted,
+        match (&mut self.0, Liveness::deleted(latest.modified, revision)) {
+            (Form::One(_, liveness) | Form::Two(_, liveness), Some(deleted)) => *liveness = deleted,
             _ => self.unpack().delete(Change::new(revision, 0)),
         }
         Some((latest, lease))
@@ -212,11 +215,11 @@ impl KeyIndex {
         self.before(Revision::new(at, i64::MAX))
     }
 
-    /// Returns the state that the changes below `bound` have left, or `None` if the key did not exist then.
+    /// Returns the key's state just before the change `bound`, or `None` if the key did not exist then.
     #[inline]
     pub(crate) fn before(&self, bound: Revision) -> Option<KeyState> {
         match &self.0 {
-            Form::One(put, Fate::Live { .. }) => {
+            Form::One(put, Liveness::Live { .. }) => {
                 Some(put.key_state()).filter(|it| it.modified < bound)
             }
             _ => self.read(|changes| changes.before(bound)),
@@ -227,8 +230,8 @@ impl KeyIndex {
     #[inline]
     pub(crate) fn latest(&self) -> Option<(KeyState, i64)> {
         match &self.0 {
-            Form::One(put, fate) => Some((put.key_state(), fate.lease()?)),
-            Form::Two(puts, fate) => Some((puts.newer.key_state(), fate.lease()?)),
+            Form::One(put, liveness) => Some((put.key_state(), liveness.lease()?)),
+            Form::Two(puts, liveness) => Some((puts.newer.key_state(), liveness.lease()?)),
             Form::Tombstone(_) => None,
             Form::Many(history) => history.changes().latest(),
         }
@@ -245,13 +248,14 @@ impl KeyIndex {
     #[inline]
     pub(crate) fn exists(&self) -> bool {
         match &self.0 {
-            Form::One(_, fate) | Form::Two(_, fate) => fate.lease().is_some(),
+            Form::One(_, liveness) | Form::Two(_, liveness) => liveness.lease().is_some(),
             Form::Tombstone(_) => false,
             Form::Many(history) => history.changes().exists(),
         }
     }
 
-    /// Returns the first revision from which on [`Self::get`] finds the key, if it exists, or nothing.
+    /// Returns the revision at which the key was last created or deleted, as far as its remaining history
+    /// shows.
     pub(crate) fn stable_since(&self) -> i64 {
         self.read(|changes| changes.stable_since())
     }
@@ -260,14 +264,14 @@ impl KeyIndex {
     #[inline]
     pub(crate) fn compaction_due(&self) -> i64 {
         match &self.0 {
-            Form::One(_, Fate::Live { .. }) => i64::MAX,
+            Form::One(_, Liveness::Live { .. }) => i64::MAX,
             _ => self.read(|changes| changes.compaction_due()),
         }
     }
 
     /// Estimates the memory that the index takes for this entry and its `key`.
     pub(crate) fn memory_bytes(&self, key: &[u8]) -> usize {
-        // Inner nodes and the unused places of leaves add about a quarter.
+        // Inner nodes and the spare capacity of leaves add about a quarter.
         let in_tree = (size_of::<(Box<[u8]>, KeyIndex)>() + allocated_bytes(key.len())) * 5 / 4;
         match &self.0 {
             Form::One(..) | Form::Tombstone(_) => in_tree,
@@ -284,8 +288,7 @@ impl KeyIndex {
     /// Calls `each` with the main revision and the length of each put after `revision`, newest first.
     pub(crate) fn puts_after(&self, revision: i64, mut each: impl FnMut(i64, u32)) {
         self.read(|changes| {
-            let puts = changes.puts.iter().rev();
-            for put in puts.take_while(|put| put.main > revision) {
+            for put in changes.puts.iter().rev().take_while(|put| put.main > revision) {
                 each(put.main, put.length);
             }
         });
@@ -301,9 +304,9 @@ impl KeyIndex {
         })
     }
 
-    /// Returns the revision at or below `at` that counts in a hash at `at`. Unlike
-    /// [`Self::compact`] it leaves out a tombstone at `at` itself, as etcd does to agree with its
-    /// older releases. Like etcd, it also leaves out a put at `at` that follows this tombstone.
+    /// Returns the key's revision that a `HashKV` at `at` includes. Unlike [`Self::compact`], it omits a
+    /// tombstone at exactly `at`, as etcd does to agree with its older releases. Like etcd, it also omits a
+    /// put that follows such a tombstone in the same revision.
     pub(crate) fn keep(&self, at: i64) -> Option<Revision> {
         let visible = self.get(at)?.modified;
         let is_replaced = visible.main == at && self.read(|it| it.tombstone_in(at).is_some());
@@ -311,7 +314,7 @@ impl KeyIndex {
     }
 }
 
-/// Adds the allocator's header and rounding.
+/// Estimates the memory that allocating `bytes` takes, with the allocator's header and rounding.
 fn allocated_bytes(bytes: usize) -> usize {
     (bytes + 8).next_multiple_of(16)
 }

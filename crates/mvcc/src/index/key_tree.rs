@@ -8,9 +8,9 @@
 //!  a … ────────┘                        └──────── m … ────────────┘
 //! ```
 //!
-//! Read at revision 9, the left node has 310 keys, and the right one must be visited. Most revisions
-//! replace the value of a key, and change no tally. So counting takes the logarithm of the number of keys
-//! and, for an old revision, the nodes that have changed since.
+//! Read at revision 9, the left node has 310 keys, and the right one must be visited. Most revisions replace
+//! the value of a key, and change no tally. So counting takes logarithmic time, plus, for an old revision, a
+//! visit to the nodes that have changed since.
 //!
 //! A tally also has the lowest revision at which a compaction finds garbage in the node, so a compaction
 //! skips all other nodes.
@@ -22,25 +22,24 @@ use crate::index::key_index::KeyIndex;
 
 /// Number of entries at which a node is split.
 const WIDTH: usize = if cfg!(test) { 8 } else { 16 };
-/// Number of entries in the nodes of keys that come in order.
+/// Number of entries per node when keys are inserted in ascending order.
 const FILL: usize = WIDTH - 1;
-/// Number of entries by which a node's memory grows.
+/// Number of entries by which a node's capacity grows at a time.
 const GROWTH: usize = WIDTH / 4;
 
-/// A key that the tree owns.
 pub(crate) type Key = Box<[u8]>;
 
-/// The bounds of a range of keys. The first is the start.
+/// The start and end bounds of a key range.
 pub(crate) type Span<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// A summary of the keys of a node.
+/// Cached totals for all keys below a node, which let counts and compactions skip the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Tally {
     /// Number of existing keys.
     live: i64,
     /// No key was created or deleted after this revision.
     changed: i64,
-    /// No compaction below this revision has to visit a key.
+    /// The lowest revision at which a compaction finds something to remove in the node.
     compaction_due: i64,
 }
 
@@ -74,21 +73,22 @@ enum Node {
 
 #[derive(Debug)]
 struct Child {
-    /// The child has no smaller key. The first child of a node may have smaller ones, so searches skip this.
+    /// A lower bound for the child's keys. It does not hold for a node's first child, where searches ignore
+    /// it.
     first: Key,
     tally: Tally,
     node: Node,
 }
 
-/// The place of a key, passed to the callback of [`KeyTree::change`].
+/// A key's entry in the tree, or the vacancy for it. Passed to the callback of [`KeyTree::change`].
 pub(crate) enum KeySlot<'a> {
-    /// The key has revisions.
+    /// The tree has an entry for the key, though the key may be deleted.
     Taken(&'a mut KeyIndex),
     /// The tree does not have the key.
     Free(Vacancy<'a>),
 }
 
-/// The place where a key belongs.
+/// The position in a leaf at which a missing key can be inserted.
 pub(crate) struct Vacancy<'a> {
     entries: &'a mut Vec<(Key, KeyIndex)>,
     at: usize,
@@ -96,40 +96,35 @@ pub(crate) struct Vacancy<'a> {
 }
 
 impl Vacancy<'_> {
-    /// Adds the key.
     pub(crate) fn insert(self, entry: KeyIndex) {
         make_room(self.entries);
         self.entries.insert(self.at, (self.key.into(), entry));
     }
 }
 
-/// Limits for counting.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CountLimits {
     /// Number of keys after which counting may stop.
     pub(crate) counted: i64,
-    /// Number of keys to visit, not including those of unchanged nodes.
+    /// Maximum number of keys to examine one by one. Nodes that are counted from their tally are free.
     pub(crate) visited: usize,
 }
 
 impl Default for CountLimits {
-    /// No limits.
     fn default() -> Self {
         CountLimits { counted: i64::MAX, visited: usize::MAX }
     }
 }
 
-/// A count in progress.
 struct Count {
     at: i64,
-    most: CountLimits,
+    limits: CountLimits,
     counted: i64,
     visited: usize,
     /// The last visited key, if a limit has ended the count.
     last: Option<Key>,
 }
 
-/// The map.
 #[derive(Debug)]
 pub(crate) struct KeyTree {
     root: Node,
@@ -157,8 +152,8 @@ impl KeyTree {
         }
     }
 
-    /// Passes the place of `key` to `change`, which may add a change at `revision`. No other change may
-    /// be newer.
+    /// Passes the entry of `key` to `change`, which may add a change at `revision`, and then updates the
+    /// tallies. `revision` must be the newest in the tree.
     pub(crate) fn change<T>(
         &mut self,
         key: &[u8],
@@ -174,8 +169,8 @@ impl KeyTree {
         result
     }
 
-    /// Calls `each` for the entries in `span`, in order, until it returns false.
-    /// Given a revision `at`, it may skip entries that do not exist from then on.
+    /// Calls `each` for the entries in `span`, in order, until it returns false. If `at` is given, keys that
+    /// were deleted at or before that revision may be skipped.
     pub(crate) fn visit(
         &self,
         span: Span<'_>,
@@ -185,24 +180,25 @@ impl KeyTree {
         self.root.visit(span, at, &mut each);
     }
 
-    /// Counts the keys in `span` that exist at revision `at`, up to the limits in `most`. If they end
-    /// it early, it also returns the key after which to continue.
-    pub(crate) fn count(&self, span: Span<'_>, at: i64, most: CountLimits) -> (i64, Option<Key>) {
-        let mut count = Count { at, most, counted: 0, visited: 0, last: None };
+    /// Counts the keys in `span` that exist at revision `at`. If one of the `limits` stops the count early,
+    /// also returns the key after which to resume.
+    pub(crate) fn count(&self, span: Span<'_>, at: i64, limits: CountLimits) -> (i64, Option<Key>) {
+        let mut count = Count { at, limits, counted: 0, visited: 0, last: None };
         count.add(&self.root, self.tally, span);
         (count.counted, count.last)
     }
 
-    /// Calls `compact` for about `most` entries after the key `after` that a compaction at `at` must visit,
-    /// and removes those for which it returns false. Returns the last visited key if there may be more.
+    /// Calls `compact` for each entry after the key `after` that has garbage at revision `at`, and removes
+    /// the entry if it returns false. Stops after examining about `max` entries, and then returns the key to
+    /// resume after.
     pub(crate) fn compact(
         &mut self,
         at: i64,
         after: Option<&[u8]>,
-        most: usize,
+        max: usize,
         mut compact: impl FnMut(&mut KeyIndex) -> bool,
     ) -> Option<Key> {
-        let mut left = most;
+        let mut left = max;
         let last = self.root.compact(at, after, &mut left, &mut compact);
         while let Node::Inner(children) = &mut self.root
             && children.len() < 2
@@ -255,7 +251,6 @@ impl TreeLoader {
         self.add(level + 1, Child::new(first, Node::Inner(children)));
     }
 
-    /// Returns the tree.
     pub(crate) fn finish(mut self) -> KeyTree {
         self.end_leaf();
         let mut level = 0;
@@ -297,13 +292,12 @@ impl Node {
                 tallies.fold(Tally::default(), Tally::and)
             }
             Node::Inner(children) => {
-                let tallies = children.iter().map(|child| child.tally);
-                tallies.fold(Tally::default(), Tally::and)
+                children.iter().map(|child| child.tally).fold(Tally::default(), Tally::and)
             }
         }
     }
 
-    /// Changes a key, and the node's tally with it.
+    /// Applies `change` to a key below this node, and updates the node's cached totals in `tally`.
     fn change<T>(
         &mut self,
         key: &[u8],
@@ -351,7 +345,7 @@ impl Node {
         result
     }
 
-    /// Returns false if `each` did.
+    /// Returns false if `each` stopped the visit by returning false.
     fn visit(
         &self,
         span: Span<'_>,
@@ -360,8 +354,7 @@ impl Node {
     ) -> bool {
         match self {
             Node::Leaf(entries) => {
-                let mut entries = within(entries, span).iter();
-                entries.all(|(key, entry)| each(key, entry))
+                within(entries, span).iter().all(|(key, entry)| each(key, entry))
             }
             Node::Inner(children) => parts(children, span).all(|(child, span)| {
                 let is_deleted = child.tally.live == 0 && Some(child.tally.changed) <= at;
@@ -370,7 +363,8 @@ impl Node {
         }
     }
 
-    /// Returns the last visited key once `left` is 0.
+    /// Subtracts the examined entries from `left`. When that reaches 0, stops and returns the key to resume
+    /// after.
     fn compact(
         &mut self,
         at: i64,
@@ -420,8 +414,8 @@ impl Child {
         Child { first, tally, node }
     }
 
-    /// Moves the end of a full node to a new one. If `changed`, the key of the last change, is the last
-    /// one, keys probably come in order. Then the first node stays almost full.
+    /// Splits a full node and returns the right part. If the `changed` key is the node's last, keys are
+    /// probably being inserted in order, so the left part is left almost full.
     fn split(&mut self, changed: &[u8]) -> Child {
         let (first, node) = match &mut self.node {
             Node::Leaf(entries) => {
@@ -441,13 +435,13 @@ impl Child {
         Child::new(first, node)
     }
 
-    /// Adds the content of the next node, which has the same height.
+    /// Merges the right sibling `next` into this node.
     fn append(&mut self, next: Child) {
         match (&mut self.node, next.node) {
             (Node::Leaf(entries), Node::Leaf(mut others)) => entries.append(&mut others),
             (Node::Inner(children), Node::Inner(mut others)) => {
                 if let Some(other) = others.first_mut() {
-                    other.first = next.first; // it is no first child any more
+                    other.first = next.first; // searches use this bound from now on
                 }
                 children.append(&mut others);
             }
@@ -466,7 +460,7 @@ impl Count {
     fn add(&mut self, node: &Node, tally: Tally, span: Span<'_>) -> bool {
         if tally.changed <= self.at && matches!(span, (Bound::Unbounded, Bound::Unbounded)) {
             self.counted += tally.live;
-            return self.counted < self.most.counted;
+            return self.counted < self.limits.counted;
         }
         match node {
             Node::Leaf(entries) => {
@@ -474,10 +468,10 @@ impl Count {
                 let existing = entries.iter().filter(|(_, entry)| entry.get(self.at).is_some());
                 self.counted += existing.count() as i64;
                 self.visited += entries.len();
-                if self.visited >= self.most.visited {
+                if self.visited >= self.limits.visited {
                     self.last = entries.last().map(|(key, _)| key.clone());
                 }
-                self.counted < self.most.counted && self.last.is_none()
+                self.counted < self.limits.counted && self.last.is_none()
             }
             Node::Inner(children) => {
                 parts(children, span).all(|(child, span)| self.add(&child.node, child.tally, span))
@@ -486,8 +480,8 @@ impl Count {
     }
 }
 
-/// Returns the place of `key`, or the place where it belongs. The keys are all over the memory. A binary
-/// search would wait for each of them, but here the processor loads the next ones ahead.
+/// Returns the index of `key`, or the index at which to insert it. The search is linear because the keys are
+/// scattered in memory: a binary search would stall on each one, whereas here the CPU prefetches them.
 fn search(entries: &[(Key, KeyIndex)], key: &[u8]) -> Result<usize, usize> {
     for (at, (other, _)) in entries.iter().enumerate() {
         match key.cmp(other) {
@@ -499,7 +493,7 @@ fn search(entries: &[(Key, KeyIndex)], key: &[u8]) -> Result<usize, usize> {
     Err(entries.len())
 }
 
-/// Returns the place of the child that has `key`, or would have it.
+/// Returns the index of the child that contains `key`, or would contain it.
 fn child_of(children: &[Child], key: &[u8]) -> usize {
     let next = children.iter().skip(1).position(|child| *child.first > *key);
     next.unwrap_or(children.len() - 1)
@@ -525,21 +519,20 @@ fn parts<'c>(
     children: &'c [Child],
     (start, end): Span<'c>,
 ) -> impl Iterator<Item = (&'c Child, Span<'c>)> {
-    let place = |bound| match bound {
+    let child_at = |bound| match bound {
         Bound::Included(key) | Bound::Excluded(key) => Some(child_of(children, key)),
         Bound::Unbounded => None,
     };
-    let from = place(start).unwrap_or(0);
-    let to = place(end).unwrap_or(children.len().saturating_sub(1));
-    let some = children.iter().enumerate().take(to + 1).skip(from);
-    some.map(move |(at, child)| {
+    let from = child_at(start).unwrap_or(0);
+    let to = child_at(end).unwrap_or(children.len().saturating_sub(1));
+    children.iter().enumerate().take(to + 1).skip(from).map(move |(at, child)| {
         let start = if at == from { start } else { Bound::Unbounded };
         let end = if at == to { end } else { Bound::Unbounded };
         (child, (start, end))
     })
 }
 
-/// Joins neighbours that fill half a node together, and drops empty ones.
+/// Merges neighbouring nodes that together fill at most half a node, and drops empty nodes.
 fn join_small(children: &mut Vec<Child>) {
     let mut at = 1;
     while at < children.len() {
@@ -561,10 +554,10 @@ fn make_room<T>(items: &mut Vec<T>) {
     }
 }
 
-/// Frees memory that many items have left.
+/// Releases the spare capacity after many items have been removed.
 fn trim<T>(items: &mut Vec<T>) {
     if items.capacity() - items.len() > 2 * GROWTH - 1 {
-        // Allocators rarely free a part of an allocation.
+        // Reallocate, because allocators rarely free part of an allocation.
         let mut exact = Vec::with_capacity(items.len());
         exact.append(items);
         *items = exact;

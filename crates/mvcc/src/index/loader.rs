@@ -6,17 +6,15 @@ use crate::index::key_tree::{Key, TreeLoader};
 use crate::integrity::logical_digest::key_change;
 use crate::revision::Revision;
 
-/// An index under construction.
 #[derive(Default)]
 pub(crate) struct IndexLoader {
     content: IndexContent,
     tree: TreeLoader,
-    /// The last key, which may get more changes.
+    /// The most recent key. It is not yet in the tree, because more of its changes may follow.
     last: Option<(Key, KeyIndex)>,
 }
 
 impl IndexLoader {
-    /// Adds a put.
     pub(crate) fn add_put(&mut self, key: &[u8], key_state: KeyState, lease: i64) {
         self.content.raise_current(key_state.modified.main);
         match &mut self.last {
@@ -27,7 +25,6 @@ impl IndexLoader {
         }
     }
 
-    /// Adds a tombstone.
     pub(crate) fn add_tombstone(&mut self, key: &[u8], revision: Revision) {
         self.content.raise_current(revision.main);
         match &mut self.last {
@@ -51,7 +48,6 @@ impl IndexLoader {
         }
     }
 
-    /// Returns the content.
     pub(crate) fn finish(mut self) -> IndexContent {
         self.end_key();
         IndexContent { keys: self.tree.finish(), ..self.content }

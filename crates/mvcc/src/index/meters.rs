@@ -1,7 +1,7 @@
-//! Meters keep the [usage](crate::index::usage) of prefixes while keys change.
+//! Meters track the [usage](crate::index::usage) of quota prefixes as keys change.
 //!
-//! A new meter counts the keys of its prefix in slices, and writes go on between them. It follows the changes
-//! of the keys that it has counted. It finds the changes of the other keys when it reaches them.
+//! A new meter counts its prefix in slices, and writes continue between them. It tracks changes only to the
+//! keys that it has already counted, and sees changes to the other keys when it reaches them.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -13,19 +13,19 @@ use super::{Index, IndexContent, KeyRange, Previous, SLICE};
 use crate::index::key_tree::Key;
 use crate::index::usage::Usage;
 
-/// The meters by prefix.
+/// The usage counters of the prefixes that have a quota, by prefix.
 #[derive(Debug, Default)]
 pub(super) struct Meters(BTreeMap<Bytes, Meter>);
 
 #[derive(Debug, Default)]
 struct Meter {
     usage: Usage,
-    /// The parts of `usage.history_bytes` by revision.
+    /// `usage.history_bytes` broken down by revision, so that a compaction can subtract what it discards.
     history: BTreeMap<i64, u64>,
     counted: Counted,
 }
 
-/// The keys that a meter has counted.
+/// How far the initial count of a prefix has progressed.
 #[derive(Debug, Default)]
 enum Counted {
     #[default]
@@ -43,7 +43,7 @@ impl Meter {
         }
     }
 
-    /// Returns `None` until all keys are counted.
+    /// Returns `None` until the initial count of the prefix has finished.
     fn usage(&self) -> Option<Usage> {
         matches!(self.counted, Counted::All).then_some(self.usage)
     }
@@ -62,7 +62,7 @@ impl Meter {
     }
 }
 
-/// Returns the length of a key and its value, or 0 if it does not exist.
+/// Returns the combined size of a key and its value in bytes, or 0 if the key does not exist.
 fn size(key: &[u8], latest: Previous) -> u64 {
     latest.map_or(0, |(state, lease)| key.len() as u64 + state.value_length(key, lease))
 }
@@ -72,7 +72,7 @@ impl Meters {
         self.0.is_empty()
     }
 
-    /// Follows a change of `key`.
+    /// Applies a change of `key` to every meter whose prefix matches and that has already counted the key.
     pub(super) fn note(&mut self, key: &[u8], before: Previous, after: Previous) {
         let mut rest = key;
         while let Some((prefix, _)) = self.longest_prefix(rest) {
@@ -87,7 +87,7 @@ impl Meters {
         }
     }
 
-    /// Takes the revisions up to `revision` out of the history.
+    /// Subtracts the revisions up to `revision` from each prefix's history size.
     pub(super) fn compact(&mut self, revision: i64) {
         for meter in self.0.values_mut() {
             let kept = meter.history.split_off(&revision.saturating_add(1));
@@ -96,7 +96,7 @@ impl Meters {
         }
     }
 
-    /// Returns the meter with the longest prefix of `key`. It never returns an empty prefix.
+    /// Returns the longest non-empty prefix of `key` that has a meter, with that meter.
     fn longest_prefix(&self, mut key: &[u8]) -> Option<(&Bytes, &Meter)> {
         while !key.is_empty() {
             let up_to_key = (Bound::Unbounded, Bound::Included(key));
@@ -112,7 +112,8 @@ impl Meters {
 }
 
 impl IndexContent {
-    /// Counts the next slice of the keys of `prefix`. Returns true if all are counted.
+    /// Counts the next slice of the keys under `prefix`, creating its meter if needed. Returns true once all
+    /// are counted.
     pub(crate) fn count_prefix(&mut self, prefix: &[u8]) -> bool {
         let mut meter = self.meters.0.remove(prefix).unwrap_or_default();
         if meter.usage().is_none() {
@@ -140,12 +141,12 @@ impl IndexContent {
 }
 
 impl Index {
-    /// See [`IndexContent::count_prefix`].
+    /// Advances the initial count of `prefix` by one slice. Returns true once it is complete.
     pub(crate) fn count_prefix(&self, prefix: &[u8]) -> bool {
         self.state.write().count_prefix(prefix)
     }
 
-    /// Removes the meters for whose prefix `keep` returns false.
+    /// Stops tracking the usage of each prefix for which `keep` returns false.
     pub(crate) fn retain_meters(&self, keep: impl Fn(&Bytes) -> bool) {
         self.state.write().meters.0.retain(|prefix, _| keep(prefix));
     }
@@ -154,12 +155,12 @@ impl Index {
         !self.state.read().meters.is_empty()
     }
 
-    /// Returns the usage of `prefix`, or `None` unless it is counted.
+    /// Returns the usage of `prefix`, or `None` if it has no meter or the initial count is unfinished.
     pub(crate) fn usage(&self, prefix: &[u8]) -> Option<Usage> {
         self.state.read().meters.0.get(prefix)?.usage()
     }
 
-    /// Returns the counted prefixes of `key` with their usage, longest first.
+    /// Returns the usage of each fully counted quota prefix that `key` starts with, longest prefix first.
     pub(crate) fn usages_over(&self, mut key: &[u8]) -> Vec<(Bytes, Usage)> {
         let state = self.state.read();
         let mut usages = Vec::new();
@@ -173,7 +174,10 @@ impl Index {
     /// Returns the version of `key` at `revision`, or 0 if it did not exist.
     pub(crate) fn version_at(&self, key: &[u8], revision: i64) -> i64 {
         let state = self.state.read();
-        let key_state = state.keys.get(key).and_then(|entry| entry.get(revision));
-        key_state.map_or(0, |key_state| key_state.version)
+        state
+            .keys
+            .get(key)
+            .and_then(|entry| entry.get(revision))
+            .map_or(0, |key_state| key_state.version)
     }
 }

@@ -30,12 +30,13 @@ pub(crate) fn build_index(segments: &Segments) -> Result<IndexContent> {
     Ok(loader.finish())
 }
 
-/// Gives a new index the revision of the last finished compaction, and its meters. Returns the unfinished
-/// compaction that must run again, if any.
+/// Completes a newly built index: restores the compacted revision and counts the quota prefixes. Returns the
+/// unfinished compaction that must run again, if any.
 pub(crate) fn resume(state: &mut IndexContent, tables: &Entries) -> Result<Option<Job>> {
     let finished = jobs::stored_revision(tables, FINISHED)?;
     let scheduled = jobs::stored_revision(tables, SCHEDULED)?;
-    // All records up to the compacted revision may be removed, even the newest one of the store.
+    // Compaction may have removed even the store's newest record, so the records alone may give too low a
+    // revision.
     state.raise_current(finished.unwrap_or(0).max(scheduled.unwrap_or(0)));
     if let Some(finished) = finished {
         state.set_compacted(finished);
@@ -48,7 +49,7 @@ pub(crate) fn resume(state: &mut IndexContent, tables: &Entries) -> Result<Optio
     Ok(unfinished.map(|revision| Job { revision, previous, previous_finished: false }))
 }
 
-/// Adds a record, which must be the newest.
+/// Adds a stored record to the index. It must be newer than all records added before.
 pub(crate) fn restore_record(state: &mut IndexContent, key: &RevKey, pair: Bytes) -> Result<()> {
     let modified = key.revision();
     let length = pair.len();
@@ -61,7 +62,7 @@ pub(crate) fn restore_record(state: &mut IndexContent, key: &RevKey, pair: Bytes
         modified,
         created: pair.create_revision,
         version: pair.version,
-        // A record is never longer than a message of the log.
+        // A record is no larger than the log entry that carried it, so its length always fits.
         length: u32::try_from(length).unwrap_or(u32::MAX),
     };
     state.restore_put(&pair.key, latest, pair.lease);

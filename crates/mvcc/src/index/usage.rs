@@ -1,8 +1,8 @@
 //! The usage of the prefixes that have a quota.
 //!
-//! Usage is a function of the existing keys and of the records after the compacted revision. So it is not
-//! stored: a store counts it when it opens or installs a snapshot, and arrives at the same numbers as the
-//! others. The progress of a compaction does not count.
+//! Usage depends only on the existing keys and on the records after the compacted revision, so it is not
+//! stored. A member recounts it when it opens the store or installs a snapshot, and gets the same numbers as
+//! its peers. How far a compaction has progressed does not affect it.
 
 use std::collections::BTreeSet;
 
@@ -13,14 +13,13 @@ use crate::index::KeyRange;
 use crate::store::Store;
 use crate::write::Writer;
 
-/// The amounts below a prefix.
+/// How much data is stored under a key prefix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The number of existing keys.
     pub keys: u64,
-    /// The length of these keys and their values.
+    /// Total size of the existing keys and their values, in bytes.
     pub bytes: u64,
-    /// The length of the encoded pairs that were written after the compacted revision.
+    /// Total encoded size of the puts after the compacted revision, in bytes.
     pub history_bytes: u64,
 }
 
@@ -30,20 +29,20 @@ impl Store {
         self.parts().index.has_meters()
     }
 
-    /// Returns the usage of `prefix`, or `None` unless it is [counted](Writer::count_prefix).
+    /// Returns the usage of `prefix`, or `None` until [`Writer::count_prefix`] has finished counting it.
     pub fn usage(&self, prefix: &[u8]) -> Option<Usage> {
         self.parts().index.usage(prefix)
     }
 
-    /// Returns the counted prefixes of `key` with their usage, longest first.
+    /// Returns the usage of each fully counted quota prefix that `key` starts with, longest prefix first.
     pub fn usages_over(&self, key: &[u8]) -> Vec<(Bytes, Usage)> {
         self.parts().index.usages_over(key)
     }
 }
 
 impl Writer {
-    /// Counts some thousand more keys of `prefix`, which must not be empty. Returns true once all are
-    /// counted. From then on the store keeps the usage.
+    /// Counts the next few thousand keys of `prefix`, which must not be empty. Returns true once all are
+    /// counted. From then on, the store keeps the prefix's usage up to date.
     pub fn count_prefix(&mut self, prefix: &[u8]) -> bool {
         self.parts().index.count_prefix(prefix)
     }
@@ -51,12 +50,12 @@ impl Writer {
     /// Stops keeping the usage of the prefixes that are not in [`Table::Quotas`].
     pub fn drop_unused_meters(&mut self) {
         let parts = self.parts();
-        let quotas = parts.ledger.scan(Table::Quotas).into_iter();
-        let prefixes: BTreeSet<Bytes> = quotas.map(|(prefix, _)| prefix).collect();
+        let prefixes: BTreeSet<Bytes> =
+            parts.ledger.scan(Table::Quotas).into_iter().map(|(prefix, _)| prefix).collect();
         parts.index.retain_meters(|it| prefixes.contains(it));
     }
 
-    /// Calls `each` with the existing keys in `[key, range_end)`, and the length of each with its value.
+    /// Calls `each` with every existing key in `[key, range_end)` and the size of that key plus its value.
     /// `each` must not use the store.
     pub fn visit_sizes(&self, key: &[u8], range_end: &[u8], mut each: impl FnMut(&[u8], u64)) {
         let index = &self.parts().index;

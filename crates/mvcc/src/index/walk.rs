@@ -5,17 +5,17 @@ use crate::index::key_index::KeyState;
 use crate::index::key_tree::{CountLimits, Key};
 use crate::revision::Revision;
 
-/// Inclusive bounds for the revisions of pairs. 0 means no bound.
+/// Inclusive bounds for the revisions of key-value pairs. 0 means no bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RevisionFilter {
-    /// The lowest and the highest revision of the last change.
+    /// Minimum and maximum `mod_revision`.
     pub modified: (i64, i64),
-    /// The lowest and the highest revision of the creation.
+    /// Minimum and maximum `create_revision`.
     pub created: (i64, i64),
 }
 
 impl RevisionFilter {
-    /// Returns true if a pair with these revisions passes.
+    /// Returns true if a key-value pair with these revisions passes.
     pub fn passes(&self, created: i64, modified: i64) -> bool {
         is_within(created, self.created) && is_within(modified, self.modified)
     }
@@ -25,12 +25,12 @@ fn is_within(revision: i64, (min, max): (i64, i64)) -> bool {
     (min == 0 || revision >= min) && (max == 0 || revision <= max)
 }
 
-/// A visit of a range that is under way.
+/// A scan of a key range that can be resumed after the index lock was released.
 pub(super) struct Walk<'a> {
     range: KeyRange<'a>,
-    /// The first change that is not a part of the visited state.
+    /// The first change that the scanned state does not include.
     before: Revision,
-    /// The numbers of keys to pass on, and to count at least.
+    /// `limit` keys are passed to the caller. Counting may stop after `counted` keys.
     limit: i64,
     counted: i64,
     count: i64,
@@ -39,18 +39,19 @@ pub(super) struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn new(range: KeyRange<'a>, before: Revision, most: VisitLimits) -> Walk<'a> {
+    pub(super) fn new(range: KeyRange<'a>, before: Revision, limits: VisitLimits) -> Walk<'a> {
         Walk {
             range,
             before,
-            limit: to_bound(most.visited),
-            counted: to_bound(most.counted),
+            limit: to_bound(limits.visited),
+            counted: to_bound(limits.counted),
             count: 0,
             resume: None,
         }
     }
 
-    /// Visits up to `slice` more keys. Returns the number of all keys once the walk has ended.
+    /// Visits up to `slice` more keys. Returns the total count when the scan is complete, and `None` before
+    /// that.
     #[inline]
     pub(super) fn advance(
         &mut self,
@@ -66,7 +67,8 @@ impl<'a> Walk<'a> {
         let mut count = self.count;
         let passes =
             |it: KeyState| (range.filter).is_none_or(|by| by.passes(it.created, it.modified.main));
-        // The tallies of the tree know only whole revisions.
+        // The tree's cached counts apply only to whole revisions, so a state within a transaction is counted
+        // key by key.
         self.resume = if count < limit || before.sub > 0 {
             state.slice_at(range, resume, Some(at), slice, |key, entry| {
                 let key_state = match before.sub {
@@ -83,8 +85,8 @@ impl<'a> Walk<'a> {
                 count != limit
             })
         } else {
-            let most = CountLimits { counted: self.counted - count, visited: slice };
-            let (rest, last) = state.count(range, resume, at, most);
+            let limits = CountLimits { counted: self.counted - count, visited: slice };
+            let (rest, last) = state.count(range, resume, at, limits);
             count += rest;
             last
         };
@@ -94,6 +96,6 @@ impl<'a> Walk<'a> {
     }
 }
 
-fn to_bound(most: Option<usize>) -> i64 {
-    most.and_then(|it| it.try_into().ok()).unwrap_or(i64::MAX)
+fn to_bound(limits: Option<usize>) -> i64 {
+    limits.and_then(|it| it.try_into().ok()).unwrap_or(i64::MAX)
 }

@@ -9,23 +9,23 @@ use std::sync::LazyLock;
 /// The polynomial of CRC-32C, without x^32.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 const ONE: u32 = 1 << 31;
-/// A length has six digits of this many bits.
+/// A length is split into six digits of this many bits, each with its own lookup table.
 const DIGIT_BITS: u32 = 11;
 
-/// `POWERS[place][digit]` is x^(8n) for the length n that has only this digit at this place.
+/// `POWERS[i][digit]` is x^(8n) for the length `n = digit << (i * DIGIT_BITS)`.
 static POWERS: LazyLock<Vec<Vec<u32>>> = LazyLock::new(|| {
     let mut unit = ONE >> 8;
-    let mut places = Vec::new();
+    let mut positions = Vec::new();
     for _ in 0..u64::BITS.div_ceil(DIGIT_BITS) {
         let powers = std::iter::successors(Some(ONE), |power| Some(multiply(*power, unit)));
         let powers: Vec<u32> = powers.take((1 << DIGIT_BITS) + 1).collect();
         unit = powers[1 << DIGIT_BITS];
-        places.push(powers);
+        positions.push(powers);
     }
-    places
+    positions
 });
 
-/// Returns the CRC of some bytes with the CRC `first`, followed by `length` bytes with the CRC `second`.
+/// Returns the CRC of two byte strings concatenated, given their CRCs and the `length` of the second.
 pub(crate) fn combine(first: u32, second: u32, length: u64) -> u32 {
     let mut shifted = first;
     let mut rest = length;

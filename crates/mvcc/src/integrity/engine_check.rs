@@ -1,7 +1,8 @@
 //! Reads everything in an engine, and compares it with its checksums and its
 //! [digests](crate::integrity::local_digest).
 //!
-//! The scan has no bounds, because a damaged key may lie anywhere, and would end a scan with bounds early.
+//! The scan covers the whole key space, because a damaged key can have any value and would end a bounded scan
+//! early.
 
 use bytes::Bytes;
 
@@ -15,19 +16,18 @@ use crate::storage::ledger::Entries;
 /// Receives the records of an engine in order, page by page.
 pub(crate) type RecordSink<'a> = &'a mut dyn FnMut(Vec<(RevKey, Bytes)>) -> Result<()>;
 
-/// The content of an engine.
 #[derive(Debug, Default)]
 pub(crate) struct Stored {
     /// `None` for a new store.
     pub(crate) durable: Option<DurablePosition>,
     pub(crate) tables: Entries,
-    /// The entries of the segments, by their IDs.
+    /// The manifest entry of each segment, by segment ID.
     pub(crate) manifest: Vec<(u64, Bytes)>,
 }
 
-/// Reads and checks all pairs of an engine that does not change, by a scan and by lookups.
+/// Reads and verifies all entries of an engine, by a scan and by lookups. Nothing may write to it meanwhile.
 ///
-/// Errors: [`Error::Corrupt`] with the first damage.
+/// Fails with [`Error::Corrupt`] at the first damage.
 pub(crate) fn read_engine(engine: &dyn Backend) -> Result<Stored> {
     let mut verifier = Verifier::begin(engine)?;
     backend::each_page(engine, schema::ALL_BOUNDS, |pairs| {
@@ -43,24 +43,24 @@ pub(crate) fn read_engine(engine: &dyn Backend) -> Result<Stored> {
 pub(crate) fn read_remains(engine: &dyn Backend) -> Stored {
     let mut verifier =
         Verifier { stored: Stored::default(), has_digests: false, entries: Digest::default() };
-    let scanned = backend::each_page(engine, schema::ALL_BOUNDS, |pairs| {
+    let result = backend::each_page(engine, schema::ALL_BOUNDS, |pairs| {
         for (key, sealed) in &pairs {
             if let Err(error) = verifier.add_entry(key, sealed) {
-                tracing::debug!(%error, "leaving out an entry");
+                tracing::debug!(%error, "skipping a damaged entry");
             }
         }
         Ok(())
     });
-    if let Err(error) = scanned {
-        tracing::debug!(%error, "leaving out the remaining entries");
+    if let Err(error) = result {
+        tracing::debug!(%error, "cannot scan further; skipping the remaining entries");
     }
     verifier.stored
 }
 
-/// Reads and checks all pairs of an engine of format 1 or 2. Passes the records up to the durable position to
-/// `sink`. `is_clean` says that the store was closed in order.
+/// Reads and verifies all entries of an engine in format 1 or 2. Passes the records up to the durable
+/// position to `sink`. `is_clean` is true if the store was shut down cleanly.
 ///
-/// Errors: [`Error::Corrupt`] with the first damage, and those of `sink`.
+/// Fails with [`Error::Corrupt`] at the first damage, or with the error of `sink`.
 pub(crate) fn read_former(
     engine: &dyn Backend,
     is_clean: bool,
@@ -88,7 +88,7 @@ pub(crate) fn read_former(
         sink(records)
     })?;
     match &mut verifier.stored.durable {
-        // Only a crash during the first unit leaves records without a position.
+        // Only a crash during the very first flush leaves records without a position.
         None if is_clean && has_unfinished => return Err(wrong_position()),
         None => {}
         Some(durable) => {
@@ -101,8 +101,8 @@ pub(crate) fn read_former(
     verifier.finish()
 }
 
-/// Returns the durable position, and false if an older release wrote it, with only the number and the size of
-/// the records.
+/// Returns the durable position, and whether its digests are complete. An older release stored only the
+/// number and size of the records.
 pub(crate) fn read_position(engine: &dyn Backend) -> Result<Option<(DurablePosition, bool)>> {
     let current = read_unsealed(engine, schema::POSITION)?;
     let former = read_unsealed(engine, schema::FORMER_POSITION)?;
@@ -116,27 +116,27 @@ pub(crate) fn read_position(engine: &dyn Backend) -> Result<Option<(DurablePosit
 }
 
 fn read_unsealed(engine: &dyn Backend, key: &[u8]) -> Result<Option<Bytes>> {
-    let sealed = engine.get(key)?;
-    sealed.map(|sealed| schema::unseal(key, &sealed)).transpose()
+    engine.get(key)?.map(|sealed| schema::unseal(key, &sealed)).transpose()
 }
 
-/// Checks that lookups find the pairs that a scan has found. A damaged inner page misleads only lookups.
+/// Checks that point lookups find the entries that a scan has found. A damaged inner page affects only
+/// lookups.
 fn check_lookups(engine: &dyn Backend, pairs: &[(Bytes, Bytes)]) -> Result<()> {
     let keys: Vec<Bytes> = pairs.iter().map(|(key, _)| key.clone()).collect();
     let mut is_found = vec![false; keys.len()];
-    engine.get_each(&keys, &mut |place, sealed| {
-        is_found[place] = pairs[place].1 == sealed;
+    engine.get_each(&keys, &mut |position, sealed| {
+        is_found[position] = pairs[position].1 == sealed;
     })?;
     match is_found.iter().position(|is_found| !is_found) {
         None => Ok(()),
-        Some(place) => Err(Error::corrupt(
-            schema::describe(&keys[place]),
-            "a scan finds it, but a lookup does not",
+        Some(position) => Err(Error::corrupt(
+            schema::describe(&keys[position]),
+            "it is found by a scan but not by a lookup",
         )),
     }
 }
 
-/// A check in progress. It must get every pair of the engine that is not a record.
+/// Verifies an engine's entries one by one. It must be given every entry that is not a record.
 struct Verifier {
     stored: Stored,
     has_digests: bool,
@@ -159,8 +159,7 @@ impl Verifier {
         match &key[..] {
             schema::LAYOUT => return Ok(()),
             schema::POSITION | schema::FORMER_POSITION | schema::DIGEST => {
-                let durable = self.stored.durable.as_ref();
-                return durable.map(drop).ok_or_else(wrong_position);
+                return self.stored.durable.as_ref().map(drop).ok_or_else(wrong_position);
             }
             _ => self.entries += schema::digest(key, sealed),
         }
@@ -173,7 +172,7 @@ impl Verifier {
         Ok(())
     }
 
-    /// Adds an entry that may have its key of format 1.
+    /// Adds an entry from an older store, translating its key if that is in format 1.
     fn add_former_entry(&mut self, key: &Bytes, sealed: &Bytes) -> Result<()> {
         match schema::current_name(key) {
             Some(name) => {
@@ -184,7 +183,7 @@ impl Verifier {
         }
     }
 
-    /// Compares the digest of the entries.
+    /// Fails unless the entries added so far match the digest that was stored with the position.
     fn finish(self) -> Result<Stored> {
         match &self.stored.durable {
             None if self.entries.count > 0 => return Err(wrong_position()),
@@ -197,7 +196,7 @@ impl Verifier {
     }
 }
 
-/// Returns the error about an engine that lacks the position that was written last.
+/// Returns the error for an engine that has lost the last position written to it.
 pub(crate) fn wrong_position() -> Error {
     Error::corrupt("the durable position", "missing or outdated")
 }

@@ -26,25 +26,24 @@ use crate::integrity::local_digest::Summary;
 
 /// Name of etcd's bucket of revisions.
 const BUCKET: &[u8] = b"key";
-/// Maximum number of remembered hashes of compactions.
+/// Number of recent compactions whose hashes are kept.
 const KEPT: usize = 10;
 
-/// The hash of all pairs up to a revision.
+/// The result of etcd's `HashKV`: a hash of the history up to a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
-    /// CRC-32C.
     pub hash: u32,
     /// The compacted revision at the start of the hash, or -1 if there is none.
     pub compact_revision: i64,
-    /// The hashed revision.
     pub revision: i64,
     /// The store's current revision at the time of the request.
     pub current_revision: i64,
-    /// True if a key exists at the hashed revision, and that revision has not deleted it before.
+    /// True if any key exists at the hashed revision, not counting keys that this revision deleted and put
+    /// again.
     pub has_keys: bool,
 }
 
-/// The CRC-32C of the keys and pairs of some consecutive records.
+/// The CRC-32C of a run of consecutive records. Runs can be concatenated without reading them again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Checksum {
     pub(crate) crc: u32,
@@ -52,14 +51,14 @@ pub(crate) struct Checksum {
 }
 
 impl Checksum {
-    /// Returns the checksum with which a [`HashKv`] begins.
+    /// Returns the checksum of etcd's bucket name, with which every [`HashKv`] begins.
     pub(crate) fn of_bucket() -> Checksum {
         Checksum { crc: crc32c::crc32c(BUCKET), bytes: BUCKET.len() as u64 }
     }
 
     /// Returns the checksum of these records followed by `record`.
     pub(crate) fn and_record(self, record: Summary) -> Checksum {
-        // The record's crc includes a prefix, which cancels because the operation is linear.
+        // The record's CRC also covers a constant prefix. CRCs are linear, so this XOR cancels it.
         let crc = self.crc ^ schema::record_prefix_crc();
         Checksum { crc, ..self }.and(Checksum { crc: record.crc, bytes: record.digest().bytes })
     }
@@ -73,12 +72,13 @@ impl Checksum {
     }
 }
 
-/// The hashes that compactions computed while they ran, each starting at the previous compaction.
+/// The hashes that the most recent compactions computed. They cannot be recomputed, because they cover
+/// records that those compactions removed.
 #[derive(Debug, Default)]
 pub(crate) struct CompactionHashes(Mutex<Vec<HashKv>>);
 
 impl CompactionHashes {
-    /// Stores a hash. Above [`KEPT`] hashes, it drops that of the lowest revision.
+    /// Stores a compaction's hash, and drops the oldest if there are more than [`KEPT`].
     pub(crate) fn store(&self, hash: HashKv) {
         let mut hashes = self.0.lock();
         hashes.push(hash);
@@ -87,7 +87,6 @@ impl CompactionHashes {
         hashes.drain(..surplus);
     }
 
-    /// Returns all hashes, ordered by revision.
     pub(crate) fn all(&self) -> Vec<HashKv> {
         self.0.lock().clone()
     }

@@ -17,14 +17,13 @@ use crate::storage::ledger::Entries;
 /// Maximum number of reported problems.
 const PROBLEMS_MAX: usize = 100;
 
-/// The content of a store's files.
+/// The result of an offline check of a store's files.
 #[derive(Clone, Debug)]
 pub struct Inspection {
-    /// The engine.
     pub engine: EngineKind,
     /// True if the store was closed properly.
     pub is_clean: bool,
-    /// The position of the content, or `None` for a new store.
+    /// The log position up to which the store is durable, or `None` for a new store.
     pub position: Option<Position>,
     /// The newest revision with a record.
     pub revision: Revision,
@@ -32,20 +31,21 @@ pub struct Inspection {
     pub records: u64,
     /// Total size of their keys and values.
     pub bytes: u64,
-    /// The problems, each with its place.
+    /// One message for each problem found, including its location.
     pub problems: Vec<String>,
 }
 
-/// Reads everything in the store in `dir` and verifies every checksum and digest. Changes nothing, but
+/// Reads the whole store in `dir`, and verifies every checksum and digest. Changes nothing, except that it
 /// converts an older format.
 ///
-/// Errors: [`Error::Locked`], and [`Error::Corrupt`] if the files cannot be read at all.
+/// Fails if the store is in use, or if its files cannot be read at all.
 pub fn inspect(dir: &Path) -> Result<Inspection> {
     let (mut directory, condition, options) = lock_store(dir)?;
     let is_clean = condition == Condition::Clean;
     let mut problems = Vec::new();
-    let opened = open_files(&mut directory, condition, &options);
-    let durable = match opened.and_then(|(generation, _)| check(generation, &mut problems)) {
+    let durable = match open_files(&mut directory, condition, &options)
+        .and_then(|(generation, _)| check(generation, &mut problems))
+    {
         Err(error @ Error::Corrupt { .. }) => {
             problems.push(error.to_string());
             None
@@ -67,8 +67,9 @@ pub fn inspect(dir: &Path) -> Result<Inspection> {
 
 /// Locks the store in `dir`, and returns the options that open it.
 fn lock_store(dir: &Path) -> Result<(Directory, Condition, Options)> {
-    let engine = directory::engine_of(dir)?
-        .ok_or_else(|| Error::corrupt(dir.display().to_string(), "the directory has no store"))?;
+    let engine = directory::engine_of(dir)?.ok_or_else(|| {
+        Error::corrupt(dir.display().to_string(), "the directory contains no store")
+    })?;
     let access = if directory::needs_conversion(dir)? { Access::Write } else { Access::Read };
     let options = Options { engine, access, ..Options::default() };
     let (directory, condition) = Directory::open_with(dir, &options)?;
@@ -89,29 +90,31 @@ fn open_files(
     }
 }
 
-/// Checks all segments, and returns the position.
+/// Verifies all segments, adds their damage to `problems`, and returns the durable position.
 fn check(generation: Generation, problems: &mut Vec<String>) -> Result<Option<DurablePosition>> {
     let segments = &generation.segments;
     segments.check(&mut || true)?;
     problems.append(&mut segments.damage.lock().findings);
     if !segments.wanted().is_empty() {
-        problems.extend(segments.name_wanted()?);
+        problems.extend(segments.describe_wanted()?);
     }
     generation.engine.close()?;
     Ok(generation.committed)
 }
 
-/// Checks the files of a failed store again, any number of times. Changes nothing.
+/// Checks a failed store's files again, to see if the damage persists or can be repaired. Changes nothing.
 #[derive(Default)]
 pub struct Recheck {
-    /// An engine that has failed. It is not opened twice, because it may keep memory and threads for ever.
+    /// A copy of engine files that were found damaged. Identical files are not opened again, because each
+    /// attempt may leak memory and threads.
     damaged_engine: Option<Image>,
 }
 
 impl Recheck {
-    /// Reads the store in `dir` from the disk. Returns the records that it needs as [`Options::patches`].
+    /// Rereads the store in `dir` from the disk, and returns its damaged records. The store can be opened if
+    /// good copies of them are passed in [`Options::patches`].
     ///
-    /// Errors: [`Error::Corrupt`] if patches cannot help; faults of this machine.
+    /// Fails with [`Error::Corrupt`] if replacing records cannot repair the damage, or on an I/O error.
     pub fn run(&mut self, dir: &Path, engine: EngineKind) -> Result<Vec<Summary>> {
         let options = Options { engine, access: Access::Read, ..Options::default() };
         let (mut directory, condition) = Directory::open_with(dir, &options)?;
@@ -120,7 +123,10 @@ impl Recheck {
         reload_engine(&files, &mut || true)?;
         let image = Image::read(&files)?;
         if self.damaged_engine.as_ref() == Some(&image) {
-            return Err(Error::corrupt("the engine's files", "they have not changed"));
+            return Err(Error::corrupt(
+                "the engine's files",
+                "they are unchanged since they were found damaged",
+            ));
         }
         let opened =
             image.open(&options).and_then(|it| engine_check::read_engine(&*it).map(|_| it));
@@ -130,7 +136,7 @@ impl Recheck {
         segments.each_key(|_| {})?;
         let checked = segments.check(&mut || !segments.damage.lock().is_too_large());
         if segments.damage.lock().is_too_large() {
-            segments.expect_whole()?;
+            segments.ensure_intact()?;
         }
         checked.map(|()| segments.wanted())
     }

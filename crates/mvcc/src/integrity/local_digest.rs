@@ -1,7 +1,7 @@
-//! The local digest: sums of checksums, by which a start notices missing, surplus and outdated data.
+//! The local digest: sums of checksums that reveal missing, surplus or outdated data when a store is opened.
 //!
-//! The crc of a pair shows that the pair is whole, but not that all pairs are there. So the engine stores the
-//! totals with the durable position, and opening a store compares them.
+//! A record's CRC shows that the record is intact, but not that all records are present. So the engine stores
+//! the totals with the durable position, and opening a store compares them.
 
 use std::fmt;
 use std::iter::Sum;
@@ -11,19 +11,18 @@ use crate::backend::schema;
 use crate::error::{Error, Result};
 use crate::revision::RevKey;
 
-/// The facts about a record that are known without reading it.
+/// What is known about a record without reading it from disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Summary {
-    /// The revision, and the mark of a tombstone.
+    /// The record's revision, and whether it is a tombstone.
     pub key: RevKey,
-    /// The checksum of the revision and the encoded pair.
+    /// The checksum of the revision and the encoded key-value pair.
     pub crc: u32,
-    /// Length of the encoded pair.
+    /// Length of the encoded key-value pair.
     pub length: u32,
 }
 
 impl Summary {
-    /// Returns the summary of a record.
     pub fn of(key: RevKey, pair: &[u8]) -> Summary {
         Summary {
             key,
@@ -42,22 +41,23 @@ impl Summary {
     }
 }
 
-/// The digest of a set of pairs. It does not depend on their order.
+/// An order-independent digest of a set of records or engine entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Digest {
     pub(crate) count: u64,
     pub(crate) bytes: u64,
-    /// Sum of the pairs' crcs.
+    /// Wrapping sum of their CRCs.
     pub(crate) sum: u64,
 }
 
 impl Digest {
-    /// Returns an error about `place` unless this digest of read pairs equals that of the written ones.
+    /// Compares this digest of the data that was read with the digest that was `written`. Fails with
+    /// [`Error::Corrupt`] at `place` if they differ.
     pub(crate) fn expect(self, written: Digest, place: impl FnOnce() -> String) -> Result<()> {
         if self == written {
             return Ok(());
         }
-        let problem = format!("found {self}, but {written} were written");
+        let problem = format!("found {self}, expected {written}");
         Err(Error::corrupt(place(), problem))
     }
 }
@@ -65,7 +65,7 @@ impl Digest {
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Digest { count, bytes, sum } = self;
-        write!(f, "{count} pairs of {bytes} bytes with digest {sum:x}")
+        write!(f, "{count} entries ({bytes} bytes, digest {sum:x})")
     }
 }
 

@@ -1,4 +1,5 @@
-//! The logical digest: equal on all members at the same log index, so that a wrong apply is found.
+//! The logical digest, which is equal on all members at the same log index unless one has applied an entry
+//! wrongly.
 //!
 //! | Part | Covers | Kept by |
 //! |---|---|---|
@@ -6,9 +7,9 @@
 //! | `tables` | members, alarms, leases, users, roles, quotas and rate limits | the ledger, at each change |
 //! | `history` | all records above the compacted revision, with their values | the segments' slots |
 //!
-//! Each part is a sum of hashes over the state, so a start, a restore or a snapshot arrives at the same
-//! number. The progress of a compaction and the times of revisions do not count. Members exchange these
-//! numbers, so their definition must not change without another message.
+//! Each part is a sum of hashes over the state, so a restart, a restore or a snapshot yields the same number.
+//! Compaction progress and revision times are excluded. Members exchange these numbers, so changing their
+//! definition requires a new peer message.
 
 use std::collections::VecDeque;
 
@@ -22,43 +23,42 @@ use crate::revision::Revision;
 use crate::store::Store;
 use crate::write::Writer;
 
-/// Number of log entries whose digest is remembered. A member asks for a recent one.
-const MARKS_MAX: usize = 4096;
+/// Number of recent log entries whose digests are kept, so that a peer can ask for one of them.
+const DIGESTS_MAX: usize = 4096;
 
 /// The digest of the replicated state after a log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogicalDigest {
-    /// The current revision.
     pub revision: i64,
     /// The compacted revision, or -1.
     pub compacted: i64,
-    /// The sum over the existing keys.
+    /// The sum of the hashes of all existing keys.
     pub keys: u64,
-    /// The sum over the small tables.
+    /// The sum of the hashes of the small tables' entries.
     pub tables: u64,
-    /// The sum over the records above the compacted revision.
+    /// The sum of the CRCs of the records above the compacted revision.
     pub history: u64,
 }
 
-/// The last log indexes, each with its digest except for `history`.
+/// The digests after the most recent log entries, by log index. `history` is left out and computed on demand.
 #[derive(Debug, Default)]
-pub(crate) struct Marks(Mutex<VecDeque<(u64, LogicalDigest)>>);
+pub(crate) struct RecentDigests(Mutex<VecDeque<(u64, LogicalDigest)>>);
 
-impl Marks {
+impl RecentDigests {
     pub(crate) fn clear(&self) {
         self.0.lock().clear();
     }
 
     fn get(&self, index: u64) -> Option<LogicalDigest> {
-        let marks = self.0.lock();
-        let place = marks.binary_search_by_key(&index, |(index, _)| *index);
-        place.ok().map(|place| marks[place].1)
+        let digests = self.0.lock();
+        let position = digests.binary_search_by_key(&index, |(index, _)| *index).ok()?;
+        Some(digests[position].1)
     }
 }
 
 impl StoreParts {
-    /// Remembers the current state as that after the log entry `index`.
-    pub(crate) fn mark(&self, index: u64) {
+    /// Remembers the digest of the current state as the digest after log entry `index`.
+    pub(crate) fn remember_digest(&self, index: u64) {
         let digest = LogicalDigest {
             revision: self.index.current(),
             compacted: self.index.compacted(),
@@ -66,42 +66,40 @@ impl StoreParts {
             tables: self.ledger.digest(),
             history: 0,
         };
-        let mut marks = self.marks.0.lock();
-        if marks.len() == MARKS_MAX {
-            marks.pop_front();
+        let mut digests = self.recent_digests.0.lock();
+        if digests.len() == DIGESTS_MAX {
+            digests.pop_front();
         }
-        marks.push_back((index, digest));
+        digests.push_back((index, digest));
     }
 }
 
 impl Writer {
-    /// Notes that all changes of the log entry `index` are made, for [`Store::logical_digest`].
+    /// Marks log entry `index` as fully applied, and remembers its digest for [`Store::logical_digest`].
     pub fn end_entry(&mut self, index: u64) {
-        self.parts().mark(index);
+        self.parts().remember_digest(index);
     }
 }
 
 impl Store {
-    /// Returns the digest after the log entry `index`. Returns `None` unless that entry is one of the last
-    /// that were applied, and no compaction has followed. Sums the checksums of recent records, so call it
-    /// from a thread that may block.
-    ///
-    /// Errors: only faults of this member.
+    /// Returns the digest of the state after log entry `index`, or `None` if the entry is not recent or a
+    /// compaction has followed it. Sums the checksums of many records, so call it from a thread that may
+    /// block.
     pub fn logical_digest(&self, index: u64) -> Result<Option<LogicalDigest>> {
         let parts = self.parts();
-        let Some(mark) = parts.marks.get(index) else {
+        let Some(mark) = parts.recent_digests.get(index) else {
             return Ok(None);
         };
         let from = Revision::new(mark.compacted + 1, 0);
         let history = parts.records.sum(from, Revision::new(mark.revision, i64::MAX));
-        // Without this, a compaction or a snapshot may have changed the records during the sum.
+        // Discard the sum if a compaction or a snapshot changed the records while it was computed.
         let is_current = parts.index.compacted_after_install() == mark.compacted
-            && parts.marks.get(index).is_some();
+            && parts.recent_digests.get(index).is_some();
         Ok(is_current.then_some(LogicalDigest { history, ..mark }))
     }
 }
 
-/// Returns the change of the sum `keys` if a key's state and lease go from `before` to `after`.
+/// Returns the amount to add to [`LogicalDigest::keys`] when a key changes from `before` to `after`.
 pub(crate) fn key_change(
     key: &[u8],
     before: Option<(KeyState, i64)>,
@@ -110,19 +108,21 @@ pub(crate) fn key_change(
     let name = u64::from(crc32c::crc32c(key));
     let hash = |(state, lease): (KeyState, i64)| {
         let size = u64::from(state.length) << 32 | name;
-        let numbers = [state.modified.main, state.modified.sub, lease];
-        let numbers = numbers.into_iter().map(i64::cast_unsigned);
-        numbers.fold(mix(size), |hash, number| mix(hash ^ number))
+        [state.modified.main, state.modified.sub, lease]
+            .into_iter()
+            .map(i64::cast_unsigned)
+            .fold(mix(size), |hash, number| mix(hash ^ number))
     };
     after.map_or(0, hash).wrapping_sub(before.map_or(0, hash))
 }
 
-/// Returns the part of a table's entry in the sum `tables`.
+/// Returns what a table entry contributes to [`LogicalDigest::tables`].
 pub(crate) fn entry_hash(table: Table, key: &[u8], value: &[u8]) -> u64 {
     let value = match table {
-        // These have the progress of compaction, times, and state that older releases store differently.
+        // Excluded: these hold compaction progress, revision times, and state that older releases store
+        // differently.
         Table::Meta | Table::Cluster => return 0,
-        // Members that came from etcd differ in the remaining times of leases and the salts of passwords.
+        // Hash only the keys: members migrated from etcd differ in remaining lease TTLs and password salts.
         Table::Lease | Table::AuthUsers | Table::Members => &[],
         Table::Alarm | Table::MembersRemoved | Table::Auth | Table::AuthRoles => value,
         Table::Quotas | Table::RateLimits => value,

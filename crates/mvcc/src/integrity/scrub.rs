@@ -15,11 +15,12 @@ use crate::storage::page_cache::Pause;
 use crate::store::Store;
 
 impl Store {
-    /// Reads all files back from the disk and checks them. Reads and writes continue. Call it from a thread
-    /// that may block. Damage that a rewrite can remove becomes a [finding](Store::take_findings).
+    /// Reads all files back from the disk and verifies them, while reads and writes continue. Call it from a
+    /// thread that may block. Damage that a segment rewrite can repair is reported as a
+    /// [finding](Store::take_findings).
     ///
-    /// Errors: [`Error::Corrupt`], after which the store has failed; [`Error::Closed`], also if `pause`
-    /// returned false; other faults of this member.
+    /// Fails with [`Error::Corrupt`] on other damage, which also fails the store, with [`Error::Closed`] if
+    /// `pause` returns false or the store closes, or on an I/O error.
     pub fn scrub(&self, pause: Pause<'_>) -> Result<()> {
         let write_back = &self.parts().records.write_back;
         let engine_kind = write_back.options.engine;
@@ -37,7 +38,7 @@ impl Store {
             write_back.fail_unless_closed(generation.engine.reopen())?;
             let mut checked = generation.check_engine();
             if matches!(checked, Err(Error::Corrupt { .. })) {
-                // The disk may have returned wrong bytes only once.
+                // Read it once more, in case the disk's error was transient.
                 write_back.report_damage(reload_engine(&files, &mut || true))?;
                 write_back.fail_unless_closed(generation.engine.reopen())?;
                 checked = generation.check_engine();
@@ -46,14 +47,14 @@ impl Store {
         }
         let segments = write_back.segments();
         let mut checked = segments.check(&mut || {
-            write_back.wake_mender();
+            write_back.wake_repair_task();
             pause()
         });
-        write_back.wake_mender();
+        write_back.wake_repair_task();
         if write_back.options.on_wait.is_none() {
-            checked = checked.and_then(|()| segments.expect_whole());
+            checked = checked.and_then(|()| segments.ensure_intact());
         }
-        // An installation removes the files, after it has checked its own.
+        // If a snapshot was installed meanwhile, it removed these files, and their errors no longer matter.
         if Arc::ptr_eq(&segments, &write_back.segments()) {
             write_back.report_damage(checked)
         } else {

@@ -1,30 +1,28 @@
 //! The deadlines of leases. Only the leader has them, and they are never replicated.
 //!
-//! Each lease is in an ordered set by the time of its next action: its deadline, and after that the
-//! next try to revoke it. A second set has the times of checkpoints, for leases that last longer
-//! than the checkpoint interval. A change of a lease costs one look-up in each set. Leases that are
-//! not due cost nothing.
+//! One ordered set holds the time of each lease's next action: first its deadline, then the next attempt to
+//! revoke it. A second set holds the times of checkpoints, for leases that outlast the checkpoint interval.
+//! Changing a lease costs one lookup in each set, and leases that are not due cost nothing.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-/// The deadlines of all leases.
 #[derive(Debug, Default)]
 pub struct Expiry {
     entries: HashMap<i64, Entry>,
     wakes: BTreeSet<(Instant, i64)>,
     checkpoints: BTreeSet<(Instant, i64)>,
-    /// Interval between two checkpoints of a lease.
+    /// How often the remaining TTL of a long lease is written to the log.
     interval: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     deadline: Instant,
-    /// The deadline, or the time of the next try to revoke.
+    /// When the lease next needs attention: its deadline, or after that the next attempt to revoke it.
     wake: Instant,
     checkpoint: Option<Instant>,
-    /// True if the log may have a checkpoint that a renewal must clear.
+    /// True if the log may contain a checkpoint of the remaining TTL, which the next renewal must clear.
     checkpointed: bool,
 }
 
@@ -51,12 +49,10 @@ impl Expiry {
         self.insert(id, entry);
     }
 
-    /// Removes a lease.
     pub fn remove(&mut self, id: i64) {
         self.remove_entry(id);
     }
 
-    /// Returns the time at which the lease expires.
     pub fn deadline(&self, id: i64) -> Option<Instant> {
         self.entries.get(&id).map(|entry| entry.deadline)
     }
@@ -96,12 +92,12 @@ impl Expiry {
         taken
     }
 
-    /// Returns true if a checkpoint of the lease was returned since the last [`Self::cleared`].
+    /// Returns true if the lease's remaining TTL was checkpointed since the last [`Self::cleared`].
     pub fn is_checkpointed(&self, id: i64) -> bool {
         self.entries.get(&id).is_some_and(|entry| entry.checkpointed)
     }
 
-    /// Notes that the lease has no checkpoint in force.
+    /// Records that the lease's checkpoint has been cleared, so that its full TTL applies again.
     pub fn cleared(&mut self, id: i64) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.checkpointed = false;

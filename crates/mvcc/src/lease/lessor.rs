@@ -7,15 +7,11 @@ use bytes::Bytes;
 /// A key that moves from one lease to another. ID 0 means no lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseChange {
-    /// The key.
     pub key: Bytes,
-    /// The previous lease.
     pub from: i64,
-    /// The new lease.
     pub to: i64,
 }
 
-/// One lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
     granted_ttl: i64,
@@ -29,12 +25,13 @@ impl Lease {
         self.granted_ttl
     }
 
-    /// Remaining seconds at the last checkpoint, or 0 if there was none since the last renewal.
+    /// The remaining TTL in seconds as last written to the log, or 0 if the lease has been renewed since or
+    /// never checkpointed.
     pub fn remaining_ttl(&self) -> i64 {
         self.remaining_ttl
     }
 
-    /// Seconds that a new leader must grant the lease if it knows only the replicated state.
+    /// The TTL, in seconds, that a new leader must allow if it has no information about recent renewals.
     pub fn ttl_to_grant(&self) -> i64 {
         if self.remaining_ttl > 0 { self.remaining_ttl } else { self.granted_ttl }
     }
@@ -63,8 +60,8 @@ impl Lessor {
         true
     }
 
-    /// Takes the keys of a lease, in byte order, because they are about to be deleted and the lease
-    /// to be revoked. Returns `None` if the lease is unknown.
+    /// Removes and returns a lease's keys, so that the caller can delete them before revoking the lease.
+    /// Returns `None` if the lease is unknown.
     pub fn take_keys(&mut self, id: i64) -> Option<BTreeSet<Box<[u8]>>> {
         Some(std::mem::take(&mut self.leases.get_mut(&id)?.keys))
     }
@@ -91,12 +88,11 @@ impl Lessor {
             lease.keys.remove(&change.key[..]);
         }
         if let Some(lease) = self.leases.get_mut(&change.to) {
-            // A new copy, because the key may be a slice of a whole log entry.
+            // Copy the key, because it may be a slice that would keep a whole log entry in memory.
             lease.keys.insert(Box::from(&change.key[..]));
         }
     }
 
-    /// Returns the lease with this ID.
     pub fn get(&self, id: i64) -> Option<&Lease> {
         self.leases.get(&id)
     }
@@ -106,12 +102,10 @@ impl Lessor {
         self.leases.iter().map(|(id, lease)| (*id, lease))
     }
 
-    /// Number of leases.
     pub fn len(&self) -> usize {
         self.leases.len()
     }
 
-    /// Returns true if there are no leases.
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }

@@ -24,15 +24,15 @@ impl Drop for RestoreMode {
     }
 }
 
-/// Runs `read`, whose lookups of pairs fail with [`Error::NotCached`] instead of waiting for the disk.
+/// Runs `read` so that it fails with [`Error::NotCached`] instead of waiting for the disk.
 pub fn cached_only<T>(read: impl FnOnce() -> T) -> T {
     let _restore = RestoreMode(IS_CACHED_ONLY.replace(true));
     read()
 }
 
 impl Records {
-    /// Passes the pairs that the segments contain at the ascending `revisions` to `each`, with their
-    /// positions in `revisions`.
+    /// Reads the records at the ascending `revisions` from the segments, and passes each to `each` with its
+    /// index in `revisions`. Tries the page cache first.
     pub(super) fn get_stored(
         &self,
         revisions: &[Revision],
@@ -65,9 +65,9 @@ impl Records {
         revisions: &[Revision],
         each: &mut dyn FnMut(usize, &[u8]),
     ) -> Result<()> {
-        // A retry after a repair passes on only the records that were missing.
+        // When the read is retried after a repair, `each` must not receive a record twice.
         let mut is_passed = vec![false; revisions.len()];
-        self.write_back.read_mended(segments, || {
+        self.write_back.read_with_repair(segments, || {
             segments.get_each(revisions, Source::Disk, |position, pair| {
                 if !std::mem::replace(&mut is_passed[position], true) {
                     each(position, pair);

@@ -2,7 +2,7 @@
 //! [segments](crate::storage::segments).
 //!
 //! ```text
-//! 1  check that the disk has room for a copy
+//! 1  check that the disk has space for a copy
 //! 2  read and check the old generation, and write the next one
 //! 3  raise FORMAT, so that older releases refuse the directory
 //! 4  switch CURRENT, and remove the old generation
@@ -26,16 +26,18 @@ use crate::storage::directory::{Condition, Directory, free_bytes};
 use crate::storage::generation::{Generation, open_engine};
 use crate::storage::ledger::Entries;
 
-/// Interval between two log lines.
+/// How often a conversion logs its progress.
 const PROGRESS: Duration = Duration::from_secs(5);
-/// Room that a record needs in a segment besides its bytes, with a key of usual length in the footer.
+/// Estimated bytes that a record needs in a segment besides its content, including a typical key in the
+/// footer.
 const RECORD_OVERHEAD: u64 = 64;
-/// Room for a new engine.
+/// Bytes of disk space to allow for a new engine's files.
 const ENGINE_BYTES: u64 = 2 << 20;
 
-/// Opens the current generation of an existing store with its `engine`, after converting it if necessary.
+/// Opens the current files of an existing store with its `engine`, first converting them if their format is
+/// older.
 ///
-/// Errors: those of [`Generation::open`]; [`Error::NoRoom`] for a conversion.
+/// Fails like [`Generation::open`], or with [`Error::NoRoom`] if the disk has no space for a conversion.
 pub(crate) fn open_current(
     directory: &mut Directory,
     condition: Condition,
@@ -51,7 +53,7 @@ pub(crate) fn open_current(
     Generation::open(&directory.generation_dir(), engine, options)
 }
 
-/// Returns the engine of the new generation.
+/// Copies the store into a new generation in the current format, switches to it, and returns its engine.
 fn convert(
     directory: &mut Directory,
     condition: Condition,
@@ -70,25 +72,25 @@ fn convert(
     let started = Instant::now();
     tracing::info!(records, bytes, "converting the store to format 3");
     let files = directory.next_generation()?;
-    let copied = copy(&*old, condition, &files, options, total);
-    let engine = copied.or_else(|error| {
+    let engine = copy(&*old, condition, &files, options, total).or_else(|error| {
         directory.remove_others()?;
         match &error {
-            // Long keys take more room than was checked, because the footers repeat them.
+            // Long keys need more space than was estimated, because the footers repeat them.
             Error::Io { source, .. } if source.kind() == ErrorKind::StorageFull => {
                 check_room(&directory.generation_dir(), needed + bytes).and(Err(error))
             }
             _ => Err(error),
         }
     })?;
-    // A store without a position has nothing to lose, and would look damaged under the new format.
+    // A store that was never flushed has nothing to lose, and would look damaged if marked with the new
+    // format.
     if durable.is_some() {
         directory.raise_format(options.engine)?;
     }
     directory.switch()?;
     // The old content is never read again, so this error does no harm.
     if let Err(error) = old.close() {
-        tracing::warn!(%error, "cannot close the converted engine");
+        tracing::warn!(%error, "cannot close the old engine after the conversion");
     }
     drop(old);
     directory.remove_others()?;

@@ -10,13 +10,13 @@
 //! db/new/      the generation that replaces a damaged one, until it is checked
 //! ```
 //!
-//! A generation is the whole content of a store. To install a snapshot, the next generation is
-//! built beside the current one. Then `CURRENT` is replaced by a rename, so a crash leaves either
-//! the old content or the new. The next open removes all other generations. A damaged directory stays
-//! as it is until a checked generation replaces it.
+//! A generation is one complete set of the store's files. To install a snapshot, the next generation is built
+//! beside the current one. Then `CURRENT` is replaced by a rename, so a crash leaves either the old content
+//! or the new. The next open removes all other generations. A damaged directory stays as it is until a
+//! checked generation replaces it.
 //!
-//! A file whose sync failed never gets its name. The next try writes a new file. So no file here
-//! can have content that is only in the page cache.
+//! A new file is renamed into place only after its sync has succeeded, and a retry writes a fresh file. So no
+//! file here can have content that exists only in the page cache.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -33,15 +33,15 @@ use crate::storage::page_cache::reload;
 /// The newest directory format that this release writes and reads.
 const FORMAT: u32 = 3;
 const FORMAT_NAME: &str = "kvd-mvcc";
-/// The beginning of the last line of `FORMAT`.
+/// The prefix of the checksum line, which is the last line of the `FORMAT` file.
 const CHECKSUM: &str = "crc32c ";
 /// Name of the folder of the segments in a generation.
 pub(crate) const SEGMENTS: &str = "segments";
-/// Name of the generation that replaces a damaged one.
+/// Folder name of the store copy that is being built to replace a damaged store.
 const REPLACEMENT: &str = "new";
-/// Time limit for getting the lock. A process that is ending may hold it for a moment, and so may a
-/// forked process before it executes its program.
-const LOCK_PATIENCE: Duration = Duration::from_secs(1);
+/// How long to wait for the directory lock. An exiting process may hold it for a moment, and so may a child
+/// process between fork and exec.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
 /// An open, locked store directory.
@@ -60,15 +60,14 @@ pub(crate) enum Condition {
     Fresh,
     /// The store had been closed properly.
     Clean,
-    /// The process had died while the store was open.
+    /// The previous process died while the store was open.
     Unclean,
 }
 
 impl Directory {
-    /// Opens `root`. Creates it with mode 0700 if it is missing.
+    /// Locks and opens the store directory `root`, creating it with mode 0700 if it is missing.
     ///
-    /// Errors: [`Error::Locked`], [`Error::NewerFormat`], [`Error::WrongEngine`],
-    /// [`Error::ReadOnly`], [`Error::Corrupt`].
+    /// Fails if the store is in use, in a newer format, of another engine, not writable or damaged.
     pub(crate) fn open(root: &Path, engine: EngineKind) -> Result<(Self, Condition)> {
         let mut directory = Directory::lock(root)?;
         let format = read(&directory.path("FORMAT"))?;
@@ -87,8 +86,8 @@ impl Directory {
         if !directory.path("db").is_dir() {
             return Err(directory.damaged("db", "missing"));
         }
-        // If a process died during a switch, the new names may be only in the cache. They must be
-        // on disk before the other generation is removed.
+        // If a process died while switching generations, the new file names may be only in the page cache.
+        // They must be on disk before the other generation is removed.
         sync_dir(&directory.path("db"))?;
         sync_dir(&directory.root)?;
         if engine == EngineKind::Memory {
@@ -100,14 +99,14 @@ impl Directory {
         Ok((directory, condition))
     }
 
-    /// The same as [`open`](Directory::open), but changes nothing unless `options` allow that.
+    /// Like [`open`](Directory::open), but changes nothing unless `options.access` is [`Access::Write`].
     pub(crate) fn open_with(root: &Path, options: &Options) -> Result<(Self, Condition)> {
         if options.access == Access::Write {
             return Directory::open(root, options.engine);
         }
         let mut directory = Directory::lock_shared(root)?;
         if directory.path("CREATING").exists() {
-            return Err(directory.damaged("CREATING", "the store was never finished"));
+            return Err(directory.damaged("CREATING", "the store's creation was interrupted"));
         }
         let format = read(&directory.path("FORMAT"))?;
         let format = format.ok_or_else(|| directory.damaged("FORMAT", "missing"))?;
@@ -129,8 +128,8 @@ impl Directory {
         })
     }
 
-    /// Opens `root` for reading, even if its small files are damaged. If `CURRENT` names no generation, it
-    /// takes the oldest, because a later one may be unfinished.
+    /// Opens `root` for reading, even if `FORMAT` or `CURRENT` is damaged. If `CURRENT` names no existing
+    /// generation, uses the oldest one, because a later one may be unfinished.
     pub(crate) fn open_remains(root: &Path) -> Result<Self> {
         let mut directory = Directory::lock_shared(root)?;
         if let Ok(Some(text)) = read(&directory.path("FORMAT"))
@@ -177,9 +176,8 @@ impl Directory {
         })
     }
 
-    /// Checks that the next open would find the current generation.
-    ///
-    /// Errors: [`Error::Corrupt`].
+    /// Checks that `FORMAT` and `CURRENT` are intact, so that a restart would find the current generation.
+    /// After a mismatch, rereads them from the disk once before it fails with [`Error::Corrupt`].
     pub(crate) fn check(&self, engine: EngineKind) -> Result<()> {
         match self.check_once(engine) {
             Err(Error::Corrupt { .. }) => {
@@ -202,23 +200,24 @@ impl Directory {
         }
     }
 
-    /// Returns the directory of the generation that replaces a damaged one.
+    /// Returns the directory in which the replacement for a damaged store is built.
     pub(crate) fn replacement_dir(&self) -> PathBuf {
         self.path("db").join(REPLACEMENT)
     }
 
-    /// Creates that directory, without the files of an earlier try.
+    /// Creates an empty directory for the replacement, discarding the files of any earlier attempt.
     pub(crate) fn begin_replacement(&self) -> Result<()> {
         self.discard_replacement()?;
         create_dir(&self.replacement_dir())
     }
 
-    /// Removes that directory if it exists.
+    /// Removes the unfinished replacement, if there is one.
     pub(crate) fn discard_replacement(&self) -> Result<()> {
         remove_dir(&self.replacement_dir())
     }
 
-    /// Makes the replacement the only generation, whatever the other files say. Its engine must be closed.
+    /// Makes the replacement the only generation, even if `FORMAT` and `CURRENT` are damaged. The
+    /// replacement's engine must be closed.
     pub(crate) fn finish_replacement(&mut self, engine: EngineKind) -> Result<()> {
         self.generation = self.generations()?.into_iter().max().unwrap_or(0);
         let next = self.dir_of(self.generation + 1);
@@ -235,7 +234,7 @@ impl Directory {
         self.dir_of(self.generation)
     }
 
-    /// Marks a new directory as a valid store. The engine's files must exist.
+    /// Marks a new directory as a valid store by removing `CREATING`. The engine's files must already exist.
     pub(crate) fn finish_creation(&self) -> Result<()> {
         sync_dir(&self.generation_dir())?;
         let marker = self.path("CREATING");
@@ -245,7 +244,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Durably removes the mark of an orderly close, so that a crash can be detected.
+    /// Durably removes the clean-shutdown marker, so that the next open can detect a crash.
     pub(crate) fn clear_clean(&self) -> Result<()> {
         if remove_file(&self.clean_marker(self.generation))? {
             sync_dir(&self.path("db"))?;
@@ -253,7 +252,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Marks the store as properly closed. The engine must be closed before.
+    /// Writes the clean-shutdown marker. The engine must already be closed.
     pub(crate) fn mark_clean(&self) -> Result<()> {
         let marker = self.clean_marker(self.generation);
         File::create(&marker)
@@ -262,7 +261,7 @@ impl Directory {
         sync_dir(&self.path("db"))
     }
 
-    /// Creates the directory of the next generation.
+    /// Creates an empty directory for the next set of store files, discarding any earlier attempt.
     pub(crate) fn next_generation(&self) -> Result<PathBuf> {
         let dir = self.dir_of(self.generation + 1);
         remove_dir(&dir)?;
@@ -270,7 +269,7 @@ impl Directory {
         Ok(dir)
     }
 
-    /// Durably makes the next generation the current one. Its content must be synced before.
+    /// Durably makes the next generation the current one. Its files must already be synced.
     pub(crate) fn switch(&mut self) -> Result<()> {
         sync_dir(&self.dir_of(self.generation + 1))?;
         sync_dir(&self.path("db"))?;
@@ -279,7 +278,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Removes all generations except the current one.
+    /// Deletes every copy of the store's files except the current generation.
     pub(crate) fn remove_others(&self) -> Result<()> {
         let db = self.path("db");
         for entry in fs::read_dir(&db).map_err(io_at(&db))? {
@@ -287,7 +286,7 @@ impl Directory {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let number = name.strip_suffix(".clean").unwrap_or(name).parse::<u64>();
             if name == REPLACEMENT || number.is_ok_and(|number| number != self.generation) {
-                tracing::info!(path = %path.display(), "removing an unused generation");
+                tracing::info!(path = %path.display(), "removing an unused copy of the store");
                 if name.ends_with(".clean") {
                     remove_file(&path)?;
                 } else {
@@ -314,7 +313,7 @@ impl Directory {
         self.replace("FORMAT", &format_text(engine))
     }
 
-    /// Returns true if `FORMAT` is as this release writes it.
+    /// Returns true if the `FORMAT` file is exactly what this release would write.
     pub(crate) fn has_newest_format(&self, engine: EngineKind) -> Result<bool> {
         Ok(read(&self.path("FORMAT"))? == Some(format_text(engine)))
     }
@@ -330,10 +329,13 @@ impl Directory {
 
     fn check_format(&self, text: &str, engine: EngineKind) -> Result<()> {
         let checked = self.check_version_and_engine(text, engine);
-        // Without the checksum, which 0.1.0 does not write, damage would look like another release.
+        // The checksum tells damage apart from another release's format. Files written by 0.1.0 have no
+        // checksum.
         match text.split_once(CHECKSUM) {
             Some((content, _)) if text != with_checksum(content) => {
-                let claim = checked.err().map(|it| format!("; if it is right, {it}"));
+                let claim = checked
+                    .err()
+                    .map(|it| format!("; if the content is correct anyway, then {it}"));
                 let problem = format!("wrong checksum{}", claim.unwrap_or_default());
                 Err(self.damaged("FORMAT", &problem))
             }
@@ -354,9 +356,7 @@ impl Directory {
             .filter(|name| name.parse::<EngineKind>().is_ok())
             .ok_or_else(|| self.damaged("FORMAT", "the engine is missing or unknown"))?;
         if name != engine.to_string() {
-            let found = name.to_owned();
-            let wanted = engine.to_string();
-            return Err(Error::WrongEngine { found, wanted });
+            return Err(Error::WrongEngine { found: name.to_owned(), wanted: engine.to_string() });
         }
         Ok(())
     }
@@ -364,18 +364,17 @@ impl Directory {
     fn read_current(&self) -> Result<u64> {
         let text =
             read(&self.path("CURRENT"))?.ok_or_else(|| self.damaged("CURRENT", "missing"))?;
-        text.trim().parse().map_err(|_| self.damaged("CURRENT", "not the number of a generation"))
+        text.trim().parse().map_err(|_| self.damaged("CURRENT", "not a generation number"))
     }
 
-    /// Replaces a small file by a new, synced one.
+    /// Atomically and durably replaces the content of a small file.
     fn replace(&self, name: &str, content: &str) -> Result<()> {
         let path = self.path(name);
         kvd_base::directory::replace(&path, 0o666, content.as_bytes()).map_err(io_at(&path))
     }
 
     fn damaged(&self, name: &str, problem: &str) -> Error {
-        let place = self.path(name).display().to_string();
-        Error::corrupt(place, problem)
+        Error::corrupt(self.path(name).display().to_string(), problem)
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -391,7 +390,6 @@ impl Directory {
     }
 }
 
-/// Returns the content of `FORMAT`.
 fn format_text(engine: EngineKind) -> String {
     with_checksum(&format!("{FORMAT_NAME} {FORMAT}\nengine {engine}\n"))
 }
@@ -401,15 +399,13 @@ fn with_checksum(content: &str) -> String {
     format!("{content}{CHECKSUM}{checksum:08x}\n")
 }
 
-/// Returns the number in the content of `FORMAT`.
+/// Parses the format version from the content of the `FORMAT` file.
 fn version_of(text: &str) -> Option<u32> {
-    let version = text.lines().next()?.strip_prefix(FORMAT_NAME)?;
-    version.trim().parse().ok()
+    text.lines().next()?.strip_prefix(FORMAT_NAME)?.trim().parse().ok()
 }
 
-/// Returns true if opening the store in `root` converts it, so that its release cannot open it any more.
-///
-/// Errors: [`Error::Io`].
+/// Returns true if the store in `root` is in an older format. Opening it converts it, after which the release
+/// that wrote it can no longer open it.
 pub fn needs_conversion(root: &Path) -> Result<bool> {
     let version = read(&root.join("FORMAT"))?.and_then(|text| version_of(&text));
     Ok(version.is_some_and(|version| version < FORMAT))
@@ -417,7 +413,7 @@ pub fn needs_conversion(root: &Path) -> Result<bool> {
 
 /// Returns the engine that the store in `root` was created with, or `None` if there is no store.
 ///
-/// Errors: [`Error::Corrupt`] if the directory has no valid engine name, and [`Error::Io`].
+/// Fails if the `FORMAT` file cannot be read or names no valid engine.
 pub fn engine_of(root: &Path) -> Result<Option<EngineKind>> {
     let path = root.join("FORMAT");
     let Some(text) = read(&path)? else {
@@ -437,8 +433,7 @@ pub(crate) fn engine_files(dir: &Path) -> Result<Vec<PathBuf>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         entries => entries.map_err(io_at(dir))?,
     };
-    let paths = entries.iter().map(fs::DirEntry::path);
-    Ok(paths.filter(|path| !path.ends_with(SEGMENTS)).collect())
+    Ok(entries.iter().map(fs::DirEntry::path).filter(|path| !path.ends_with(SEGMENTS)).collect())
 }
 
 /// Returns the number of bytes that are free on the disk of `path`.
@@ -451,7 +446,7 @@ fn lock(
     path: &Path,
     try_lock: fn(&File) -> std::result::Result<(), TryLockError>,
 ) -> Result<File> {
-    let deadline = Instant::now() + LOCK_PATIENCE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match try_lock(&file) {
             Ok(()) => return Ok(file),

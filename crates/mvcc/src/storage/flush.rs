@@ -1,19 +1,19 @@
-//! The flush thread: writes applied changes to the [generation](crate::storage::generation), after the log
-//! has them.
+//! The flush thread: writes applied changes to the store's [files](crate::storage::generation), after the log
+//! has made them durable.
 //!
-//! It writes when [`CHUNK`]s are waiting, when the flush interval has passed, or on request. It commits after
-//! [`Options::flush_bytes`](crate::Options::flush_bytes) or
-//! [`Options::flush_interval`](crate::Options::flush_interval), at the end of a unit.
+//! It writes when a [`CHUNK`] of changes is waiting, when the flush interval has passed, or on request. It
+//! commits, which makes the writes durable, after [`Options::flush_bytes`](crate::Options::flush_bytes) or
+//! [`Options::flush_interval`](crate::Options::flush_interval), and only at the end of a flush unit.
 //!
 //! A commit writes far more bytes than a few small changes contain, which wears out flash storage. So while
-//! changes [trickle in](Tail::trickle), the commit waits for up to [`TRICKLE_INTERVALS`] intervals. It is
-//! never later than one interval after the last change.
+//! changes only [trickle in](Tail::trickle), the commit is delayed by up to [`TRICKLE_INTERVALS`] intervals,
+//! but never by more than one interval after the last change.
 //!
-//! After each flush the log may be purged up to the position of the flush *before* it. If the last
-//! flush turns out to be bad, the log still has its changes.
+//! After each flush, the log may be purged up to the position of the flush *before* it. If the last flush
+//! turns out to be damaged, the log still has its changes.
 //!
-//! A fault ends the thread. It is reported once, and nothing is retried or written after it. After
-//! a failed write the content of the disk is unknown, but the log has everything.
+//! Any error stops the thread. It is reported once, and nothing is retried or written afterwards: after a
+//! failed write the content of the disk is unknown, but the log has everything.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -22,25 +22,25 @@ use crate::error::{Error, Result, catch_panic};
 use crate::storage::pipeline::{Control, WriteBack};
 use crate::storage::tail::{ChunkLimit, Tail};
 
-/// Maximum size of one write.
+/// Limits on how much the flush thread writes in one step.
 const CHUNK: ChunkLimit = ChunkLimit { changes: 4000, bytes: 1 << 20 };
-/// Amount of waiting changes at which the thread writes without a request.
+/// The flush thread starts writing without being asked once this many changes, or bytes, are waiting.
 const WRITE_CHANGES: usize = 1000;
 const WRITE_BYTES: usize = 1 << 20;
-/// Maximum number of flush intervals for which a trickle of changes delays a commit.
+/// While only a few small changes arrive, a commit is delayed by at most this many flush intervals.
 const TRICKLE_INTERVALS: u32 = 10;
 
 enum Task {
     Write,
     Flush,
     End,
-    /// Another thread has found a fault.
+    /// Another thread has failed the store, so nothing more may be written.
     Abort,
 }
 
 impl WriteBack {
-    /// Changes the tail, and wakes the flush thread if it has work. `change` returns true if it
-    /// closed a unit.
+    /// Runs `change` on the queue of unwritten changes, and wakes the flush thread if that gave it work.
+    /// `change` returns true if it closed a flush unit.
     pub(crate) fn change_and_wake(&self, change: impl FnOnce(&mut Tail) -> bool) {
         let wake = {
             let mut tail = self.tail.write();
@@ -49,17 +49,17 @@ impl WriteBack {
             change(&mut tail) && (idle || (!due && is_due(&tail)))
         };
         if wake {
-            drop(self.control.lock()); // so that the thread either waits or will check again
+            drop(self.control.lock()); // avoids a lost wake-up between its check and its wait
             self.wake.notify_all();
         }
     }
 
-    /// Returns true if the tail is too long.
+    /// Returns true if the committed but unwritten changes exceed their memory limit.
     pub(crate) fn is_full(&self) -> bool {
         self.tail.read().closed_bytes() > self.options.unflushed_bytes_max
     }
 
-    /// Waits until the tail is short enough.
+    /// Blocks until the unwritten changes are within their memory limit, or the flush thread has stopped.
     pub(crate) fn wait_for_room(&self) {
         if self.is_full() {
             let mut control = self.control.lock();
@@ -69,7 +69,7 @@ impl WriteBack {
         }
     }
 
-    /// See [`Records::flush`](crate::storage::records::Records::flush).
+    /// Blocks until all changes committed so far are durable.
     pub(crate) fn flush(&self) -> Result<()> {
         let count = self.tail.read().closed_count();
         let mut control = self.control.lock();
@@ -78,7 +78,7 @@ impl WriteBack {
         self.wait(control, |control| control.durable_count >= count)
     }
 
-    /// Waits until all closed units are written. They may not be durable.
+    /// Blocks until all changes committed so far are written to the segments, though not necessarily synced.
     pub(crate) fn write_out(&self) -> Result<()> {
         let count = self.tail.read().closed_count();
         let mut control = self.control.lock();
@@ -87,7 +87,7 @@ impl WriteBack {
         self.wait(control, |_| self.tail.read().written_count() >= count)
     }
 
-    /// Waits for a commit, even if no unit has changed anything.
+    /// Forces a durable commit, even if no data has changed, and waits for it.
     pub(crate) fn commit_now(&self) -> Result<()> {
         self.tail.write().close_empty();
         self.flush()
@@ -112,7 +112,7 @@ impl WriteBack {
         }
     }
 
-    /// The body of the thread.
+    /// Runs the flush thread until the store closes or fails.
     pub(crate) fn run_flush_thread(&self) {
         if let Err(error) = catch_panic("flush", || self.write_and_flush()) {
             self.fail(&error);
@@ -122,7 +122,7 @@ impl WriteBack {
     }
 
     fn write_and_flush(&self) -> Result<()> {
-        // Time at which the first change that is not durable was noticed.
+        // When this thread first noticed a change that is not yet durable.
         let mut since = None;
         loop {
             match self.next_task(&mut since) {
@@ -182,7 +182,7 @@ impl WriteBack {
         }
     }
 
-    /// Writes the units that are closed.
+    /// Writes all closed flush units, and commits in between whenever enough bytes have accumulated.
     fn write_closed(&self) -> Result<()> {
         let count = self.tail.read().closed_count();
         while self.tail.read().written_count() < count {
@@ -193,7 +193,7 @@ impl WriteBack {
         Ok(())
     }
 
-    /// Writes one chunk. Returns true if a commit is due.
+    /// Writes the next chunk of changes to the segments. Returns true if a commit is due.
     fn write_chunk(&self) -> Result<bool> {
         let mut generation = self.lock_generation()?;
         let Some(chunk) = self.tail.read().chunk(CHUNK) else {
@@ -219,7 +219,7 @@ impl WriteBack {
         Ok(is_due)
     }
 
-    /// Makes the written units durable. Does nothing in the middle of a unit.
+    /// Makes everything written so far durable. Does nothing while a flush unit is only partly written.
     fn commit(&self) -> Result<()> {
         let mut generation = self.lock_generation()?;
         if self.tail.read().has_written_part() {
@@ -250,7 +250,8 @@ fn is_due(tail: &Tail) -> bool {
     tail.closed_changes() >= WRITE_CHANGES || tail.closed_bytes() >= WRITE_BYTES
 }
 
-/// Returns when to commit the changes since `first`. If they are a trickle, `last` is the time of the newest.
+/// Returns when to commit the changes that have been waiting since `first`. `last` is the time of the newest
+/// change if they are few and small, in which case each one postpones the commit, up to a limit.
 fn flush_deadline(first: Instant, last: Option<Instant>, interval: Duration) -> Instant {
     (last.unwrap_or(first) + interval).min(first + interval * TRICKLE_INTERVALS)
 }

@@ -1,4 +1,5 @@
-//! A generation: the whole content of a store on disk, in [segments](crate::storage::segments) and an engine.
+//! A generation: one complete set of the store's files, made up of [segments](crate::storage::segments) and
+//! an engine.
 //!
 //! ```text
 //! write    records ─► the open segment          tables and the position wait in memory
@@ -7,9 +8,9 @@
 //!          3  remove the files that the manifest no longer names
 //! ```
 //!
-//! The engine learns of records only after they are durable, and only at the end of a unit. So its last batch
-//! describes whole units, and the first write after a start drops everything else. The start itself leaves
-//! it, because the owner may still find that the engine is outdated.
+//! The engine learns of records only after they are durable, and only at the end of a flush unit. So its last
+//! batch describes whole flush units, and the first write after a restart discards everything beyond them.
+//! Opening the store discards nothing, because the member may still discover that the engine is outdated.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,26 +35,26 @@ use crate::storage::tail::Chunk;
 /// Bytes that an engine needs for an entry besides its key and value.
 const ENTRY_OVERHEAD: u64 = 16;
 
-/// The files of a generation, for the thread that writes to them.
+/// One complete set of the store's files, with the state of the thread that writes to them.
 pub(crate) struct Generation {
     pub(crate) engine: Arc<dyn Backend>,
     pub(crate) segments: Arc<Segments>,
-    /// The position in the engine, or `None` for a new store.
+    /// The position of the last durable commit, or `None` for a new store.
     pub(crate) committed: Option<DurablePosition>,
-    /// The position and the newest revision after the last whole unit.
+    /// The log position and the newest revision of the last completely written flush unit.
     written: Option<(Position, Revision)>,
-    /// The engine's keys that the next commit sets or removes.
+    /// The engine keys that the next commit sets, or removes if the value is `None`.
     pending: BTreeMap<Bytes, Option<Bytes>>,
     /// Number of bytes written since the last commit.
     pub(crate) uncommitted_bytes: usize,
-    /// True if the last chunk has ended a unit, and no commit has followed.
+    /// True if the last write completed a flush unit that has not been committed.
     can_commit: bool,
-    /// True until the leftovers of the last process are removed.
+    /// True until the data that the previous process wrote after its last commit has been removed.
     pub(crate) needs_recovery: bool,
     engine_kind: EngineKind,
 }
 
-/// Opens the engine in the directory of a generation.
+/// Opens the engine in a generation's directory, or an in-memory copy of it for read-only access.
 pub(crate) fn open_engine(dir: &Path, options: &Options) -> Result<Arc<dyn Backend>> {
     if options.access != Access::Write {
         return Image::read(dir)?.open(options).map(Arc::from);
@@ -61,14 +62,14 @@ pub(crate) fn open_engine(dir: &Path, options: &Options) -> Result<Arc<dyn Backe
     backend::open(options.engine, dir, options.engine_cache_bytes).map(Arc::from)
 }
 
-/// Reads the engine's files in the directory of a generation from the disk into the page cache.
+/// Rereads the engine's files from the disk into the page cache, so that a check sees what the disk holds.
 pub(crate) fn reload_engine(dir: &Path, pause: Pause<'_>) -> Result<()> {
-    let paths = engine_files(dir)?;
-    paths.iter().try_for_each(|path| reload(path, pause))
+    engine_files(dir)?.iter().try_for_each(|path| reload(path, pause))
 }
 
 impl Generation {
-    /// Creates an empty generation in `dir`, which has only the new `engine`.
+    /// Creates an empty set of store files in `dir`, which must contain nothing but the newly opened
+    /// `engine`.
     pub(crate) fn create(dir: &Path, engine: Arc<dyn Backend>, options: &Options) -> Result<Self> {
         let segments = Segments::create(dir, options)?;
         let mut batch = Batch::default();
@@ -78,11 +79,11 @@ impl Generation {
         Ok(Generation::new(engine, segments, None, options))
     }
 
-    /// Opens the generation in `dir`, and returns it with its tables. Checks everything except the sealed
-    /// segments' records and keys. Changes nothing. Damaged records of the open segment become
-    /// [wanted](Segments::wanted), and their keys are unreliable.
+    /// Opens the generation in `dir` without changing it, and returns it with its tables. Verifies everything
+    /// except the records of sealed segments. Damaged records in the open segment are [marked for
+    /// repair](Segments::wanted), and their keys are unreliable.
     ///
-    /// Errors: [`Error::Corrupt`](crate::Error::Corrupt) with the damaged part.
+    /// Fails with [`Error::Corrupt`](crate::Error::Corrupt) on any other damage.
     pub(crate) fn open(
         dir: &Path,
         engine: Arc<dyn Backend>,
@@ -93,8 +94,8 @@ impl Generation {
         let written = stored.durable.as_ref().map(|durable| durable.records);
         let place = || "the records".to_owned();
         if let Err(error) = segments.digest().expect(written.unwrap_or_default(), place) {
-            // The header of a damaged record explains it.
-            match segments.expect_whole() {
+            // A damaged record header would explain the mismatch, so report that instead if there is one.
+            match segments.ensure_intact() {
                 Err(_) if options.access == Access::Salvage => {}
                 whole => return whole.and(Err(error)),
             }
@@ -123,17 +124,18 @@ impl Generation {
         }
     }
 
-    /// Removes what was written after the last commit. The log replays it.
+    /// Removes what the previous process wrote after its last commit. The log replays those changes.
     fn recover(&self) -> Result<()> {
         let unnamed = self.segments.recover()?;
         if !unnamed.is_empty() {
-            // The manifest may be only in the page cache, if the last process had a failed sync.
+            // If the previous process had a failed sync, the manifest may be only in the page cache.
             self.engine.flush()?;
         }
         self.remove_files(&unnamed)
     }
 
-    /// Writes a chunk of the tail. The caller must write nothing more after an error.
+    /// Writes a chunk of changes without making them durable. After an error, the caller must write nothing
+    /// more.
     pub(crate) fn write(&mut self, chunk: &Chunk) -> Result<()> {
         if std::mem::take(&mut self.needs_recovery) {
             self.recover()?;
@@ -153,8 +155,8 @@ impl Generation {
         Ok(())
     }
 
-    /// Commits the appended records and `tables` as the content of `position`. Of two entries with one key,
-    /// the later one counts.
+    /// Commits the appended records and `tables` as the state at `position`. If a key occurs twice in
+    /// `tables`, the later entry wins.
     pub(crate) fn finish(
         &mut self,
         tables: &[(Table, Bytes, Bytes)],
@@ -169,8 +171,8 @@ impl Generation {
         self.commit().map(drop)
     }
 
-    /// Makes the written units durable. Returns false if there are none, or if the last chunk was in the
-    /// middle of one. The caller must write nothing more after an error.
+    /// Makes everything written so far durable. Returns false if there is nothing to commit, or if a flush
+    /// unit is only partly written. After an error, the caller must write nothing more.
     pub(crate) fn commit(&mut self) -> Result<bool> {
         let (true, Some((position, revision))) = (self.can_commit, self.written.clone()) else {
             return Ok(false);
@@ -198,9 +200,10 @@ impl Generation {
         let mut digest = self.committed.as_ref().map(|it| it.entries).unwrap_or_default();
         let keys: Vec<Bytes> = self.pending.keys().cloned().collect();
         let mut batch = Batch::default();
-        // A damaged entry spoils the digest, and the next check finds that.
-        self.engine.get_each(&keys, &mut |place, sealed| {
-            digest -= schema::digest(&keys[place], sealed);
+        // The old entries are not verified here. A damaged one makes the digest wrong, which the next check
+        // detects.
+        self.engine.get_each(&keys, &mut |index, sealed| {
+            digest -= schema::digest(&keys[index], sealed);
         })?;
         for (key, value) in std::mem::take(&mut self.pending) {
             match value.map(|value| schema::seal(&key, &value)) {
@@ -214,10 +217,11 @@ impl Generation {
         Ok((batch, digest))
     }
 
-    /// Removes the files of segments that the last flush of the engine does not name.
+    /// Deletes the files of segments that the committed manifest no longer lists.
     fn remove_files(&self, ids: &[u64]) -> Result<()> {
         if !ids.is_empty() {
-            // redb goes back to the flush before a damaged one. That must not name the files either.
+            // If its last flush is damaged, redb falls back to the one before. Flush again, so that neither
+            // lists the files.
             self.engine.flush()?;
         }
         self.segments.remove_files(ids)
@@ -228,26 +232,25 @@ impl Generation {
         self.committed.as_ref().map_or(0, |it| it.position.index)
     }
 
-    /// Returns the bytes on disk without the engine's own overhead. The quota limits the stored data. Users
-    /// choose it for etcd, whose overhead is only a few pages.
+    /// Returns the engine's size on disk without its fixed overhead. The overhead is not charged to the
+    /// quota, because users choose their quota for etcd, whose overhead is only a few pages.
     pub(crate) fn engine_bytes(&self) -> Result<u64> {
         let bytes = self.engine.size()?.saturating_sub(self.engine.overhead());
         if self.engine_kind == EngineKind::Sled {
-            // sled reuses its free space but cannot return it, so that would fill the quota for good.
+            // sled reuses free space but never releases it, so its file size would use up the quota
+            // permanently.
             return Ok(bytes.min(2 * self.entry_bytes()));
         }
         Ok(bytes)
     }
 
-    /// Estimates the bytes that the engine's entries take, such as leases and users.
+    /// Estimates the bytes in use by the engine's entries, such as leases and users.
     pub(crate) fn entry_bytes(&self) -> u64 {
-        let entries = self.committed.as_ref().map(|it| it.entries);
-        entries.map_or(0, |it| it.bytes + it.count * ENTRY_OVERHEAD)
+        self.committed.as_ref().map_or(0, |it| it.entries.bytes + it.entries.count * ENTRY_OVERHEAD)
     }
 
-    /// Checks that the engine holds the last commit.
-    ///
-    /// Errors: [`Error::Corrupt`](crate::Error::Corrupt).
+    /// Rereads the engine, and fails with [`Error::Corrupt`](crate::Error::Corrupt) unless it holds the last
+    /// commit.
     pub(crate) fn check_engine(&self) -> Result<()> {
         if engine_check::read_engine(&*self.engine)?.durable == self.committed {
             Ok(())

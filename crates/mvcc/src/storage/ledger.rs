@@ -1,7 +1,7 @@
 //! The small tables and their log position, in memory.
 //!
-//! A snapshot needs both as of the same commit. So the ledger knows if a unit is open, which is the
-//! time from the writer's first change after a commit until the next commit.
+//! A snapshot needs both as of the same commit. So the ledger tracks whether a flush unit is open, which is
+//! from the writer's first change after a commit until the next commit.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -13,14 +13,14 @@ use crate::backend::schema::Table;
 use crate::integrity::logical_digest::entry_hash;
 use crate::options::Position;
 
-/// Entries of one or more tables.
+/// Entries of the small tables, as `(table, key, value)`.
 pub(crate) type Entries = Vec<(Table, Bytes, Bytes)>;
 
-/// The small tables.
+/// The in-memory copy of the small tables, with the log position of the last commit.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     state: Mutex<LedgerContent>,
-    // Signalled when a unit is closed, for threads that need a committed state.
+    // Signalled at each commit, for snapshots and hashes that wait for a committed state.
     closed: Condvar,
 }
 
@@ -29,12 +29,13 @@ struct LedgerContent {
     tables: BTreeMap<Table, BTreeMap<Bytes, Bytes>>,
     applied: Option<Position>,
     open: bool,
-    /// The tables' part of the [logical digest](crate::integrity::logical_digest).
+    /// The sum of the hashes of the tables' entries, for the [logical
+    /// digest](crate::integrity::logical_digest).
     digest: u64,
 }
 
 impl LedgerContent {
-    /// Sets or removes a value.
+    /// Sets a value, or removes it if `value` is `None`, and updates the digest.
     fn change(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
         let hash = |value: &Bytes| entry_hash(table, &key, value);
         self.digest = self.digest.wrapping_add(value.as_ref().map_or(0, hash));
@@ -48,7 +49,7 @@ impl LedgerContent {
 }
 
 impl Ledger {
-    /// Replaces everything. Afterwards no unit is open.
+    /// Replaces all tables and the position, and wakes the threads that wait for a committed state.
     pub(crate) fn replace(&self, entries: Entries, applied: Option<Position>) {
         let mut state = LedgerContent { applied, ..LedgerContent::default() };
         for (table, key, value) in entries {
@@ -58,7 +59,6 @@ impl Ledger {
         self.closed.notify_all();
     }
 
-    /// Returns the value of `key` in `table`.
     pub(crate) fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
         self.state.lock().tables.get(&table)?.get(key).cloned()
     }
@@ -80,17 +80,14 @@ impl Ledger {
         key.starts_with(prefix).then(|| (key.clone(), value.clone()))
     }
 
-    /// Sets a value.
     pub(crate) fn set(&self, table: Table, key: Bytes, value: Bytes) {
         self.state.lock().change(table, key, Some(value));
     }
 
-    /// Removes a value.
     pub(crate) fn remove(&self, table: Table, key: &[u8]) {
         self.state.lock().change(table, Bytes::copy_from_slice(key), None);
     }
 
-    /// Returns the tables' part of the logical digest.
     pub(crate) fn digest(&self) -> u64 {
         self.state.lock().digest
     }
@@ -100,30 +97,30 @@ impl Ledger {
         self.state.lock().applied.clone()
     }
 
-    /// Notes that the writer is about to change something.
+    /// Marks the tables as having uncommitted changes, so that snapshots wait for the next commit.
     pub(crate) fn open_unit(&self) {
         self.state.lock().open = true;
     }
 
-    /// Notes that the writer has closed a unit at `position`.
+    /// Marks all changes as committed at `position`, and wakes the snapshots that wait for that.
     pub(crate) fn close_unit(&self, position: Position) {
         let mut state = self.state.lock();
         state.applied = Some(position);
         state.open = false;
-        // Lets a waiting thread continue before the writer opens the next unit.
+        // Hand the lock to a waiting thread, so that it runs before the writer begins its next change.
         if self.closed.notify_all() > 0 {
             MutexGuard::unlock_fair(state);
         }
     }
 
-    /// Waits until no unit is open. Returns all tables, the position of the last commit, and the
-    /// result of `and`, which runs before the writer can start the next unit.
+    /// Waits until there are no uncommitted changes. Returns all tables, the position of the last commit, and
+    /// the result of `and`, which runs before the writer can make another change.
     pub(crate) fn committed<T>(&self, and: impl FnOnce() -> T) -> (Entries, Option<Position>, T) {
         self.committed_unless(and, |_| false)
     }
 
-    /// The same as [`committed`](Ledger::committed), but without the tables if `skip` says so of the result
-    /// of `and`.
+    /// Like [`committed`](Ledger::committed), but returns no tables if `skip` returns true for the result of
+    /// `and`.
     pub(crate) fn committed_unless<T>(
         &self,
         and: impl FnOnce() -> T,
@@ -163,10 +160,11 @@ mod tests {
             let (sender, taken) = mpsc::channel();
             scope.spawn(|| {
                 let sender = sender;
-                // `locked` reads the same unit as the tables, because the writer cannot open the next one.
+                // `locked` reads the same flush unit as the tables, because the writer cannot open the next
+                // one.
                 sender.send(ledger.committed(|| ledger.state.is_locked())).expect("received");
             });
-            // It must not arrive before the end of the unit. A slow machine cannot make this fail.
+            // It must not arrive before the end of the flush unit. A slow machine cannot make this fail.
             let early = taken.recv_timeout(Duration::from_millis(100));
             assert_eq!(early.err(), Some(RecvTimeoutError::Timeout));
             set(b"b", Bytes::from_static(b"1"));

@@ -1,4 +1,4 @@
-//! The files of a store, and the way of a record from memory to them.
+//! The store's files, and the path that a record takes from memory to them.
 
 pub(crate) mod cold;
 pub(crate) mod convert;

@@ -1,6 +1,6 @@
-//! Replaces what the page cache has of files by the bytes on the disk, so that a check sees the disk.
+//! Evicts files from the page cache and reads them again, so that a check sees what is really on the disk.
 //!
-//! It drops only one piece from the page cache at a time, so that clients' reads stay fast.
+//! Only one piece of a file is evicted at a time, so that client reads stay fast.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -13,10 +13,10 @@ use rustix::fs::{Advice, fadvise};
 use crate::backend::read_error;
 use crate::error::{Error, Result};
 
-/// Size of a piece of a file. The page cache has no larger unit, and drops only whole ones.
+/// Files are evicted in aligned pieces of this size. The kernel evicts only whole folios, and none is larger.
 const PIECE_BYTES: u64 = 2 << 20;
 
-/// Called between two steps of a scrub. It may sleep. It returns false to end the scrub.
+/// Called between the steps of a scrub. It may sleep to slow the scrub down, or return false to cancel it.
 pub type Pause<'a> = &'a mut dyn FnMut() -> bool;
 
 /// Reads all files below `path` from the disk into the page cache. Skips files that disappear, because
@@ -42,7 +42,7 @@ fn ignore_not_found(path: &Path, error: io::Error) -> Result<()> {
     }
 }
 
-/// Returns false if `pause` has ended the read.
+/// Evicts and rereads one file. Returns false if `pause` cancelled the read.
 fn read_file(path: &Path, pause: Pause<'_>) -> io::Result<bool> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
@@ -57,7 +57,7 @@ fn read_file(path: &Path, pause: Pause<'_>) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Drops the pieces with `length` bytes at `offset` from the page cache.
+/// Evicts `length` bytes at `offset` from the page cache, rounded outwards to whole pieces.
 pub(crate) fn evict(file: &File, offset: u64, length: u64) -> io::Result<()> {
     let start = offset - offset % PIECE_BYTES;
     let length = (offset + length).next_multiple_of(PIECE_BYTES) - start;

@@ -27,59 +27,61 @@ const USUAL_VALUE: usize = 400;
 
 type Cache = quick_cache::sync::Cache<Revision, Bytes, Weight, FixedState>;
 
-/// Writes changes from the tail to the disk. The handles and the threads share it.
+/// The state of the write-behind path from memory to disk, shared by all handles and background threads.
 pub(crate) struct WriteBack {
     pub(crate) options: Options,
     /// `None` once closed.
     pub(crate) directory: Mutex<Option<Directory>>,
-    /// The segments of `generation`, for readers.
+    /// The current generation's segments, so that readers need not lock `generation`.
     segments: RwLock<Arc<Segments>>,
     pub(crate) tail: RwLock<Tail>,
     pub(crate) cache: Cache,
     pub(crate) replaced: Mutex<Replaced>,
-    /// A thread locks it while it writes or commits. An installed snapshot replaces it.
+    /// Locked while a thread writes or commits. Installing a snapshot replaces its content.
     pub(crate) generation: Mutex<Generation>,
     /// Must not be locked while `tail` is locked.
     pub(crate) control: Mutex<Control>,
-    /// Writers signal it, and the flush thread waits.
+    /// Wakes the flush thread when there are changes to write.
     pub(crate) wake: Condvar,
-    /// The flush thread signals it, and writers wait.
+    /// Signalled by the flush thread after each write or commit, for threads that wait for space or
+    /// durability.
     pub(crate) progress: Condvar,
-    /// The flush thread signals it, and the rewrite thread waits.
+    /// Wakes the rewrite thread when a segment should be rewritten, or the store stops.
     pub(crate) wake_rewriter: Condvar,
     pub(crate) failed: AtomicBool,
     pub(crate) purgeable: Arc<AtomicU64>,
     pub(crate) engine_bytes: AtomicU64,
-    /// The part of them that is in use, and its peak since the engine was last shrunk.
+    /// The part of `engine_bytes` that is in use, and its peak since the engine was last shrunk.
     pub(crate) entry_bytes: AtomicU64,
     pub(crate) entry_bytes_peak: AtomicU64,
     segment_bytes: AtomicU64,
     pub(crate) live_bytes: AtomicU64,
     pub(crate) tombstone_bytes: AtomicU64,
-    /// The size that dead records must not make the store reach.
+    /// The store's size limit in bytes. Dead records are reclaimed sooner as the store approaches it.
     pub(crate) quota: AtomicU64,
     /// Number of bytes that the next commit may need on the disk.
     pub(crate) flush_room: AtomicU64,
     pub(crate) holds: AtomicUsize,
-    /// A compaction locks it during a batch, so that a new hold can wait for its end.
+    /// Held by a compaction during each batch, so that a new reader can wait for the batch to finish.
     pub(crate) batch_gate: Mutex<()>,
     /// Number of times that a snapshot has replaced the content.
     pub(crate) installs: AtomicU64,
-    /// True while an installation or a rewrite makes new files.
+    /// True while a snapshot installation or a segment rewrite is creating files. Only one may run at a time.
     pub(crate) rebuilding: Mutex<bool>,
     /// Signalled when `rebuilding` becomes false.
     pub(crate) rebuilt: Condvar,
-    /// Number of installations that wait to begin. A rewrite is cancelled for them.
+    /// Number of snapshot installations that are waiting to begin. A running rewrite yields to them.
     pub(crate) installs_waiting: AtomicUsize,
-    /// The kind of the last work that has failed its own check.
+    /// "compaction" or "rewrite", if one was abandoned because it would have lost a record.
     pub(crate) abandoned: Mutex<Option<&'static str>>,
-    /// The task of the owner that [mends](crate::mend) records, and the number of patient reads that wait.
-    pub(crate) mender: Mutex<Option<Waker>>,
+    /// Wakes the member's task that [repairs](crate::repair) records. `patient_readers` counts the reads that
+    /// are blocked until it succeeds.
+    pub(crate) repair_task: Mutex<Option<Waker>>,
     pub(crate) patient_readers: AtomicUsize,
     pub(crate) threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// Marks the store's generations as being rebuilt until it is dropped.
+/// The exclusive right to create new files for a snapshot installation or a segment rewrite, until dropped.
 pub(crate) struct RebuildGuard(Arc<WriteBack>);
 
 impl Drop for RebuildGuard {
@@ -89,32 +91,32 @@ impl Drop for RebuildGuard {
     }
 }
 
-/// Signals between writers and the flush thread. Units are numbered from the start.
+/// Requests to the flush thread, and its progress. Flush units are counted from the opening of the store.
 #[derive(Debug, Default)]
 pub(crate) struct Control {
-    /// Number of units that a caller wants to have written, or durable.
+    /// Callers are waiting until this many flush units are written, and until `flush_wanted` are durable.
     pub(crate) write_wanted: u64,
     pub(crate) flush_wanted: u64,
-    /// Number of durable units.
+    /// Number of flush units that have become durable since the store was opened.
     pub(crate) durable_count: u64,
     /// True if the rewrite thread has work.
     pub(crate) is_rewrite_wanted: bool,
     pub(crate) closing: bool,
-    /// True once the thread has ended.
+    /// True once the flush thread has exited.
     pub(crate) ended: bool,
-    /// The first fault.
+    /// The first fatal error, after which nothing is written.
     pub(crate) failure: Option<String>,
 }
 
 impl Control {
-    /// Returns true if no more work may begin.
+    /// Returns true if the store is closing or has failed, so that no new work may begin.
     pub(crate) fn is_stopping(&self) -> bool {
         self.closing || self.failure.is_some()
     }
 }
 
-/// Revisions of replaced pairs, which leave the value cache, because they are rarely read again. Watchers
-/// may want the newest, so each stays until the batch after the next.
+/// Revisions whose values were overwritten or deleted. They are rarely read again, so they are evicted from
+/// the value cache, but one write batch late, because watchers may still ask for the previous value.
 #[derive(Debug, Default)]
 pub(crate) struct Replaced {
     recent: Vec<Revision>,
@@ -126,7 +128,7 @@ impl Replaced {
         self.recent.push(revision);
     }
 
-    /// Returns the revisions that leave the cache with the present batch.
+    /// Returns the revisions to evict from the cache with the current write batch.
     pub(crate) fn take(&mut self) -> Vec<Revision> {
         std::mem::replace(&mut self.older, std::mem::take(&mut self.recent))
     }
@@ -151,7 +153,8 @@ impl WriteBack {
         let write_back = WriteBack {
             engine_bytes: AtomicU64::new(0),
             entry_bytes: AtomicU64::new(0),
-            // The last process may have filled the engine.
+            // The previous process may have had many more entries, so estimate the peak from the size of the
+            // files.
             entry_bytes_peak: AtomicU64::new(generation.engine_bytes()? / 2),
             segment_bytes: AtomicU64::new(0),
             live_bytes: AtomicU64::new(0),
@@ -183,7 +186,7 @@ impl WriteBack {
             rebuilt: Condvar::new(),
             installs_waiting: AtomicUsize::new(0),
             abandoned: Mutex::default(),
-            mender: Mutex::default(),
+            repair_task: Mutex::default(),
             patient_readers: AtomicUsize::new(0),
             threads: Mutex::default(),
             options,
@@ -192,14 +195,12 @@ impl WriteBack {
         Ok(write_back)
     }
 
-    /// Returns the current segments. They stay readable after an installation.
+    /// Returns the current segments. They stay readable even if a snapshot then replaces them.
     pub(crate) fn segments(&self) -> Arc<Segments> {
         self.segments.read().clone()
     }
 
-    /// Locks the generation for a change.
-    ///
-    /// Errors: [`Error::Failed`] after a fault, because nothing may be written then.
+    /// Locks the store's files for writing. Fails with [`Error::Failed`] if the store has failed.
     pub(crate) fn lock_generation(&self) -> Result<MutexGuard<'_, Generation>> {
         let generation = self.generation.lock();
         match self.control.lock().failure.clone() {
@@ -208,7 +209,8 @@ impl WriteBack {
         }
     }
 
-    /// Resets the state for `generation`, which has replaced the content. The caller must have it locked.
+    /// Resets the write queue, the cache and the sizes after a snapshot's `generation` has been installed.
+    /// The caller must hold the generation's lock.
     pub(crate) fn replaced(&self, generation: &Generation) -> Result<()> {
         let durable = generation.committed.clone().unwrap_or_default();
         self.installs.fetch_add(1, Ordering::AcqRel);
@@ -225,14 +227,15 @@ impl WriteBack {
         self.update_sizes(generation)
     }
 
-    /// Stops all writing, because the content of the disk is unknown after a fault. Reports the first
-    /// fault.
+    /// Stops all writing, because the content of the disk is unknown after `error`. Only the first error is
+    /// reported.
     pub(crate) fn fail(&self, error: &Error) {
         if self.failed.swap(true, Ordering::AcqRel) {
             return;
         }
         tracing::error!(%error, "the store has failed and accepts no more writes");
-        // First, so that the owner learns the cause before its consequences.
+        // Call this first, so that the member learns of the cause before it sees the errors that follow from
+        // it.
         if let Some(on_fault) = &self.options.on_fault {
             on_fault(error);
         }
@@ -242,7 +245,8 @@ impl WriteBack {
         self.progress.notify_all();
     }
 
-    /// Fails the store if `result` shows that its files are damaged.
+    /// Passes `result` on. If it reports damaged files, first marks the store as failed, which stops all
+    /// writes.
     pub(crate) fn report_damage<T>(&self, result: Result<T>) -> Result<T> {
         if let Err(error @ Error::Corrupt { .. }) = &result {
             self.fail(error);
@@ -250,7 +254,8 @@ impl WriteBack {
         result
     }
 
-    /// Fails the store if a change of its files has failed, unless it was closed before.
+    /// Fails the store if `result`, the outcome of changing its files, is any error other than
+    /// [`Error::Closed`].
     pub(crate) fn fail_unless_closed(&self, result: Result<()>) -> Result<()> {
         match &result {
             Ok(()) | Err(Error::Closed) => {}
@@ -259,7 +264,6 @@ impl WriteBack {
         result
     }
 
-    /// Updates all sizes.
     pub(crate) fn update_sizes(&self, generation: &Generation) -> Result<()> {
         self.update_segment_sizes(generation);
         let bytes = generation.engine_bytes()?;
@@ -270,7 +274,7 @@ impl WriteBack {
         Ok(())
     }
 
-    /// Updates the sizes that need no system call.
+    /// Refreshes the cached sizes of the segments. Unlike the engine's size, they need no system call.
     pub(crate) fn update_segment_sizes(&self, generation: &Generation) {
         let segments = &generation.segments;
         self.tombstone_bytes.store(segments.tombstone_bytes(), Ordering::Relaxed);
@@ -284,16 +288,16 @@ impl WriteBack {
         self.segment_bytes.load(Ordering::Relaxed) + self.engine_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the [`rebuild_guard`](WriteBack::rebuild_guard), or `None` if another thread has it or an
-    /// installation waits for it.
+    /// Like [`rebuild_guard`](WriteBack::rebuild_guard), but returns `None` if another thread holds the guard
+    /// or a snapshot installation is waiting for it.
     pub(crate) fn try_rebuild_guard(self: &Arc<Self>) -> Option<RebuildGuard> {
         let is_taken = self.installs_waiting.load(Ordering::Acquire) > 0
             || std::mem::replace(&mut *self.rebuilding.lock(), true);
         (!is_taken).then(|| RebuildGuard(Arc::clone(self)))
     }
 
-    /// Waits until no other thread rebuilds the store's generations, and blocks others from doing
-    /// so.
+    /// Waits until no snapshot installation or segment rewrite is running, and excludes them until the guard
+    /// is dropped.
     pub(crate) fn rebuild_guard(self: &Arc<Self>) -> RebuildGuard {
         let mut rebuilding = self.rebuilding.lock();
         while *rebuilding {

@@ -36,8 +36,8 @@ pub(crate) use crate::storage::tail::{CompactionChanges, TableChange};
 use crate::transfer::snapshot_file;
 
 /// Maximum number of records that are looked up in the segments at once.
-const ASKED_AT_ONCE: usize = 4096;
-/// Size of the memory that short records share, in bytes.
+const LOOKUP_BATCH: usize = 4096;
+/// Size in bytes of each shared buffer that short records are copied into.
 const COPIES_BYTES: usize = 64 * 1024;
 
 /// All records of a store. Clones share them. Dropping the last clone closes them.
@@ -47,16 +47,16 @@ pub(crate) struct Records {
     _closer: Arc<Closer>,
 }
 
-/// The content of a generation when it was opened, without the records.
+/// The log position and the small tables that were found on disk.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
     /// The log position of the content, or `None` for a new store.
     pub(crate) position: Option<Position>,
-    /// All entries of all tables.
     pub(crate) tables: Entries,
 }
 
-/// The content of a snapshot, on disk beside the current content. Dropping this removes it.
+/// A received snapshot, written next to the current data and ready to install. Dropping this removes its
+/// files.
 pub struct Prepared {
     generation: Generation,
     tables: Entries,
@@ -77,7 +77,7 @@ impl Drop for NextFiles {
     }
 }
 
-/// Stops compaction from removing records until this is dropped.
+/// Keeps compaction from removing any record until this is dropped.
 pub(crate) struct HoldGuard(Arc<WriteBack>);
 
 impl Drop for HoldGuard {
@@ -86,12 +86,12 @@ impl Drop for HoldGuard {
     }
 }
 
-/// An encoded pair, for the time of a call.
+/// An encoded key-value pair that is borrowed for the duration of a callback.
 pub(crate) enum Record<'a> {
-    /// A pair in memory, which can be shared.
+    /// In the write queue or the cache, so it can be kept without copying.
     Shared(&'a Bytes),
-    /// A pair in a buffer of the reader.
-    Lent(&'a [u8]),
+    /// In the reader's temporary buffer, so it must be copied to be kept.
+    Borrowed(&'a [u8]),
 }
 
 impl Deref for Record<'_> {
@@ -100,23 +100,23 @@ impl Deref for Record<'_> {
     fn deref(&self) -> &[u8] {
         match self {
             Record::Shared(bytes) => bytes,
-            Record::Lent(bytes) => bytes,
+            Record::Borrowed(bytes) => bytes,
         }
     }
 }
 
-/// Copies short records into shared memory, which costs less than an allocation for each.
+/// Copies short records into shared buffers, which is cheaper than one allocation per record.
 #[derive(Default)]
 pub(crate) struct Copies {
     room: BytesMut,
 }
 
 impl Copies {
-    /// Returns the record's bytes, copied if they are lent.
+    /// Returns the record as owned bytes, copying it only if it is in a temporary buffer.
     pub(crate) fn keep(&mut self, record: &Record<'_>) -> Bytes {
         match record {
             Record::Shared(bytes) => Bytes::clone(bytes),
-            Record::Lent(bytes) => self.copy(bytes),
+            Record::Borrowed(bytes) => self.copy(bytes),
         }
     }
 
@@ -141,11 +141,11 @@ impl Drop for Closer {
 }
 
 impl Records {
-    /// Opens the store's directory, converts an older format, and passes the segments to `load`. Then it
-    /// starts the threads.
+    /// Opens the store's directory, converts an older format, passes the segments to `load`, and starts the
+    /// background threads.
     ///
-    /// Errors: those of [`Directory::open`] and `load`; [`Error::Corrupt`] with the damaged part, and
-    /// [`Error::NoRoom`] for a conversion. Nothing is changed then.
+    /// Fails like [`Directory::open`] or `load`, with [`Error::Corrupt`] if the files are damaged, or with
+    /// [`Error::NoRoom`] if there is no space for a conversion. The data is unchanged in each case.
     pub(crate) fn open<T>(
         dir: &Path,
         options: &Options,
@@ -156,7 +156,7 @@ impl Records {
         Self::start(directory, condition, engine, options, load)
     }
 
-    /// The same as [`open`](Records::open), with an engine that is already open.
+    /// Like [`open`](Records::open), with an engine that is already open.
     pub(crate) fn start<T>(
         mut directory: Directory,
         condition: Condition,
@@ -173,9 +173,9 @@ impl Records {
             _ => open_current(&mut directory, condition, engine, options)?,
         };
         if options.access == Access::Salvage {
-            generation.segments.leave_out_damaged()?;
+            generation.segments.drop_damaged()?;
         }
-        generation.segments.expect_whole()?;
+        generation.segments.ensure_intact()?;
         let loaded = load(&generation.segments)?;
         if options.access == Access::Write {
             directory.clear_clean()?;
@@ -193,24 +193,26 @@ impl Records {
 
     fn spawn(&self, name: &str, run: fn(&Arc<WriteBack>)) -> Result<()> {
         let write_back = self.write_back.clone();
-        let builder = thread::Builder::new().name(name.to_owned());
-        let spawned = builder.spawn(move || run(&write_back));
-        let thread = spawned.map_err(|error| Error::io(format!("thread {name}"), error))?;
+        let thread = thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(move || run(&write_back))
+            .map_err(|error| Error::io(format!("thread {name}"), error))?;
         self.write_back.threads.lock().push(thread);
         Ok(())
     }
 
-    /// Adds changes to the open unit. They can be read on return and are written to disk later.
+    /// Adds changes to the open flush unit. They are readable on return, and are written to disk later.
     ///
-    /// Waits while more than [`Options::unflushed_bytes_max`] bytes of closed units are not
-    /// written. After a fault it does not wait, but the changes are never written to disk.
+    /// Blocks while more than [`Options::unflushed_bytes_max`] committed bytes are unwritten. If the store
+    /// has failed, it does not block, and the changes never reach the disk.
     pub(crate) fn stage(&self, records: Vec<(RevKey, Bytes)>, tables: Vec<TableChange>) {
         self.write_back.wait_for_room();
         self.write_back.tail.write().stage(records, tables);
     }
 
-    /// [Stages](Records::stage) records of a unit that may not fit into memory. They are written before the
-    /// unit is closed, but become durable only with it. Until then, a [flush](Records::flush) may wait.
+    /// [Stages](Records::stage) part of a flush unit that may not fit into memory. The records are written
+    /// before the unit is closed, but become durable only with it. Until then, a [flush](Records::flush) may
+    /// block.
     pub(crate) fn stage_part(&self, records: Vec<(RevKey, Bytes)>) {
         self.write_back.wait_for_room();
         self.write_back.change_and_wake(|tail| {
@@ -220,8 +222,8 @@ impl Records {
         });
     }
 
-    /// Closes the open unit. Everything since the last commit becomes durable together with
-    /// `position`, or not at all.
+    /// Closes the open flush unit. Everything since the last commit becomes durable together with `position`,
+    /// or not at all.
     pub(crate) fn commit(&self, position: Position) {
         self.write_back.change_and_wake(|tail| {
             tail.commit(position);
@@ -229,16 +231,16 @@ impl Records {
         });
     }
 
-    /// Adds the changes of a compaction. They become durable after all earlier commits, and with the open
-    /// unit at the latest.
+    /// Queues a compaction's changes. They become durable after all earlier commits, and no later than the
+    /// writer's next commit.
     pub(crate) fn append(&self, aside: CompactionChanges) {
         self.write_back.wait_for_room();
         self.write_back.change_and_wake(|tail| tail.append(aside));
     }
 
-    /// Returns the encoded pair of the put at `revision`, or `None` if there is no such record.
+    /// Returns the encoded key-value pair of the put at `revision`, or `None` if there is no such record.
     ///
-    /// Errors: [`Error::Corrupt`] if the record is damaged, and was not [mended](crate::mend) in time.
+    /// Fails with [`Error::Corrupt`] if the record is damaged and is not [repaired](crate::repair) in time.
     pub(crate) fn get(&self, revision: Revision) -> Result<Option<Bytes>> {
         if let Some(value) = self.get_recent(revision) {
             return Ok(Some(value));
@@ -251,21 +253,21 @@ impl Records {
         Ok(stored)
     }
 
-    /// Returns a pair from the tail or the value cache, or `None` if neither contains it.
+    /// Returns a record from memory, if it is either unwritten or in the value cache.
     fn get_recent(&self, revision: Revision) -> Option<Bytes> {
         let unwritten = self.write_back.tail.read().get(&revision.key());
         unwritten.or_else(|| self.write_back.cache.get(&revision))
     }
 
-    /// Does the same as [`get`](Records::get) for each of `revisions`, with overlapping disk reads.
+    /// Like [`get`](Records::get) for each of `revisions`, with overlapping disk reads.
     pub(crate) fn get_and_cache(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>> {
         if let [revision] = revisions {
             return Ok(vec![self.get(*revision)?]);
         }
         let mut records = Vec::from_iter(revisions.iter().map(|it| self.get_recent(*it)));
         let mut missing = Vec::from_iter((0..records.len()).filter(|it| records[*it].is_none()));
-        missing.sort_unstable_by_key(|place| revisions[*place]);
-        let stored = Vec::from_iter(missing.iter().map(|place| revisions[*place]));
+        missing.sort_unstable_by_key(|position| revisions[*position]);
+        let stored = Vec::from_iter(missing.iter().map(|position| revisions[*position]));
         self.get_stored(&stored, |index, pair| {
             let pair = Bytes::copy_from_slice(pair);
             self.write_back.cache.insert(stored[index], pair.clone());
@@ -274,71 +276,76 @@ impl Records {
         Ok(records)
     }
 
-    /// Records that another pair has replaced the one put at `revision`.
+    /// Records that the value put at `revision` was overwritten or deleted, so that it soon leaves the cache.
     pub(crate) fn replaced(&self, revision: Revision) {
         self.write_back.replaced.lock().add(revision);
     }
 
-    /// Returns the encoded pairs put at `revisions`, in the same order. Reads them as
+    /// Returns the encoded key-value pairs put at `revisions`, in the same order. Reads them as
     /// [`get_each`](Records::get_each) does.
     ///
-    /// Errors: those of [`get`](Records::get).
+    /// Fails like [`get`](Records::get).
     pub(crate) fn get_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>> {
         let mut records = vec![None; revisions.len()];
         let mut copies = Copies::default();
-        self.get_each(revisions, |place, record| {
-            records[place] = Some(copies.keep(record));
+        self.get_each(revisions, |position, record| {
+            records[position] = Some(copies.keep(record));
         })?;
         Ok(records)
     }
 
-    /// Passes the encoded pairs put at `revisions` to `each`, with their positions in `revisions`.
+    /// Passes the encoded key-value pairs put at `revisions` to `each`, with their positions in `revisions`.
     /// Omits those that do not exist.
     ///
     /// Reads in order of revision, because records that were written together are stored together.
     /// Adds nothing to the cache, so that a long list does not evict what is read often.
     ///
-    /// Errors: those of [`get`](Records::get).
+    /// Fails like [`get`](Records::get).
     pub(crate) fn get_each(
         &self,
         revisions: &[Revision],
         mut each: impl FnMut(usize, &Record<'_>),
     ) -> Result<()> {
-        let mut places: Vec<usize> = (0..revisions.len()).collect();
-        places.sort_unstable_by_key(|place| revisions[*place]);
-        for places in places.chunks(ASKED_AT_ONCE) {
+        let mut positions: Vec<usize> = (0..revisions.len()).collect();
+        positions.sort_unstable_by_key(|position| revisions[*position]);
+        for positions in positions.chunks(LOOKUP_BATCH) {
             let mut recent = Vec::new();
             let stored = {
-                // All records before the first one of the tail are in the segments and stay there.
+                // Records older than the first unwritten one are all in the segments, even after the lock is
+                // released.
                 let tail = self.write_back.tail.read();
                 let first = tail.first().map(|key| key.revision());
-                let is_stored = |place: &usize| first.is_none_or(|first| revisions[*place] < first);
-                let (stored, others) = places.split_at(places.partition_point(is_stored));
-                recent.extend(others.iter().filter_map(|place| {
-                    let record = tail.get(&revisions[*place].key())?;
-                    Some((*place, record))
+                let is_stored =
+                    |position: &usize| first.is_none_or(|first| revisions[*position] < first);
+                let (stored, others) = positions.split_at(positions.partition_point(is_stored));
+                recent.extend(others.iter().filter_map(|position| {
+                    let record = tail.get(&revisions[*position].key())?;
+                    Some((*position, record))
                 }));
                 stored
             };
-            for (place, record) in recent {
-                each(place, &Record::Shared(&record));
+            for (position, record) in recent {
+                each(position, &Record::Shared(&record));
             }
             let mut missing = Vec::with_capacity(stored.len());
-            for place in stored {
-                match self.write_back.cache.peek(&revisions[*place]) {
-                    Some(record) => each(*place, &Record::Shared(&record)),
-                    None => missing.push(*place),
+            for position in stored {
+                match self.write_back.cache.peek(&revisions[*position]) {
+                    Some(record) => each(*position, &Record::Shared(&record)),
+                    None => missing.push(*position),
                 }
             }
-            let stored: Vec<Revision> = missing.iter().map(|place| revisions[*place]).collect();
-            self.get_stored(&stored, |index, record| each(missing[index], &Record::Lent(record)))?;
+            let stored: Vec<Revision> =
+                missing.iter().map(|position| revisions[*position]).collect();
+            self.get_stored(&stored, |index, record| {
+                each(missing[index], &Record::Borrowed(record))
+            })?;
         }
         Ok(())
     }
 
-    /// Returns the first records with `from <= revision <= to`, in order: at most `limit`, and not many
-    /// more bytes than [`Page::USUAL`]. Only an empty page means that there are no more. Does not change
-    /// the cache. Records that are deleted at the same time may be included or not.
+    /// Returns the first records with `from <= revision <= to`, in order: at most `limit`, and about as many
+    /// bytes as [`Page::USUAL`] at most. Only an empty page means that there are no more. Does not change the
+    /// cache. Records that are being compacted may or may not be included.
     pub(crate) fn scan_page(
         &self,
         from: Revision,
@@ -348,13 +355,14 @@ impl Records {
         let page = Page { pairs: limit.min(Page::USUAL.pairs), ..Page::USUAL };
         let stored = |segments: &Segments, from| {
             let records =
-                self.write_back.read_mended(segments, || segments.scan(from, to, page))?;
+                self.write_back.read_with_repair(segments, || segments.scan(from, to, page))?;
             Ok(records.into_iter().map(|(summary, pair)| (summary.key, pair)).collect())
         };
         self.page((from, to), page.pairs, stored, |record| record)
     }
 
-    /// The same as [`scan_page`](Records::scan_page), with checksums, and with the limits of `page`.
+    /// Like [`scan_page`](Records::scan_page), but also returns each record's checksum, and uses the limits
+    /// in `page`.
     pub(crate) fn scan_hashed(
         &self,
         from: Revision,
@@ -362,7 +370,7 @@ impl Records {
         page: Page,
     ) -> Result<Vec<(Summary, Bytes)>> {
         let stored = |segments: &Segments, from| {
-            self.write_back.read_mended(segments, || segments.scan(from, to, page))
+            self.write_back.read_with_repair(segments, || segments.scan(from, to, page))
         };
         self.page((from, to), page.pairs, stored, |(key, pair)| (Summary::of(key, &pair), pair))
     }
@@ -371,9 +379,9 @@ impl Records {
     /// page means that there are no more. Reads no file.
     pub(crate) fn summaries(&self, from: Revision, to: Revision) -> Vec<Summary> {
         let stored =
-            |it: &Segments, from| Ok::<_, Infallible>(it.summaries(from, to, ASKED_AT_ONCE));
+            |it: &Segments, from| Ok::<_, Infallible>(it.summaries(from, to, LOOKUP_BATCH));
         let Ok(summaries) =
-            self.page((from, to), ASKED_AT_ONCE, stored, |(key, pair)| Summary::of(key, &pair));
+            self.page((from, to), LOOKUP_BATCH, stored, |(key, pair)| Summary::of(key, &pair));
         summaries
     }
 
@@ -397,7 +405,8 @@ impl Records {
         recent: impl Fn((RevKey, Bytes)) -> T,
     ) -> std::result::Result<Vec<T>, E> {
         while from <= to && limit > 0 {
-            // All records before the tail's first are in the segments, and stay there.
+            // Records older than the first unwritten one are all in the segments, even after the lock is
+            // released.
             let tail = self.write_back.tail.read();
             let first = tail.first().map(|key| key.revision());
             if first.is_some_and(|first| first <= from) {
@@ -415,11 +424,11 @@ impl Records {
         Ok(Vec::new())
     }
 
-    /// Returns the sum of the crcs of the records with `from <= revision <= to`. Reads no file.
+    /// Returns the sum of the CRCs of the records with `from <= revision <= to`. Reads no file.
     pub(crate) fn sum(&self, from: Revision, to: Revision) -> u64 {
         let recent = self.write_back.tail.read().scan(from, to, usize::MAX);
         let crcs = recent.iter().map(|(key, pair)| Summary::of(*key, pair).crc);
-        // The segments may have got the recent ones since.
+        // The unwritten records may have reached the segments meanwhile. Do not count them twice.
         let first = recent.first().map(|(key, _)| key.revision());
         let to = first.map_or(to, |first| Revision::new(first.main, first.sub - 1));
         let stored = self.write_back.segments().sum(from, to);
@@ -428,17 +437,17 @@ impl Records {
 
     /// Blocks until everything appended before, up to the last position, would survive a power cut.
     ///
-    /// Errors: [`Error::Failed`] after a fault, [`Error::Closed`].
+    /// Fails if the store fails or closes first.
     pub(crate) fn flush(&self) -> Result<()> {
         self.write_back.flush()
     }
 
-    /// Returns true if an append would have to wait at the moment.
+    /// Returns true if the disk has fallen so far behind that an append would block.
     pub(crate) fn is_behind(&self) -> bool {
         self.write_back.is_full()
     }
 
-    /// Number of bytes that are not written.
+    /// Size in bytes of the changes that are still only in memory.
     pub(crate) fn waiting_bytes(&self) -> u64 {
         self.write_back.tail.read().bytes() as u64
     }
@@ -453,7 +462,7 @@ impl Records {
         self.write_back.disk_bytes() + self.waiting_bytes()
     }
 
-    /// Number of those bytes that are not dead.
+    /// Like [`Self::size`], but without compacted records and the engine's free space.
     pub(crate) fn size_in_use(&self) -> u64 {
         let entries = self.write_back.entry_bytes.load(Ordering::Relaxed);
         self.write_back.live_bytes.load(Ordering::Relaxed) + entries + self.waiting_bytes()
@@ -465,13 +474,13 @@ impl Records {
         self.write_back.purgeable.clone()
     }
 
-    /// The first fault of the flush thread. Nothing more is written after it.
+    /// The first fatal error, if any. Nothing is written after it.
     pub(crate) fn failure(&self) -> Option<String> {
         self.write_back.control.lock().failure.clone()
     }
 
-    /// Writes and flushes the closed units, closes the engine, marks the directory as properly
-    /// closed and unlocks it. Further calls do nothing.
+    /// Writes and flushes the closed flush units, closes the engine, marks the directory as properly closed
+    /// and unlocks it. Further calls do nothing.
     pub(crate) fn close(&self) {
         self.write_back.close();
     }
@@ -483,13 +492,14 @@ impl Records {
         HoldGuard(self.write_back.clone())
     }
 
-    /// Begins a batch of a compaction, which lasts until the guard is dropped. Returns `None` if compaction
-    /// is held back.
+    /// Begins a compaction batch, which lasts until the guard is dropped. Returns `None` while a reader
+    /// blocks compaction.
     pub(crate) fn begin_batch(&self) -> Option<MutexGuard<'_, ()>> {
-        Some(self.write_back.batch_gate.lock()).filter(|_| !self.compaction_held())
+        let batch = self.write_back.batch_gate.lock();
+        if self.compaction_held() { None } else { Some(batch) }
     }
 
-    /// Returns true if compaction is held back.
+    /// Returns true while a snapshot, backup or hash keeps compaction from removing records.
     pub(crate) fn compaction_held(&self) -> bool {
         self.write_back.holds.load(Ordering::Acquire) > 0
     }
@@ -497,7 +507,7 @@ impl Records {
     /// Reads a snapshot into the next generation, as the content of `position`. The content is
     /// checked and on disk on return, but not in use. Cancels a rewrite in progress.
     ///
-    /// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] for the snapshot.
+    /// Fails if the snapshot is damaged or in a newer format, or on an I/O error.
     pub(crate) fn prepare_install(
         &self,
         snapshot: &mut dyn Read,
@@ -518,7 +528,7 @@ impl Records {
     /// Replaces the whole content by the prepared one. A crash leaves either the old content or the
     /// new. Records that were appended before and are not in the snapshot are lost.
     ///
-    /// Errors: [`Error::Failed`] after a fault. The old content then stays.
+    /// Fails with [`Error::Failed`], and keeps the old content, if the store has already failed.
     pub(crate) fn finish_install(&self, mut prepared: Prepared) -> Result<Recovered> {
         let write_back = &self.write_back;
         let mut guard = write_back.directory.lock();
@@ -526,7 +536,7 @@ impl Records {
         let position = prepared.generation.committed.clone().map(|it| it.position);
         let old = {
             let mut generation = write_back.lock_generation()?;
-            // A switch that fails may have taken effect.
+            // Keep the new files from here on: even a switch that reports an error may have taken effect.
             prepared.files.dir = None;
             directory.switch()?;
             let old = std::mem::replace(&mut *generation, prepared.generation);
@@ -539,8 +549,7 @@ impl Records {
         }
         drop(old);
         directory.remove_others()?;
-        let tables = prepared.tables;
-        Ok(Recovered { position, tables })
+        Ok(Recovered { position, tables: prepared.tables })
     }
 }
 

@@ -1,4 +1,4 @@
-//! Returns the space of dead records to the file system, and replaces damaged segments.
+//! Segment rewrites: reclaim the disk space of compacted records, and replace damaged segments.
 //!
 //! ```text
 //! 1  choose the emptiest segment, and small neighbours
@@ -8,10 +8,10 @@
 //! ```
 //!
 //! A crash before the commit leaves the old segments, and the new file is removed later. No reader,
-//! writer or compaction waits for a rewrite, and it needs room for one segment.
+//! writer or compaction waits for a rewrite, and it needs disk space for one segment.
 //!
-//! The rewrite thread looks for work after each commit, and works at most half of the time. A
-//! defragmentation rewrites every segment with dead records, without pauses.
+//! The rewrite thread checks for work after each commit, and runs at most half of the time. A defragmentation
+//! rewrites every segment that has dead records, without pausing.
 
 mod plan;
 
@@ -25,21 +25,18 @@ use crate::storage::pipeline::WriteBack;
 use crate::storage::records::Records;
 use crate::storage::segments::{SegmentSize, Segments};
 
-/// The records that are copied and synced at once. A long sync would delay those of the log.
+/// Limits on how much is copied and synced in one step. A long sync would delay the log's syncs.
 const STEP: Page = Page { pairs: 8192, bytes: 1 << 20 };
 /// Time until a rewrite is tried again after it has failed.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// The result of a defragmentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Defragmented {
-    /// Bytes on disk before.
     pub before: u64,
-    /// Bytes on disk after.
     pub after: u64,
 }
 
-/// The pace of a rewrite. One in the background pauses between its steps.
+/// Whether a rewrite pauses between its steps, as it does in the background, or runs at full speed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pace {
     Background,
@@ -49,8 +46,9 @@ enum Pace {
 impl Records {
     /// Rewrites all segments that have dead records now.
     ///
-    /// Errors: [`Error::NoRoom`] and [`Error::Io`] for the copy; the store continues to work.
-    /// [`Error::Superseded`] if a snapshot is about to be installed. [`Error::Closed`], [`Error::Failed`].
+    /// Fails with [`Error::NoRoom`] or [`Error::Io`] if a copy cannot be written, which leaves the store
+    /// usable, and with [`Error::Superseded`] if a snapshot is about to be installed. Also fails if the store
+    /// has closed or failed.
     pub(crate) fn defragment(&self) -> Result<Defragmented> {
         let write_back = &self.write_back;
         let _rebuild = write_back.rebuild_guard();
@@ -59,7 +57,7 @@ impl Records {
         let segments = write_back.segments();
         let mut sizes = segments.sizes();
         sizes.retain(|size| size.dead_bytes > 0);
-        // The emptiest need the least room, and make room for the others.
+        // Start with the emptiest segments: they need the least free space, and free some for the others.
         sizes.sort_by_key(|size| size.live_bytes);
         for id in sizes.iter().map(|size| size.id) {
             let sizes = segments.sizes();
@@ -87,8 +85,9 @@ impl WriteBack {
         self.wake_rewriter.notify_all();
     }
 
-    /// Returns true if the store is half full, and the engine has lost many entries, such as leases. Commits
-    /// wait while it shrinks, so an emptier store leaves their space to later entries.
+    /// Returns true if the engine's files should be shrunk: the store is over half full, and many entries,
+    /// such as leases, have been deleted. Shrinking blocks commits, so an emptier store keeps the space for
+    /// reuse.
     fn is_shrink_due(&self) -> Result<bool> {
         let peak = self.entry_bytes_peak.load(Ordering::Relaxed);
         let freed = peak.saturating_sub(self.entry_bytes.load(Ordering::Relaxed));
@@ -98,7 +97,7 @@ impl WriteBack {
         }
         let free = self.segments().free_bytes()?;
         let capacity = size.saturating_add(free).min(self.quota.load(Ordering::Relaxed));
-        // The engine moves its entries, and a full disk would fail the store.
+        // Shrinking moves entries and needs free space. Running out of it would fail the store.
         Ok(size > capacity / 2 && free > 4 * (peak - freed) + STEP.bytes as u64)
     }
 
@@ -109,13 +108,17 @@ impl WriteBack {
         self.update_sizes(&generation)
     }
 
-    /// Returns the number of the segment that should be rewritten next.
+    /// Returns the index of the segment to rewrite next, if any. A damaged segment whose records are all
+    /// repaired comes first.
     fn segment_due(&self, segments: &Segments) -> Result<Option<usize>> {
         let sizes = segments.sizes();
         let damaged = {
             let damage = segments.damage.lock();
-            let number = sizes.iter().position(|size| damage.segments.contains(&size.id));
-            number.filter(|_| damage.wanted.is_empty())
+            if damage.wanted.is_empty() {
+                sizes.iter().position(|size| damage.segments.contains(&size.id))
+            } else {
+                None
+            }
         };
         if let Some(number) = damaged
             && segments.free_bytes()? >= room(&sizes[number..=number])
@@ -133,7 +136,7 @@ impl WriteBack {
         Ok(plan::emptiest(&sizes, allowed))
     }
 
-    /// The body of the rewrite thread.
+    /// Runs the rewrite thread until the store closes or fails.
     pub(crate) fn run_rewrite_thread(self: &Arc<Self>) {
         while self.wait_for_request() {
             match catch_panic("rewrite", || self.rewrite_next()) {
@@ -149,7 +152,7 @@ impl WriteBack {
         }
     }
 
-    /// Returns false if the thread must end.
+    /// Blocks until a rewrite is requested. Returns false if the thread must exit.
     fn wait_for_request(&self) -> bool {
         let mut control = self.control.lock();
         while !control.is_stopping() && !std::mem::take(&mut control.is_rewrite_wanted) {
@@ -161,15 +164,15 @@ impl WriteBack {
     /// Sleeps for `time`, or until the store stops.
     fn pause(&self, time: Duration) {
         let mut control = self.control.lock();
-        let wake = &self.wake_rewriter;
-        wake.wait_while_for(&mut control, |control| !control.is_stopping(), time);
+        self.wake_rewriter.wait_while_for(&mut control, |control| !control.is_stopping(), time);
     }
 
-    /// Rewrites one segment. The commit at its end requests the next.
+    /// Rewrites at most one segment. The commit that completes it requests the next rewrite.
     fn rewrite_next(self: &Arc<Self>) -> Result<()> {
         let _rebuild = self.try_rebuild_guard().ok_or(Error::Superseded)?;
         if self.generation.lock().needs_recovery {
-            // The first write would take the copy for a leftover. Its commit requests the rewrite again.
+            // The first write after a restart would delete the copy as a crash leftover. Wait for that write,
+            // whose commit requests the rewrite again.
             return Ok(());
         }
         let segments = self.segments();
@@ -194,7 +197,7 @@ impl WriteBack {
             return Err(Error::NoRoom { action, needed, free });
         }
         if sizes[number].is_open {
-            // Locked, so that no commit follows a failed sync.
+            // Hold the lock, so that no commit can follow if the sync fails.
             let _generation = self.lock_generation()?;
             self.fail_unless_closed(segments.seal())?;
         }
@@ -208,7 +211,7 @@ impl WriteBack {
         let is_streamed = self.holds.load(Ordering::Acquire) > 0;
         tracing::debug!(is_streamed, "rewrote a segment");
         self.commit_now()?;
-        self.wake_mender();
+        self.wake_repair_task();
         Ok(())
     }
 
@@ -219,8 +222,8 @@ impl WriteBack {
         copy.discard().and(Err(self.abandon("rewrite")))
     }
 
-    /// Notes that `work` has failed its own check. The store continues, because such a bug would stop all
-    /// members at once.
+    /// Records that `work` was abandoned because it would have lost a record. The store keeps running,
+    /// because such a bug would otherwise stop all members at once.
     pub(crate) fn abandon(&self, work: &'static str) -> Error {
         *self.abandoned.lock() = Some(work);
         Error::Abandoned { work }
@@ -236,7 +239,7 @@ impl WriteBack {
         let mut next = Some(originals[0].first);
         let last = originals[originals.len() - 1].last;
         while let Some(from) = next {
-            // Entries after a snapshot cannot be applied until it is installed, so that must not wait.
+            // Yield to a waiting snapshot, because no log entry can be applied until it is installed.
             if self.installs_waiting.load(Ordering::Acquire) > 0 {
                 return Err(Error::Superseded);
             }
@@ -244,7 +247,7 @@ impl WriteBack {
                 return Err(Error::Closed);
             }
             let started = Instant::now();
-            let records = self.read_mended(segments, || segments.scan(from, last, STEP))?;
+            let records = self.read_with_repair(segments, || segments.scan(from, last, STEP))?;
             next = records.last().and_then(|(last, _)| last.key.revision().next());
             copy.append_hashed(&records, usize::MAX)?;
             copy.sync()?;
@@ -256,7 +259,8 @@ impl WriteBack {
     }
 }
 
-/// Returns twice the size of the live records, because the footer needs some and the log must keep some.
+/// Returns the free disk space required to rewrite these segments. It is twice their live bytes, to allow for
+/// the footer and to leave space for the log.
 fn room(sizes: &[SegmentSize]) -> u64 {
     2 * sizes.iter().map(|it| it.live_bytes).sum::<u64>()
 }

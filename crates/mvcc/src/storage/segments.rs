@@ -10,14 +10,14 @@
 //! bytes for each record, with its revision, offset and checksum. A read is one search and one system call.
 //! Hashes and compactions use the slots alone.
 //!
-//! A full segment is sealed: it gets a footer with its slots and its [keys]. A start reads the footers and
-//! the open segment, but no other value.
+//! A full segment is sealed: it gets a footer with its slots and its [keys]. Opening the store reads the
+//! footers and the open segment, but no other values.
 //!
 //! A compaction marks records as dead. A [rewrite](crate::storage::rewrite) copies the live records of some
 //! neighbouring segments to a new one, which takes their place.
 //!
-//! The engine has the *manifest*: an entry for each segment, with its length and its dead records. It counts
-//! as the truth. Files and bytes that the manifest does not name are left from a crash, and removed.
+//! The engine stores the *manifest*: an entry for each segment, with its length and its dead records. The
+//! manifest is authoritative. Files and bytes that it does not list are crash leftovers, and are removed.
 
 mod check;
 mod damage;
@@ -47,19 +47,19 @@ pub use remains::search_records;
 pub(crate) use segment::SegmentSize;
 use segment::{Segment, Slot};
 
-/// A segment is full at this fraction of the size of all segments, within [`Options::segment_bytes_min`] and
-/// [`SEGMENT_BYTES_MAX`]. So small stores return space in small steps, and large ones have few files.
+/// A segment is full at `total size / PARTS` bytes, clamped between [`Options::segment_bytes_min`] and
+/// [`SEGMENT_BYTES_MAX`]. So small stores reclaim space in small steps, and large stores have few files.
 const PARTS: u64 = 64;
-/// Size at which a segment of a large store is full. A rewrite needs about as much room on the disk.
+/// Size at which a segment of a large store is full. A rewrite needs about as much free disk space.
 pub const SEGMENT_BYTES_MAX: u64 = 64 << 20;
-/// Limits for the records of a segment, and for the bytes of their keys, which are in memory until it is
-/// sealed.
+/// A segment is also full at this many records, or at `KEY_BYTES_MAX` bytes of keys, because its keys stay in
+/// memory until it is sealed.
 pub(crate) const RECORDS_MAX: u64 = 32_768;
 const KEY_BYTES_MAX: usize = 16 << 20;
-/// Number of bytes after which records are passed to the file.
+/// Appended records are buffered, and written to the file whenever this many bytes have accumulated.
 const WRITE_BYTES: usize = 256 << 10;
-/// Number of bytes after which an append syncs the file. A sync of the log waits behind all bytes that a sync
-/// here passes to the disk, so they must be few.
+/// An append syncs the file after this many bytes. It is small because a log sync has to wait behind all the
+/// bytes that this sync sends to the disk.
 const SYNC_BYTES: usize = 512 << 10;
 
 /// All segments of a generation. One thread appends, one rewrites, and any number read.
@@ -73,7 +73,7 @@ pub(crate) struct Segments {
     pub(crate) damage: Mutex<Damage>,
 }
 
-/// The state of the open segment that readers do not need.
+/// The state that only the thread appending to the newest segment needs.
 #[derive(Default)]
 struct Appender {
     keys: KeyList,
@@ -83,22 +83,21 @@ struct Appender {
 
 #[derive(Default)]
 struct List {
-    /// In order of revision. None is empty, and only the last one can be open.
+    /// In revision order. No segment is empty, and all but the last are sealed.
     segments: Vec<Segment>,
-    /// IDs of the segments that were replaced since the last [`Segments::take_changes`].
+    /// IDs of the segments that rewrites have replaced since the last [`Segments::take_changes`].
     replaced: Vec<u64>,
 }
 
-/// The changes of the manifest.
+/// The segment entries that the next commit must write to the manifest or remove from it.
 pub(crate) struct ManifestChanges {
     /// New entries, by the ID of their segment.
     pub(crate) entries: Vec<(u64, Bytes)>,
-    /// IDs of segments whose entries must be removed, and after that their files.
+    /// IDs of replaced segments. Their entries must be removed first, and then their files.
     pub(crate) replaced: Vec<u64>,
 }
 
 impl Segments {
-    /// Creates the folder of the segments in the directory of a generation.
     pub(crate) fn create(dir: &Path, options: &Options) -> Result<Segments> {
         let folder = Folder::create(dir, options.engine)?;
         Ok(Segments::empty(Arc::new(folder), options.segment_bytes_min))
@@ -106,7 +105,7 @@ impl Segments {
 
     /// Opens the segments that `manifest` names. Changes nothing.
     ///
-    /// Errors: [`Error::Corrupt`] if a file is missing, or its records cannot be told apart.
+    /// Fails with [`Error::Corrupt`] if a file is missing, or so damaged that its record boundaries are lost.
     pub(crate) fn open(dir: &Path, manifest: &[(u64, Bytes)], options: &Options) -> Result<Self> {
         let folder = Folder::open(dir, options.access)?;
         let mut damage = Damage::default();
@@ -128,7 +127,7 @@ impl Segments {
         }
         let opened = Segments::empty(Arc::new(folder), options.segment_bytes_min);
         if !options.patches.is_empty() {
-            // The owner knows of this damage.
+            // The member supplied copies for this damage, so do not report it again.
             damage.findings.clear();
             let patched = options.patches.iter().filter_map(|(key, _)| find(&segments, key));
             damage.segments.extend(patched.map(|(number, _)| segments[number].file.id));
@@ -149,8 +148,8 @@ impl Segments {
         }
     }
 
-    /// Cuts off what a crash has left after the last record. Returns the IDs of the files that the manifest
-    /// does not name.
+    /// Truncates what a crash left after the last committed record. Returns the IDs of the files that the
+    /// manifest does not list.
     pub(crate) fn recover(&self) -> Result<Vec<u64>> {
         let list = self.list.read();
         if let Some(open) = list.open() {
@@ -165,14 +164,15 @@ impl Segments {
 
     /// Appends records. They are readable on return, and durable after [`sync`](Segments::sync).
     ///
-    /// Errors: [`Error::Corrupt`] if one is out of order or is no pair; faults of the disk. The caller must
-    /// write nothing more after an error.
+    /// Fails on an I/O error, or with [`Error::Corrupt`] if a record is out of order or malformed. After an
+    /// error, the caller must write nothing more.
     pub(crate) fn append(&self, records: &[(RevKey, Bytes)]) -> Result<()> {
         let hashed = records.iter().map(|(key, pair)| (Summary::of(*key, pair), pair.clone()));
         self.append_hashed(&Vec::from_iter(hashed), SYNC_BYTES)
     }
 
-    /// [Appends](Segments::append) records with known checksums, with a sync if `sync_bytes` have had none.
+    /// [Appends](Segments::append) records whose checksums are already known. Syncs once at least
+    /// `sync_bytes` are unsynced.
     pub(crate) fn append_hashed(
         &self,
         mut records: &[(Summary, Bytes)],
@@ -202,7 +202,7 @@ impl Segments {
         let start = added.end;
         let written = self.write_records(&mut added, &mut appender.keys, records);
         if written.is_err() && is_new {
-            // The list does not have the file, so `discard` would leave it.
+            // The new file is not yet in the list of segments, so `discard` would not remove it.
             self.folder.remove(added.file.id)?;
         }
         written?;
@@ -213,7 +213,8 @@ impl Segments {
         Ok(count)
     }
 
-    /// Writes records to the file of `added` until it is full, and adds their slots and `keys`.
+    /// Writes records to the file of the segment `added` until it is full, and adds them to its slots and to
+    /// `keys`.
     fn write_records(
         &self,
         added: &mut Segment,
@@ -256,7 +257,7 @@ impl Segments {
 
     /// Writes the footer of the open segment, if there is one, and syncs its file.
     ///
-    /// Errors: faults of the disk. The caller must write nothing more after one.
+    /// Fails on an I/O error, after which the caller must write nothing more.
     pub(crate) fn seal(&self) -> Result<()> {
         self.seal_open(&mut self.appender.lock())
     }
@@ -288,22 +289,24 @@ impl Segments {
 
     fn sync_open(&self, appender: &mut Appender) -> Result<()> {
         let open = self.list.read().open().map(|open| open.file.clone());
-        if let Some(file) = open.filter(|_| appender.unsynced_bytes > 0) {
+        if let Some(file) = open
+            && appender.unsynced_bytes > 0
+        {
             file.sync()?;
         }
         appender.unsynced_bytes = 0;
         Ok(())
     }
 
-    /// Marks records as dead. Skips those that are dead or missing.
+    /// Marks compacted records as dead. Skips those that are already dead or missing.
     pub(crate) fn remove(&self, keys: &[RevKey]) {
         if keys.is_empty() {
             return;
         }
         let mut list = self.list.write();
         for key in keys {
-            if let Some((number, place)) = find(&list.segments, key) {
-                list.segments[number].kill(place);
+            if let Some((number, slot_index)) = find(&list.segments, key) {
+                list.segments[number].kill(slot_index);
             }
         }
     }
@@ -311,52 +314,46 @@ impl Segments {
     /// Returns the changes of the manifest since the last call.
     pub(crate) fn take_changes(&self) -> ManifestChanges {
         let mut list = self.list.write();
-        debug_assert!(are_in_order(&list.segments), "a start accepts the manifest");
+        debug_assert!(are_in_order(&list.segments), "the manifest must be valid at the next open");
         debug_assert!(
             list.segments.iter().all(|it| !list.replaced.contains(&it.file.id)),
             "the manifest keeps each segment that is in use"
         );
-        let segments = list.segments.iter_mut();
         ManifestChanges {
-            entries: segments.filter_map(Segment::take_changed_entry).collect(),
+            entries: list.segments.iter_mut().filter_map(Segment::take_changed_entry).collect(),
             replaced: std::mem::take(&mut list.replaced),
         }
     }
 
-    /// Removes the files of segments that no durable manifest names.
+    /// Deletes the files of the given segments, which no durable manifest may list.
     pub(crate) fn remove_files(&self, ids: &[u64]) -> Result<()> {
         ids.iter().try_for_each(|id| self.folder.remove(*id))
     }
 
-    /// Returns the digest of the live records.
+    /// Returns the number, total size and checksum sum of the live records.
     pub(crate) fn digest(&self) -> Digest {
         self.list.read().segments.iter().map(|it| it.live).sum()
     }
 
     /// Returns the size of the files.
     pub(crate) fn bytes(&self) -> u64 {
-        let list = self.list.read();
-        list.segments.iter().map(Segment::file_bytes).sum()
+        self.list.read().segments.iter().map(Segment::file_bytes).sum()
     }
 
-    /// Returns about the size that the files would have without dead records.
+    /// Estimates the size that the files would have without dead records.
     pub(crate) fn live_bytes(&self) -> u64 {
-        let list = self.list.read();
-        list.segments.iter().map(Segment::live_file_bytes).sum()
+        self.list.read().segments.iter().map(Segment::live_file_bytes).sum()
     }
 
-    /// Returns about the size that the live tombstones take in the files.
+    /// Estimates the bytes that live tombstones occupy in the files.
     pub(crate) fn tombstone_bytes(&self) -> u64 {
-        let list = self.list.read();
-        let segments = list.segments.iter();
-        segments.map(Segment::tombstone_file_bytes).sum()
+        self.list.read().segments.iter().map(Segment::tombstone_file_bytes).sum()
     }
 
-    /// Returns the memory of the slots.
+    /// Returns the bytes of memory used to locate the records in the files.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let list = self.list.read();
-        let slots = list.segments.iter().map(|it| size_of_val(&it.slots[..]));
-        slots.sum::<usize>() as u64
+        list.segments.iter().map(|it| size_of_val(&it.slots[..])).sum::<usize>() as u64
     }
 
     /// Returns the size of each segment, in order of revision.
@@ -364,31 +361,34 @@ impl Segments {
         self.list.read().segments.iter().map(Segment::size).collect()
     }
 
-    /// Returns the number of free bytes on the disk.
     pub(crate) fn free_bytes(&self) -> Result<u64> {
         self.folder.free_bytes()
     }
 
-    /// Returns empty segments in the same folder, for the copy that [`replace`](Segments::replace) takes.
+    /// Returns an empty set of segments in the same folder. A rewrite fills it and passes it to
+    /// [`replace`](Segments::replace).
     pub(crate) fn begin_copy(&self) -> Segments {
         Segments::empty(self.folder.clone(), SEGMENT_BYTES_MAX)
     }
 
-    /// Puts the sealed and synced `copy` in the place of the neighbouring segments `ids`. Returns false and
-    /// keeps them if the copy has other live records.
+    /// Replaces the adjacent segments `ids` with `copy`, which must be sealed and synced. Returns false and
+    /// keeps the originals if the copy's live records differ from theirs.
     pub(crate) fn replace(&self, ids: &[u64], copy: &Segments) -> bool {
         let copies = &mut copy.list.write().segments;
         debug_assert!(!copies.iter().any(Segment::is_open), "a copy is sealed");
         let mut list = self.list.write();
-        let start = list.segments.iter().position(|it| it.file.id == ids[0]);
-        let start = start.expect("only one thread rewrites");
+        let start = list
+            .segments
+            .iter()
+            .position(|it| it.file.id == ids[0])
+            .expect("only one thread rewrites");
         let originals = &list.segments[start..start + ids.len()];
         // A compaction may have removed records since they were copied.
         if count_live(originals) != count_live(copies) {
             for copy in copies.iter_mut() {
-                for place in 0..copy.slots.len() {
-                    if find(originals, &copy.summary(place).key).is_none() {
-                        copy.kill(place);
+                for slot_index in 0..copy.slots.len() {
+                    if find(originals, &copy.summary(slot_index).key).is_none() {
+                        copy.kill(slot_index);
                     }
                 }
             }
@@ -404,7 +404,7 @@ impl Segments {
         true
     }
 
-    /// Removes the files of a copy that is not needed.
+    /// Deletes the files of an abandoned rewrite.
     pub(crate) fn discard(self) -> Result<()> {
         let ids: Vec<u64> = self.sizes().iter().map(|size| size.id).collect();
         self.remove_files(&ids)
@@ -438,8 +438,8 @@ fn are_in_order(segments: &[Segment]) -> bool {
     segments.is_sorted_by(|left, right| !left.is_open() && left.last() < right.first)
 }
 
-/// Returns the numbers of the segment and of the slot of the first record at or after `revision`. The slot's
-/// number may be the end of its segment.
+/// Returns the segment index and slot index of the first record at or after `revision`. The slot index may be
+/// one past the segment's last slot.
 fn seek(segments: &[Segment], revision: Revision) -> (usize, usize) {
     let after = segments.partition_point(|segment| segment.first <= revision);
     match after.checked_sub(1) {
@@ -448,11 +448,11 @@ fn seek(segments: &[Segment], revision: Revision) -> (usize, usize) {
     }
 }
 
-/// Returns the numbers of the segment and of the slot of a live record.
+/// Returns the segment index and slot index of a record, or `None` if it is dead or missing.
 fn find(segments: &[Segment], key: &RevKey) -> Option<(usize, usize)> {
-    let (number, place) = seek(segments, key.revision());
-    let slot: &Slot = segments.get(number)?.slots.get(place)?;
+    let (number, slot_index) = seek(segments, key.revision());
+    let slot: &Slot = segments.get(number)?.slots.get(slot_index)?;
     let is_it = segments[number].revision(slot) == key.revision()
         && slot.is_tombstone() == key.is_tombstone();
-    (is_it && !slot.is_dead()).then_some((number, place))
+    (is_it && !slot.is_dead()).then_some((number, slot_index))
 }

@@ -1,4 +1,4 @@
-//! The tail: the newest records, which are applied but not written, and their units.
+//! The tail: the newest records, which are applied but not yet written to disk, grouped into flush units.
 //!
 //! ```text
 //!  records   2.0  3.0  3.1  4.0 │ 5.0  5.1 │ 6.0            ordered, because revisions only grow
@@ -6,9 +6,9 @@
 //!            ▲ chunks are taken here        ▲ appended here
 //! ```
 //!
-//! A chunk is written at once. It has some whole units and the last one's position. If a unit is longer than
-//! a chunk, the chunk has some of its records without a position, and no commit follows it. Tables and
-//! deletions are in the chunk that ends their unit.
+//! The flush thread writes one chunk at a time. A chunk normally contains whole flush units and the last
+//! one's position. If a unit is larger than a chunk, the chunk contains some of its records and no position,
+//! and no commit follows it. Table changes and deletions go into the chunk that completes their unit.
 //!
 //! A unit that is too large for memory is [split](Tail::split): its records are queued in parts while it is
 //! open. No commit follows a part either, so a crash still keeps all of the unit or nothing.
@@ -22,16 +22,13 @@ use crate::backend::schema::{DurablePosition, Table};
 use crate::options::Position;
 use crate::revision::{RevKey, Revision};
 
-/// Changes made by a compaction and not by the writer.
+/// Changes that the compaction thread makes, as opposed to the writer.
 #[derive(Debug, Default)]
 pub(crate) struct CompactionChanges {
-    /// Records to remove.
     pub(crate) deletes: Vec<RevKey>,
-    /// Changes of the small tables.
     pub(crate) tables: Vec<TableChange>,
 }
 
-/// A change of one entry of a small table.
 #[derive(Clone, Debug)]
 pub(crate) struct TableChange {
     pub(crate) table: Table,
@@ -40,18 +37,18 @@ pub(crate) struct TableChange {
     pub(crate) value: Option<Bytes>,
 }
 
-/// A unit without its records, which are in [`Tail::records`].
+/// A flush unit that is waiting to be written. Its records are kept in [`Tail::records`].
 #[derive(Debug, Default)]
 struct Pending {
     records: usize,
     bytes: usize,
     deletes: Vec<RevKey>,
     tables: Vec<TableChange>,
-    /// `None` for deletions between units, which do not change the position.
+    /// `None` for a compaction's deletions between the writer's units, which do not advance the log position.
     position: Option<Position>,
-    /// The newest revision at the end of the unit.
+    /// The newest revision at the end of the flush unit.
     revision: Revision,
-    /// True if the segments have only some records of a unit once this is written.
+    /// True if this is only part of a flush unit, so that no commit may follow it.
     is_part: bool,
 }
 
@@ -61,34 +58,34 @@ impl Pending {
     }
 }
 
-/// The queue between the writer and the flush thread.
+/// The applied changes that are not yet on disk: the queue between the writer and the flush thread.
 #[derive(Debug, Default)]
 pub(crate) struct Tail {
     records: VecDeque<(RevKey, Bytes)>,
     closed: VecDeque<Pending>,
     open: Pending,
-    /// True if parts of the open unit are queued or written.
+    /// True if some of the open flush unit has already been queued or written.
     is_split: bool,
-    /// True if the last written change was such a part.
+    /// True if the last write ended in the middle of a flush unit.
     has_written_part: bool,
-    /// Number of units closed since the start, and number of those that are written.
+    /// Number of flush units closed since the store was opened, and how many of them are written.
     closed_count: u64,
     written_count: u64,
-    /// Size of the closed units.
+    /// Size in bytes of the closed flush units that are not yet written.
     closed_bytes: usize,
     closed_changes: usize,
     last_commit: Option<Instant>,
     revision: Revision,
 }
 
-/// The changes that are written at once.
+/// The changes that the flush thread writes in one step.
 #[derive(Debug, Default)]
 pub(crate) struct Chunk {
     pub(crate) records: Vec<(RevKey, Bytes)>,
     pub(crate) deletes: Vec<RevKey>,
     pub(crate) tables: Vec<TableChange>,
     pub(crate) position: Option<Position>,
-    /// The newest revision at its end. Only valid with a position.
+    /// The newest revision in the chunk. Valid only if `position` is set.
     pub(crate) revision: Revision,
     pub(crate) bytes: usize,
     units: usize,
@@ -96,7 +93,6 @@ pub(crate) struct Chunk {
     ends_with_part: bool,
 }
 
-/// Limits for the size of a chunk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChunkLimit {
     pub(crate) changes: usize,
@@ -104,21 +100,21 @@ pub(crate) struct ChunkLimit {
 }
 
 impl Chunk {
-    /// Returns true if the chunk ends a unit.
+    /// Returns true if the chunk completes a flush unit, so that a commit may follow it.
     pub(crate) fn ends_unit(&self) -> bool {
         self.units > 0 && !self.ends_with_part
     }
 }
 
 impl Tail {
-    /// Creates an empty tail that follows the stored content.
+    /// Creates an empty queue for the changes that follow the `durable` position.
     pub(crate) fn after(durable: &DurablePosition) -> Self {
         Tail { revision: durable.revision, ..Tail::default() }
     }
 
-    /// Adds changes of the writer to the open unit. [`commit`](Tail::commit) closes it.
+    /// Adds changes of the writer to the open flush unit. [`commit`](Tail::commit) closes it.
     ///
-    /// Panics if a revision is not above all earlier ones. The writer numbers them correctly.
+    /// Panics if a revision is not above all earlier ones, which would be a bug in the writer.
     pub(crate) fn stage(&mut self, records: Vec<(RevKey, Bytes)>, tables: Vec<TableChange>) {
         for (key, value) in records {
             assert!(key.revision() > self.revision, "{key:?} after {}", self.revision);
@@ -130,7 +126,7 @@ impl Tail {
         self.stage_tables(tables);
     }
 
-    /// Closes the unit.
+    /// Closes the open flush unit at `position`, and queues it for the flush thread.
     pub(crate) fn commit(&mut self, position: Position) {
         self.open.position = Some(position);
         self.last_commit = Some(Instant::now());
@@ -138,7 +134,8 @@ impl Tail {
         self.close();
     }
 
-    /// Lets the flush thread write the records of the open unit, but not commit them.
+    /// Queues the uncommitted records so far for writing, to free their memory. They become durable only with
+    /// the next commit.
     pub(crate) fn split(&mut self) {
         let tables = std::mem::take(&mut self.open.tables);
         self.open.bytes -= table_bytes(&tables);
@@ -147,7 +144,8 @@ impl Tail {
         self.stage_tables(tables);
     }
 
-    /// Returns the time of the last commit if the closed units are few and small, and free no space.
+    /// Returns the time of the writer's last commit if the waiting changes are few and small and free no disk
+    /// space. Their flush may then be delayed.
     pub(crate) fn trickle(&self) -> Option<Instant> {
         const UNITS_MAX: usize = 200;
         const BYTES_MAX: usize = 256 << 10;
@@ -159,8 +157,9 @@ impl Tail {
         }
     }
 
-    /// Adds changes that are not the writer's, and returns true if they have closed a unit. Deletions never
-    /// wait for the open unit. Tables join it if there is one, to keep their order with the writer's.
+    /// Adds a compaction's changes, and returns true if that queued work for the flush thread. Record
+    /// deletions are queued at once. Table changes join the open flush unit, if there is one, to keep their
+    /// order with the writer's.
     pub(crate) fn append(&mut self, aside: CompactionChanges) -> bool {
         let mut unit = Pending { deletes: aside.deletes, ..Pending::default() };
         if self.open.is_empty() && !self.is_split {
@@ -176,7 +175,7 @@ impl Tail {
         has_changes
     }
 
-    /// Closes an empty unit before the open one, so that a commit follows.
+    /// Queues an empty flush unit ahead of the open one, to force a commit.
     pub(crate) fn close_empty(&mut self) {
         self.enqueue(Pending::default());
     }
@@ -200,13 +199,13 @@ impl Tail {
         self.closed.push_back(unit);
     }
 
-    /// Returns the encoded pair of `key`, if it is in the tail.
+    /// Returns the encoded key-value pair of `key`, if it is in the tail.
     pub(crate) fn get(&self, key: &RevKey) -> Option<Bytes> {
         let at = self.records.binary_search_by(|(other, _)| other.cmp(key)).ok()?;
         Some(self.records[at].1.clone())
     }
 
-    /// Returns the first revision in the tail. All earlier ones are in the segments.
+    /// Returns the key of the oldest unwritten record. All earlier records are in the segments.
     pub(crate) fn first(&self) -> Option<RevKey> {
         self.records.front().map(|(key, _)| *key)
     }
@@ -214,11 +213,16 @@ impl Tail {
     /// Returns up to `limit` records with `from <= revision <= to`, in order.
     pub(crate) fn scan(&self, from: Revision, to: Revision, limit: usize) -> Vec<(RevKey, Bytes)> {
         let start = self.records.partition_point(|(key, _)| key.revision() < from);
-        let within = self.records.range(start..).take_while(|(key, _)| key.revision() <= to);
-        within.take(limit).cloned().collect()
+        self.records
+            .range(start..)
+            .take_while(|(key, _)| key.revision() <= to)
+            .take(limit)
+            .cloned()
+            .collect()
     }
 
-    /// Returns the next chunk of closed units, or `None` if all are written.
+    /// Returns the next changes for the flush thread to write, within `limit`, or `None` if all committed
+    /// changes are written.
     pub(crate) fn chunk(&self, limit: ChunkLimit) -> Option<Chunk> {
         let mut chunk = Chunk::default();
         for unit in &self.closed {
@@ -247,9 +251,9 @@ impl Tail {
         (chunk.changes > 0 || chunk.units > 0).then_some(chunk)
     }
 
-    /// Adds the first records of `unit`, which must be the first unit and is longer than a chunk.
-    /// Returns false if all its records fit into one chunk, which must then have the rest of the
-    /// unit, too.
+    /// Fills `chunk` with the first records of `unit`, which is the oldest flush unit and too large for one
+    /// chunk. Returns false, leaving `chunk` empty, if all the records fit; the caller then adds the whole
+    /// unit.
     fn part_of_unit(&self, unit: &Pending, limit: ChunkLimit, chunk: &mut Chunk) -> bool {
         for (key, value) in self.records.range(..unit.records) {
             if chunk.changes >= limit.changes || chunk.bytes >= limit.bytes {
@@ -264,7 +268,7 @@ impl Tail {
         false
     }
 
-    /// Drops the content of `chunk`, because it is written.
+    /// Removes the changes in `chunk` from memory, once they have been written to the segments.
     pub(crate) fn written(&mut self, chunk: &Chunk) {
         self.records.drain(..chunk.records.len());
         self.closed.drain(..chunk.units);
@@ -283,12 +287,12 @@ impl Tail {
         }
     }
 
-    /// Size of the closed units in bytes.
+    /// Size in bytes of the committed changes that are not yet written.
     pub(crate) fn closed_bytes(&self) -> usize {
         self.closed_bytes
     }
 
-    /// Number of records, deletions and table entries in closed units.
+    /// Number of committed records, deletions and table changes that are not yet written.
     pub(crate) fn closed_changes(&self) -> usize {
         self.closed_changes
     }
@@ -298,23 +302,23 @@ impl Tail {
         self.closed_bytes + self.open.bytes
     }
 
-    /// Number of units closed since the start.
+    /// Number of flush units queued for writing since the store was opened.
     pub(crate) fn closed_count(&self) -> u64 {
         self.closed_count
     }
 
-    /// Number of closed units that are written.
+    /// Number of flush units written to the segments since the store was opened.
     pub(crate) fn written_count(&self) -> u64 {
         self.written_count
     }
 
-    /// Returns true if no commit is possible until the rest of a unit is written.
+    /// Returns true if a flush unit is only partly written, so that no commit is possible yet.
     pub(crate) fn has_written_part(&self) -> bool {
         self.has_written_part
     }
 
-    /// Drops everything, because the content was replaced by that of `durable`. Threads that wait
-    /// for a unit stop waiting.
+    /// Discards all queued changes, because a snapshot at `durable` has replaced the data. They count as
+    /// written, so threads that wait for them stop waiting.
     pub(crate) fn replace(&mut self, durable: &DurablePosition) {
         let count = self.closed_count;
         *self = Tail::after(durable);
@@ -322,7 +326,7 @@ impl Tail {
     }
 }
 
-/// Number of records that the queue keeps memory for when it is empty after a burst.
+/// When the queue empties after a burst, its capacity is reduced to this many records.
 const SPARE_RECORDS: usize = 16_384;
 
 fn table_bytes(tables: &[TableChange]) -> usize {

@@ -11,7 +11,7 @@ use crate::revision::{RevKey, Revision};
 use crate::storage::directory::{Condition, Directory};
 use crate::storage::generation::{Generation, open_engine};
 
-/// Number of bytes that are written at once.
+/// Records are buffered until they total this many bytes.
 const WRITE_BYTES: usize = 1 << 20;
 
 /// Creates a new store in an empty directory. The directory is a valid store after
@@ -20,21 +20,19 @@ const WRITE_BYTES: usize = 1 << 20;
 pub struct Builder {
     directory: Directory,
     generation: Generation,
-    /// The records that are not written, and their size.
+    /// The buffered records, and their size in bytes.
     records: Vec<(RevKey, Bytes)>,
     bytes: usize,
     newest: Option<Revision>,
 }
 
 impl Builder {
-    /// Prepares the directory.
-    ///
-    /// Errors: [`Error::Corrupt`] if it already has a store.
+    /// Creates the directory. Fails with [`Error::Corrupt`] if it already contains a store.
     pub fn new(dir: &Path, engine: EngineKind, engine_cache_bytes: usize) -> Result<Builder> {
         let (directory, condition) = Directory::open(dir, engine)?;
         if condition != Condition::Fresh {
             let place = dir.display().to_string();
-            return Err(Error::corrupt(place, "the directory already has a store"));
+            return Err(Error::corrupt(place, "the directory already contains a store"));
         }
         let options = Options { engine, engine_cache_bytes, ..Options::default() };
         let files = directory.generation_dir();
@@ -50,7 +48,7 @@ impl Builder {
     /// Adds a record: the encoded `mvccpb.KeyValue` of a revision, which must follow the previous
     /// one.
     ///
-    /// Errors: [`Error::Corrupt`] if it does not, and faults of this machine.
+    /// Fails with [`Error::Corrupt`] if it is out of order, or on an I/O error.
     pub fn record(&mut self, key: RevKey, value: &[u8]) -> Result<()> {
         if self.newest.replace(key.revision()) >= Some(key.revision()) {
             let problem = format!("revision {key:?} is out of order");
@@ -68,7 +66,7 @@ impl Builder {
 
     /// Writes the tables and the position, makes everything durable and closes the store.
     ///
-    /// Errors: faults of this machine. The directory is then not a valid store.
+    /// Fails on an I/O error. The directory is then not a valid store.
     pub fn finish(mut self, tables: &[(Table, Bytes, Bytes)], position: Position) -> Result<()> {
         self.generation.segments.append(&self.records)?;
         let newest = self.newest.unwrap_or_default();

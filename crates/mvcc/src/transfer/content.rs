@@ -1,7 +1,7 @@
 //! Reads the whole content as of one commit, piece by piece, for snapshots and backups.
 //!
-//! A scan is not a snapshot. But records never change, so it is enough to stop at a
-//! fixed revision and to hold back compaction.
+//! A plain scan would see concurrent changes. But records never change, so stopping at a fixed revision and
+//! blocking compaction is enough to get a consistent view.
 
 use std::sync::atomic::Ordering;
 
@@ -32,14 +32,15 @@ pub struct Content {
     /// The revision of the next record, or `None` after the last.
     next: Option<Revision>,
     size_hint: u64,
-    /// Number of times that the content had been replaced when the tables were read.
+    /// How many snapshots had been installed when the tables were read. A change means that the records are
+    /// gone.
     installs: u64,
     _hold: HoldGuard,
 }
 
 impl Content {
-    /// Returns the argument `installs` of [`new`](Content::new). The caller must read it before the
-    /// tables.
+    /// Returns how many snapshots have been installed, for [`new`](Content::new). The caller must read this
+    /// before it reads the tables.
     pub(crate) fn installs(records: &Records) -> u64 {
         records.write_back.installs.load(Ordering::Acquire)
     }
@@ -54,8 +55,8 @@ impl Content {
         revision: i64,
         position: Position,
     ) -> Result<Self> {
-        // Finishes deletions that were requested before the hold, so that the content does not
-        // include a part of them.
+        // Apply the record deletions that were queued before the hold, so that none takes effect during the
+        // read.
         records.write_back.write_out()?;
         let size_hint = records.size_in_use();
         Ok(Content {
@@ -70,13 +71,13 @@ impl Content {
         })
     }
 
-    /// Leaves out the records up to a revision.
+    /// Skips the records up to and including `revision`.
     pub(crate) fn after(mut self, revision: i64) -> Self {
         self.next = Revision::new(revision, i64::MAX).next();
         self
     }
 
-    /// The position of the content.
+    /// The log position that the content corresponds to.
     pub fn position(&self) -> &Position {
         &self.position
     }
@@ -96,7 +97,7 @@ impl Content {
         &self.tables
     }
 
-    /// Takes the [`tables`](Content::tables) out.
+    /// Moves the [`tables`](Content::tables) out, leaving them empty.
     pub(crate) fn take_tables(&mut self) -> Entries {
         std::mem::take(&mut self.tables)
     }
@@ -109,15 +110,16 @@ impl Content {
     /// Calls `each` with the key and the length of every record that [`next_records`](Content::next_records)
     /// will return, until it returns false. Reads no values.
     ///
-    /// Errors: [`Error::Engine`], as for `next_records`.
+    /// Fails with [`Error::Engine`] if a snapshot has replaced the store's data.
     pub fn visit_lengths(self, mut each: impl FnMut(&RevKey, usize) -> bool) -> Result<Self> {
         let mut next = self.next;
         while let Some(from) = next {
             let page = self.records.summaries(from, self.revision);
             self.check_not_replaced()?;
-            let goes_on = page.iter().all(|it| each(&it.key, it.length as usize));
+            if !page.iter().all(|it| each(&it.key, it.length as usize)) {
+                break;
+            }
             next = page.last().and_then(|last| last.key.revision().next());
-            next = next.filter(|_| goes_on);
         }
         Ok(self)
     }
@@ -125,24 +127,25 @@ impl Content {
     fn check_not_replaced(&self) -> Result<()> {
         if Content::installs(&self.records) != self.installs {
             return Err(Error::Engine {
-                action: "read the content to its end",
-                message: "a snapshot of another member replaced it: try again".to_owned(),
+                action: "finish reading the store",
+                message: "a snapshot from another member replaced the data: try again".to_owned(),
             });
         }
         Ok(())
     }
 
-    /// Returns the next records in order of revision, at most some MiB. The result is empty after
-    /// the last record.
+    /// Returns the next records in revision order, a few MiB at most. The result is empty after the last
+    /// record.
     ///
-    /// Errors: [`Error::Corrupt`] if a record is damaged, and [`Error::Engine`] if another member's
+    /// Fails with [`Error::Corrupt`] if a record is damaged, and with [`Error::Engine`] if another member's
     /// snapshot has replaced the content, so that the rest is gone.
     pub fn next_records(&mut self) -> Result<Vec<(RevKey, Bytes)>> {
         let page = self.next_page(Page::USUAL.bytes)?;
         Ok(page.into_iter().map(|(summary, pair)| (summary.key, pair)).collect())
     }
 
-    /// The same as [`next_records`](Content::next_records), with checksums. Reads about `bytes` at most.
+    /// Like [`next_records`](Content::next_records), but includes checksums and stops after about `bytes`
+    /// bytes.
     pub(crate) fn next_page(&mut self, bytes: usize) -> Result<Vec<(Summary, Bytes)>> {
         let limits = Page { pairs: RECORDS_AT_ONCE, bytes };
         let Some(from) = self.next else {

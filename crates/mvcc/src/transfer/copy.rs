@@ -1,7 +1,7 @@
 //! Copies the history of another store, with its revisions.
 //!
-//! [`Writer::txn`] numbers its changes itself. Here the records have their revisions already, so that a
-//! copy has the same content and the same `HashKV`.
+//! [`Writer::txn`] assigns its own revisions. Here the records keep the revisions that they have at the
+//! source, so that the copy has the same content and the same `HashKV`.
 
 use bytes::Bytes;
 
@@ -12,14 +12,14 @@ use crate::revision::RevKey;
 use crate::write::Writer;
 
 impl Writer {
-    /// Adds records as they are. They must be whole revisions above the current one, in order.
+    /// Adds another store's records unchanged. They must be whole revisions above the current one, in order.
     ///
     /// Watchers get the events at once. With `is_partial` they get none until [`Writer::end_copy`],
     /// because the store lacks revisions that are compacted at the source.
     ///
-    /// Returns the revisions that only deleted keys of one lease, as its end does.
+    /// Returns the revisions that look like a lease's expiry: those that only delete keys of a single lease.
     ///
-    /// Errors: [`Error::Corrupt`] if a record is out of order or cannot be decoded.
+    /// Fails with [`Error::Corrupt`] if a record is out of order or cannot be decoded.
     pub fn copy(&mut self, records: &[(RevKey, Bytes)], is_partial: bool) -> Result<Vec<i64>> {
         self.check_order(records)?;
         let mut expired = Vec::new();
@@ -41,10 +41,10 @@ impl Writer {
         }
     }
 
-    /// Adds what a source keeps of the revisions up to `compacted`, which it has compacted. Readers see all
-    /// of it at once. A watcher that would miss events ends.
+    /// Skips ahead to `compacted`, the source's compacted revision, by adding the records that the source
+    /// still has up to it. Readers see all of them at once. A watcher that would miss events is cancelled.
     ///
-    /// Errors: those of [`Writer::copy`].
+    /// Fails like [`Writer::copy`].
     pub fn copy_gap(&mut self, records: &[(RevKey, Bytes)], compacted: i64) -> Result<()> {
         self.check_order(records)?;
         self.open_unit();
@@ -59,20 +59,21 @@ impl Writer {
         content.set_compacted(compacted);
         parts.index.unlock(content);
         parts.hub.reset(compacted);
-        // The revisions of the gap are incomplete, so a backup must not continue over them.
+        // The skipped revisions are incomplete, so an incremental backup must not continue across them.
         parts.edits.begin_removal(compacted);
         self.schedule(compacted, previous);
         Ok(())
     }
 
-    /// Returns true if the revision only deleted keys of one lease.
+    /// Copies the records of one revision. Returns true if it only deletes keys of a single lease.
     fn copy_revision(&mut self, records: &[(RevKey, Bytes)], is_partial: bool) -> Result<bool> {
         self.open_unit();
         let parts = self.parts();
-        // As for every change, a watcher that comes later reads the records from the store.
-        let watched = parts.hub.is_listened_to() && !is_partial;
-        let watched = watched.then(|| records.to_vec());
-        // The records come first, because readers look for what the index names.
+        // A watcher that is created after this check reads the records from the store, as with any write.
+        let for_watchers =
+            (parts.hub.has_synced_watchers() && !is_partial).then(|| records.to_vec());
+        // Add the records before the index entries, so that a reader finds every record that the index refers
+        // to.
         parts.records.stage(records.to_vec(), Vec::new());
         let mut content = parts.index.lock();
         let ends_lease = ends_lease(&content, records)?;
@@ -82,15 +83,13 @@ impl Writer {
         let main = content.current();
         parts.index.unlock(content);
         if !is_partial {
-            parts.hub.publish(main, watched);
+            parts.hub.publish(main, for_watchers);
         }
         Ok(ends_lease)
     }
 
-    /// Compacts at `revision`, as the source did. Its newest records may be gone, so that the current
-    /// revision is raised if it is lower. Does nothing at or below the compacted revision.
-    ///
-    /// Errors: only faults of this member.
+    /// Compacts at `revision`, as the source did. If the source's newest records were compacted away, raises
+    /// the current revision to `revision`. Does nothing if `revision` is already compacted.
     pub fn copy_compaction(&mut self, revision: i64) -> Result<()> {
         let store = self.store();
         if revision <= store.compacted_revision() {
@@ -106,8 +105,8 @@ impl Writer {
         self.compact(revision)
     }
 
-    /// Lets watchers continue after a partial copy. A watcher that has missed compacted events ends, and a
-    /// backup that has missed them begins again.
+    /// Resumes watchers after a partial copy. A watcher that has missed compacted events is cancelled, and a
+    /// backup that has missed them starts again with a full backup.
     pub fn end_copy(&mut self) {
         let parts = self.parts();
         parts.edits.begin_removal(parts.index.compacted());

@@ -1,8 +1,8 @@
-//! The last changes of the small tables, and the revisions that a continuous backup still needs.
+//! Tracks what the continuous backup still needs: recent changes to the small tables, and recent revisions.
 //!
-//! A record tells its revision, but an entry of a table is overwritten in place. So the writer keeps each
-//! change of a table, with the revision after the command that made it, until the owner of the backup says
-//! that it is [backed up](crate::Store::note_backup). With that, leases and users can be restored as of any
+//! A record carries its revision, but a table entry is overwritten in place. So the writer keeps each table
+//! change, with the revision after the command that made it, until the member that uploads the backup reports
+//! it as [backed up](crate::Store::note_backup). That way, leases and users can be restored as of any
 //! revision.
 //!
 //! ```text
@@ -24,25 +24,22 @@ use parking_lot::Mutex;
 use crate::backend::schema::Table;
 use crate::transfer::content::Content;
 
-/// Maximum size of the kept edits. Above it, the oldest ones are dropped.
+/// Maximum bytes of table changes kept for the backup. Above it, the oldest are dropped.
 const BYTES_MAX: usize = 64 << 20;
-/// Maximum number of kept times: a day of writes every second.
+/// Maximum number of revision times kept for the backup: one per second for a day.
 const TIMES_MAX: usize = 86_400;
-/// Size of an edit besides its key and value.
+/// Estimated bytes of memory that a table change takes besides its key and value.
 const OVERHEAD: usize = 112;
 /// Maximum time that a compaction waits for the backup.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// A change of a small table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableEdit {
     /// The log index of the command.
     pub index: u64,
     /// The store's revision after the command.
     pub revision: i64,
-    /// The table.
     pub table: Table,
-    /// The key of the entry.
     pub key: Bytes,
     /// The new value, or `None` if the entry was removed.
     pub value: Option<Bytes>,
@@ -54,42 +51,43 @@ impl TableEdit {
     }
 }
 
-/// The changes since a revision and a log index.
+/// What the continuous backup must upload next: the changes since a revision and a log index.
 pub struct Changes {
-    /// The records after the revision. It has all tables if `edits` is `None`, and otherwise none.
+    /// The records after the revision. It also includes all tables in full if `edits` is `None`.
     pub content: Content,
-    /// The changes of the tables after the log index, or `None` if some of them are not kept any more.
+    /// The table changes after the log index, or `None` if some of them are no longer kept.
     pub edits: Option<Vec<TableEdit>>,
-    /// Revisions after the given one with the time when they were written, in seconds since 1970. There is
-    /// one a second at most.
+    /// `(revision, Unix time in seconds)` for the revisions after the given one, at most one entry per
+    /// second.
     pub times: Vec<(i64, i64)>,
 }
 
-/// The kept edits.
+/// The table changes and revision times that are kept until the continuous backup has uploaded them.
 #[derive(Debug)]
 pub(crate) struct Edits {
     is_on: bool,
-    /// True while no member uploads, so that a compaction would wait in vain.
+    /// True while no member is uploading the backup, so that a compaction would wait for it in vain.
     is_paused: AtomicBool,
     state: Mutex<Kept>,
 }
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// The edits of the current command, without index and revision.
+    /// The table changes of the command being applied. Their index and revision are set when it ends.
     open: Vec<TableEdit>,
     closed: VecDeque<TableEdit>,
     bytes: usize,
-    /// Revisions with their times. They are finer than those in the tables.
+    /// `(revision, Unix time in seconds)` entries, which may be more precise than those in the small tables.
     times: VecDeque<(i64, i64)>,
-    /// The time of the last command that has one, and the revision after the last command.
+    /// The Unix time of the last command that carried one. `current` is the revision after the last command.
     latest_seconds: i64,
     current: i64,
-    /// All edits after this log index are kept.
+    /// Every table change after this log index is still kept.
     complete_after: u64,
-    /// The revision up to which everything is backed up. `None` until the owner of the backup has said it.
+    /// The revision up to which everything is backed up, or `None` until the uploading member has reported
+    /// it.
     backed_up: Option<i64>,
-    /// Records up to this revision may be removed.
+    /// Compaction may already have removed records up to this revision.
     removed: i64,
 }
 
@@ -98,7 +96,7 @@ impl Kept {
         self.backed_up.is_some_and(|backed_up| (1..self.removed).contains(&backed_up))
     }
 
-    /// Adds the time of a new revision, unless one of the same second is there.
+    /// Records the time of `revision` if it is new, unless the previous entry is from the same second.
     fn note_revision(&mut self, revision: i64) {
         let is_new = revision > self.current;
         self.current = revision;
@@ -113,13 +111,13 @@ impl Kept {
 }
 
 impl Edits {
-    /// Keeps nothing if `is_on` is false.
+    /// `is_on` is false if no continuous backup is configured, in which case nothing is kept.
     pub(crate) fn new(is_on: bool) -> Edits {
         Edits { is_on, is_paused: AtomicBool::new(false), state: Mutex::default() }
     }
 
-    /// Forgets everything except how far the backup is. The store has the content of log index `index`, and
-    /// the compaction at revision `compacted` may have removed records. `current` is its revision.
+    /// Forgets everything except the backup's progress, after the store is opened or replaced. The store is
+    /// at log `index` and revision `current`, and may lack records up to revision `compacted`.
     pub(crate) fn reset(&self, index: u64, compacted: i64, current: i64) {
         let mut state = self.state.lock();
         *state = Kept {
@@ -131,9 +129,10 @@ impl Edits {
         };
     }
 
-    /// Adds an edit of the current command.
+    /// Records a table change made by the command being applied.
     pub(crate) fn add(&self, table: Table, key: &Bytes, value: Option<&Bytes>) {
-        // A restored cluster has members of its own, but a restore checks if it is one of the former ones.
+        // A restored cluster gets its own membership, so these tables are not backed up. `Members` is,
+        // because a restore checks whether it is one of the former members.
         let is_needed = !matches!(table, Table::MembersRemoved | Table::Cluster);
         if self.is_on && is_needed {
             self.state.lock().open.push(TableEdit {
@@ -146,22 +145,21 @@ impl Edits {
         }
     }
 
-    /// Notes the time of a command, which may change nothing. The next revision has it, too.
+    /// Records a command's Unix time. It dates the next revision, even if this command changes nothing.
     pub(crate) fn tell_time(&self, seconds: i64) {
         if self.is_on {
-            // Not the maximum, so that one clock that is ahead does not date all later revisions.
+            // Overwrite instead of keeping the maximum, so that one fast clock does not misdate all later
+            // revisions.
             self.state.lock().latest_seconds = seconds;
         }
     }
 
-    /// Returns the times of the revisions after one.
+    /// Returns the `(revision, Unix time in seconds)` entries after `revision`.
     pub(crate) fn times_after(&self, revision: i64) -> Vec<(i64, i64)> {
-        let state = self.state.lock();
-        let times = state.times.iter().copied();
-        times.filter(|(noted, _)| *noted > revision).collect()
+        self.state.lock().times.iter().copied().filter(|(noted, _)| *noted > revision).collect()
     }
 
-    /// Ends the command at a log index, which has led to `revision`.
+    /// Tags the current command's table changes with its log `index` and the resulting `revision`.
     pub(crate) fn end_command(&self, index: u64, revision: i64) {
         if !self.is_on {
             return;
@@ -181,7 +179,7 @@ impl Edits {
         }
     }
 
-    /// Returns the edits after a log index, or `None` if some are missing.
+    /// Returns the table changes after log `index`, or `None` if some of them are no longer kept.
     pub(crate) fn after(&self, index: u64) -> Option<Vec<TableEdit>> {
         let state = self.state.lock();
         if !self.is_on || index < state.complete_after {
@@ -191,13 +189,14 @@ impl Edits {
         Some(state.closed.range(first..).cloned().collect())
     }
 
-    /// Returns true if there are edits after a log index, or were.
+    /// Returns true if there are table changes after log `index`, or if some may already have been dropped.
     pub(crate) fn has_after(&self, index: u64) -> bool {
         let state = self.state.lock();
         index < state.complete_after || state.closed.back().is_some_and(|edit| edit.index > index)
     }
 
-    /// Removes what is backed up.
+    /// Discards the table changes up to log `index` and the times up to `revision`, which the backup has
+    /// uploaded.
     pub(crate) fn note_backup(&self, index: u64, revision: i64) {
         let mut state = self.state.lock();
         state.backed_up = state.backed_up.max(Some(revision));
@@ -208,7 +207,7 @@ impl Edits {
             let size = edit.size();
             let index = edit.index;
             state.bytes -= size;
-            // An upload that began from an earlier state must not miss this edit without noticing.
+            // A request for the changes since an earlier index must now learn that they are incomplete.
             state.complete_after = state.complete_after.max(index);
             state.closed.pop_front();
         }
@@ -216,7 +215,7 @@ impl Edits {
 
     /// Returns true if the backup needs records that a compaction at `revision` removes, or may need them.
     pub(crate) fn needs(&self, revision: i64) -> bool {
-        // A backup that has nothing begins with a full copy, which does not need them.
+        // A backup at revision 0 starts with a full backup, which needs no old records.
         let is_behind = |backed_up| (1..revision).contains(&backed_up);
         self.is_on && !self.is_paused.load(Ordering::Relaxed) && {
             let state = self.state.lock();
@@ -224,23 +223,22 @@ impl Edits {
         }
     }
 
-    /// Returns true if records that the backup lacks may have been removed.
+    /// Returns true if compaction may have removed records that the backup has not uploaded.
     pub(crate) fn has_gap(&self) -> bool {
         self.is_on && self.state.lock().has_gap()
     }
 
-    /// Sets whether the backup pauses.
     pub(crate) fn set_paused(&self, is_paused: bool) {
         self.is_paused.store(is_paused, Ordering::Relaxed);
     }
 
-    /// Notes that a compaction begins to remove records.
+    /// Records that a compaction at `revision` is starting to remove records.
     pub(crate) fn begin_removal(&self, revision: i64) {
         let mut state = self.state.lock();
         state.removed = state.removed.max(revision);
     }
 
-    /// The revision up to which records may be removed.
+    /// The revision up to which compaction may already have removed records.
     pub(crate) fn removed(&self) -> i64 {
         self.state.lock().removed
     }
@@ -337,7 +335,7 @@ mod tests {
         drop(writer);
         store.close();
 
-        // The member does not know at first how far the backup is.
+        // After a restart, the member does not yet know how far the backup has got.
         let (store, writer) = open(dir.path(), options.clone()).expect("open");
         wait_awaited(&store);
         assert_eq!(revisions(&store, 3).len(), 2);

@@ -1,6 +1,6 @@
 //! Replaces a damaged store, which cannot be opened, by the snapshot of another member.
 //!
-//! The damaged files stay until the new ones were read back from the disk and checked.
+//! The damaged files are kept until the new ones have been read back from the disk and verified.
 
 use std::io::Read;
 use std::path::Path;
@@ -21,10 +21,10 @@ pub struct Replacement {
 impl Replacement {
     /// Locks the store in `dir`, which may be missing or damaged in any way.
     ///
-    /// Errors: [`Locked`](crate::Error::Locked), and those of the file system.
+    /// Fails if another process has the store open, or on an I/O error.
     pub fn begin(dir: &Path, options: &Options) -> Result<Replacement> {
         let directory = Directory::lock(dir)?;
-        // The copy of a killed process takes the room for this one.
+        // Free the disk space of any copy that a killed process left behind.
         directory.discard_replacement()?;
         Ok(Replacement { directory, options: options.clone() })
     }
@@ -32,8 +32,8 @@ impl Replacement {
     /// Writes the chunks of a [`SnapshotReader`](crate::SnapshotReader) to new files. Returns the position of
     /// their content.
     ///
-    /// Errors: [`Corrupt`](crate::Error::Corrupt) if the snapshot is damaged or incomplete; faults of this
-    /// machine.
+    /// Fails with [`Corrupt`](crate::Error::Corrupt) if the snapshot is damaged or incomplete, or on an I/O
+    /// error.
     pub fn load(&mut self, snapshot: &mut dyn Read) -> Result<Position> {
         self.directory.begin_replacement()?;
         let options = &self.options;
@@ -46,8 +46,7 @@ impl Replacement {
 
     /// Reads the new files back from the disk, and checks that they hold the content of `position`.
     ///
-    /// Errors: [`Corrupt`](crate::Error::Corrupt) if the disk has not kept them; other faults of this
-    /// machine.
+    /// Fails with [`Corrupt`](crate::Error::Corrupt) if the disk returns different data, or on an I/O error.
     pub fn check(&self, position: &Position) -> Result<()> {
         let options = &self.options;
         let dir = self.directory.replacement_dir();
@@ -64,7 +63,7 @@ impl Replacement {
 
     /// Switches to the new files, and removes the damaged ones.
     ///
-    /// Errors: those of the file system. The store must then be replaced again.
+    /// Fails on an I/O error, after which the replacement must be started again.
     pub fn install(mut self) -> Result<()> {
         self.directory.finish_replacement(self.options.engine)
     }

@@ -11,7 +11,7 @@ use crate::transfer::snapshot_file::{END, Frame, Frames, HEAD, RECORDS, TABLES, 
 const CHUNK_BYTES: usize = 1 << 20;
 /// Size at which a frame ends. It may be longer by one page of records.
 const FRAME_BYTES: usize = 256 << 10;
-/// Size of a page of records. It stays in the CPU's cache until it is copied.
+/// Records are read in pages of this many bytes, small enough to stay in the CPU cache until they are copied.
 const PAGE_BYTES: usize = 128 << 10;
 
 /// Reads the store's content as of the time when the reader was created, in chunks.
@@ -38,7 +38,6 @@ enum Stage {
 }
 
 impl SnapshotReader {
-    /// Creates a reader for `content`.
     pub(crate) fn new(content: Content) -> Self {
         SnapshotReader {
             content,
@@ -53,8 +52,8 @@ impl SnapshotReader {
     /// Returns the next chunk of at most 1 MiB, or `None` after the last. The chunks in order are
     /// the snapshot file.
     ///
-    /// Errors: [`Error::Corrupt`](crate::Error::Corrupt) if a record is damaged. The snapshot is
-    /// then useless.
+    /// Fails with [`Error::Corrupt`](crate::Error::Corrupt) if a record is damaged. The caller must then
+    /// discard the snapshot.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>> {
         while self.ready.is_empty() {
             if self.stage == Stage::Done {
@@ -70,7 +69,6 @@ impl SnapshotReader {
         self.frames.stream_crc
     }
 
-    /// The position of the content.
     pub fn position(&self) -> &Position {
         self.content.position()
     }

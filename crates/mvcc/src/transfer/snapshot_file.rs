@@ -15,8 +15,8 @@
 //! The crc covers the frame's number, so a missing, repeated or moved frame is detected. The end
 //! frame shows that the stream is complete.
 //!
-//! Each side hashes a record once, for the crc that it has on disk. The crcs of its frame and of the whole
-//! stream are [combined](combine) from that.
+//! Sender and receiver each hash a record only once, for its on-disk CRC. The CRCs of its frame and of the
+//! whole stream are [combined](combine) from that.
 
 use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};
@@ -32,17 +32,18 @@ use crate::revision::{RevKey, Revision};
 use crate::storage::generation::Generation;
 use crate::storage::ledger::Entries;
 
-/// Interval between two log lines while a file is read.
+/// How often the receiver logs its progress while it reads a snapshot.
 const PROGRESS: Duration = Duration::from_secs(5);
 /// The name of a snapshot in errors.
-const PLACE: &str = "the snapshot of a peer";
+const PLACE: &str = "the snapshot from a peer";
 const MAGIC: &[u8; 7] = b"KVDSNAP";
 const VERSION: u8 = 1;
-/// Maximum size of a frame that is read. No request can create an entry nearly as long.
+/// A frame that claims to be larger than this is rejected as damaged. No request can create an entry nearly
+/// as large.
 const FRAME_BYTES_MAX: usize = 1 << 30;
-/// Length of a frame before its entries.
+/// Size in bytes of a frame's header: length, CRC and kind.
 const HEAD_BYTES: usize = 9;
-/// Most memory that a frame gets before its bytes have arrived.
+/// Maximum bytes allocated for a frame in advance, because its length field may be damaged.
 const RESERVED_BYTES_MAX: usize = 8 << 20;
 /// Number of bytes after which received records are synced.
 const SYNC_BYTES: usize = 4 << 20;
@@ -51,15 +52,14 @@ pub(crate) const TABLES: u8 = b't';
 pub(crate) const RECORDS: u8 = b'k';
 pub(crate) const END: u8 = b'e';
 
-/// A frame that is being written.
 pub(crate) struct Frame {
-    /// A blank head, and the entries.
+    /// Space for the frame's header, followed by the entries.
     bytes: BytesMut,
     entries_crc: u32,
 }
 
 impl Frame {
-    /// Returns a frame with room for so many `bytes` of entries.
+    /// Returns an empty frame with capacity for `bytes` bytes of entries.
     pub(crate) fn with_capacity(bytes: usize) -> Frame {
         let mut bytes = BytesMut::with_capacity(HEAD_BYTES + bytes);
         bytes.put_bytes(0, HEAD_BYTES);
@@ -81,7 +81,7 @@ impl Frame {
     }
 }
 
-/// Numbers the frames and adds their checksums.
+/// The state of a snapshot stream's encoder, which numbers the frames and adds their checksums.
 #[derive(Default)]
 pub(crate) struct Frames {
     pub(crate) count: u64,
@@ -90,7 +90,7 @@ pub(crate) struct Frames {
 }
 
 impl Frames {
-    /// Returns the bytes before the first frame.
+    /// Returns the magic number and version with which the stream begins.
     pub(crate) fn start(&mut self) -> BytesMut {
         let mut start = BytesMut::from(&MAGIC[..]);
         start.put_u8(VERSION);
@@ -105,7 +105,7 @@ impl Frames {
         self.finish(kind, frame)
     }
 
-    /// Fills in the head of a frame.
+    /// Fills in the frame's header, and returns the encoded frame.
     pub(crate) fn finish(&mut self, kind: u8, mut frame: Frame) -> Bytes {
         let length = frame.entries_bytes() as u32;
         let mut head = &mut frame.bytes[..HEAD_BYTES];
@@ -119,14 +119,15 @@ impl Frames {
     }
 }
 
-/// Returns the crc of a frame without entries.
+/// Returns the CRC of a frame's number and kind, which its entries then extend.
 fn seed(number: u64, kind: u8) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&number.to_be_bytes()), &[kind])
 }
 
-/// Extends `crc` by `fields`, and by the pair of the record that follows them.
+/// Extends `crc` by the bytes of `fields` and then by the record's content, without reading the content.
 fn append_record(crc: u32, fields: &[u8], record: Summary) -> u32 {
-    // The record's crc also covers its key. A CRC is linear, so adding that part again removes it.
+    // The record's CRC also covers its revision key. CRCs are linear, so XORing that part in again cancels
+    // it.
     let before = crc32c::crc32c_append(crc, fields) ^ record_crc(&record.key, &[]);
     combine(before, record.crc, record.length.into())
 }
@@ -136,10 +137,10 @@ pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-/// Writes a snapshot to an empty `generation`, and commits it as the content of `position`, or else of the
-/// position in the snapshot. Returns its tables.
+/// Writes a snapshot into an empty `generation`, and returns its tables. Commits it as the state at
+/// `position`, or at the snapshot's own position if that is `None`.
 ///
-/// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] for the snapshot. The generation is then useless.
+/// Fails if the snapshot is damaged or in a newer format. The caller must then discard the generation.
 pub(crate) fn load(
     stream: &mut dyn Read,
     generation: &mut Generation,
@@ -174,15 +175,14 @@ pub(crate) fn load(
     Ok(tables)
 }
 
-/// A frame that matches its crc.
+/// A frame that has been read and has passed its CRC check.
 struct ReadFrame {
     kind: u8,
-    /// The entries, unless they are records.
+    /// The frame's undecoded entries. Empty for a frame of records, which are in `records`.
     body: Bytes,
     records: Vec<(Summary, Bytes)>,
 }
 
-/// A snapshot that is being read.
 struct Source<'a> {
     file: &'a mut dyn Read,
     frames: u64,
@@ -198,10 +198,11 @@ impl<'a> Source<'a> {
         }
         let version = start[MAGIC.len()];
         if version != VERSION {
-            let place = PLACE.to_owned();
-            let found = version.into();
-            let supported = VERSION.into();
-            return Err(Error::NewerFormat { place, found, supported });
+            return Err(Error::NewerFormat {
+                place: PLACE.to_owned(),
+                found: version.into(),
+                supported: VERSION.into(),
+            });
         }
         Ok(source)
     }
@@ -223,7 +224,10 @@ impl<'a> Source<'a> {
         let crc = fields.get_u32();
         let kind = fields.get_u8();
         if length == 0 || length > FRAME_BYTES_MAX {
-            return Err(self.corrupt(format!("frame {} of {length} bytes", self.frames)));
+            return Err(self.corrupt(format!(
+                "frame {} has an invalid length of {length} bytes",
+                self.frames
+            )));
         }
         // Reads in steps, because a damaged length must not cause a huge allocation.
         let mut body = Vec::with_capacity(length.min(RESERVED_BYTES_MAX));
@@ -239,10 +243,10 @@ impl<'a> Source<'a> {
             records.push(self.record(&mut body, &mut computed)?);
         }
         if crc32c::crc32c_append(computed, &body) != crc {
-            return Err(self.corrupt(format!("frame {} does not match its crc", self.frames)));
+            return Err(self.corrupt(format!("frame {} has a checksum mismatch", self.frames)));
         }
         if (self.frames == 0) != (kind == HEAD) {
-            return Err(self.corrupt("the head is not the first frame"));
+            return Err(self.corrupt("the header frame is missing or misplaced"));
         }
         self.frames += 1;
         Ok(ReadFrame { kind, body, records })
@@ -276,7 +280,7 @@ impl<'a> Source<'a> {
         let counted = (records, tables.len() as u64, self.frames - 1);
         if expected != counted {
             let problem =
-                format!("(records, tables, frames) are {counted:?} instead of {expected:?}");
+                format!("read {counted:?} (records, table entries, frames), expected {expected:?}");
             return Err(self.corrupt(problem));
         }
         let more = self.file.read(&mut [0]).map_err(|error| Error::io(PLACE, error))?;

@@ -1,4 +1,4 @@
-//! Sorts records into the deliveries of their watchers.
+//! Groups the events of a set of records by the watchers that receive them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use super::stored::StoredEvents;
 use super::watcher::Watcher;
 use crate::revision::RevKey;
 
-/// Number of events that a watcher gets in memory even above the limit. They take about as much memory as
-/// the watcher itself.
+/// A watcher may keep this many events in memory even when the memory limit is reached. They take about as
+/// much memory as the watcher itself.
 const FEW_EVENTS: usize = 8;
 
-/// Events for several watchers.
+/// The events collected for several watchers, before they are queued for the clients.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     /// The watchers with their events, by serial number.
@@ -32,8 +32,8 @@ enum Part {
 }
 
 impl Batch {
-    /// Returns a batch for a single revision. Once its events take `bytes` of memory, watchers with more
-    /// events get them from the store.
+    /// Returns a batch for a single large revision. Once its events use `bytes` of memory, watchers with
+    /// further events read them from the store instead.
     pub(crate) fn within(bytes: usize) -> Batch {
         Batch { parts: HashMap::new(), bytes_left: Some(bytes) }
     }
@@ -50,7 +50,7 @@ impl Batch {
         }
     }
 
-    /// `shared` is the record's event, once a watcher has needed it.
+    /// Adds one record for one watcher. `shared` caches the record's event, so that all watchers share it.
     fn add_for(
         &mut self,
         watcher: &Arc<Watcher>,
@@ -72,7 +72,7 @@ impl Batch {
         match part {
             Part::Stored(events) => events.add(record.revision()),
             Part::InMemory(events) => {
-                // A list that grows by doubling may have as many unused places.
+                // Count each pointer twice, because a vector that doubles may be half empty.
                 let mut bytes = 2 * size_of::<Arc<Event>>();
                 let event = shared.get_or_insert_with(|| {
                     let event = Event::new(record, kv.clone());
@@ -85,7 +85,8 @@ impl Batch {
         }
     }
 
-    /// Returns each watcher with its delivery, which is complete up to `revision`, and the delivery's size.
+    /// Returns each watcher with its delivery, which is complete up to `revision`, and that delivery's size
+    /// in bytes.
     pub(crate) fn into_deliveries(
         self,
         revision: i64,

@@ -1,10 +1,9 @@
 //! The catch-up thread reads old changes from the store for watchers that are behind.
 //!
-//! It serves the watchers in turn. The next watcher whose client has room determines the start of a
-//! slice of records. All other watchers that need a part of the slice get it from the same read. A
-//! slice ends after 1,000 records or 4 MiB, at the end of a revision. When the slices come close to
-//! the hub's revision, the last few revisions are read under the hub's lock, and the watchers move
-//! to the hub.
+//! It serves the watchers round-robin. The next watcher whose client queue has space determines the start of
+//! a slice of records. All other watchers that need a part of the slice get it from the same read. A slice
+//! ends after 1,000 records or 4 MiB, at the end of a revision. When the slices come close to the hub's
+//! revision, the last few revisions are read under the hub's lock, and the watchers move to the hub.
 
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -22,33 +21,35 @@ use crate::lanes::Heaps;
 use crate::parts::StoreParts;
 use crate::revision::{RevKey, Revision};
 
-/// Maximum number of records in a slice, unless one revision has more. Also the maximum number of
-/// revisions in one response.
+/// Maximum number of records read in one step of catching up, unless a single revision has more. It also
+/// bounds the revisions in one response.
 const SLICE_RECORDS: usize = 1000;
-/// Maximum size of a slice, unless one revision is larger.
+/// Maximum bytes read in one step of catching up, unless a single revision is larger.
 const SLICE_BYTES: usize = 4 << 20;
-/// Maximum number of watchers that share a slice. It limits the time that the hub's lock is held
-/// when they move.
-const PARTY_MAX: usize = 2048;
-/// Maximum number of revisions read under the hub's lock.
+/// Maximum number of watchers that catch up together from the same reads. It bounds how long the hub's lock
+/// is held when they rejoin the synced watchers.
+const GROUP_MAX: usize = 2048;
+/// Watchers within this many revisions of the present finish catching up while holding the hub's lock.
 const LAST_REVISIONS: i64 = 32;
-/// Number of slices for one group of watchers before it is the turn of others.
+/// Number of slices read for one group of watchers before the next group is served.
 const ROUNDS: usize = 16;
 /// The pause after a failed read.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Starts the thread. [`super::Hub::stop`] ends it.
+/// Starts the thread that sends past events to watchers that are behind. [`super::Hub::stop`] stops it.
 pub(crate) fn spawn(parts: Arc<StoreParts>) -> Result<JoinHandle<()>> {
-    let spawned = thread::Builder::new().name("mvcc-watch".into()).spawn(move || {
-        let ended = catch_panic("watch", || {
-            run(&parts);
-            Ok(())
-        });
-        if let (Err(error), Some(on_fault)) = (ended, &parts.options.on_fault) {
-            on_fault(&error);
-        }
-    });
-    spawned.map_err(|source| Error::io("the watch thread", source))
+    thread::Builder::new()
+        .name("mvcc-watch".into())
+        .spawn(move || {
+            let result = catch_panic("watch", || {
+                run(&parts);
+                Ok(())
+            });
+            if let (Err(error), Some(on_fault)) = (result, &parts.options.on_fault) {
+                on_fault(&error);
+            }
+        })
+        .map_err(|source| Error::io("the watch thread", source))
 }
 
 fn run(parts: &StoreParts) {
@@ -58,7 +59,7 @@ fn run(parts: &StoreParts) {
         busy = match pass(parts, &mut behind) {
             Ok(busy) => busy,
             Err(error) => {
-                tracing::warn!(%error, "cannot read old events for watchers: trying again");
+                tracing::warn!(%error, "cannot read past events for watchers; retrying");
                 thread::sleep(RETRY);
                 true
             }
@@ -66,7 +67,8 @@ fn run(parts: &StoreParts) {
     }
 }
 
-/// Whole revisions in order, and the last revision that was read.
+/// The records of consecutive revisions, read for watchers that are behind. `end` is the last revision
+/// covered.
 struct Slice {
     records: Vec<(RevKey, Bytes)>,
     end: i64,
@@ -80,9 +82,9 @@ impl Slice {
     }
 }
 
-/// Serves one group of watchers. Returns true if there may be more work.
+/// Sends past events to one group of watchers that are behind. Returns true if there may be more work.
 fn pass(parts: &StoreParts, behind: &mut Vec<Arc<Watcher>>) -> Result<bool> {
-    behind.retain(|watcher| watcher.place() == SyncState::Behind);
+    behind.retain(|watcher| watcher.sync_state() == SyncState::Behind);
     let Some(first) = behind.iter().position(|watcher| watcher.outbox.has_room()) else {
         return Ok(false);
     };
@@ -91,7 +93,7 @@ fn pass(parts: &StoreParts, behind: &mut Vec<Arc<Watcher>>) -> Result<bool> {
     let end = start.saturating_add(SLICE_RECORDS as i64);
     let mut group = Group::default();
     behind.retain(|watcher| {
-        let joins = group.len() < PARTY_MAX
+        let joins = group.len() < GROUP_MAX
             && (start..end).contains(&watcher.next())
             && watcher.outbox.has_room();
         if joins {
@@ -99,14 +101,14 @@ fn pass(parts: &StoreParts, behind: &mut Vec<Arc<Watcher>>) -> Result<bool> {
         }
         !joins
     });
-    let served = serve(parts, &mut group, start, behind);
+    let result = serve(parts, &mut group, start, behind);
     // Watchers that still need events go to the end of the queue.
     behind.extend(group.take_all());
-    served.map(|()| true)
+    result.map(|()| true)
 }
 
-/// Sends events to the watchers of `group`. Watchers without room go back to `behind`, and those
-/// that have caught up move to the hub.
+/// Sends past events to the watchers in `group`. Watchers whose client queue is full return to `behind`, and
+/// those that have caught up move to the hub.
 fn serve(
     parts: &StoreParts,
     group: &mut Group,
@@ -132,19 +134,18 @@ fn serve(
     Ok(())
 }
 
-/// Moves the watchers, which have everything before `from`, to the hub. Returns false if too many
-/// records are left to read under the hub's lock.
+/// Sends the last revisions, starting at `from`, under the hub's lock, and moves the watchers to the synced
+/// group. Returns false if too much is left to read while holding the lock.
 fn move_to_hub(
     parts: &StoreParts,
     state: &mut SyncedWatchers,
     group: &mut Group,
-    from: i64,
+    mut from: i64,
     behind: &mut Vec<Arc<Watcher>>,
 ) -> Result<bool> {
     if from.saturating_add(LAST_REVISIONS) <= state.revision {
         return Ok(false);
     }
-    let mut from = from;
     while from <= state.revision {
         let slice = read_slice(parts, from, state.revision)?;
         if slice.rest.is_some() {
@@ -154,19 +155,19 @@ fn move_to_hub(
         hand_out(parts, group, slice, behind, Some(state))?;
     }
     for watcher in group.take_all() {
-        // A watcher of the group may start at a later revision.
+        // Keep the watcher's own start revision if that is later.
         watcher.set_next(watcher.next().max(from));
         parts.hub.admit(state, watcher);
     }
     Ok(true)
 }
 
-/// Reads the revisions from `from` on, up to `to` at most.
+/// Reads one bounded slice of records, starting at revision `from` and ending at `to` at the latest.
 fn read_slice(parts: &StoreParts, from: i64, to: i64) -> Result<Slice> {
     let last = Revision::new(to, i64::MAX);
     let mut records: Vec<(RevKey, Bytes)> = Vec::new();
     let mut bytes = 0;
-    let bytes_max = SLICE_BYTES.min(parts.hub.room.for_each());
+    let bytes_max = SLICE_BYTES.min(parts.hub.budget.per_stream());
     let mut next = Revision::new(from, 0);
     loop {
         let limit = SLICE_RECORDS.saturating_sub(records.len()).max(1);
@@ -193,8 +194,8 @@ fn read_slice(parts: &StoreParts, from: i64, to: i64) -> Result<Slice> {
     finish_revision(parts, records, to)
 }
 
-/// Removes the records after the last complete revision. If there is only one revision, it reads
-/// the rest of it, unless that is another slice's worth.
+/// Trims `records` to end at a revision boundary. If they all belong to one revision, reads the rest of that
+/// revision instead, up to the size of another slice.
 fn finish_revision(
     parts: &StoreParts,
     mut records: Vec<(RevKey, Bytes)>,
@@ -220,7 +221,8 @@ fn finish_revision(
     Ok(slice)
 }
 
-/// Reads some records of one revision from `rest` on, and advances it. It is `None` after the last record.
+/// Reads the next page of a revision's records, starting at `rest`, and advances `rest`. It becomes `None`
+/// once the revision is exhausted.
 fn next_page(parts: &StoreParts, rest: &mut Option<Revision>) -> Result<Vec<(RevKey, Bytes)>> {
     let Some(from) = *rest else {
         return Ok(Vec::new());
@@ -231,8 +233,8 @@ fn next_page(parts: &StoreParts, rest: &mut Option<Revision>) -> Result<Vec<(Rev
     Ok(page)
 }
 
-/// Queues the slice's events for the watchers of `group`. Cancels the watchers whose next revision
-/// is compacted. `state` is the hub's lock, if the caller has it.
+/// Queues the slice's events for the watchers in `group`, and cancels those whose next revision is compacted.
+/// `state` is `Some` if the caller holds the hub's lock.
 fn hand_out(
     parts: &StoreParts,
     group: &mut Group,
@@ -241,18 +243,17 @@ fn hand_out(
     state: Option<&SyncedWatchers>,
 ) -> Result<()> {
     let mut batch = match slice.rest {
-        Some(_) => Batch::within(parts.hub.room.for_revision()),
+        Some(_) => Batch::within(parts.hub.budget.for_revision()),
         None => Batch::default(),
     };
     batch.add(group, &slice.records);
     while slice.rest.is_some() {
         batch.add(group, &next_page(parts, &mut slice.rest)?);
     }
-    // Records that the slice lacks because of a compaction are below this revision, because it is
-    // read after them.
+    // Read the compacted revision after the records, so that it covers any record that a compaction removed
+    // during the read.
     let compacted = parts.index.compacted_after_install();
-    let lost = group.filtered(|watcher| watcher.next() < compacted);
-    for watcher in lost {
+    for watcher in group.filtered(|watcher| watcher.next() < compacted) {
         group.remove(&watcher);
         cancel(parts, &watcher, compacted, behind, state);
     }
@@ -273,7 +274,7 @@ fn hand_out(
     Ok(())
 }
 
-/// Ends a watcher whose next revision is compacted.
+/// Cancels a watcher whose next revision is compacted, and notifies its client.
 fn cancel(
     parts: &StoreParts,
     watcher: &Arc<Watcher>,
@@ -282,7 +283,7 @@ fn cancel(
     state: Option<&SyncedWatchers>,
 ) {
     if state.is_some() {
-        // Removing it needs the hub's lock, so the next pass does it.
+        // Removing the watcher takes the hub's lock, which the caller holds, so leave it to the next pass.
         behind.push(Arc::clone(watcher));
         return;
     }

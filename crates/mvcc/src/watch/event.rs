@@ -9,15 +9,15 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use crate::revision::{RevKey, Revision};
 
-/// `KeyValue.key`, length-delimited.
+/// The protobuf tag of `KeyValue.key`.
 const KEY_TAG: u8 = 1 << 3 | 2;
-/// `KeyValue.mod_revision`, a varint.
+/// The protobuf tag of `KeyValue.mod_revision`.
 const MOD_REVISION_TAG: u8 = 3 << 3;
-/// `Event.type` and its value DELETE.
+/// The protobuf encoding of `Event.type = DELETE`.
 const TYPE_DELETE: [u8; 2] = [1 << 3, 1];
-/// `Event.kv`, length-delimited.
+/// The protobuf tag of `Event.kv`.
 const KV_TAG: u8 = 2 << 3 | 2;
-/// `Event.prev_kv`, length-delimited.
+/// The protobuf tag of `Event.prev_kv`.
 const PREV_KV_TAG: u8 = 3 << 3 | 2;
 
 /// A put or a deletion of one key, as `mvccpb.Event`.
@@ -30,11 +30,10 @@ pub struct Event {
 }
 
 impl Event {
-    /// Creates the event of a stored record.
     pub(crate) fn new(record: RevKey, kv: Bytes) -> Event {
         let revision = record.revision().main as u64;
         let deletion = record.is_tombstone();
-        // A tombstone's record has only the key. Its event also has the revision.
+        // A stored tombstone contains only the key, but its event must also carry `mod_revision`.
         let extra = if deletion { 1 + encoded_len_varint(revision) } else { 0 };
         let length = kv.len() + extra;
         let mut encoded = BytesMut::with_capacity(length + 16);
@@ -51,33 +50,30 @@ impl Event {
         Event { record, kv, encoded: encoded.freeze(), with_prev: OnceLock::new() }
     }
 
-    /// The key that changed.
     pub fn key(&self) -> Bytes {
         self.kv.slice_ref(record_key(&self.kv))
     }
 
-    /// The revision of the change.
     pub fn mod_revision(&self) -> i64 {
         self.record.revision().main
     }
 
-    /// Returns true if the key was deleted.
     pub fn is_delete(&self) -> bool {
         self.record.is_tombstone()
     }
 
-    /// Returns the event as `mvccpb.Event`, without the previous pair.
+    /// Returns the event as `mvccpb.Event`, without the previous key-value pair.
     pub fn encoded(&self) -> Bytes {
         self.encoded.clone()
     }
 
-    /// Returns the same bytes as [`encoded`](Event::encoded), without counting a reference.
+    /// Borrows the same bytes as [`encoded`](Event::encoded), which avoids updating a reference count.
     pub fn as_bytes(&self) -> &[u8] {
         &self.encoded
     }
 
-    /// Returns the event with the previous pair, unless the event created the key. It calls
-    /// `look_up` only once. Later calls return the same bytes.
+    /// Returns the encoded event including the key's previous value, unless the event created the key. The
+    /// result is cached, so `look_up` is called at most once.
     pub(crate) fn encoded_with_prev(&self, look_up: impl FnOnce() -> Option<Bytes>) -> Bytes {
         self.with_prev
             .get_or_init(|| {

@@ -1,4 +1,4 @@
-//! A set of watchers that finds those of a key.
+//! A set of watchers, indexed by the keys and ranges that they watch.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,8 +8,7 @@ use bytes::Bytes;
 use super::intervals::Intervals;
 use super::watcher::{Keys, Watcher};
 
-/// Watchers by their keys. The time of a search depends on the matches, not on the number of
-/// watchers.
+/// Watchers, indexed by key and range. A lookup's cost depends on the number of matches, not of watchers.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     keys: HashMap<Bytes, Vec<Arc<Watcher>>>,
@@ -25,9 +24,9 @@ impl Group {
     pub(crate) fn insert(&mut self, watcher: Arc<Watcher>) {
         self.all.insert(watcher.serial, Arc::clone(&watcher));
         match &watcher.keys {
-            Keys::One(key) => place(self.keys.entry(key.clone()).or_default(), watcher),
+            Keys::One(key) => insert_sorted(self.keys.entry(key.clone()).or_default(), watcher),
             Keys::Range(start, end) => match self.ranges.get_mut(start, end) {
-                Some(watchers) => place(watchers, watcher),
+                Some(watchers) => insert_sorted(watchers, watcher),
                 None => self.ranges.insert(start.clone(), end.clone(), vec![Arc::clone(&watcher)]),
             },
         }
@@ -69,15 +68,13 @@ impl Group {
         });
     }
 
-    /// Calls `each` with every watcher.
     pub(crate) fn each(&self, each: impl FnMut(&Arc<Watcher>)) {
         self.all.values().for_each(each);
     }
 
-    /// Returns the watchers for which `wanted` returns true.
+    /// Returns the watchers for which `is_wanted` returns true.
     pub(crate) fn filtered(&self, is_wanted: impl Fn(&Watcher) -> bool) -> Vec<Arc<Watcher>> {
-        let all = self.all.values().filter(|watcher| is_wanted(watcher));
-        all.cloned().collect()
+        self.all.values().filter(|watcher| is_wanted(watcher)).cloned().collect()
     }
 
     /// Removes and returns all watchers.
@@ -87,7 +84,7 @@ impl Group {
 }
 
 /// Inserts a watcher. The list is ordered by creation.
-fn place(watchers: &mut Vec<Arc<Watcher>>, watcher: Arc<Watcher>) {
+fn insert_sorted(watchers: &mut Vec<Arc<Watcher>>, watcher: Arc<Watcher>) {
     let at = watchers.partition_point(|other| other.serial < watcher.serial);
     watchers.insert(at, watcher);
 }

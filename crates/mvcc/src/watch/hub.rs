@@ -1,4 +1,4 @@
-//! The hub has all watchers of a store, and sends new events to those that have caught up.
+//! The hub tracks all watchers of a store, and sends new events to those that have caught up.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use super::batch::Batch;
 use super::event::{Event, record_key};
 use super::group::Group;
-use super::outbox::{Delivery, Outbox, Pushed, QueuedDelivery, Room, WhenFull};
+use super::outbox::{Delivery, EventBudget, Outbox, Pushed, QueuedDelivery, WhenFull};
 use super::watcher::{SyncState, Watcher};
 use crate::lanes::Heaps;
 use crate::revision::RevKey;
@@ -20,39 +20,38 @@ use crate::revision::RevKey;
 /// Counts of watchers and waiting events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WatchStats {
-    /// Number of open streams.
     pub streams: i64,
     /// Number of watchers of all streams.
     pub watchers: i64,
-    /// Number of watchers that are behind.
+    /// Number of watchers that are behind and are reading past events from the store.
     pub slow: i64,
-    /// Number of events that wait for their clients.
+    /// Number of events that are queued for clients.
     pub pending: i64,
 }
 
-/// Steps of [`WatchLag`], in revisions.
+/// The bucket boundaries of [`WatchLag::watchers`], in revisions.
 const LAG_STEPS: [i64; 6] = [1, 10, 100, 1_000, 10_000, 100_000];
 
-/// The lag of the clients: the number of revisions from the first one that a watcher's client has
-/// not received to the current one.
+/// How far watch clients are behind: the number of revisions from the first that a client has not received to
+/// the current one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WatchLag {
     /// The largest lag of any watcher.
     pub max: i64,
-    /// For each step, the number of revisions and the number of watchers with at least that lag.
+    /// A histogram of `(lag in revisions, number of watchers with at least that lag)`.
     pub watchers: [(i64, i64); LAG_STEPS.len()],
 }
 
-/// Properties of all watchers of one stream.
+/// What a progress notification for a whole stream needs to know about the stream's watchers.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StreamState {
-    /// The highest of their start revisions.
+    /// The highest start revision of any watcher in the stream.
     pub(crate) start: i64,
     /// The serial number of the newest watcher.
     pub(crate) newest: u64,
 }
 
-/// The state behind the hub's lock.
+/// The watchers that have caught up, and the revision that they have reached. The hub's lock protects it.
 #[derive(Debug)]
 pub(crate) struct SyncedWatchers {
     /// The synced watchers have received everything up to this revision.
@@ -62,11 +61,11 @@ pub(crate) struct SyncedWatchers {
     staged: Option<Staged>,
 }
 
-/// The beginning of a large revision that is not published yet.
+/// The events collected so far for a large revision that is still being written.
 #[derive(Debug)]
 struct Staged {
     batch: Batch,
-    /// Watchers that have joined the synced group since, and may lack some of its events.
+    /// Watchers that caught up after the collection began, and so may have missed some of its events.
     latecomers: Vec<Arc<Watcher>>,
 }
 
@@ -79,7 +78,7 @@ impl SyncedWatchers {
     }
 }
 
-/// Watchers and signals for the catch-up thread.
+/// The catch-up thread's inbox: watchers that have fallen behind, and wake and stop signals.
 #[derive(Debug, Default)]
 struct Arrivals {
     watchers: Vec<Arc<Watcher>>,
@@ -102,11 +101,11 @@ pub(crate) struct Hub {
     arrivals: Mutex<Arrivals>,
     wake: Condvar,
     outboxes: Mutex<HashMap<usize, Weak<Outbox>>>,
-    /// The watchers that are behind, by serial number, for the computation of the lag. It changes
-    /// only under the lock of `state`.
+    /// The watchers that are behind, by serial number, for computing the lag. Changed only while `state` is
+    /// locked.
     behind: Mutex<HashMap<u64, Arc<Watcher>>>,
     pub(crate) counters: Counters,
-    pub(crate) room: Arc<Room>,
+    pub(crate) budget: Arc<EventBudget>,
 }
 
 impl Hub {
@@ -124,13 +123,13 @@ impl Hub {
             outboxes: Mutex::default(),
             behind: Mutex::default(),
             counters: Counters::default(),
-            room: Arc::default(),
+            budget: Arc::default(),
         }
     }
 
-    /// Limits the bytes of events that wait for all clients together.
+    /// Limits the total bytes of events queued for all clients. 0 means no limit.
     pub(crate) fn within(self, bytes: usize) -> Hub {
-        self.room.bytes.store(bytes, Ordering::Relaxed);
+        self.budget.bytes.store(bytes, Ordering::Relaxed);
         self
     }
 
@@ -146,8 +145,8 @@ impl Hub {
         self.state.lock().revision
     }
 
-    /// Returns true if [`Self::publish`] needs the records.
-    pub(crate) fn is_listened_to(&self) -> bool {
+    /// Returns true if any watcher is synced, in which case [`Self::publish`] needs the records.
+    pub(crate) fn has_synced_watchers(&self) -> bool {
         self.synced_count() > 0
     }
 
@@ -155,7 +154,7 @@ impl Hub {
     pub(crate) fn stage(&self, records: &[(RevKey, Bytes)]) {
         let state = &mut *self.state.lock();
         let staged = state.staged.get_or_insert_with(|| Staged {
-            batch: Batch::within(self.room.for_revision()),
+            batch: Batch::within(self.budget.for_revision()),
             latecomers: Vec::new(),
         });
         if state.synced.len() > 0 {
@@ -167,7 +166,7 @@ impl Hub {
     /// `records` are those that were not [staged](Self::stage), or `None` if there was no watcher when the
     /// transaction ended. Watchers that were created since then read the records later.
     pub(crate) fn publish(&self, main: i64, records: Option<Vec<(RevKey, Bytes)>>) {
-        // The clients are woken after the lock is released.
+        // Declared before the lock guard, so that the clients are woken after the lock is released.
         let mut wakes = Heaps::default();
         let mut state = self.state.lock();
         let staged = state.staged.take();
@@ -181,7 +180,7 @@ impl Hub {
         state.revision = main;
     }
 
-    /// Sends a revision with a single change. All watchers share one list.
+    /// The fast path for a revision with a single change: all its watchers share one event list.
     fn feed_one(
         &self,
         state: &mut SyncedWatchers,
@@ -219,22 +218,22 @@ impl Hub {
         if let Some(staged) = staged {
             batch = staged.batch;
             for watcher in staged.latecomers {
-                if watcher.place() == SyncState::Synced && watcher.next() <= main {
+                if watcher.sync_state() == SyncState::Synced && watcher.next() <= main {
                     self.unsync(state, watcher, main);
                 }
             }
         }
         batch.add(&state.synced, records);
         for (watcher, delivery, bytes) in batch.into_deliveries(main) {
-            let is_synced = watcher.place() == SyncState::Synced;
+            let is_synced = watcher.sync_state() == SyncState::Synced;
             if is_synced && !self.deliver(&watcher, delivery, bytes, wakes) {
                 self.unsync(state, watcher, main);
             }
         }
     }
 
-    /// Queues events that take so many `bytes` for the watcher's client. If the client is waiting, it is
-    /// added to `wakes`. Returns false if there was no room.
+    /// Queues a delivery of `bytes` bytes for the watcher's client, and adds the client to `wakes` if it is
+    /// waiting. Returns false if the client's queue is full or closed.
     pub(crate) fn deliver(
         &self,
         watcher: &Watcher,
@@ -254,8 +253,8 @@ impl Hub {
         }
     }
 
-    /// Creates a watcher with a serial number. A watcher that starts in the past is behind at
-    /// first.
+    /// Registers the watcher that `build` creates from a serial number and a first revision, and returns it
+    /// with the current revision. A watcher that starts in the past goes to the catch-up thread first.
     pub(crate) fn register(
         &self,
         current: impl FnOnce() -> i64,
@@ -264,7 +263,8 @@ impl Hub {
     ) -> (Arc<Watcher>, i64) {
         let mut state = self.state.lock();
         state.serial += 1;
-        // Readers may see a revision that has not arrived here. A new watcher must not get it.
+        // Readers may already see a revision that the hub has not published. A watcher that starts now must
+        // skip it.
         let current = current().max(state.revision);
         let next = if start == 0 { current + 1 } else { start };
         let watcher = Arc::new(build(state.serial, next));
@@ -278,36 +278,36 @@ impl Hub {
         (watcher, current)
     }
 
-    /// Ends a watcher. Nothing is queued for it afterwards. Further calls do nothing.
+    /// Cancels a watcher, so that nothing more is queued for it. Further calls do nothing.
     pub(crate) fn remove(&self, watcher: &Watcher) {
         let mut state = self.state.lock();
-        match watcher.place() {
+        match watcher.sync_state() {
             SyncState::Gone => return,
             SyncState::Synced => {
                 state.synced.remove(watcher);
                 self.listening.store(state.synced.len(), Ordering::Release);
             }
             SyncState::Behind => {
-                self.leaves_behind(watcher);
+                self.clear_behind(watcher);
                 self.wake();
             }
         }
-        watcher.set_place(SyncState::Gone);
+        watcher.set_sync_state(SyncState::Gone);
         self.counters.watchers.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Adds a watcher that has everything up to the revision of `state` to the synced group again.
+    /// Returns a watcher to the synced group. It must have received everything up to `state.revision`.
     pub(crate) fn admit(&self, state: &mut SyncedWatchers, watcher: Arc<Watcher>) {
-        if watcher.place() == SyncState::Behind {
-            self.leaves_behind(&watcher);
-            watcher.set_place(SyncState::Synced);
+        if watcher.sync_state() == SyncState::Behind {
+            self.clear_behind(&watcher);
+            watcher.set_sync_state(SyncState::Synced);
             state.insert(watcher);
             self.listening.store(state.synced.len(), Ordering::Release);
         }
     }
 
-    /// Handles the replacement of the content by one at `revision`. All watchers continue by
-    /// reading the store.
+    /// Moves the hub to `revision` after the store has skipped ahead, as with a snapshot. All watchers catch
+    /// up by reading the store.
     pub(crate) fn reset(&self, revision: i64) {
         let mut state = self.state.lock();
         self.unsync_all(&mut state);
@@ -331,29 +331,26 @@ impl Hub {
 
     fn hand_to_catch_up(&self, watcher: Arc<Watcher>, next: i64) {
         watcher.set_next(next);
-        watcher.set_place(SyncState::Behind);
+        watcher.set_sync_state(SyncState::Behind);
         watcher.outbox.behind.fetch_add(1, Ordering::Relaxed);
         self.counters.slow.fetch_add(1, Ordering::Relaxed);
         self.behind.lock().insert(watcher.serial, Arc::clone(&watcher));
-        let mut arrivals = self.arrivals.lock();
-        arrivals.watchers.push(watcher);
-        drop(arrivals);
+        self.arrivals.lock().watchers.push(watcher);
         self.wake.notify_one();
     }
 
-    fn leaves_behind(&self, watcher: &Watcher) {
+    fn clear_behind(&self, watcher: &Watcher) {
         watcher.outbox.behind.fetch_sub(1, Ordering::Relaxed);
         self.counters.slow.fetch_sub(1, Ordering::Relaxed);
         self.behind.lock().remove(&watcher.serial);
     }
 
-    /// Queues a progress notification if the watcher is synced and has reached its first revision.
-    /// Without a watcher, this applies to all of the stream. Events that were queued before are
-    /// sent before.
+    /// Queues a progress notification behind any pending events, if the watcher has caught up and reached its
+    /// start revision. If `watcher` is `None`, that must hold for every watcher in the stream.
     pub(crate) fn progress(&self, watcher: Option<&Watcher>, outbox: &Outbox, of_all: StreamState) {
         let state = self.state.lock();
         let synced = match watcher {
-            Some(watcher) => watcher.place() == SyncState::Synced,
+            Some(watcher) => watcher.sync_state() == SyncState::Synced,
             None => outbox.behind.load(Ordering::Relaxed) == 0,
         };
         let start = watcher.map_or(of_all.start, |watcher| watcher.start);
@@ -367,14 +364,14 @@ impl Hub {
         }
     }
 
-    /// Signals the catch-up thread that a client has room again, or that a watcher has ended.
+    /// Tells the catch-up thread that a client's queue has space again, or that a watcher was cancelled.
     pub(crate) fn wake(&self) {
         self.arrivals.lock().woken = true;
         self.wake.notify_one();
     }
 
-    /// Blocks until there is work, or returns at once if `busy`. Adds new watchers to `behind`.
-    /// Returns false if the thread must end.
+    /// Blocks the catch-up thread until there is work, unless it is already `busy`. Moves watchers that have
+    /// newly fallen behind into `behind`. Returns false if the thread must exit.
     pub(crate) fn wait(&self, behind: &mut Vec<Arc<Watcher>>, busy: bool) -> bool {
         let mut arrivals = self.arrivals.lock();
         while !busy && !arrivals.stopped && !arrivals.woken && arrivals.watchers.is_empty() {
@@ -386,8 +383,8 @@ impl Hub {
     }
 
     pub(crate) fn open_outbox(&self) -> Arc<Outbox> {
-        let outbox = Arc::new(Outbox::new(Arc::clone(&self.room)));
-        self.room.streams.fetch_add(1, Ordering::Relaxed);
+        let outbox = Arc::new(Outbox::new(Arc::clone(&self.budget)));
+        self.budget.streams.fetch_add(1, Ordering::Relaxed);
         let address = Arc::as_ptr(&outbox) as usize;
         let mut outboxes = self.outboxes.lock();
         outboxes.insert(address, Arc::downgrade(&outbox));
@@ -400,12 +397,12 @@ impl Hub {
     pub(crate) fn close_outbox(&self, outbox: &Arc<Outbox>) {
         let address = Arc::as_ptr(outbox) as usize;
         if self.outboxes.lock().remove(&address).is_some() {
-            self.room.streams.fetch_sub(1, Ordering::Relaxed);
+            self.budget.streams.fetch_sub(1, Ordering::Relaxed);
         }
         outbox.close();
     }
 
-    /// Ends all streams, any that are opened later, and the catch-up thread.
+    /// Closes all streams, including any that are opened later, and stops the catch-up thread.
     pub(crate) fn stop(&self) {
         self.arrivals.lock().stopped = true;
         self.wake.notify_one();
@@ -414,7 +411,8 @@ impl Hub {
         }
     }
 
-    /// Checks the queue of every stream, so the time depends on the number of waiting events.
+    /// Measures how far the clients are behind. Scans every stream's queue, so the cost grows with the
+    /// backlog.
     pub(crate) fn lag(&self) -> WatchLag {
         let revision = self.revision();
         let mut oldest = HashMap::new();
@@ -436,7 +434,7 @@ impl Hub {
     }
 
     pub(crate) fn streams(&self) -> i64 {
-        self.room.streams.load(Ordering::Relaxed) as i64
+        self.budget.streams.load(Ordering::Relaxed) as i64
     }
 
     fn each_outbox(&self) -> impl Iterator<Item = Arc<Outbox>> {

@@ -1,4 +1,4 @@
-//! A map of key ranges that finds all ranges with a certain key.
+//! An interval tree: a map of key ranges that finds all ranges containing a given key.
 //!
 //! It is a treap, ordered by (start, end). Each node has the furthest end of its subtree, so a
 //! search visits only the path to the key and the matches. The depth stays logarithmic for any
@@ -36,7 +36,6 @@ impl<T> Node<T> {
     }
 }
 
-/// A map from ranges to values.
 #[derive(Debug)]
 pub(crate) struct Intervals<T> {
     root: Link<T>,

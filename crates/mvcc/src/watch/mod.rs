@@ -4,7 +4,7 @@
 //!  WriteTxn::end ─► Hub::publish ── a whole revision, once readers can see it
 //!                      │  group: watchers by key and by range
 //!                      ├─► outbox of a stream ─► WatchStream::next ─► the client
-//!                      └─► no room: the watcher is behind from this revision on
+//!                      └─► no budget: the watcher is behind from this revision on
 //!                                      │
 //!  start in the past ─────────────────►│ catch-up thread: reads the records in slices, and returns
 //!                                      └ the watcher to the group once nothing is missing

@@ -1,4 +1,4 @@
-//! The limited queue of one client.
+//! The bounded queue of watch responses for one client.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
@@ -16,19 +16,20 @@ use crate::lanes::{Lane, OfThread};
 const RESPONSES_MAX: usize = 1024;
 /// Maximum number of bytes of events that wait for one client, unless a single response is larger.
 const BYTES_MAX: usize = 8 << 20;
-/// Number of bytes that may wait for a client however many others there are.
+/// Every client may have this many bytes queued, however many other clients there are.
 const BYTES_MIN: usize = 32 << 10;
 
-/// Divides the memory for waiting events among the streams.
+/// The memory budget for queued events, which all watch streams share equally.
 #[derive(Debug, Default)]
-pub(crate) struct Room {
+pub(crate) struct EventBudget {
     /// Bytes for all streams. 0 means no limit.
     pub(crate) bytes: AtomicUsize,
     pub(crate) streams: AtomicUsize,
 }
 
-impl Room {
-    /// Returns the memory that the events of one revision may take. Further events stay in the store.
+impl EventBudget {
+    /// Returns the bytes of memory that one revision's events may use. Further events are read from the store
+    /// later.
     pub(crate) fn for_revision(&self) -> usize {
         match self.bytes.load(Ordering::Relaxed) {
             0 => BYTES_MAX,
@@ -36,8 +37,8 @@ impl Room {
         }
     }
 
-    /// Returns the number of bytes that may wait for one client.
-    pub(crate) fn for_each(&self) -> usize {
+    /// Returns how many bytes of events may be queued for each client.
+    pub(crate) fn per_stream(&self) -> usize {
         match self.bytes.load(Ordering::Relaxed) {
             0 => BYTES_MAX,
             all => (all / self.streams.load(Ordering::Relaxed).max(1)).clamp(BYTES_MIN, BYTES_MAX),
@@ -54,33 +55,20 @@ thread_local! {
 pub enum Delivery {
     /// Changes of one or more whole revisions, in order.
     Events {
-        /// The watcher's ID.
         id: i64,
-        /// The revision up to which the watcher has every event after this delivery. Some clients resume
-        /// from it, so it is below the store's revision while the watcher catches up.
+        /// After this delivery, the watcher has received every event up to this revision. Some clients resume
+        /// from it, so while the watcher is catching up it is lower than the store's revision.
         revision: i64,
-        /// The changes.
         events: Arc<[Arc<Event>]>,
     },
-    /// The changes of one revision that are too many to keep in memory.
-    Stored {
-        /// The watcher's ID.
-        id: i64,
-        /// The changes.
-        events: Box<StoredEvents>,
-    },
-    /// The watcher has ended, because the next revision that it needs is compacted.
-    Compacted {
-        /// The watcher's ID.
-        id: i64,
-        /// The compacted revision.
-        compact_revision: i64,
-    },
+    /// A revision with too many events to keep in memory. The receiver reads them from the store.
+    Stored { id: i64, events: Box<StoredEvents> },
+    /// The watcher was cancelled, because the next revision that it needs is compacted.
+    Compacted { id: i64, compact_revision: i64 },
     /// Everything up to a revision has been delivered.
     Progress {
         /// The watcher's ID, or `None` for the whole stream.
         id: Option<i64>,
-        /// The revision.
         revision: i64,
     },
 }
@@ -97,11 +85,11 @@ pub(crate) struct QueuedDelivery {
 struct Queue {
     items: VecDeque<(QueuedDelivery, usize)>,
     bytes: usize,
-    room: Arc<Room>,
+    budget: Arc<EventBudget>,
     closed: bool,
-    /// True if the catch-up thread found no room and must be woken when there is room.
+    /// True if the catch-up thread found the queue full, and must be woken when it has space again.
     is_awaited: bool,
-    /// The client's task while it waits, and the lane of its thread.
+    /// Wakes the client's task while it waits. `lane` batches the wake-ups for that task's thread.
     waker: Option<Waker>,
     lane: Option<Arc<Lane<Waker>>>,
 }
@@ -109,17 +97,16 @@ struct Queue {
 impl Queue {
     fn is_full(&self) -> bool {
         self.items.len() >= RESPONSES_MAX
-            || (self.bytes >= BYTES_MIN && self.bytes >= self.room.for_each())
+            || (self.bytes >= BYTES_MIN && self.bytes >= self.budget.per_stream())
     }
 
     fn take_waiter(&mut self) -> Option<Waiter> {
         let waker = self.waker.take()?;
-        let lane = self.lane.clone();
-        Some(Waiter { lane, waker })
+        Some(Waiter { lane: self.lane.clone(), waker })
     }
 
     fn is_half_empty(&self) -> bool {
-        self.items.len() <= RESPONSES_MAX / 2 && self.bytes <= self.room.for_each() / 2
+        self.items.len() <= RESPONSES_MAX / 2 && self.bytes <= self.budget.per_stream() / 2
     }
 }
 
@@ -133,7 +120,7 @@ impl Delivery {
     }
 }
 
-/// A waiting client's task, with the lane of its thread.
+/// A client task to wake, with the lane that batches wake-ups for its thread.
 #[derive(Debug)]
 pub(crate) struct Waiter {
     pub(crate) lane: Option<Arc<Lane<Waker>>>,
@@ -143,7 +130,7 @@ pub(crate) struct Waiter {
 /// The result of adding a delivery.
 #[derive(Debug)]
 pub(crate) enum Pushed {
-    /// There was no room, or the client has gone.
+    /// The queue is full or closed.
     Refused,
     /// The delivery was added. If the client was waiting, it must be woken.
     Queued(Option<Waiter>),
@@ -157,7 +144,7 @@ pub(crate) struct Outbox {
     pub(crate) behind: AtomicUsize,
 }
 
-/// Selects whether a full outbox accepts a delivery.
+/// Whether a delivery is added even if the client's queue is full.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WhenFull {
     Refuse,
@@ -166,10 +153,10 @@ pub(crate) enum WhenFull {
 }
 
 impl Outbox {
-    /// Makes an empty queue that takes its part of `room`.
-    pub(crate) fn new(room: Arc<Room>) -> Outbox {
+    /// Creates an empty queue whose size limit is an equal part of the budget in `budget`.
+    pub(crate) fn new(budget: Arc<EventBudget>) -> Outbox {
         let outbox = Outbox::default();
-        outbox.queue.lock().room = room;
+        outbox.queue.lock().budget = budget;
         outbox
     }
 
@@ -184,14 +171,14 @@ impl Outbox {
         Pushed::Queued(queue.take_waiter())
     }
 
-    /// The same as [`Self::push`], but also wakes the client.
+    /// Like [`Self::push`], but also wakes the client.
     pub(crate) fn push_and_wake(&self, item: QueuedDelivery, bytes: usize, when_full: WhenFull) {
         if let Pushed::Queued(Some(waiter)) = self.push(item, bytes, when_full) {
             waiter.waker.wake();
         }
     }
 
-    /// Adds the oldest waiting revision of each watcher to `oldest`, by serial number.
+    /// Adds each watcher's oldest queued revision to `oldest`, keyed by the watcher's serial number.
     pub(crate) fn oldest(&self, oldest: &mut HashMap<u64, i64>) {
         for (item, _) in &self.queue.lock().items {
             let revision = match &item.delivery {
@@ -205,7 +192,7 @@ impl Outbox {
         }
     }
 
-    /// See [`WatchStream::peek_events`](super::WatchStream::peek_events).
+    /// Returns up to `limit` queued events of the watchers whose ID passes `filter`, without removing them.
     pub(crate) fn peek_events(
         &self,
         limit: usize,
@@ -221,12 +208,10 @@ impl Outbox {
 
     /// Number of waiting events.
     pub(crate) fn pending(&self) -> usize {
-        let queue = self.queue.lock();
-        let items = queue.items.iter();
-        items.map(|(item, _)| item.delivery.events()).sum()
+        self.queue.lock().items.iter().map(|(item, _)| item.delivery.events()).sum()
     }
 
-    /// Returns true if there is room. If not, [`Self::poll_pop`] reports when half of it is free
+    /// Returns true if the queue is not full. If it is full, [`Self::poll_pop`] reports when it is half empty
     /// again.
     pub(crate) fn has_room(&self) -> bool {
         let mut queue = self.queue.lock();
@@ -236,7 +221,7 @@ impl Outbox {
     }
 
     /// Takes the next delivery, or returns `None` after [`Self::close`]. The flag is true if the
-    /// catch-up thread waits for room and there is enough again. Only the last task that polled is
+    /// catch-up thread waits for space and there is enough again. Only the last task that polled is
     /// woken.
     pub(crate) fn poll_pop(
         &self,

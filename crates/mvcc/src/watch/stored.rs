@@ -18,14 +18,14 @@ pub struct StoredEvents {
     keys: Keys,
     no_put: bool,
     no_delete: bool,
-    /// The records of all remaining events are between these two, inclusive.
+    /// The remaining events lie in `next..=last`, possibly among records of other keys.
     next: Revision,
     last: Revision,
     remaining: usize,
 }
 
 impl StoredEvents {
-    /// Begins with `count` events from `first` on. The caller must [add](Self::add) at least one more.
+    /// Starts with `count` events, the oldest at `first`. The caller must [add](Self::add) at least one more.
     pub(super) fn new(watcher: &Watcher, first: Revision, count: usize) -> StoredEvents {
         StoredEvents {
             keys: watcher.keys.clone(),
@@ -53,13 +53,14 @@ impl StoredEvents {
         self.remaining
     }
 
-    /// Keeps the events in `store`, or returns `None` if they are compacted. A queued delivery holds nothing,
-    /// because a client that does not read would block compactions.
+    /// Keeps compaction from removing the events, or returns `None` if they are already compacted. The hold
+    /// is taken only now, not when they are queued, because a client that stops reading would block
+    /// compaction.
     pub fn hold(&self, store: &Store) -> Option<Hold> {
         self.hold_from(store, self.revision())
     }
 
-    /// Like [`Self::hold`], but also keeps the previous pairs.
+    /// Like [`Self::hold`], but also keeps the values that the events replaced.
     pub fn hold_with_previous(&self, store: &Store) -> Option<Hold> {
         self.hold_from(store, self.revision() - 1)
     }
@@ -72,12 +73,11 @@ impl StoredEvents {
 
     /// Reads the next events. Returns at least one, unless none remains. May wait for the disk.
     ///
-    /// Errors: [`Error::Engine`] if a compaction has removed some, and faults of this member.
+    /// Fails with [`Error::Engine`] if a compaction has removed some of the events, or on a storage error.
     pub fn read(&mut self, store: &Store) -> Result<Arc<[Arc<Event>]>> {
         let mut events = Vec::new();
         while events.is_empty() && self.remaining > 0 {
-            let records = &store.parts().records;
-            let page = records.scan_page(self.next, self.last, PAGE_RECORDS)?;
+            let page = store.parts().records.scan_page(self.next, self.last, PAGE_RECORDS)?;
             let next = page.last().and_then(|(key, _)| key.revision().next());
             self.next = next.ok_or_else(|| Error::Engine {
                 action: "read the events of a large revision",

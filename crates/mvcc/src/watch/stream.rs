@@ -1,4 +1,4 @@
-//! One client's watchers.
+//! A watch stream: one client's watchers and the queue of their events.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -26,7 +26,6 @@ pub enum WatchError {
     DuplicateId,
 }
 
-/// Settings of a watcher.
 #[derive(Clone, Debug, Default)]
 pub struct WatchOptions {
     /// The key, or the first key of a range.
@@ -44,16 +43,14 @@ pub struct WatchOptions {
     pub no_delete: bool,
 }
 
-/// The result of creating a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Watching {
-    /// Its ID.
     pub id: i64,
-    /// The store's revision when it was created.
+    /// The store's revision when the watcher was created.
     pub revision: i64,
 }
 
-/// The watchers of one client, and its queue. Dropping this ends all of them.
+/// The watchers of one client, and its queue. Dropping this cancels all of them.
 pub struct WatchStream {
     parts: Arc<StoreParts>,
     outbox: Arc<Outbox>,
@@ -74,19 +71,18 @@ impl WatchStream {
         }
     }
 
-    /// Number of watchers. Those that a compaction has ended count until they are cancelled.
+    /// Number of watchers, including those that failed on a compacted revision but were not yet cancelled.
     pub fn len(&self) -> usize {
         self.watchers.len()
     }
 
-    /// Returns true if there are no watchers.
     pub fn is_empty(&self) -> bool {
         self.watchers.is_empty()
     }
 
     /// Creates a watcher. It gets every change from its first revision on, once and in order.
     ///
-    /// Errors: [`WatchError`].
+    /// Fails if the range is empty or the ID is already in use.
     pub fn watch(&mut self, options: WatchOptions) -> Result<Watching, WatchError> {
         let keys = match &options.range_end[..] {
             [] => Keys::One(options.key),
@@ -124,7 +120,7 @@ impl WatchStream {
         Ok(Watching { id, revision })
     }
 
-    /// Ends a watcher. Nothing is sent for it afterwards. Returns false if it did not exist.
+    /// Cancels a watcher, so that nothing more is sent for it. Returns false if it does not exist.
     pub fn cancel(&mut self, id: i64) -> bool {
         let Some(watcher) = self.watchers.remove(&id) else {
             return false;
@@ -133,28 +129,25 @@ impl WatchStream {
         true
     }
 
-    /// Ends all watchers.
     pub fn cancel_all(&mut self) {
         for (_, watcher) in self.watchers.drain() {
             self.parts.hub.remove(&watcher);
         }
     }
 
-    /// Requests [`Delivery::Progress`] for the watcher `id`. Does nothing if it is behind.
+    /// Requests [`Delivery::Progress`] for the watcher `id`. Does nothing while it is catching up.
     pub fn request_progress(&self, id: i64) {
         if let Some(watcher) = self.watchers.get(&id) {
-            let hub = &self.parts.hub;
-            hub.progress(Some(watcher), &self.outbox, StreamState::default());
+            self.parts.hub.progress(Some(watcher), &self.outbox, StreamState::default());
         }
     }
 
     /// Requests [`Delivery::Progress`] for the whole stream. Does nothing if one of its watchers is
     /// behind or there is none.
     pub fn request_progress_all(&self) {
-        let live = self.watchers.values().filter(|watcher| watcher.place() != SyncState::Gone);
+        let live = self.watchers.values().filter(|watcher| watcher.sync_state() != SyncState::Gone);
         if let Some(start) = live.map(|watcher| watcher.start).max() {
-            let newest = self.newest;
-            let of_all = StreamState { start, newest };
+            let of_all = StreamState { start, newest: self.newest };
             self.parts.hub.progress(None, &self.outbox, of_all);
         }
     }
@@ -170,8 +163,7 @@ impl WatchStream {
         poll_fn(|context| self.poll_next(context)).await
     }
 
-    /// The same as [`Self::next`], for a hand-written future. Only the last task that polled is
-    /// woken.
+    /// Like [`Self::next`], for a hand-written future. Only the last task that polled is woken.
     pub fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Delivery>> {
         loop {
             let Some((item, room_wanted)) = ready!(self.outbox.poll_pop(context)) else {
@@ -189,24 +181,24 @@ impl WatchStream {
                 Delivery::Progress { id: None, .. } if serial == self.newest => {
                     return Poll::Ready(Some(delivery));
                 }
-                // This notification does not cover a watcher that was created after it.
+                // A watcher was created after this notification was queued, and is not covered by it. Request
+                // a new one.
                 Delivery::Progress { id: None, .. } => {
                     self.request_progress_all();
                     continue;
                 }
             };
             // Skips deliveries for a watcher that was cancelled after they were queued.
-            let watcher = self.watchers.get(&id);
-            if watcher.is_some_and(|watcher| watcher.serial == serial) {
+            if self.watchers.get(&id).is_some_and(|watcher| watcher.serial == serial) {
                 return Poll::Ready(Some(delivery));
             }
         }
     }
 }
 
-/// Returns `event` as `mvccpb.Event` with the previous pair, if that exists.
+/// Encodes `event` as `mvccpb.Event`, including the key's previous value if that still exists.
 ///
-/// Errors: those of reading a range of at most `bytes_max` bytes.
+/// Fails if the previous key-value pair exceeds `bytes_max` bytes, or on a storage error.
 pub(crate) fn encode_with_prev(
     parts: &StoreParts,
     event: &Event,

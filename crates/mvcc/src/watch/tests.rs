@@ -371,7 +371,8 @@ fn the_previous_pair_is_that_of_the_previous_revision() {
         let Some(Delivery::Events { events, .. }) = block(stream.next()) else {
             panic!("events expected");
         };
-        let encoded = store.event_with_prev(&events[0]);
+        let encoded =
+            store.event_with_short_prev(&events[0], usize::MAX).expect("the previous value");
         let event = mvccpb::Event::decode(encoded).expect("an event");
         before.push(event.prev_kv.map(|kv| (kv.mod_revision, kv.value)));
     }

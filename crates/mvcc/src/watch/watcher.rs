@@ -13,7 +13,6 @@ use crate::revision::RevKey;
 pub(crate) enum End {
     /// The range ends before this key.
     Before(Bytes),
-    /// The range has no end.
     Unbounded,
 }
 
@@ -34,7 +33,8 @@ impl Keys {
     }
 }
 
-/// The state of a watcher. It changes only under the hub's lock.
+/// Whether a watcher has caught up, is reading past events, or is cancelled. Changed only under the hub's
+/// lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum SyncState {
@@ -48,22 +48,21 @@ pub(crate) enum SyncState {
 pub(crate) struct Watcher {
     /// A unique number, in order of creation, for the life of the store.
     pub(crate) serial: u64,
-    /// Its ID in its stream.
+    /// The ID by which the client knows the watcher, unique within its stream.
     pub(crate) id: i64,
     pub(crate) keys: Keys,
     pub(crate) no_put: bool,
     pub(crate) no_delete: bool,
     /// The requested start revision, or 0 if there was none. Progress is reported from there on.
     pub(crate) start: i64,
-    /// The next revision that it needs. The hub or the catch-up thread keeps it. For synced
-    /// watchers it may be outdated.
+    /// The next revision that the watcher needs. It is not advanced while the watcher is synced.
     next: AtomicI64,
-    place: AtomicU8,
+    sync_state: AtomicU8,
     pub(crate) outbox: Arc<Outbox>,
 }
 
 impl Watcher {
-    /// Makes a watcher without an ID, filters and a requested start.
+    /// Creates a watcher with no ID, filters or requested start revision. The caller sets those afterwards.
     pub(crate) fn new(serial: u64, keys: Keys, next: i64, outbox: Arc<Outbox>) -> Watcher {
         Watcher {
             serial,
@@ -73,7 +72,7 @@ impl Watcher {
             no_delete: false,
             start: 0,
             next: AtomicI64::new(next),
-            place: AtomicU8::new(SyncState::Synced as u8),
+            sync_state: AtomicU8::new(SyncState::Synced as u8),
             outbox,
         }
     }
@@ -86,16 +85,16 @@ impl Watcher {
         self.next.store(revision, Ordering::Release);
     }
 
-    pub(crate) fn place(&self) -> SyncState {
-        match self.place.load(Ordering::Acquire) {
+    pub(crate) fn sync_state(&self) -> SyncState {
+        match self.sync_state.load(Ordering::Acquire) {
             0 => SyncState::Synced,
             1 => SyncState::Behind,
             _ => SyncState::Gone,
         }
     }
 
-    pub(crate) fn set_place(&self, place: SyncState) {
-        self.place.store(place as u8, Ordering::Release);
+    pub(crate) fn set_sync_state(&self, sync_state: SyncState) {
+        self.sync_state.store(sync_state as u8, Ordering::Release);
     }
 
     /// Returns true if the watcher's filters accept the event of this record.

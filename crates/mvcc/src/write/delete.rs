@@ -16,10 +16,11 @@ use crate::read::{Fetch, encode_tombstone};
 use crate::revision::RevKey;
 use crate::watch::record_key;
 
-/// Limits for the keys that are deleted under one lock of the index.
+/// Limits on the keys that are deleted each time the index lock is taken.
 const SLICE_KEYS: usize = if cfg!(test) { 16 } else { 1024 };
 const SLICE_BYTES: usize = 256 << 10;
-/// Memory of a transaction's tombstones at which it passes its records on.
+/// Once a transaction's tombstones use this many bytes, it passes its records to the store to free the
+/// memory.
 const STAGED_BYTES: usize = if cfg!(test) { 1 << 10 } else { 256 << 10 };
 
 /// The tombstone records of the keys to delete next.
@@ -39,10 +40,10 @@ impl Slice {
 }
 
 impl WriteTxn<'_> {
-    /// Deletes the keys in `[key, range_end)`, in etcd's notation. Returns the number of deleted
-    /// keys. With `want_prev` it also returns their encoded pairs, in order of key.
+    /// Deletes the keys in `[key, range_end)`, in etcd's notation. Returns the number of deleted keys. With
+    /// `want_prev` it also returns their encoded key-value pairs, in order of key.
     ///
-    /// Errors: only faults of this member, if a requested pair cannot be read.
+    /// Fails only if `want_prev` is set and a previous value cannot be read.
     pub fn delete_range(
         &mut self,
         key: &[u8],
@@ -92,14 +93,14 @@ impl WriteTxn<'_> {
         for (record, revision) in self.all(&revisions)?.into_iter().zip(revisions) {
             prev.push(record.ok_or_else(|| {
                 let place = format!("the record of {revision}");
-                Error::corrupt(place, "the segments do not have it, but the index does")
+                Error::corrupt(place, "it is in the index but missing from the segments")
             })?);
         }
         Ok((self.next().sub.abs_diff(first.sub), prev))
     }
 
-    /// Deletes those of `keys` that exist, in this order. It does not record that the keys leave their
-    /// lease, so use it only if the lease itself is removed.
+    /// Deletes those of `keys` that exist, in the given order. It does not record that the keys are detached
+    /// from their lease, so use it only when revoking that lease.
     pub fn delete_keys(&mut self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         let mut slice = Slice::default();
         for key in keys {
@@ -129,7 +130,7 @@ impl WriteTxn<'_> {
         }
     }
 
-    /// Passes the records so far to the store. Waits if the flush thread is behind.
+    /// Hands the transaction's records to the store early, to free memory. Blocks if the disk is behind.
     fn stage_records(&mut self) {
         self.tombstone_bytes = 0;
         self.writer.open_unit();

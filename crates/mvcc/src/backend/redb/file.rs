@@ -1,5 +1,5 @@
-//! Repeats a failed read of redb's file, because redb refuses all calls after one error. Also times its
-//! writes and syncs.
+//! The file under redb. It retries a failed read once, because redb refuses all calls after any I/O error,
+//! and it times writes and syncs to detect a stalled disk.
 
 use std::fs::File;
 use std::ops::Bound;
@@ -9,7 +9,6 @@ use ::redb::backends::FileBackend;
 use ::redb::{BackendError, Database, Error, StorageBackend};
 use kvd_base::disk_calls::timed;
 
-/// Opens the database at `path`.
 pub(super) fn open(path: &Path, may_create: bool, cache_bytes: usize) -> Result<Database, Error> {
     let file =
         File::options().read(true).write(true).create(may_create).truncate(false).open(path)?;

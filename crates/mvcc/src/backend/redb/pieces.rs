@@ -5,27 +5,27 @@
 //! table "kvd.rest"  key 0 ─► the next one, key 1 ─► …
 //! ```
 //!
-//! A piece that fills its page may have a successor, and any other is the last. In format 3 the second table
-//! is empty.
+//! A piece that fills its page may have a successor; any other piece is the last. In format 3, the second
+//! table is empty.
 
 use ::redb::{Error, ReadTransaction, ReadableTable, TableDefinition};
 use bytes::Bytes;
 
-/// The pieces after the first.
+/// The table with all pieces of a long value except the first.
 pub(super) const REST: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("kvd.rest");
 
 /// Size of redb's smallest page.
 const PAGE: usize = 4096;
-/// Number of bytes in a page with a single pair that are neither its key nor its value.
+/// redb's overhead, in bytes, in a page that holds a single entry.
 const PAGE_HEAD: usize = 12;
 
-/// Returns true if the value that begins with this piece may have another one.
+/// Returns true if `piece` exactly fills its page, in which case the value may continue in another piece.
 fn may_continue(key: &[u8], piece: &[u8]) -> bool {
     let page = PAGE_HEAD + key.len() + piece.len();
     page >= PAGE && page.is_power_of_two()
 }
 
-/// Returns the value of `key` that begins with `first`.
+/// Reassembles the value of `key` from its `first` piece and any further pieces.
 pub(super) fn join_pieces(
     read: &ReadTransaction,
     key: &[u8],

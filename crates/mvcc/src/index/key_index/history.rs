@@ -11,7 +11,7 @@ use crate::revision::{RevKey, Revision};
 pub(crate) struct Change {
     pub(super) main: i64,
     sub: u32,
-    /// Length of the encoded pair, or 0 for a tombstone.
+    /// Length of the encoded key-value pair, or 0 for a tombstone.
     pub(super) length: u32,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Changes<'a> {
 
 /// Returns the number of `changes` below `bound`.
 fn count_below(changes: &[Change], bound: Revision) -> usize {
-    // Most reads are of the current revision.
+    // Most reads are at the current revision, so check the last change before searching.
     match changes.last() {
         Some(last) if last.revision() >= bound => {
             changes.partition_point(|change| change.revision() < bound)
@@ -78,11 +78,10 @@ fn count_below(changes: &[Change], bound: Revision) -> usize {
 }
 
 impl<'a> Changes<'a> {
-    /// Returns the position of the first put of the generation that the put at `position` belongs to.
+    /// Returns the index in `puts` of the first put since the last deletion before the put at `position`.
     fn generation_start(&self, position: usize) -> usize {
         let earlier = count_below(self.tombstones, self.puts[position].revision());
-        let tombstone = self.tombstones[..earlier].last();
-        tombstone.map_or(0, |it| count_below(self.puts, it.revision()))
+        self.tombstones[..earlier].last().map_or(0, |it| count_below(self.puts, it.revision()))
     }
 
     /// Returns the state after the put at `position`.
@@ -101,7 +100,8 @@ impl<'a> Changes<'a> {
         }
     }
 
-    /// Returns the position of the put that is visible after the changes below `bound`.
+    /// Returns the index in `puts` of the value that is visible just before `bound`, or `None` if there is
+    /// none.
     fn visible(&self, bound: Revision) -> Option<usize> {
         let position = count_below(self.puts, bound).checked_sub(1)?;
         let tombstone = self.tombstones[..count_below(self.tombstones, bound)].last();
@@ -135,8 +135,9 @@ impl<'a> Changes<'a> {
         (tombstone.main == main).then(|| tombstone.revision())
     }
 
-    /// Returns the revision of the second change, which makes the first one garbage. A leading tombstone is
-    /// garbage one revision after its own at the latest.
+    /// Returns the lowest revision at which a compaction removes something: normally that of the second
+    /// change, which makes the first obsolete. A leading tombstone is obsolete one revision after its own at
+    /// the latest.
     pub(super) fn compaction_due(&self) -> i64 {
         let main_of = |change: Option<&Change>| change.map_or(i64::MAX, |it| it.main);
         let put = self.puts.first();
@@ -148,7 +149,7 @@ impl<'a> Changes<'a> {
         }
     }
 
-    /// Returns the revision below which a compaction at `at` removes the changes.
+    /// Returns the oldest revision that a compaction at `at` keeps.
     pub(super) fn first_kept(&self, at: i64) -> Revision {
         let end = Revision::new(at, i64::MAX);
         self.tombstone_in(at)
@@ -226,7 +227,7 @@ impl History {
 
     pub(super) fn delete(&mut self, tombstone: Change) {
         self.check_is_newest(tombstone);
-        // One request can delete every key, so the list must not double.
+        // Grow by a quarter instead of doubling, because one request can add a tombstone to every key.
         if self.tombstones.len() == self.tombstones.capacity() {
             self.tombstones.reserve_exact(1 + self.tombstones.len() / 4);
         }
@@ -241,8 +242,8 @@ impl History {
 
     /// Estimates the memory on the heap.
     pub(super) fn memory_bytes(&self) -> usize {
-        let capacities = [self.puts.capacity(), self.tombstones.capacity()].into_iter();
-        let lists = capacities
+        let lists = [self.puts.capacity(), self.tombstones.capacity()]
+            .into_iter()
             .filter(|capacity| *capacity > 0)
             .map(|capacity| allocated_bytes(capacity * size_of::<Change>()));
         allocated_bytes(size_of::<History>()) + lists.sum::<usize>()

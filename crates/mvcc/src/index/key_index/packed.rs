@@ -30,7 +30,7 @@ impl<const N: usize> Int<N> {
 pub(super) struct Put {
     main: Int<8>,
     sub: Int<3>,
-    /// The main revision minus that of the key's creation.
+    /// Number of revisions between the key's creation and this put.
     age: Int<4>,
     version: Int<3>,
     length: Int<3>,
@@ -60,7 +60,7 @@ impl Put {
     }
 }
 
-/// Two consecutive puts of one generation in 32 bytes.
+/// Two consecutive puts of a key, with no deletion between them, packed into 32 bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TwoPuts {
     pub(super) newer: Put,
@@ -93,9 +93,9 @@ impl TwoPuts {
     }
 }
 
-/// What has happened to a key since its last put, in 11 bytes.
+/// Whether the key still exists after its last put, with its lease or its tombstone. Takes 11 bytes.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Fate {
+pub(super) enum Liveness {
     Live {
         lease: Int<8>,
     },
@@ -106,18 +106,18 @@ pub(super) enum Fate {
     },
 }
 
-impl Fate {
-    pub(super) fn live(lease: i64) -> Fate {
+impl Liveness {
+    pub(super) fn live(lease: i64) -> Liveness {
         let lease = Int(lease.to_le_bytes());
-        Fate::Live { lease }
+        Liveness::Live { lease }
     }
 
-    /// Also returns `None` if the tombstone is older than the put.
-    pub(super) fn deleted(put: Revision, tombstone: Revision) -> Option<Fate> {
+    /// Returns `None` if the numbers do not fit, or if the tombstone is older than the put.
+    pub(super) fn deleted(put: Revision, tombstone: Revision) -> Option<Liveness> {
         if tombstone < put {
             return None;
         }
-        Some(Fate::Deleted {
+        Some(Liveness::Deleted {
             distance: Int::new(tombstone.main - put.main)?,
             sub: Int::new(tombstone.sub)?,
         })
@@ -127,16 +127,16 @@ impl Fate {
     #[inline]
     pub(super) fn lease(&self) -> Option<i64> {
         match self {
-            Fate::Live { lease } => Some(lease.get()),
-            Fate::Deleted { .. } => None,
+            Liveness::Live { lease } => Some(lease.get()),
+            Liveness::Deleted { .. } => None,
         }
     }
 
     /// Returns the tombstone that follows the put at revision `put`.
     pub(super) fn tombstone(&self, put: Revision) -> Option<Change> {
         match self {
-            Fate::Live { .. } => None,
-            Fate::Deleted { distance, sub } => {
+            Liveness::Live { .. } => None,
+            Liveness::Deleted { distance, sub } => {
                 let revision = Revision::new(put.main + distance.get(), sub.get());
                 Some(Change::new(revision, 0))
             }

@@ -20,7 +20,7 @@ impl Runner {
         let Some(key) = &self.key else {
             return "nothing".into();
         };
-        if let Form::One(put, Fate::Live { .. }) = &key.0 {
+        if let Form::One(put, Liveness::Live { .. }) = &key.0 {
             return format!("head {}", show(put.key_state()));
         }
         let mut generations = vec![Vec::new()];

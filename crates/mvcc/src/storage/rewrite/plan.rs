@@ -4,32 +4,33 @@ use std::ops::Range;
 
 use crate::storage::segments::{RECORDS_MAX, SegmentSize};
 
-/// Number of dead bytes that are not worth a rewrite, unless room is short.
+/// Fewer dead bytes than this are not worth a rewrite, unless space is short.
 const FEW_BYTES: u64 = 1 << 20;
 
-/// Returns the number of dead bytes that may stay beside `live` bytes.
+/// Returns how many dead bytes are tolerated in a store with `live` bytes.
 ///
-/// That is a quarter of them: with less, the same records would be copied more often. It falls to a hundredth
-/// as the live bytes approach `capacity`, so that dead ones do not fill the quota or the disk.
+/// The allowance is normally `live / 4`; with less, the same records would be copied too often. It falls to
+/// `live / 100` as `live` approaches `capacity`, so that dead records do not fill the quota or the disk.
 pub(super) fn dead_bytes_allowed(live: u64, capacity: u64) -> u64 {
     let when_short = (capacity.saturating_sub(live) / 8).max(live / 100);
     (live / 4).max(FEW_BYTES).min(when_short)
 }
 
-/// Returns the number of the emptiest segment that should be rewritten now. That is any with dead records if
-/// all have more than `allowed` dead bytes, and otherwise one that is half dead.
+/// Returns the index of the emptiest segment that is due for a rewrite. If the store has more than `allowed`
+/// dead bytes in total, any segment with dead records is due. Otherwise a segment must be at least half dead.
 pub(super) fn emptiest(sizes: &[SegmentSize], allowed: u64) -> Option<usize> {
     let is_over = sizes.iter().map(|size| size.dead_bytes).sum::<u64>() > allowed;
-    let due = (0..sizes.len()).filter(|number| is_due(&sizes[*number], is_over));
-    due.min_by_key(|number| (sizes[*number].live_bytes << 16) / sizes[*number].dead_bytes)
+    (0..sizes.len())
+        .filter(|number| is_due(&sizes[*number], is_over))
+        .min_by_key(|number| (sizes[*number].live_bytes << 16) / sizes[*number].dead_bytes)
 }
 
 fn is_due(size: &SegmentSize, is_over: bool) -> bool {
     if is_over { size.dead_bytes > 0 } else { size.dead_bytes >= size.live_bytes.max(FEW_BYTES) }
 }
 
-/// Returns the segment `number` with its neighbours that are small or half dead, as far as their live records
-/// fit into one segment of `limit` bytes. So small segments do not pile up.
+/// Extends a rewrite of the segment `number` to its small or half-dead neighbours, as long as their live
+/// records fit into one segment of `limit` bytes. This keeps small segments from piling up.
 pub(super) fn with_neighbours(sizes: &[SegmentSize], number: usize, limit: u64) -> Range<usize> {
     let mut bytes = sizes[number].live_bytes;
     let mut records = sizes[number].live_records;

@@ -6,14 +6,15 @@ use super::segment::Segment;
 use crate::error::{Error, Result};
 use crate::storage::page_cache::{Pause, reload};
 
-/// Number of bytes that are checked between two pauses.
+/// A scrub verifies this many bytes between two pauses.
 const STEP_BYTES: u64 = 4 << 20;
 
 impl Segments {
-    /// Checks every record, dead or alive, and every footer, and notes their [damage](super::damage). Appends
-    /// and rewrites continue.
+    /// Verifies every record, live or dead, and every footer, and records any [damage](super::damage).
+    /// Appends and rewrites continue meanwhile.
     ///
-    /// Errors: [`Error::Corrupt`] if a file is missing; [`Error::Closed`] if `pause` returned false.
+    /// Fails with [`Error::Corrupt`] if a file is missing, and with [`Error::Closed`] if `pause` returns
+    /// false.
     pub(crate) fn check(&self, pause: Pause<'_>) -> Result<()> {
         let Some(last) = self.list.read().segments.last().map(Segment::last) else {
             return Ok(());
@@ -25,15 +26,15 @@ impl Segments {
             let Some(mut segment) = next.filter(|it| it.first <= last).cloned() else {
                 return Ok(());
             };
-            // By its name, as the next start will. The lock keeps a rewrite from removing the file before.
-            let reopened = if self.folder.is_on_disk() {
+            // Reopen the file by name, as a restart would. The lock keeps a rewrite from removing it first.
+            let file = if self.folder.is_on_disk() {
                 self.folder.open_file(segment.file.id)
             } else {
                 Ok(segment.file.clone())
             };
             drop(list);
             checked = Some(segment.last());
-            segment.file = reopened?;
+            segment.file = file?;
             self.check_segment(&segment, pause)?;
             if segment.last() >= last {
                 return Ok(());
@@ -41,7 +42,7 @@ impl Segments {
         }
     }
 
-    /// The same as [`check`](Segments::check) for new files, in which any damage is an error.
+    /// Like [`check`](Segments::check) for new files, in which any damage is an error.
     pub(crate) fn check_strictly(&self) -> Result<()> {
         self.check(&mut || true)?;
         let finding = self.damage.lock().findings.pop();
@@ -50,20 +51,21 @@ impl Segments {
 
     fn check_segment(&self, segment: &Segment, pause: Pause<'_>) -> Result<()> {
         if self.folder.is_on_disk() && damage_of(reload(&segment.file.path, pause))?.is_some() {
-            // The reads below find the unreadable records.
+            // Part of the file is unreadable. Evict it, so that the reads below find out which records are
+            // affected.
             segment.file.evict(0, segment.file_bytes())?;
         }
-        let places: Vec<usize> = (0..segment.slots.len()).collect();
-        let step = |place: &usize| segment.slots[*place].offset() / STEP_BYTES;
-        for places in places.chunk_by(|left, right| step(left) == step(right)) {
+        let slot_indexes: Vec<usize> = (0..segment.slots.len()).collect();
+        let step = |slot_index: &usize| segment.slots[*slot_index].offset() / STEP_BYTES;
+        for slot_indexes in slot_indexes.chunk_by(|left, right| step(left) == step(right)) {
             if !pause() {
                 return Err(Error::Closed);
             }
             let mut plan = Plan::default();
-            places.iter().for_each(|it| plan.add(0, segment, *it));
+            slot_indexes.iter().for_each(|it| plan.add(0, segment, *it));
             damage_of(plan.read(self, Source::Disk, |_, _, _| {}))?;
         }
-        // A rewrite makes a new footer from the records.
+        // A damaged footer loses nothing, because a rewrite rebuilds it from the records.
         let damage = damage_of(segment.check_footer())?;
         let list = self.list.read();
         if let Some(error) = damage
@@ -75,7 +77,7 @@ impl Segments {
     }
 }
 
-/// Separates damage from other errors.
+/// Returns `Ok(Some(error))` if `result` reports damaged data, and passes other errors on.
 fn damage_of(result: Result<()>) -> Result<Option<Error>> {
     match result {
         Err(error @ Error::Corrupt { .. }) => Ok(Some(error)),

@@ -1,7 +1,8 @@
 //! The damage that reads have met in the segments, until a [rewrite](crate::storage::rewrite) removes it.
 //!
-//! A live record that fails two reads is *wanted*. A good copy of it is a *patch*, which stays in memory. The
-//! damaged file is never written to, so a power cut cannot tear the neighbours of a record.
+//! A live record that fails two reads is *wanted*: it needs a good copy from a peer. That copy is a *patch*,
+//! which stays in memory. The damaged file is never overwritten, so a power cut cannot tear the neighbouring
+//! records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -14,39 +15,39 @@ use crate::error::{Error, Result};
 use crate::integrity::local_digest::Summary;
 use crate::revision::RevKey;
 
-/// Number of keys that an error names.
+/// Maximum number of damaged keys that one error message lists.
 const NAMED_MAX: usize = 20;
 
-/// The known damage of all segments.
 #[derive(Default)]
 pub(crate) struct Damage {
-    /// The wanted records, each with its problem.
+    /// The damaged live records that still need a good copy, each with its error message.
     pub(crate) wanted: BTreeMap<Summary, String>,
-    /// The time since which records have been wanted.
+    /// When `wanted` last became non-empty.
     pub(crate) wanted_since: Option<Instant>,
     patches: BTreeMap<Summary, Bytes>,
     /// IDs of the segments that must be rewritten.
     pub(crate) segments: BTreeSet<u64>,
-    /// The findings that the owner has not taken: the first one of each segment.
+    /// Messages not yet reported to the member: the first problem in each damaged segment.
     pub(crate) findings: Vec<String>,
-    /// Number of rewritten segments that the owner does not know of.
+    /// Number of damaged segments that were rewritten but not yet reported to the member.
     pub(crate) repairs: u64,
 }
 
 impl Damage {
-    /// Notes that the segment `id` must be rewritten.
+    /// Marks the segment `id` for a rewrite, and reports `finding` if it is the segment's first.
     pub(super) fn note_file(&mut self, id: u64, finding: String) {
         if self.segments.insert(id) {
             self.findings.push(finding);
         }
     }
 
-    /// Notes damage to a dead record.
+    /// Records damage to a compacted record, which needs a rewrite of its segment but no copy.
     pub(super) fn note_garbage(&mut self, id: u64, error: &Error) {
-        self.note_file(id, format!("{error}; it is compacted, so no key depends on it"));
+        self.note_file(id, format!("{error}; the record is already compacted, so no data is lost"));
     }
 
-    /// Notes damage to a live record of the segment `id`. Returns its patch, or else makes it wanted.
+    /// Records damage to a live record in the segment `id`. Returns a good copy if there is one, and
+    /// otherwise marks the record as needing repair.
     pub(super) fn note(&mut self, id: u64, summary: Summary, error: &Error) -> Option<Bytes> {
         self.note_file(id, error.to_string());
         let patch = self.patches.get(&summary).cloned();
@@ -59,7 +60,8 @@ impl Damage {
         patch
     }
 
-    /// Adds patches. Each serves only a record with its revision, checksum and length.
+    /// Adds good copies of damaged records. A copy is used only if its revision, checksum and length all
+    /// match.
     pub(crate) fn patch(&mut self, records: &[(RevKey, Bytes)]) {
         for (key, pair) in records {
             let summary = Summary::of(*key, pair);
@@ -68,10 +70,10 @@ impl Damage {
         }
     }
 
-    /// Returns true if the patches would take more memory than a segment.
+    /// Returns true if copies of all damaged records would take more memory than the largest segment.
     pub(crate) fn is_too_large(&self) -> bool {
-        let records = self.wanted.keys().chain(self.patches.keys());
-        records.map(|it| u64::from(it.length)).sum::<u64>() > SEGMENT_BYTES_MAX
+        self.wanted.keys().chain(self.patches.keys()).map(|it| u64::from(it.length)).sum::<u64>()
+            > SEGMENT_BYTES_MAX
     }
 
     /// Forgets the damage of the segments that have been rewritten.
@@ -87,12 +89,13 @@ impl Damage {
 }
 
 impl Segments {
-    /// Returns the wanted records.
+    /// Returns the damaged records that still need a good copy.
     pub(crate) fn wanted(&self) -> Vec<Summary> {
         self.damage.lock().wanted.keys().copied().collect()
     }
 
-    /// Ends the wait for records that have been compacted since, or that the disk returns after all.
+    /// Rechecks the records that need repair, and clears those that have since been compacted or now read
+    /// correctly.
     pub(crate) fn retry_wanted(&self) {
         for summary in self.wanted() {
             if find(&self.list.read().segments, &summary.key).is_none() {
@@ -103,22 +106,23 @@ impl Segments {
         }
     }
 
-    /// Returns the pair of a record, dead or alive, if there is a good copy.
+    /// Returns the content of a record, live or dead, from a repaired copy or the disk. Returns `None` unless
+    /// it is intact.
     pub(crate) fn read_intact(&self, summary: Summary) -> Option<Bytes> {
         if let Some(patch) = self.damage.lock().patches.get(&summary) {
             return Some(patch.clone());
         }
         let list = self.list.read();
-        let (number, place) = seek(&list.segments, summary.key.revision());
+        let (number, slot_index) = seek(&list.segments, summary.key.revision());
         let segment = list.segments.get(number)?;
-        let offset = segment.slots.get(place)?.offset();
-        let file = (segment.summary(place) == summary).then(|| segment.file.clone())?;
+        let offset = segment.slots.get(slot_index)?.offset();
+        let file = (segment.summary(slot_index) == summary).then(|| segment.file.clone())?;
         drop(list);
         reread(&file, offset, summary).ok()
     }
 
-    /// Describes each wanted record with its key.
-    pub(crate) fn name_wanted(&self) -> Result<Vec<String>> {
+    /// Returns a description, with revision and key, of each record that needs repair.
+    pub(crate) fn describe_wanted(&self) -> Result<Vec<String>> {
         let wanted = self.damage.lock().wanted.clone();
         let mut names = Vec::new();
         self.each_key(|change| {
@@ -130,12 +134,12 @@ impl Segments {
         Ok(names)
     }
 
-    /// Errors: [`Error::Corrupt`] with the keys, if records are wanted.
-    pub(crate) fn expect_whole(&self) -> Result<()> {
+    /// Fails with [`Error::Corrupt`], listing the affected keys, if any record needs repair.
+    pub(crate) fn ensure_intact(&self) -> Result<()> {
         let Some(problem) = self.damage.lock().wanted.values().next().cloned() else {
             return Ok(());
         };
-        let mut names = self.name_wanted()?;
+        let mut names = self.describe_wanted()?;
         if names.len() > NAMED_MAX {
             let more = names.split_off(NAMED_MAX).len();
             names.push(format!("{more} more"));
@@ -143,10 +147,10 @@ impl Segments {
         Err(Error::corrupt(names.join(", "), problem))
     }
 
-    /// Marks all damaged records as dead, and makes them the findings. The earlier records of their keys go
-    /// too, because an old value would pass for the current one.
-    pub(crate) fn leave_out_damaged(&self) -> Result<()> {
-        // No footer has the keys of these.
+    /// For a salvage: marks all damaged records as dead, and lists them in the findings. Earlier records of
+    /// the same keys are dropped too, because an old value would otherwise appear to be current.
+    pub(crate) fn drop_damaged(&self) -> Result<()> {
+        // These records were found damaged while loading without a footer, so their keys may be wrong.
         let guessed = BTreeSet::from_iter(self.wanted());
         self.check(&mut || true)?;
         let wanted = std::mem::take(&mut self.damage.lock().wanted);
@@ -166,14 +170,16 @@ impl Segments {
             }
             let mut finding = name(change.key, change.summary);
             let is_guessed = guessed.contains(&change.summary);
-            // A deletion has no version, which also shows if its header is lost.
+            // The record belongs to this key if it continues the key's generation or is a deletion. A
+            // deletion is recognised by its version of 0, even if its header is lost.
             let fits = change.created == created || change.version == 0;
             if !key.is_empty() && !earlier.is_empty() && (fits || !is_guessed) {
                 finding += ", and the earlier revisions of that key";
                 left_out.append(&mut earlier);
             }
             if is_guessed {
-                finding += "; if the damage has hit the name, the real key keeps its earlier value";
+                finding +=
+                    "; if the key name itself is damaged, the real key keeps its earlier value";
             }
             left_out.push(change.summary.key);
             findings.push(finding);

@@ -22,14 +22,13 @@ use crate::storage::directory::{
 use crate::storage::page_cache::evict;
 
 const EXTENSION: &str = ".seg";
-/// The unit in which a disk fails to read.
+/// The granularity, in bytes, at which a disk fails to read.
 const PAGE_BYTES: usize = 4096;
 /// The type of tmpfs in `statfs`.
 const TMPFS: FsWord = 0x0102_1994;
 
-/// The folder of the segments.
 pub(super) struct Folder {
-    /// `None` beside the engine in memory. The files are then in memory, too.
+    /// `None` with the in-memory engine, whose segment files are in memory too.
     path: Option<PathBuf>,
     next_id: AtomicU64,
     access: Access,
@@ -40,7 +39,7 @@ pub(super) struct Folder {
 struct FileSystem {
     /// A tmpfs lacks `RWF_NOWAIT`, but has no disk to wait for.
     is_in_memory: bool,
-    /// Set by the first read that is refused for its `RWF_NOWAIT`.
+    /// Set once the file system has rejected a read with `RWF_NOWAIT` as unsupported.
     lacks_nowait: AtomicBool,
 }
 
@@ -51,7 +50,7 @@ impl FileSystem {
             None => true,
             Some(Ok(file_system)) => file_system.f_type == TMPFS,
             Some(Err(error)) => {
-                tracing::debug!(%error, "the file system has no known type; assuming a disk");
+                tracing::debug!(%error, "cannot determine the file system type; assuming a disk");
                 false
             }
         };
@@ -68,7 +67,7 @@ pub(super) struct SegmentFile {
 }
 
 impl Folder {
-    /// Creates an empty folder in `dir`.
+    /// Creates an empty segment folder in `dir`, replacing any existing one.
     pub(super) fn create(dir: &Path, engine: EngineKind) -> Result<Folder> {
         let path = (engine != EngineKind::Memory).then(|| dir.join(SEGMENTS));
         if let Some(path) = &path {
@@ -76,16 +75,14 @@ impl Folder {
             create_dir(path)?;
             sync_dir(dir)?;
         }
-        let next_id = AtomicU64::new(1);
         Ok(Folder {
             file_system: FileSystem::probe(path.as_deref()),
             path,
-            next_id,
+            next_id: AtomicU64::new(1),
             access: Access::Write,
         })
     }
 
-    /// Opens the folder in `dir`.
     pub(super) fn open(dir: &Path, access: Access) -> Result<Folder> {
         let path = dir.join(SEGMENTS);
         let folder = Folder {
@@ -104,8 +101,9 @@ impl Folder {
         let Some(path) = &self.path else {
             return Ok(BTreeSet::new());
         };
-        let entries = fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-        let entries = entries.map_err(|error| read_error(path, error))?;
+        let entries = fs::read_dir(path)
+            .and_then(Iterator::collect::<io::Result<Vec<_>>>)
+            .map_err(|error| read_error(path, error))?;
         let ids = entries.iter().filter_map(|entry| {
             let name = entry.file_name();
             name.to_str()?.strip_suffix(EXTENSION)?.parse::<u32>().ok()
@@ -119,31 +117,33 @@ impl Folder {
         let path = self.path_of(id);
         let mut options = File::options();
         options.read(true).write(true).create_new(true).mode(0o600);
-        let created = match self.path {
+        let file = match self.path {
             Some(_) => timed(&path, || options.open(&path)),
             None => {
                 memfd_create(SEGMENTS, MemfdFlags::CLOEXEC).map(File::from).map_err(io::Error::from)
             }
-        };
-        let file = created.map_err(io_at(&path))?;
-        // At once, so that an interrupted `sudo kvutl defrag` does not lock the service out.
+        }
+        .map_err(io_at(&path))?;
+        // Hand the file to the folder's owner at once, so that an interrupted `sudo kvutl defrag` leaves no
+        // file that the service cannot open.
         if rustix::process::geteuid().is_root()
             && let Some(Ok(folder)) = self.path.as_ref().map(fs::metadata)
             && folder.uid() != 0
             && let Err(error) = fchown(&file, Some(folder.uid()), Some(folder.gid()))
         {
-            tracing::debug!(%error, "a segment does not get the owner of its folder");
+            tracing::debug!(%error, "cannot change a segment's owner to match its directory");
         }
         Ok(self.segment_file(id, path, file))
     }
 
-    /// Opens a file.
-    ///
-    /// Errors: [`Error::Corrupt`] if it is missing.
+    /// Opens the file of the segment `id`. Fails with [`Error::Corrupt`] if it is missing.
     pub(super) fn open_file(&self, id: u64) -> Result<Arc<SegmentFile>> {
         let path = self.path_of(id);
-        let opened = File::options().read(true).write(self.access == Access::Write).open(&path);
-        let file = opened.map_err(|error| read_error(&path, error))?;
+        let file = File::options()
+            .read(true)
+            .write(self.access == Access::Write)
+            .open(&path)
+            .map_err(|error| read_error(&path, error))?;
         Ok(self.segment_file(id, path, file))
     }
 
@@ -155,12 +155,11 @@ impl Folder {
         Ok(())
     }
 
-    /// Makes the names of the files durable.
+    /// Syncs the folder, so that newly created files survive a crash.
     pub(super) fn sync(&self) -> Result<()> {
         self.path.as_deref().map_or(Ok(()), sync_dir)
     }
 
-    /// Returns the number of free bytes on the disk.
     pub(super) fn free_bytes(&self) -> Result<u64> {
         self.path.as_deref().map_or(Ok(u64::MAX), free_bytes)
     }
@@ -174,8 +173,7 @@ impl Folder {
     }
 
     fn path_of(&self, id: u64) -> PathBuf {
-        let folder = self.path.as_deref().unwrap_or(Path::new(SEGMENTS));
-        folder.join(format!("{id:08}{EXTENSION}"))
+        self.path.as_deref().unwrap_or(Path::new(SEGMENTS)).join(format!("{id:08}{EXTENSION}"))
     }
 }
 
@@ -203,17 +201,17 @@ impl SegmentFile {
 
     /// Fills `buffer` from `offset` on. Repeats a failed read once.
     ///
-    /// Errors: [`Error::Corrupt`] if the file is too short or the disk cannot read it.
+    /// Fails with [`Error::Corrupt`] if the file is too short or the disk cannot read it.
     pub(super) fn read(&self, offset: u64, buffer: &mut [u8]) -> Result<()> {
-        let read = self.file.read_exact_at(buffer, offset);
-        let read = read.or_else(|_| self.file.read_exact_at(buffer, offset));
-        read.map_err(|error| match error.kind() {
-            ErrorKind::UnexpectedEof => self.damaged("the file is cut short"),
-            _ => read_error(&self.path, error),
-        })
+        self.file
+            .read_exact_at(buffer, offset)
+            .or_else(|_| self.file.read_exact_at(buffer, offset))
+            .map_err(|error| match error.kind() {
+                ErrorKind::UnexpectedEof => self.damaged("the file is cut short"),
+                _ => read_error(&self.path, error),
+            })
     }
 
-    /// Returns `length` bytes from `offset` on.
     pub(super) fn read_vec(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
         let mut buffer = vec![0; length];
         self.read(offset, &mut buffer)?;
@@ -229,7 +227,8 @@ impl SegmentFile {
         Ok(self.file.metadata().map_err(io_at(&self.path))?.len())
     }
 
-    /// Returns the first `length` bytes on the disk, with zeros for those that it cannot read.
+    /// Reads the first `length` bytes from the disk, bypassing the page cache. Unreadable parts are filled
+    /// with zeros.
     pub(super) fn read_remains(&self, length: u64) -> Result<Vec<u8>> {
         self.evict(0, length)?;
         let mut bytes = vec![0; length as usize];
@@ -245,8 +244,7 @@ impl SegmentFile {
     }
 
     pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
-        let written = timed(&self.path, || self.file.write_all_at(bytes, offset));
-        written.map_err(io_at(&self.path))
+        timed(&self.path, || self.file.write_all_at(bytes, offset)).map_err(io_at(&self.path))
     }
 
     pub(super) fn truncate(&self, length: u64) -> Result<()> {
@@ -257,7 +255,6 @@ impl SegmentFile {
         timed(&self.path, || self.file.sync_data()).map_err(io_at(&self.path))
     }
 
-    /// Returns the error about damage in this file.
     pub(super) fn damaged(&self, problem: impl Into<String>) -> Error {
         Error::corrupt(self.path.display().to_string(), problem)
     }

@@ -1,4 +1,4 @@
-//! The keys of a segment's records, in order of key, from which a start builds the index.
+//! The keys of a segment's records, sorted by key. Opening the store builds the index from them.
 //!
 //! ```text
 //! entry   slot  shared  length  suffix…  main − create revision  version  lease       numbers are varints
@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::integrity::local_digest::Summary;
 use crate::revision::RevKey;
 
-/// Size at which a frame ends.
+/// A footer's keys are written in checksummed frames of about this many bytes.
 const FRAME_BYTES: usize = if cfg!(test) { 64 } else { 16 << 10 };
 
 /// A record without its value.
@@ -38,14 +38,14 @@ pub(crate) struct KeyChange<'a> {
 #[derive(Default)]
 pub(super) struct KeyList {
     bytes: Vec<u8>,
-    /// The place of each key in `bytes`, and the last three numbers of its entry.
+    /// Each key's range in `bytes`, with its age (`main − create revision`), version and lease.
     entries: Vec<(Range<u32>, [i64; 3])>,
 }
 
 impl KeyList {
     /// Adds the key of the next record.
     ///
-    /// Errors: [`Error::Corrupt`] if `pair` cannot be decoded.
+    /// Fails with [`Error::Corrupt`] if the record cannot be decoded.
     pub(super) fn push(&mut self, key: &RevKey, pair: Bytes) -> Result<()> {
         let pair = key.decode_pair(pair)?;
         let start = self.bytes.len() as u32;
@@ -65,26 +65,26 @@ impl KeyList {
         self.bytes.len()
     }
 
-    /// Returns the encoded entries in order of key.
+    /// Sorts the keys and encodes them as the frames of a segment footer.
     pub(super) fn frames(&self) -> Vec<Bytes> {
-        let keys = self.entries.iter();
-        let keys = keys.map(|(at, _)| &self.bytes[at.start as usize..at.end as usize]);
+        let keys =
+            self.entries.iter().map(|(at, _)| &self.bytes[at.start as usize..at.end as usize]);
         let mut sorted: Vec<(&[u8], usize)> = keys.zip(0..).collect();
         // A stable sort is fast on keys that were written in order.
         sorted.sort_by_key(|(key, _)| *key);
         let mut frames = Vec::new();
         let mut frame = Vec::new();
         let mut previous = &[][..];
-        for (key, place) in sorted {
+        for (key, slot_index) in sorted {
             if frame.len() >= FRAME_BYTES {
                 frames.push(std::mem::take(&mut frame).into());
             }
             let shared = key.iter().zip(previous).take_while(|(a, b)| a == b).count();
-            for number in [place, shared, key.len() - shared] {
+            for number in [slot_index, shared, key.len() - shared] {
                 encode_varint(number as u64, &mut frame);
             }
             frame.extend_from_slice(&key[shared..]);
-            for number in self.entries[place].1 {
+            for number in self.entries[slot_index].1 {
                 encode_varint(number.cast_unsigned(), &mut frame);
             }
             previous = key;
@@ -94,11 +94,11 @@ impl KeyList {
     }
 }
 
-/// Reads the entries of one segment.
+/// Iterates over the keys of one segment in sorted order.
 struct Cursor<'a> {
     key: Vec<u8>,
     segment: &'a Segment,
-    place: usize,
+    slot_index: usize,
     numbers: [i64; 3],
     frame: Bytes,
     frames: Box<dyn Iterator<Item = Result<Bytes>> + 'a>,
@@ -125,7 +125,7 @@ impl Cursor<'_> {
     /// Decodes an entry. Returns true if its record is live, and `None` if it is malformed.
     fn decode(&mut self) -> Option<bool> {
         let mut rest = &self.frame[..];
-        let place = decode_size(&mut rest)?;
+        let slot_index = decode_size(&mut rest)?;
         let shared = decode_size(&mut rest)?;
         let length = decode_size(&mut rest)?;
         self.key.truncate(shared);
@@ -134,16 +134,16 @@ impl Cursor<'_> {
             *number = decode_varint(&mut rest).ok()?.cast_signed();
         }
         match rest.len() {
-            // Frees the frame, which is as long as its key if that is huge.
+            // Free the frame now, because a huge key makes it just as large.
             0 => self.frame = Bytes::new(),
             left => self.frame.advance(self.frame.len() - left),
         }
-        self.place = place;
-        Some(!self.segment.slots.get(place)?.is_dead())
+        self.slot_index = slot_index;
+        Some(!self.segment.slots.get(slot_index)?.is_dead())
     }
 
     fn change(&self) -> KeyChange<'_> {
-        let summary = self.segment.summary(self.place);
+        let summary = self.segment.summary(self.slot_index);
         let [age, version, lease] = self.numbers;
         KeyChange {
             key: &self.key,
@@ -159,7 +159,7 @@ fn decode_size(rest: &mut &[u8]) -> Option<usize> {
     usize::try_from(decode_varint(rest).ok()?).ok()
 }
 
-/// The greatest cursor has the smallest key, and of those the oldest segment.
+/// Reversed, so that a max-heap yields the smallest key first, and for equal keys the oldest segment.
 impl Ord for Cursor<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         other.key.cmp(&self.key).then_with(|| other.segment.first.cmp(&self.segment.first))
@@ -184,7 +184,7 @@ impl Segments {
     /// Passes all live records to `each` without their values, in order of key and then of revision. Appends
     /// wait until it returns.
     ///
-    /// Errors: [`Error::Corrupt`] if a footer is damaged.
+    /// Fails with [`Error::Corrupt`] if a footer is damaged.
     pub(crate) fn each_key(&self, mut each: impl FnMut(KeyChange<'_>)) -> Result<()> {
         let appender = self.appender.lock();
         let list = self.list.read();
@@ -194,7 +194,7 @@ impl Segments {
             let mut cursor = Box::new(Cursor {
                 key: Vec::new(),
                 segment,
-                place: 0,
+                slot_index: 0,
                 numbers: [0; 3],
                 frame: Bytes::new(),
                 frames: match &segment.salvaged_keys {
@@ -219,7 +219,10 @@ impl Segments {
         }
         match missing {
             0 => Ok(()),
-            _ => Err(Error::corrupt("the segments", "keys and records differ")),
+            _ => Err(Error::corrupt(
+                "the segments",
+                "the keys in the footers do not match the records",
+            )),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Finds records by their slots, and reads them from the files.
 //!
-//! A reader plans its reads under the lock of the list, and reads without it. The plan keeps the files open,
-//! so a rewrite at the same time does no harm.
+//! A reader plans its reads while it holds the lock on the list of segments, and performs them without it.
+//! The plan keeps the files open, so a concurrent rewrite does no harm.
 //!
 //! A cloud disk needs about 1 ms per read, but serves many reads at once. So a reader that waits for the disk
 //! prefetches the next extents of its plan. The window is small, because the log's syncs queue behind it.
@@ -20,16 +20,17 @@ use crate::integrity::hash_kv::Checksum;
 use crate::integrity::local_digest::Summary;
 use crate::revision::Revision;
 
-/// Number of unwanted bytes that cost less to read than another system call.
+/// Two records are fetched in one read if at most this many bytes lie between them, because reading the gap
+/// is cheaper than another system call.
 const GAP_BYTES: u64 = 2048;
-/// Length of a read after which the next one begins.
+/// Neighbouring records are combined into one read of at most this many bytes.
 const READ_BYTES: u64 = 128 << 10;
-/// Maximum number of extents that one reader has in flight.
+/// Maximum number of disk reads that one reader has in flight.
 const WINDOW_EXTENTS: usize = 32;
 /// Maximum number of bytes that one reader has in flight, unless a single record is larger.
 const WINDOW_BYTES: u64 = 512 << 10;
 
-/// Number of blocks of slots whose checksums are joined while the lock is held.
+/// Number of cached block checksums that are combined before the lock is released.
 const BLOCKS_AT_ONCE: usize = 16;
 
 /// Where a read may get its bytes.
@@ -41,15 +42,15 @@ pub(crate) enum Source {
     Disk,
 }
 
-/// The reads for some records, in order of revision.
+/// The disk reads needed to fetch a set of records, in revision order.
 #[derive(Default)]
 pub(super) struct Plan {
     extents: Vec<Extent>,
-    /// The caller's number for each record, its offset and its summary.
+    /// For each record: the caller's index for it, its file offset and its summary.
     records: Vec<(usize, u64, Summary)>,
 }
 
-/// One read of neighbouring records.
+/// A byte range of a segment file that covers neighbouring records and is fetched in one read.
 struct Extent {
     file: Arc<SegmentFile>,
     bytes: Range<u64>,
@@ -62,7 +63,7 @@ impl Extent {
     }
 }
 
-/// Returns how many of the next extents, which have these `lengths`, may be in flight together.
+/// Given the `lengths` of the upcoming reads, returns how many of them may be in flight together.
 fn window(lengths: impl Iterator<Item = u64>) -> usize {
     let mut bytes = 0;
     lengths
@@ -75,10 +76,11 @@ fn window(lengths: impl Iterator<Item = u64>) -> usize {
 }
 
 impl Plan {
-    /// Adds a record, which must follow the previous one or be the same.
-    pub(super) fn add(&mut self, number: usize, segment: &Segment, place: usize) {
-        let summary = segment.summary(place);
-        let start = segment.slots[place].offset();
+    /// Adds a record to the plan, extending the last read if the record is close to it. Records must be added
+    /// in revision order.
+    pub(super) fn add(&mut self, number: usize, segment: &Segment, slot_index: usize) {
+        let summary = segment.summary(slot_index);
+        let start = segment.slots[slot_index].offset();
         let end = start + HEADER as u64 + u64::from(summary.length);
         self.records.push((number, start, summary));
         match self.extents.last_mut() {
@@ -98,9 +100,11 @@ impl Plan {
         }
     }
 
-    /// Passes the number, summary and pair of each record to `each`. Omits damaged ones that are dead.
+    /// Performs the reads, and passes each record's index, summary and content to `each`. Skips damaged
+    /// records that are already compacted.
     ///
-    /// Errors: [`Error::Corrupt`] if live ones are damaged, which are then wanted. `each` has got the others.
+    /// Fails with [`Error::Corrupt`] if live records are damaged. They are then marked for repair, and `each`
+    /// has received all the others.
     pub(super) fn read(
         self,
         segments: &Segments,
@@ -151,7 +155,7 @@ impl Plan {
     }
 }
 
-/// Reads and checks one record, past the page cache.
+/// Reads one record from the disk, bypassing the page cache, and verifies it.
 pub(super) fn reread(file: &SegmentFile, offset: u64, summary: Summary) -> Result<Bytes> {
     let length = HEADER + summary.length as usize;
     file.evict(offset, length as u64)?;
@@ -160,7 +164,8 @@ pub(super) fn reread(file: &SegmentFile, offset: u64, summary: Summary) -> Resul
 }
 
 impl Segments {
-    /// Returns the pair of a record that has failed a read, or `None` if it is damaged and dead.
+    /// Handles a record that failed a read: rereads it, and falls back to a repaired copy. Returns `None` if
+    /// it is damaged but already compacted.
     #[cold]
     fn read_suspect(
         &self,
@@ -173,7 +178,7 @@ impl Segments {
             read => return read.map(Some),
         };
         let list = self.list.read();
-        let Some((number, place)) = find(&list.segments, &summary.key) else {
+        let Some((number, slot_index)) = find(&list.segments, &summary.key) else {
             if list.segments.iter().any(|it| it.file.id == file.id) {
                 self.damage.lock().note_garbage(file.id, &error);
             }
@@ -184,17 +189,17 @@ impl Segments {
             let patch = self.damage.lock().note(file.id, summary, &error);
             return patch.map(Some).ok_or(error);
         }
-        // A rewrite has moved it since the plan.
+        // A rewrite moved the record after the read was planned, so read the new copy.
         let file = segment.file.clone();
-        let offset = segment.slots[place].offset();
+        let offset = segment.slots[slot_index].offset();
         drop(list);
         self.read_suspect(&file, offset, summary)
     }
 
-    /// Passes the pairs that were put at the ascending `revisions` to `each`, with their positions there.
-    /// Omits dead and missing ones.
+    /// Passes the records put at the ascending `revisions` to `each`, with their indexes in `revisions`.
+    /// Skips dead and missing records.
     ///
-    /// Errors: those of [`Plan::read`].
+    /// Fails like [`Plan::read`].
     pub(crate) fn get_each(
         &self,
         revisions: &[Revision],
@@ -206,16 +211,18 @@ impl Segments {
         let segments = &list.segments;
         let mut next = (0, 0);
         for (position, revision) in revisions.iter().enumerate() {
-            // Records that are read together were often written together.
+            // Try the slot after the previous hit before searching: records read together were often written
+            // together.
             let is_next = segments.get(next.0).is_some_and(|segment| {
                 segment.slots.get(next.1).is_some_and(|slot| {
                     segment.revision(slot) == *revision && !slot.is_dead() && !slot.is_tombstone()
                 })
             });
-            let found = is_next.then_some(next);
-            if let Some((number, place)) = found.or_else(|| find(segments, &revision.key())) {
-                plan.add(position, &segments[number], place);
-                next = (number, place + 1);
+            if let Some((number, slot_index)) =
+                is_next.then_some(next).or_else(|| find(segments, &revision.key()))
+            {
+                plan.add(position, &segments[number], slot_index);
+                next = (number, slot_index + 1);
             }
         }
         drop(list);
@@ -225,7 +232,7 @@ impl Segments {
     /// Returns a page of the live records with `from <= revision <= to`. Only an empty one means that there
     /// are none.
     ///
-    /// Errors: those of [`get_each`](Segments::get_each).
+    /// Fails like [`get_each`](Segments::get_each).
     pub(crate) fn scan(
         &self,
         from: Revision,
@@ -234,9 +241,9 @@ impl Segments {
     ) -> Result<Vec<(Summary, Bytes)>> {
         let mut plan = Plan::default();
         let mut bytes = 0;
-        for (segment, place) in live(&self.list.read().segments, from, to) {
-            plan.add(0, segment, place);
-            bytes += segment.summary(place).length as usize;
+        for (segment, slot_index) in live(&self.list.read().segments, from, to) {
+            plan.add(0, segment, slot_index);
+            bytes += segment.summary(slot_index).length as usize;
             if !page.has_room(plan.records.len(), bytes) {
                 break;
             }
@@ -247,7 +254,8 @@ impl Segments {
             records.push((summary, Bytes::copy_from_slice(pair)))
         })?;
         if records.is_empty() && planned > 0 {
-            // All were damaged, and have been compacted since the plan.
+            // Every planned record was damaged and has since been compacted. An empty page would signal the
+            // end, so retry.
             return self.scan(from, to, page);
         }
         Ok(records)
@@ -256,8 +264,10 @@ impl Segments {
     /// Returns the summaries of the first `limit` live records with `from <= revision <= to`. Reads no file.
     pub(crate) fn summaries(&self, from: Revision, to: Revision, limit: usize) -> Vec<Summary> {
         let list = self.list.read();
-        let records = live(&list.segments, from, to).take(limit);
-        records.map(|(it, place)| it.summary(place)).collect()
+        live(&list.segments, from, to)
+            .take(limit)
+            .map(|(it, slot_index)| it.summary(slot_index))
+            .collect()
     }
 
     /// Returns the checksum of the first live records with `from <= revision < end`, and the revision at
@@ -266,24 +276,24 @@ impl Segments {
         let list = self.list.read();
         let number = list.segments.partition_point(|it| it.last() < from);
         let segment = list.segments.get(number)?;
-        let mut place = segment.seek(from);
-        let end_place = segment.seek(end);
-        if place >= end_place {
+        let mut slot_index = segment.seek(from);
+        let end_index = segment.seek(end);
+        if slot_index >= end_index {
             return None;
         }
         let mut checksum = Checksum::default();
         for _ in 0..BLOCKS_AT_ONCE {
-            if place < end_place {
-                let (block, next) = segment.checksum(place, end_place);
+            if slot_index < end_index {
+                let (block, next) = segment.checksum(slot_index, end_index);
                 checksum = checksum.and(block);
-                place = next;
+                slot_index = next;
             }
         }
-        let last = segment.revision(&segment.slots[place - 1]);
+        let last = segment.revision(&segment.slots[slot_index - 1]);
         Some((checksum, last.next()?))
     }
 
-    /// Returns the sum of the crcs of the live records with `from <= revision <= to`. Reads no file.
+    /// Returns the sum of the CRCs of the live records with `from <= revision <= to`. Reads no file.
     pub(crate) fn sum(&self, from: Revision, to: Revision) -> u64 {
         let list = self.list.read();
         let segments = list.segments.iter().skip(seek(&list.segments, from).0);
@@ -296,26 +306,29 @@ fn sum_checksums(segment: &Segment, from: Revision, to: Revision) -> u64 {
         segment.live.sum
     } else {
         live(std::slice::from_ref(segment), from, to)
-            .map(|(_, place)| u64::from(segment.summary(place).crc))
+            .map(|(_, slot_index)| u64::from(segment.summary(slot_index).crc))
             .sum()
     }
 }
 
-/// Returns the segment and the slot's number of each live record with `from <= revision <= to`.
+/// Iterates over the live records with `from <= revision <= to`, as their segment and slot index.
 fn live(
     segments: &[Segment],
     from: Revision,
     to: Revision,
 ) -> impl Iterator<Item = (&Segment, usize)> {
     let (first, mut start) = seek(segments, from);
-    let segments = segments.iter().skip(first);
-    let slots = segments.flat_map(move |segment| {
-        let end = if segment.live.count > 0 { segment.slots.len() } else { 0 };
-        (std::mem::take(&mut start)..end).map(move |place| (segment, place))
-    });
-    slots
-        .take_while(move |(segment, place)| segment.revision(&segment.slots[*place]) <= to)
-        .filter(|(segment, place)| !segment.slots[*place].is_dead())
+    segments
+        .iter()
+        .skip(first)
+        .flat_map(move |segment| {
+            let end = if segment.live.count > 0 { segment.slots.len() } else { 0 };
+            (std::mem::take(&mut start)..end).map(move |slot_index| (segment, slot_index))
+        })
+        .take_while(move |(segment, slot_index)| {
+            segment.revision(&segment.slots[*slot_index]) <= to
+        })
+        .filter(|(segment, slot_index)| !segment.slots[*slot_index].is_dead())
 }
 
 #[cfg(test)]

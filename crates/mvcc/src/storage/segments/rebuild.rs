@@ -1,7 +1,8 @@
-//! Builds a new store from the intact records of one whose structure is damaged. This is the last way out.
+//! Builds a new store from the intact records of a store whose structure is damaged. This is a last resort.
 //!
-//! Without the manifest, compacted records pass for live ones. That is harmless while a later record of the
-//! key exists, so all tombstones are kept. But a rewrite may have removed a tombstone before its put.
+//! Without the manifest, compacted records look live. That is harmless as long as a later record of the same
+//! key exists, so all tombstones are kept. But a rewrite may have removed a tombstone before the put that it
+//! deleted, and that key then reappears.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -22,11 +23,13 @@ use crate::revision::Revision;
 use crate::storage::directory::Directory;
 use crate::transfer::build::Builder;
 
-const OUTDATED: &str = "keys may have an earlier value, or be back after their deletion";
+const OUTDATED: &str = "keys may have an earlier value, or reappear after being deleted";
 
-/// Writes the remains of the store in `dir` to a new store in `target`. Returns what it has left out.
+/// Copies whatever is intact in the store in `dir` to a new store in `target`. Returns a description of each
+/// part that was lost.
 ///
-/// Errors: [`Error::Corrupt`] if no record is intact; [`Error::Locked`]; faults of this machine.
+/// Fails with [`Error::Corrupt`] if no record is intact, with [`Error::Locked`] if the store is in use, or on
+/// an I/O error.
 pub fn rebuild(dir: &Path, target: &Path) -> Result<Vec<String>> {
     let directory = Directory::open_remains(dir)?;
     let files = directory.generation_dir();
@@ -61,7 +64,7 @@ pub fn rebuild(dir: &Path, target: &Path) -> Result<Vec<String>> {
     })?;
     if durable.is_none() {
         copier.left_out.push("the damaged part of the engine's files, and the history: leases, users, roles and quotas may be \
-             missing, authentication may be off, deleted keys may be back, and the last transaction may be \
+             missing, authentication may be off, deleted keys may reappear, and the last transaction may be \
              incomplete".to_owned());
         let compacted = newest.main.max(jobs::stored_revision(&tables, SCHEDULED)?.unwrap_or(0));
         for name in [SCHEDULED, FINISHED] {
@@ -72,12 +75,12 @@ pub fn rebuild(dir: &Path, target: &Path) -> Result<Vec<String>> {
     Ok(copier.left_out)
 }
 
-/// Returns the intact content of the engine. It has a position only if it is whole.
+/// Returns whatever is intact in the engine. The result includes a position only if the engine is undamaged.
 fn read_engine(files: &Path) -> Result<Stored> {
     let read = Image::read(files).and_then(|image| {
         let options = Options { engine: image.engine(), ..Options::default() };
         match engine_check::read_engine(&*image.open(&options)?) {
-            // An engine refuses all calls after it has met damage.
+            // Open it again, because an engine refuses all calls once it has reported damage.
             Err(Error::Corrupt { .. }) => Ok(engine_check::read_remains(&*image.open(&options)?)),
             whole => whole,
         }
@@ -88,25 +91,27 @@ fn read_engine(files: &Path) -> Result<Stored> {
     }
 }
 
-/// Copies files in the order of their first records.
+/// Copies the intact records of segment files into a new store. The files must be given in revision order.
 struct Copier {
     builder: Builder,
-    /// The last copied record. The files of an interrupted rewrite overlap.
+    /// The revision of the last copied record. Older ones are skipped, because an interrupted rewrite leaves
+    /// overlapping files.
     newest: Option<Revision>,
     left_out: Vec<String>,
 }
 
 impl Copier {
-    /// Copies the intact records of a file. `entry` is that of the manifest.
+    /// Copies the intact records of one file. `entry` is the file's manifest entry, if that survived.
     fn copy(&mut self, file: &SegmentFile, first: Revision, entry: Option<&Bytes>) -> Result<()> {
         let (end, mut dead) = entry.and_then(|it| extent_of(it)).unwrap_or((file.length()?, &[]));
         let bytes = Bytes::from(file.read_remains(end)?);
-        for (place, piece) in split(&bytes, first).into_iter().enumerate() {
+        for (position, piece) in split(&bytes, first).into_iter().enumerate() {
             let (summary, pair) = match piece {
                 Piece::Record(summary, pair) => (summary, pair),
-                // The footer begins with the slot of the first record, which ends with its crc.
+                // This gap is the footer, not damage: a footer begins with the first record's slot, which
+                // ends with its CRC.
                 Piece::Gap(gap)
-                    if place > 0
+                    if position > 0
                         && bytes[..4] != [0; 4]
                         && bytes[gap.clone()].get(12..16) == bytes.get(..4) =>
                 {
@@ -115,13 +120,13 @@ impl Copier {
                 Piece::Gap(gap) => {
                     self.left_out
                         .push(format!("the bytes {gap:?} of {}: {OUTDATED}", file.path.display()));
-                    // The places of the later records are unknown.
+                    // After a gap, record numbers are unknown, so the manifest's dead bits no longer apply.
                     dead = &[];
                     continue;
                 }
             };
             let revision = summary.key.revision();
-            let is_garbage = has_bit(dead, place) && !summary.key.is_tombstone();
+            let is_garbage = has_bit(dead, position) && !summary.key.is_tombstone();
             if !is_intact(&(summary, pair.clone())) {
                 let key = summary.key.decode_pair(pair).unwrap_or_default().key;
                 self.left_out.push(format!("{}: {OUTDATED}", name(&key, summary)));

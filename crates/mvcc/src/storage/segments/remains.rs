@@ -1,4 +1,4 @@
-//! Finds the intact records in a damaged file, without its slots.
+//! Finds the intact records in a damaged segment file without using its footer.
 //!
 //! The bytes between two intact records are a *gap*. The manifest tells how many records all gaps held, and
 //! which of them were dead. The digest of the live records then confirms the result.
@@ -21,23 +21,24 @@ use crate::options::Access;
 use crate::revision::{RevKey, Revision};
 use crate::storage::directory::{SEGMENTS, io_at};
 
-/// A revision that no store reaches. It saves a search most checksums.
+/// No real store reaches this revision. Rejecting higher ones saves most checksum computations in a search.
 const REVISION_MAX: i64 = 1 << 48;
 
-/// A part of a file.
+/// A stretch of a damaged segment file: a record, or bytes in which no record was recognised.
 pub(super) enum Piece {
-    /// A record whose header is plausible, with its pair.
+    /// A record with a plausible header, and its content, which may still be damaged.
     Record(Summary, Bytes),
     Gap(Range<usize>),
 }
 
-/// Returns the record at `offset` if it fits into the file, and its revision may be the next from `least` on.
+/// Returns the record at `offset` if its header is plausible: the record fits into the file, and its revision
+/// is at least `least` and close enough to be in the same segment.
 fn record_at(file: &Bytes, offset: usize, least: Revision) -> Option<(Summary, Bytes)> {
     record_with(file.get(offset..offset + HEADER)?, file, offset, least)
 }
 
-/// Returns the record at `offset` if it is intact but for one bit of its header. No peer could be asked for
-/// it, because a request names a record by its header.
+/// Returns the record at `offset` if flipping one header bit makes it intact. A peer could not supply such a
+/// record, because a repair request identifies the record by its header.
 fn corrected_at(file: &Bytes, offset: usize, least: Revision) -> Option<(Summary, Bytes)> {
     let stored: [u8; HEADER] = *file.get(offset..)?.first_chunk()?;
     (0..8 * HEADER).find_map(|bit| {
@@ -71,7 +72,8 @@ fn after(summary: Summary) -> Revision {
     summary.key.revision().next().unwrap_or(Revision::LAST)
 }
 
-/// Follows the headers from `offset` to an intact record, or to the end. Returns `None` if they lead nowhere.
+/// Follows record headers from `offset` until it reaches an intact record or the end of the file, and returns
+/// the records on the way. Returns `None` if it hits an implausible header first.
 fn follow(file: &Bytes, mut offset: usize, mut least: Revision) -> Option<Vec<(Summary, Bytes)>> {
     let mut records = Vec::new();
     while offset < file.len() && !records.last().is_some_and(is_intact) {
@@ -86,7 +88,7 @@ fn follow(file: &Bytes, mut offset: usize, mut least: Revision) -> Option<Vec<(S
     Some(records)
 }
 
-/// Splits a file whose first record has the revision `least`.
+/// Splits a damaged segment file into records and gaps. `least` is the revision of its first record.
 pub(super) fn split(file: &Bytes, mut least: Revision) -> Vec<Piece> {
     let mut pieces = Vec::new();
     let mut offset = 0;
@@ -109,10 +111,10 @@ pub(super) fn split(file: &Bytes, mut least: Revision) -> Vec<Piece> {
 }
 
 impl Segment {
-    /// Makes the slots of the `count` records up to the offset `end`, and returns their keys. `dead` has the
-    /// bits of the manifest.
+    /// Rebuilds the slots of a damaged segment by scanning its `count` records up to the offset `end`, and
+    /// returns their keys. `dead` is the manifest's bitmap of dead records.
     ///
-    /// Errors: [`Corrupt`](crate::Error::Corrupt) if the records cannot be told apart.
+    /// Fails with [`Corrupt`](crate::Error::Corrupt) if the record boundaries cannot be recovered.
     pub(super) fn scan_remains(
         &mut self,
         count: usize,
@@ -125,7 +127,8 @@ impl Segment {
         let pieces = split(&file, self.first);
         let mut gaps = pieces.iter().filter(|it| matches!(it, Piece::Gap(_))).count();
         let mut surplus = count.saturating_sub(pieces.len());
-        // The bits may hit other records, and no digest confirms a salvage.
+        // With several gaps, the dead bits may be assigned to the wrong records, and a salvage has no digest
+        // to catch that.
         let is_ambiguous = access == Access::Salvage && gaps > 1 && surplus > 0 && !dead.is_empty();
         let mut keys = KeyList::default();
         let mut pieces = pieces.into_iter().peekable();
@@ -167,7 +170,7 @@ impl Segment {
         Ok(keys)
     }
 
-    /// Estimates the number of records that are missing before `next`. Most revisions have one.
+    /// Estimates how many records are missing before `next`, assuming one record per revision.
     fn skipped_before(&self, next: Revision) -> usize {
         let least = self.unknown_key().revision();
         let skipped = if next.main == least.main {
@@ -181,7 +184,7 @@ impl Segment {
     /// Returns the lowest revision that the next record can have.
     fn unknown_key(&self) -> RevKey {
         let last = self.slots.len().checked_sub(1);
-        last.map_or(self.first, |place| after(self.summary(place))).key()
+        last.map_or(self.first, |slot_index| after(self.summary(slot_index))).key()
     }
 
     fn push_remains(
@@ -233,10 +236,8 @@ pub(super) fn first_revision(file: &SegmentFile) -> Result<Option<Revision>> {
     Ok(record.map(|(summary, _)| summary.key.revision()))
 }
 
-/// Returns those of the `wanted` records that are intact in the files of the store in `dir`, which may be
-/// damaged in any way.
-///
-/// Errors: the files cannot be listed or opened.
+/// Searches the files of the store in `dir`, which may be damaged in any way, and returns the `wanted`
+/// records that are intact there.
 pub fn search_records(dir: &Path, wanted: &[Summary]) -> Result<BTreeMap<Summary, Bytes>> {
     let wanted = BTreeSet::from_iter(wanted);
     let mut records = BTreeMap::new();
@@ -244,7 +245,7 @@ pub fn search_records(dir: &Path, wanted: &[Summary]) -> Result<BTreeMap<Summary
     for generation in generations.flatten().filter(|it| it.path().join(SEGMENTS).is_dir()) {
         let folder = Folder::open(&generation.path(), Access::Read)?;
         let mut firsts = BTreeMap::new();
-        // Of two files with one beginning, the later one may be an unfinished copy.
+        // If two files begin at the same revision, prefer the older: the newer may be an unfinished rewrite.
         for id in folder.ids()?.into_iter().rev() {
             if let Some(first) = first_revision(&*folder.open_file(id)?)? {
                 firsts.insert(first, id);

@@ -9,7 +9,7 @@
 //!          crc of the slots(4)  a bit for each dead record…
 //! ```
 //!
-//! Integers are big-endian. A record's crc covers its revision, so a record in a wrong place is detected.
+//! Integers are big-endian. A record's CRC covers its revision, so a misplaced record is detected.
 
 use std::sync::{Arc, OnceLock};
 
@@ -25,25 +25,26 @@ use crate::integrity::local_digest::{Digest, Summary};
 use crate::options::Access;
 use crate::revision::{RevKey, Revision};
 
-/// Length of a record without its pair.
+/// Size in bytes of the header that precedes each record in the file.
 pub(super) const HEADER: usize = 21;
 const SLOT: usize = 16;
-/// Length of an entry without the bits.
+/// Size in bytes of a manifest entry, without its bitmap of dead records.
 const ENTRY: usize = 40;
-/// Number of bytes of the open segment that a start reads at once.
+/// The open segment is read in blocks of this many bytes when the store is opened.
 const SCAN_BYTES: u64 = 1 << 20;
 
-/// Number of slots that share a cached checksum.
+/// `HashKV` caches one checksum for each block of this many records.
 const BLOCK_SLOTS: usize = if cfg!(test) { 4 } else { 256 };
 
 /// Flags in [`Slot::offset`].
 const TOMBSTONE: u32 = 1 << 31;
 const DEAD: u32 = 1 << 30;
 
-/// The revision, place and checksum of a record. It ends where the next one begins.
+/// The in-memory index entry of a record: its revision, file offset and checksum. The record's length follows
+/// from the next slot's offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Slot {
-    /// The main revision minus that of the segment's first record.
+    /// The record's main revision, relative to that of the segment's first record.
     main: u32,
     sub: u32,
     offset: u32,
@@ -64,37 +65,38 @@ impl Slot {
     }
 }
 
-/// The length of a footer and the checksum of its slots. An open segment has the default.
+/// The length of a footer and the checksum of its slots. Both are 0 while the segment is open.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Footer {
     bytes: u64,
     slots_crc: u32,
 }
 
-/// A segment in memory.
+/// The in-memory state of one segment file.
 #[derive(Clone)]
 pub(super) struct Segment {
     pub(super) file: Arc<SegmentFile>,
-    /// The revision of the first record, dead or alive.
+    /// The revision of the first record, even if that record is compacted.
     pub(super) first: Revision,
     pub(super) slots: Vec<Slot>,
     /// The offset after the last record.
     pub(super) end: u64,
-    /// The digest of the records that are not dead.
+    /// The number, total size and checksum sum of the records that are not compacted.
     pub(super) live: Digest,
-    /// The cached checksum of the live records in each full block of slots.
+    /// The checksum of the live records in each full block of slots, cached so that `HashKV` need not
+    /// recompute it.
     checksums: Vec<OnceLock<Checksum>>,
     dead_bytes: u64,
-    /// The bytes of the live records that are tombstones.
+    /// Total size of the live tombstone records, in bytes.
     tombstone_bytes: u64,
     footer: Footer,
-    /// The frames of keys that were made from the records, in place of a damaged footer.
+    /// The segment's keys, rebuilt from its records because the footer is damaged.
     pub(super) salvaged_keys: Option<Vec<Bytes>>,
-    /// True if the manifest lacks a change.
+    /// True if the segment has changed since its manifest entry was last written.
     is_changed: bool,
 }
 
-/// The numbers by which segments are chosen for a rewrite.
+/// The statistics from which the rewrite thread chooses the segments to rewrite.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SegmentSize {
     pub(crate) id: u64,
@@ -108,7 +110,7 @@ pub(crate) struct SegmentSize {
     pub(crate) is_open: bool,
 }
 
-/// Returns the bytes before a record's pair.
+/// Encodes the header that precedes a record in the file.
 pub(super) fn header(summary: Summary) -> [u8; HEADER] {
     let mut header = [0; HEADER];
     let revision = summary.key.revision();
@@ -121,15 +123,15 @@ pub(super) fn header(summary: Summary) -> [u8; HEADER] {
     header
 }
 
-/// Returns the bytes of the records that an entry names, and its bits.
+/// Decodes a manifest entry into the total size of the segment's records and the bitmap of dead records.
 pub(super) fn extent_of(entry: &[u8]) -> Option<(u64, &[u8])> {
     let (fields, dead) = entry.split_at_checked(ENTRY)?;
     Some(((&fields[20..]).get_u64(), dead))
 }
 
-/// Returns true if the bits of an entry mark the record `place` as dead.
-pub(super) fn has_bit(dead: &[u8], place: usize) -> bool {
-    dead.get(place / 8).is_some_and(|bits| bits >> (place % 8) & 1 == 1)
+/// Returns true if a manifest entry's bitmap marks the record at `position` as dead.
+pub(super) fn has_bit(dead: &[u8], slot_index: usize) -> bool {
+    dead.get(slot_index / 8).is_some_and(|bits| bits >> (slot_index % 8) & 1 == 1)
 }
 
 /// Returns the length of a record if it is a tombstone, or else 0.
@@ -145,9 +147,9 @@ pub(super) fn decode_header(mut fields: &[u8]) -> Summary {
     Summary { key, crc, length }
 }
 
-/// Returns the pair in the bytes of a record, which must be the one that `summary` describes.
+/// Verifies the bytes of a record against `summary`, and returns its content without the header.
 ///
-/// Errors: [`Error::Corrupt`] with the revision and the file.
+/// Fails with [`Error::Corrupt`], naming the revision and the file, on a mismatch.
 pub(super) fn check_record<'a>(
     file: &SegmentFile,
     summary: Summary,
@@ -159,7 +161,7 @@ pub(super) fn check_record<'a>(
     let crc = schema::record_crc(&key, pair);
     let problem = match head == header(summary) {
         true if crc == written => return Ok(pair),
-        true => format!("the crc is {crc:08x}, but {written:08x} was written"),
+        true => format!("checksum mismatch: computed {crc:08x}, expected {written:08x}"),
         false => "its header is damaged".to_owned(),
     };
     let place = format!("the record of revision {key:?} in {}", file.path.display());
@@ -184,7 +186,8 @@ impl Segment {
         }
     }
 
-    /// Returns a segment without slots that collects the next records of this one.
+    /// Returns an empty segment that collects the next records of this one, so that they can be written
+    /// without holding the readers' lock.
     pub(super) fn continuation(&self) -> Segment {
         Segment { end: self.end, ..Segment::new(self.file.clone(), self.first) }
     }
@@ -204,14 +207,15 @@ impl Segment {
         (self.end, self.is_changed) = (added.end, true);
     }
 
-    /// Returns true if a slot can hold the main part of `revision`.
+    /// Returns true if `revision` is close enough to the segment's first revision to fit into a slot's 32
+    /// bits.
     pub(super) fn reaches(&self, revision: Revision) -> bool {
         u32::try_from(revision.main.wrapping_sub(self.first.main)).is_ok()
     }
 
     /// Adds the slot of a record.
     ///
-    /// Errors: [`Error::Corrupt`] if its numbers are out of range.
+    /// Fails with [`Error::Corrupt`] if its revision or offset does not fit into a slot.
     pub(super) fn push(&mut self, summary: Summary) -> Result<()> {
         let key = summary.key;
         let revision = summary.key.revision();
@@ -244,8 +248,8 @@ impl Segment {
         let end = end.min((block + 1) * BLOCK_SLOTS);
         let compute = || {
             (start..end)
-                .filter(|place| !self.slots[*place].is_dead())
-                .map(|place| self.summary(place))
+                .filter(|slot_index| !self.slots[*slot_index].is_dead())
+                .map(|slot_index| self.summary(slot_index))
                 .fold(Checksum::default(), Checksum::and_record)
         };
         match self.checksums.get(block) {
@@ -259,12 +263,12 @@ impl Segment {
         self.tombstone_bytes += tombstone_bytes(summary);
     }
 
-    /// Marks a live record as dead.
-    pub(super) fn kill(&mut self, place: usize) {
-        debug_assert!(!self.slots[place].is_dead(), "a record dies once");
-        let summary = self.summary(place);
-        self.slots[place].offset |= DEAD;
-        if let Some(checksum) = self.checksums.get_mut(place / BLOCK_SLOTS) {
+    /// Marks a live record as dead, after a compaction. Its bytes stay in the file until a rewrite.
+    pub(super) fn kill(&mut self, slot_index: usize) {
+        debug_assert!(!self.slots[slot_index].is_dead(), "a record dies once");
+        let summary = self.summary(slot_index);
+        self.slots[slot_index].offset |= DEAD;
+        if let Some(checksum) = self.checksums.get_mut(slot_index / BLOCK_SLOTS) {
             checksum.take();
         }
         self.live -= summary.digest();
@@ -277,7 +281,7 @@ impl Segment {
         Revision::new(self.first.main + i64::from(slot.main), slot.sub.into())
     }
 
-    /// The revision of the last record, dead or alive.
+    /// The revision of the last record, even if that record is compacted.
     pub(super) fn last(&self) -> Revision {
         self.slots.last().map_or(self.first, |it| self.revision(it))
     }
@@ -287,9 +291,9 @@ impl Segment {
         self.slots.partition_point(|it| self.revision(it) < revision)
     }
 
-    pub(super) fn summary(&self, place: usize) -> Summary {
-        let slot = &self.slots[place];
-        let end = self.slots.get(place + 1).map_or(self.end, Slot::offset);
+    pub(super) fn summary(&self, slot_index: usize) -> Summary {
+        let slot = &self.slots[slot_index];
+        let end = self.slots.get(slot_index + 1).map_or(self.end, Slot::offset);
         Summary {
             key: RevKey::new(self.revision(slot), slot.is_tombstone()),
             crc: slot.crc,
@@ -305,13 +309,13 @@ impl Segment {
         self.end + self.footer.bytes
     }
 
-    /// Returns the bytes of the live records, and their share of the footer.
+    /// Returns the size of the live records, plus a proportional part of the footer.
     pub(super) fn live_file_bytes(&self) -> u64 {
         let footer = self.footer.bytes * self.live.count / self.slots.len().max(1) as u64;
         self.end - self.dead_bytes + footer
     }
 
-    /// Returns the bytes of the live tombstones, and their share of the footer.
+    /// Returns the size of the live tombstones, plus a proportional part of the footer.
     pub(super) fn tombstone_file_bytes(&self) -> u64 {
         self.tombstone_bytes * self.file_bytes() / self.end.max(1)
     }
@@ -328,7 +332,7 @@ impl Segment {
         }
     }
 
-    /// Writes the slots and `keys` after the records.
+    /// Writes the footer, which lists each record's location and key, after the last record.
     pub(super) fn write_footer(&self, keys: &KeyList) -> Result<Footer> {
         let mut footer = Vec::new();
         for slot in &self.slots {
@@ -343,8 +347,7 @@ impl Segment {
             footer.put_slice(&sealed);
         }
         self.file.write(self.end, &footer)?;
-        let bytes = footer.len() as u64;
-        Ok(Footer { bytes, slots_crc })
+        Ok(Footer { bytes: footer.len() as u64, slots_crc })
     }
 
     pub(super) fn set_sealed(&mut self, footer: Footer) {
@@ -387,7 +390,8 @@ impl Segment {
         schema::unseal(&name, &sealed.into()).map_err(|_| damaged())
     }
 
-    /// Returns the ID and the entry for the manifest, if it has changed since the last call.
+    /// Returns the segment's ID and encoded manifest entry, or `None` if it has not changed since the last
+    /// call.
     pub(super) fn take_changed_entry(&mut self) -> Option<(u64, Bytes)> {
         if !std::mem::take(&mut self.is_changed) {
             return None;
@@ -413,10 +417,10 @@ impl Segment {
         Some((self.file.id, entry.into()))
     }
 
-    /// Reads the slots of the segment with this entry in the manifest. If it has no intact footer, it reads
-    /// the records, and notes the damaged ones in `damage`. The open segment adds its keys to `keys`.
+    /// Loads the segment that the manifest `entry` describes. If it has no intact footer, scans its records
+    /// instead and adds the damaged ones to `damage`. An open segment also adds its keys to `keys`.
     ///
-    /// Errors: [`Error::Corrupt`] with the file.
+    /// Fails with [`Error::Corrupt`] if the entry is malformed or the record boundaries cannot be recovered.
     pub(super) fn load(
         file: Arc<SegmentFile>,
         entry: &[u8],
@@ -450,9 +454,9 @@ impl Segment {
             }
             read => read?,
         }
-        for place in 0..segment.slots.len().min(dead.len() * 8) {
-            if has_bit(dead, place) {
-                segment.kill(place);
+        for slot_index in 0..segment.slots.len().min(dead.len() * 8) {
+            if has_bit(dead, slot_index) {
+                segment.kill(slot_index);
             }
         }
         segment.add_blocks();
@@ -466,8 +470,8 @@ impl Segment {
             self.file.evict(end, self.footer.bytes)?;
             self.read_slots(count)
         })?;
-        for place in 0..count {
-            self.count_live(self.summary(place));
+        for slot_index in 0..count {
+            self.count_live(self.summary(slot_index));
         }
         self.key_frames().try_for_each(|frame| frame.map(drop))
     }
@@ -495,7 +499,8 @@ impl Segment {
         Ok(slots.collect())
     }
 
-    /// Reads the records up to the offset `end`.
+    /// Rebuilds the slots and keys of an open segment by reading and verifying its records up to the offset
+    /// `end`.
     fn scan_records(&mut self, end: u64, keys: &mut KeyList) -> Result<()> {
         let file = self.file.clone();
         let mut unread = Bytes::new();

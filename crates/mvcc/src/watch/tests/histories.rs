@@ -108,7 +108,8 @@ fn take(
         Delivery::Events { id, events, .. } => {
             let follower = followers.get_mut(&id).expect("a known watcher");
             for event in events.iter() {
-                let encoded = store.event_with_prev(event);
+                let encoded =
+                    store.event_with_short_prev(event, usize::MAX).expect("the previous value");
                 let event = mvccpb::Event::decode(encoded).expect("an event");
                 let kv: KeyValue = event.kv.expect("a pair");
                 let deleted = event.r#type == EventType::Delete as i32;
