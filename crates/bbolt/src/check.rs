@@ -33,8 +33,7 @@ impl PageSet {
     }
 
     fn has(&self, page: u64) -> bool {
-        let word = self.0.get((page / 64) as usize);
-        word.is_some_and(|word| word & (1 << (page % 64)) != 0)
+        self.0.get((page / 64) as usize).is_some_and(|word| word & (1 << (page % 64)) != 0)
     }
 }
 
@@ -95,7 +94,7 @@ impl Check<'_> {
         self.reach(&page);
         for free in page.free()? {
             if self.free.add(free) {
-                self.problem(free, "free twice, or not a page of the file");
+                self.problem(free, "listed as free twice, or beyond the end of the file");
             }
         }
         Ok(())
@@ -113,7 +112,7 @@ impl Check<'_> {
         for id in page.id..=page.id + u64::from(page.header.overflow) {
             again |= self.reached.add(id);
             if self.free.has(id) {
-                self.problem(id, "used, and in the list of free pages");
+                self.problem(id, "in use, but also listed as free");
             }
         }
         if again {
@@ -124,9 +123,7 @@ impl Check<'_> {
 
     /// Reports whether the root of a bucket was used before. Such a page is not read again.
     fn is_used(&mut self, bucket: &LeafEntry) -> bool {
-        let root = u64_at(&bucket.value, 0)
-            .filter(|root| self.reached.has(*root))
-            .filter(|root| *root != 0);
+        let root = u64_at(&bucket.value, 0).filter(|root| self.reached.has(*root) && *root != 0);
         if let Some(root) = root {
             self.problem(root, "used twice");
         }
@@ -140,7 +137,7 @@ impl Check<'_> {
             return;
         }
         if depth >= DEPTH_MAX || !(page.is_leaf() || page.is_branch()) {
-            self.problem(page.id, "not a page of a tree");
+            self.problem(page.id, "not a branch or leaf page, or nested too deeply");
             return;
         }
         if let Err(error) = self.entries(&page, from, to, depth) {

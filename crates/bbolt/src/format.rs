@@ -87,7 +87,7 @@ impl Meta {
 
     /// Reads the meta data in `page`, which begins with the page's header.
     ///
-    /// Errors: [`Error::Invalid`] with the invalid part.
+    /// Fails with [`Error::Invalid`] if it is not a valid meta page.
     pub(crate) fn decode(page: &[u8]) -> Result<Meta> {
         let bytes =
             page.get(PAGE_HEADER..PAGE_HEADER + META_BYTES).ok_or(Error::format("too short"))?;
@@ -95,7 +95,7 @@ impl Meta {
             return Err(Error::format("the magic number is missing"));
         }
         if u32_at(bytes, 4) != Some(VERSION) {
-            return Err(Error::format("unknown version of the format"));
+            return Err(Error::format("unknown format version"));
         }
         if u64_at(bytes, 56) != Some(fnv1a(&bytes[..56])) {
             return Err(Error::format("the checksum of its meta page does not match"));

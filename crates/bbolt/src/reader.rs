@@ -42,14 +42,14 @@ pub(crate) struct LeafEntry {
 impl Reader {
     /// Reads the meta pages of `file`. Data after the database is ignored.
     ///
-    /// Errors: [`Error::Invalid`] if neither meta page is valid, or if the file
+    /// Fails with [`Error::Invalid`] if neither meta page is valid, or if the file
     /// is too short for its pages.
     pub fn open(file: File) -> Result<Reader> {
         let length = file.metadata()?.len();
         let meta = find_meta(&file)?;
         if meta.pages.saturating_mul(meta.page_bytes.into()) > length {
             let problem = format!(
-                "the file is incomplete: it has {length} bytes instead of {} pages of {}",
+                "the file is incomplete: it has {length} bytes, but needs {} pages of {} bytes",
                 meta.pages, meta.page_bytes
             );
             return Err(Error::corrupt(0, problem));
@@ -150,13 +150,14 @@ impl Page {
         let pages = reader.meta.pages;
         let page_bytes = u64::from(reader.meta.page_bytes);
         if id < 2 || id >= pages {
-            return Err(Error::corrupt(id, format!("outside of the {pages} pages")));
+            return Err(Error::corrupt(id, format!("not a data page of this {pages}-page file")));
         }
         let mut bytes = vec![0; page_bytes as usize];
         reader.file.read_exact_at(&mut bytes, id * page_bytes)?;
         let overflow = u64::from(u32_at(&bytes, 12).unwrap_or_default());
         if id + overflow >= pages {
-            let problem = format!("its {overflow} overflow pages reach beyond the end");
+            let problem =
+                format!("its {overflow} overflow pages extend beyond the end of the file");
             return Err(Error::corrupt(id, problem));
         }
         if overflow > 0 {
@@ -239,7 +240,7 @@ impl Page {
     }
 }
 
-/// Iterates over the pairs of a bucket in order. Holds one page per level of the tree.
+/// Iterates over the key-value pairs of a bucket in order. Holds one page per level of the tree.
 #[derive(Debug)]
 pub struct Cursor<'a> {
     reader: &'a Reader,
@@ -250,9 +251,9 @@ pub struct Cursor<'a> {
 }
 
 impl Cursor<'_> {
-    /// Returns the next pair, or `None` after the last one.
+    /// Returns the next key-value pair, or `None` after the last one.
     ///
-    /// Errors: [`Error::Invalid`] with the page.
+    /// Fails with [`Error::Invalid`] if a page is damaged.
     pub fn next_pair(&mut self) -> Result<Option<(Bytes, Bytes)>> {
         Ok(self.next_entry()?.map(|entry| (entry.key, entry.value)))
     }
@@ -288,7 +289,7 @@ impl Cursor<'_> {
 
     fn descend(&mut self, page: Page) -> Result<()> {
         if !page.is_leaf() && !page.is_branch() {
-            let problem = format!("type {:#x} is not a page of a tree", page.header.flags);
+            let problem = format!("type {:#x} is not a branch or leaf page", page.header.flags);
             return Err(Error::corrupt(page.id, problem));
         }
         if self.path.len() >= DEPTH_MAX {

@@ -52,7 +52,7 @@ pub struct SnapshotStatus {
 impl SnapshotFile {
     /// Opens `path`.
     ///
-    /// Errors: [`Error::File`]; [`Error::Snapshot`] for a pipe or a device.
+    /// Fails if the file cannot be read, or is a pipe or a device.
     pub fn open(path: &Path) -> Result<SnapshotFile> {
         let at = |source| Error::file(path, source);
         // Before opening, which would wait for the other end of a pipe.
@@ -62,7 +62,7 @@ impl SnapshotFile {
         }
         if !metadata.is_file() {
             return Err(Error::Snapshot(format!(
-                "{}: not a regular file. A snapshot is read in any order: save it to a file first",
+                "{}: not a regular file. Reading a snapshot requires seeking: save it to a file first",
                 path.display()
             )));
         }
@@ -77,7 +77,7 @@ impl SnapshotFile {
 
     /// Reads the whole file and compares its hash with the one at its end.
     ///
-    /// Errors: [`Error::Snapshot`] if there is no hash or the file was changed; [`Error::File`].
+    /// Fails if the hash is missing or does not match, or on an I/O error.
     pub fn verify_hash(&self) -> Result<()> {
         if !self.has_hash() {
             let message = "snapshot missing hash but --skip-hash-check=false";
@@ -96,16 +96,15 @@ impl SnapshotFile {
 
     /// Returns the database in the file.
     ///
-    /// Errors: those of [`Reader::open`].
+    /// Fails like [`Reader::open`].
     pub fn database(&self) -> Result<Reader> {
-        let file = self.file.try_clone();
-        Reader::open(file.map_err(|source| Error::file(&self.path, source))?)
+        Reader::open(self.file.try_clone().map_err(|source| Error::file(&self.path, source))?)
     }
 
     /// Checks every page, then reads all keys, which takes a while for a large file. The hash at the
     /// end of the file is not compared.
     ///
-    /// Errors: [`Error::Snapshot`] with everything that the check found.
+    /// Fails with an [`Error::Snapshot`] that lists everything that the check found.
     pub fn status(&self) -> Result<SnapshotStatus> {
         let database = self.database()?;
         let problems = database.check();
@@ -129,7 +128,8 @@ impl SnapshotFile {
                 status.hash = crc32c::crc32c_append(status.hash, &value);
                 if bucket == "key" {
                     let revision = key.first_chunk().map(|main| i64::from_be_bytes(*main));
-                    status.revision = revision.ok_or_else(|| Error::record("its key is short"))?;
+                    status.revision =
+                        revision.ok_or_else(|| Error::record("its key is too short"))?;
                     let record = KeyValue::decode(value).map_err(Error::record)?;
                     if key.len() > REVISION_BYTES {
                         keys.remove(&record.key[..]);

@@ -154,7 +154,7 @@ pub(crate) enum Finished {
 impl Tree {
     /// Adds an entry to the leaves. `value` may be left empty if pages are only counted.
     ///
-    /// Errors: [`Error::Invalid`] for a wrong order or length.
+    /// Fails with [`Error::Invalid`] for a wrong order or length.
     pub(crate) fn push(
         &mut self,
         pages: &mut Pages,

@@ -1,7 +1,8 @@
 //! Writes a database from its first byte to its last.
 //!
-//! The meta pages come first and name the root page, which comes last. So the pairs pass twice: a [`Planner`]
-//! takes the lengths of their values and returns the [`Layout`], with which a [`Writer`] takes the values.
+//! The meta pages come first and name the root page, which comes last. So writing takes two passes: a
+//! [`Planner`] computes the [`Layout`] from the lengths of the values, and then a [`Writer`] takes the
+//! values.
 
 use std::mem;
 
@@ -62,22 +63,21 @@ impl Default for Planner {
 impl Planner {
     /// Ends the current bucket and begins the bucket `name`.
     ///
-    /// Errors: [`Error::Invalid`] if the names are not in order.
+    /// Fails with [`Error::Invalid`] if the names are not in order.
     pub fn bucket(&mut self, name: &[u8]) -> Result<()> {
         self.0.begin(name)
     }
 
-    /// Adds a pair to the current bucket.
+    /// Adds a key-value pair to the current bucket.
     ///
-    /// Errors: [`Error::Invalid`] if the key does not follow the previous one, a length is wrong, or there is
-    /// no bucket.
+    /// Fails if the key does not follow the previous one, a length is invalid, or no bucket was begun.
     pub fn put(&mut self, key: &[u8], value_bytes: usize) -> Result<()> {
         self.0.put(key, &[], value_bytes)
     }
 
     /// Returns the layout.
     ///
-    /// Errors: those of [`bucket`](Planner::bucket).
+    /// Fails like [`bucket`](Planner::bucket).
     pub fn finish(mut self) -> Result<Layout> {
         self.0.finish()
     }
@@ -101,25 +101,26 @@ impl Writer {
         self.buckets.begin(name)
     }
 
-    /// Adds a pair to the current bucket.
+    /// Adds a key-value pair to the current bucket.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         self.buckets.put(key, value, value.len())
     }
 
     /// Returns the pages that were completed since the last call.
     pub fn take_pages(&mut self) -> Vec<u8> {
-        let encoded = self.buckets.pages.encoded.as_mut();
-        encoded.map(mem::take).unwrap_or_default()
+        self.buckets.pages.encoded.as_mut().map(mem::take).unwrap_or_default()
     }
 
     /// Returns the remaining pages.
     ///
-    /// Errors: [`Error::Invalid`] if the pairs do not have the planned layout. The database is then useless.
+    /// Fails if the entries do not match the planned layout. The caller must then discard the database.
     pub fn finish(mut self) -> Result<Vec<u8>> {
         if self.buckets.finish()? == self.layout {
             Ok(self.take_pages())
         } else {
-            Err(Error::Invalid("the content has changed while the database was written".to_owned()))
+            Err(Error::Invalid(
+                "the content has changed while the database was being written".to_owned(),
+            ))
         }
     }
 }
@@ -154,8 +155,7 @@ impl Buckets {
             Finished::Leaf(leaf) => self.pages.write(&leaf)?,
             Finished::Root(root) => root,
         };
-        let pages = self.pages.next;
-        Ok(Layout { root, pages })
+        Ok(Layout { root, pages: self.pages.next })
     }
 
     fn end(&mut self) -> Result<()> {
