@@ -1,4 +1,4 @@
-//! A connection: reads and writes its socket, and gives its streams their turns.
+//! A connection: reads and writes its socket, and polls its streams.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -20,21 +20,21 @@ use crate::settings::Options;
 /// Size of the buffer that the connections of a thread read into.
 const BUFFER: usize = FRAMES_PER_READ * LONG_PAYLOAD_MAX;
 const FRAMES_PER_READ: usize = 4;
-/// Number of reads before the streams get their turn.
+/// Number of reads before the streams are polled.
 const READS_MAX: usize = 4;
 /// Time for a client to take the last bytes of a connection that has ended.
 const FAREWELL: Duration = Duration::from_secs(10);
 /// Time in which a client may still send after that. Closing the socket with unread bytes would reset it, and
 /// the client might lose what it has not read, such as the reason of the end.
 const LINGER: Duration = Duration::from_secs(1);
-/// Number of rounds before the thread's other tasks get their turn.
+/// Number of rounds before the connection yields to the thread's other tasks.
 const ROUNDS_MAX: usize = 4;
 
 thread_local! {
     static READ: RefCell<Box<[u8]>> = RefCell::new(vec![0; BUFFER].into());
 }
 
-/// An HTTP/2 connection to a client. As a future it ends with the connection.
+/// An HTTP/2 connection to a client. As a future, it resolves when the connection closes.
 pub struct Connection<S, H: Handler> {
     stream: S,
     session: Session<H>,
@@ -75,7 +75,7 @@ where
         }
     }
 
-    /// Takes no new requests, and ends when the open ones are answered.
+    /// Accepts no new requests, and closes the connection when the open ones are answered.
     pub fn graceful_shutdown(&mut self) {
         self.session.leave();
     }
@@ -193,7 +193,7 @@ where
         match pinger.poll(context) {
             Poll::Ready(Due::Ping) => {
                 self.session.ping(*b"are you?");
-                // Registers the timer for the answer.
+                // Registers the timer for the response.
                 let _pending = pinger.poll(context);
                 Ok(())
             }
@@ -206,7 +206,7 @@ where
     fn round(&mut self, context: &mut Context<'_>) -> Result<bool, Error> {
         let has_more = self.read(context)?;
         self.keep_alive(context)?;
-        self.session.turn()?;
+        self.session.poll_streams()?;
         self.session.poll_recall(context);
         match self.session.wire.output.poll_send(&mut self.stream, context) {
             Poll::Ready(sent) => sent?,
@@ -248,7 +248,7 @@ where
             }
             rounds += 1;
             if (rounds == ROUNDS_MAX || this.session.slice.is_over) && this.ending.is_none() {
-                // Unlike a plain wake, this lets the runtime look at the other sockets first.
+                // Unlike a plain wake, this lets the runtime poll the other sockets first.
                 let _pending = pin!(tokio::task::yield_now()).poll(context);
                 return Poll::Pending;
             }

@@ -47,7 +47,7 @@ pub(crate) struct Frame<'b> {
 impl<'b> Frame<'b> {
     /// Takes a frame off the front of `bytes`. Returns `None` if it is not complete.
     ///
-    /// Errors: the frame is too large.
+    /// Fails if the frame is too large.
     pub(crate) fn take(
         bytes: &mut &'b [u8],
         payload_max: usize,
@@ -73,7 +73,7 @@ impl<'b> Frame<'b> {
 
     /// Returns the payload without its padding.
     ///
-    /// Errors: the padding is longer than the payload.
+    /// Fails if the padding is longer than the payload.
     pub(crate) fn unpadded(&self) -> Result<&'b [u8], Error> {
         if !self.has(flag::PADDED) {
             return Ok(self.payload);
@@ -86,7 +86,7 @@ impl<'b> Frame<'b> {
 
     /// Returns the payload as one number.
     ///
-    /// Errors: the payload has another size.
+    /// Fails if the payload has another size.
     pub(crate) fn number(&self) -> Result<u32, Error> {
         let bytes = self
             .payload

@@ -35,8 +35,7 @@ impl Handler for Echo {
     }
 }
 
-/// Serves a client that sends these frames. The first byte says after how many of them the streams get
-/// their turn.
+/// Serves a client that sends these frames. The first byte says after how many frames the streams are polled.
 pub fn frames(data: &[u8]) {
     let Some((pace, mut data)) = data.split_first() else {
         return;
@@ -51,7 +50,7 @@ pub fn frames(data: &[u8]) {
         if session.take(frame).is_err() {
             return;
         }
-        if count.is_multiple_of(u32::from(pace % 8) + 1) && session.turn().is_err() {
+        if count.is_multiple_of(u32::from(pace % 8) + 1) && session.poll_streams().is_err() {
             return;
         }
         session.wire.output.clear();

@@ -9,16 +9,16 @@ use http_body::Body as HttpBody;
 
 use crate::body::Body;
 
-/// The answer to a short call.
+/// The response to a short call.
 pub enum Quick<B> {
     /// A gRPC message with its prefix. The connection adds the headers and trailers of a successful call.
     Message(Bytes),
-    /// Any other answer, such as an error or a long or compressed message.
+    /// Any other response, such as an error or a long or compressed message.
     Response(Response<B>),
 }
 
 /// The wait until the process wants memory back.
-pub type Recall = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub type Reclaim = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Answers the requests of one connection.
 ///
@@ -26,7 +26,7 @@ pub type Recall = Pin<Box<dyn Future<Output = ()> + Send>>;
 pub trait Handler {
     /// Facts about a head that short calls need. Requests that repeat the head share them.
     type Route;
-    /// The answer to a short call.
+    /// The response to a short call.
     type Quick: Future<Output = Quick<Self::Body>> + Unpin;
     /// The reply to any other request.
     type Reply: Future<Output = Response<Self::Body>> + Unpin;
@@ -44,11 +44,12 @@ pub trait Handler {
     fn call(&self, request: Request<Body>) -> Self::Reply;
 
     /// Waits until the process wants so many bytes back that wait for the client.
-    fn recalled(&self, _bytes: usize) -> Recall {
+    fn reclaimed(&self, _bytes: usize) -> Reclaim {
         Box::pin(std::future::pending())
     }
 
-    /// Returns true if long requests should wait in their clients. It is asked in each turn.
+    /// Returns true if long requests should wait in their clients. It is called whenever the streams are
+    /// polled.
     fn lacks_memory(&self) -> bool {
         false
     }

@@ -91,7 +91,7 @@ impl<R> Heads<R> {
 
     /// Reads a block.
     ///
-    /// Errors: those of [`Decoder::decode`].
+    /// Fails like [`Decoder::decode`].
     pub(crate) fn read<H>(&mut self, block: &[u8], handler: &H) -> Result<Block<R>, Error>
     where
         H: Handler<Route = R>,

@@ -2,19 +2,19 @@
 //!
 //! A general server spends most of a small call's time on its layers: a task for each stream, queues
 //! between the tasks, maps of headers, a system call for each frame. Here one task does everything for
-//! a connection, in turns:
+//! a connection, in rounds:
 //!
 //! ```text
 //!   socket ── frames ──▶ streams ──▶ Handler: one future a call
 //!                                        │ polled in the same task
-//!   socket ◀── one write ── frames ◀─────┘ answers
+//!   socket ◀── one write ── frames ◀─────┘ responses
 //! ```
 //!
 //! - A call with a known head and a whole message may take a short way ([`Handler::quick`]).
 //! - All other requests reach [`Handler::call`] as an [`http::Request`] whose [`Body`] arrives as it is
 //!   read.
 //!
-//! A client that does not read its answers, or sends more than is read, is held back by HTTP/2's flow
+//! A client that does not read its responses, or sends more than is read, is held back by HTTP/2's flow
 //! control. Other streams of the connection go on.
 //!
 //! Source: RFC 9113 (HTTP/2), RFC 7541 (HPACK).
@@ -42,5 +42,5 @@ pub use body::{Body, BodyError};
 pub use connection::Connection;
 pub use error::{Error, Reason};
 pub use frame::PREFACE;
-pub use handler::{Handler, Quick, Recall};
+pub use handler::{Handler, Quick, Reclaim};
 pub use settings::Options;

@@ -35,7 +35,7 @@ impl Pinger {
         }
     }
 
-    /// Notes that the client has sent something. Its answer to the ping may be far behind.
+    /// Notes that the client has sent something. Its response to the ping may be far behind.
     pub(crate) fn heard(&mut self) {
         self.last_frame = Instant::now();
         self.is_waiting = false;

@@ -1,4 +1,4 @@
-//! The protocol: what each frame of the client does, and whose turn it is.
+//! The protocol: what each frame of the client does, and which stream is polled next.
 
 mod control;
 mod shedding;
@@ -27,11 +27,11 @@ use crate::wire::Wire;
 use shedding::Footprint;
 use throttle::TimeSlice;
 
-/// Number of turns before the thread's other connections get theirs.
-const TURNS_MAX: usize = 256;
+/// Number of stream polls before the connection yields to the thread's other connections.
+const POLLS_MAX: usize = 256;
 /// The largest number of a stream.
 const LAST_STREAM: u32 = 0x7fff_ffff;
-/// Payload of the ping whose answer shows that the client knows of the end.
+/// Payload of the ping whose response shows that the client knows of the end.
 const FAREWELL: [u8; 8] = *b"farewell";
 /// Number of streams that are remembered as reset.
 const RESET_MAX: usize = 10_000;
@@ -126,7 +126,7 @@ impl<H: Handler> Session<H> {
         self.wire.go_away(self.last, reason, why);
     }
 
-    /// Returns true if the client knows of the end and has all its answers.
+    /// Returns true if the client knows of the end and has all its responses.
     pub(crate) fn is_over(&self) -> bool {
         self.leaving == Leaving::Final && self.streams.len() == 0
     }
@@ -136,10 +136,10 @@ impl<H: Handler> Session<H> {
         !self.streams.is_busy() && self.woken.sleep(task)
     }
 
-    /// Gives a turn to the streams that can go on.
+    /// Polls the streams that can make progress.
     ///
-    /// Errors: those of [`resize`](Session::resize).
-    pub(crate) fn turn(&mut self) -> Result<(), Error> {
+    /// Fails like [`resize`](Session::resize).
+    pub(crate) fn poll_streams(&mut self) -> Result<(), Error> {
         if std::mem::take(&mut self.is_resized) {
             self.resize()?;
         }
@@ -151,7 +151,7 @@ impl<H: Handler> Session<H> {
             self.wire.give_room(0, taken as u32);
         }
         self.throttle();
-        for _ in 0..TURNS_MAX {
+        for _ in 0..POLLS_MAX {
             if self.wire.output.is_full() {
                 break;
             }
@@ -162,7 +162,7 @@ impl<H: Handler> Session<H> {
                 continue;
             };
             let advance = || stream.advance(&self.handler, &mut self.wire, waker);
-            // A fault in one answer must not end the others. The panic hook reports it.
+            // A fault in one response must not end the others. The panic hook reports it.
             let step = catch_unwind(AssertUnwindSafe(advance)).unwrap_or(Step::Failed);
             let is_complete = stream.is_complete();
             let is_counted = stream.counted > 0 || stream.has_held_data();
@@ -178,7 +178,7 @@ impl<H: Handler> Session<H> {
                 Step::Done => self.fail(place, Reason::NoError),
                 Step::Failed => self.fail(place, Reason::Internal),
             }
-            if self.slice.ends_after_turn() {
+            if self.slice.ends_after_poll() {
                 break;
             }
         }
@@ -237,10 +237,10 @@ impl<H: Handler> Session<H> {
 
     /// Takes a frame of the client.
     ///
-    /// Errors: the connection cannot go on.
+    /// Fails if the connection cannot continue.
     pub(crate) fn take(&mut self, frame: Frame<'_>) -> Result<(), Error> {
         if !self.has_settings && (frame.kind != kind::SETTINGS || frame.has(flag::ACK)) {
-            return Err(Error::protocol("the first frame has no settings"));
+            return Err(Error::protocol("the first frame is not SETTINGS"));
         }
         if self.unfinished.is_some() && frame.kind != kind::CONTINUATION {
             return Err(Error::protocol("a frame interrupts a block of headers"));
@@ -335,7 +335,7 @@ impl<H: Handler> Session<H> {
 
     /// Returns the place of the stream that a frame belongs to, or `None` if the stream is closed.
     ///
-    /// Errors: there has been no such stream.
+    /// Fails if there has never been such a stream.
     fn place_of(&self, stream: u32) -> Result<Option<u32>, Error> {
         if stream == 0 || stream > self.last {
             return Err(Error::protocol("a frame for a stream that is not open"));
@@ -413,7 +413,7 @@ impl<H: Handler> Session<H> {
     /// Takes all headers of a request, or its trailers.
     fn block(&mut self, stream: u32, ends_stream: bool, block: &[u8]) -> Result<(), Error> {
         if stream.is_multiple_of(2) {
-            return Err(Error::protocol("a client's streams have odd numbers"));
+            return Err(Error::protocol("a client's stream IDs must be odd"));
         }
         let block = self.heads.read(block, &self.handler)?;
         if let Some(place) = self.streams.place(stream) {
@@ -428,7 +428,7 @@ impl<H: Handler> Session<H> {
         }
         if stream <= self.last {
             if matches!(block, Block::Head(_)) && !self.reset.contains(&stream) {
-                return Err(Error::protocol("the numbers of streams must grow"));
+                return Err(Error::protocol("stream IDs must increase"));
             }
             self.late(stream, ends_stream);
             return Ok(());

@@ -109,11 +109,11 @@ pub(crate) enum Setting {
 
 /// Reads the settings in a frame.
 ///
-/// Errors: the frame has a wrong size, or a value is not allowed.
+/// Fails if the frame has a wrong size, or a value is not allowed.
 pub(crate) fn read(frame: &Frame<'_>) -> Result<Vec<Setting>, Error> {
     let (pairs, rest) = frame.payload.as_chunks::<6>();
     if !rest.is_empty() {
-        return Err(Error::of(Reason::FrameSize, "settings are cut"));
+        return Err(Error::of(Reason::FrameSize, "SETTINGS is truncated"));
     }
     let mut settings = Vec::new();
     for [a, b, value @ ..] in pairs {

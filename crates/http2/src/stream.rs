@@ -40,31 +40,31 @@ pub(crate) enum Reply<H: Handler> {
     Quick(H::Quick),
     /// The handler works on the headers.
     Call(H::Reply, Method),
-    /// The answer is sent.
+    /// The response is sent.
     Sending(Sending<H::Body>),
 }
 
-/// An answer whose headers were sent.
+/// A response whose headers were sent.
 pub(crate) struct Sending<B> {
     /// The rest of the body, until its end.
     body: Option<B>,
     /// Data that was not sent yet.
     held: Bytes,
-    /// The end of the answer, once it is known.
+    /// The end of the response, once it is known.
     end: Option<End>,
 }
 
-/// The end of an answer.
+/// The end of a response.
 enum End {
     /// The last data.
     Data,
     /// These trailers.
     Trailers(HeaderMap),
-    /// The trailers of a gRPC answer without an error.
+    /// The trailers of a gRPC response without an error.
     Grpc,
 }
 
-/// The state of a stream after its turn.
+/// The state of a stream after it was polled.
 pub(crate) enum Step {
     /// It waits for its waker or for room in its own window.
     Waits,
@@ -72,9 +72,9 @@ pub(crate) enum Step {
     Starves,
     /// It can go on after the others.
     Continues,
-    /// The answer is complete.
+    /// The response is complete.
     Done,
-    /// There will be no complete answer.
+    /// There will be no complete response.
     Failed,
 }
 
@@ -242,23 +242,23 @@ impl<H: Handler> Stream<H> {
         }
     }
 
-    /// Returns true if only a reset can tell the client why its answer is cut short. A watcher in Go gets
+    /// Returns true if only a reset can tell the client why its response is cut short. A watcher in Go gets
     /// none, because it would not resume. It never completes its request.
     pub(crate) fn needs_reset(&self) -> bool {
         self.dialect == Dialect::GrpcGo && self.is_complete()
     }
 
-    /// Returns true if this is a call with a request or an answer in several pieces.
+    /// Returns true if this is a call with a request or a response in several pieces.
     pub(crate) fn is_long_call(&self) -> bool {
         self.is_unary && !matches!(&self.reply, Reply::Sending(sending) if sending.body.is_none())
     }
 
-    /// Returns true if a part of the answer may wait for a larger window.
+    /// Returns true if a part of the response may wait for a larger window.
     pub(crate) fn has_held_data(&self) -> bool {
         matches!(&self.reply, Reply::Sending(sending) if !sending.held.is_empty())
     }
 
-    /// Returns the bytes that wait for the client: of an unread answer, or of a partial message.
+    /// Returns the bytes that wait for the client: of an unread response, or of a partial message.
     pub(crate) fn kept_bytes(&self) -> usize {
         match (&self.request, &self.reply) {
             (_, Reply::Sending(sending)) => sending.held.len(),

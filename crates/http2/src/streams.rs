@@ -1,4 +1,4 @@
-//! The open streams of a connection, and the order in which they get their turn.
+//! The open streams of a connection, and the order in which they are polled.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -39,7 +39,7 @@ impl Hasher for NumberHasher {
 struct Slot<H: Handler> {
     bell: Arc<Bell>,
     waker: Waker,
-    /// True if the place waits for its turn.
+    /// True if the place is queued to be polled.
     is_queued: bool,
     /// True if the place is in `starved`.
     is_starved: bool,
@@ -134,7 +134,7 @@ impl<H: Handler> Streams<H> {
         Some(stream)
     }
 
-    /// Gives the stream in a place a turn.
+    /// Queues the stream in a place to be polled.
     pub(crate) fn queue(&mut self, place: u32) {
         if let Some(slot) = self.places.get_mut(place as usize)
             && !std::mem::replace(&mut slot.is_queued, true)
@@ -152,7 +152,7 @@ impl<H: Handler> Streams<H> {
         }
     }
 
-    /// Gives a turn to the streams that have waited for room.
+    /// Queues the streams that have waited for room.
     pub(crate) fn feed(&mut self) {
         for place in std::mem::take(&mut self.starved) {
             if let Some(slot) = self.places.get_mut(place as usize) {
@@ -162,7 +162,7 @@ impl<H: Handler> Streams<H> {
         }
     }
 
-    /// Gives a turn to the streams that were woken.
+    /// Queues the streams that were woken.
     pub(crate) fn listen(&mut self) {
         let mut rung = std::mem::take(&mut self.rung);
         self.woken.take(&mut rung);
@@ -172,7 +172,7 @@ impl<H: Handler> Streams<H> {
         self.rung = rung;
     }
 
-    /// Returns the next place that has its turn.
+    /// Returns the next place to poll.
     pub(crate) fn next(&mut self) -> Option<u32> {
         let place = self.queue.pop_front()?;
         if let Some(slot) = self.places.get_mut(place as usize) {
@@ -182,7 +182,7 @@ impl<H: Handler> Streams<H> {
         Some(place)
     }
 
-    /// Returns true if a stream has its turn.
+    /// Returns true if a stream is queued to be polled.
     pub(crate) fn is_busy(&self) -> bool {
         !self.queue.is_empty()
     }

@@ -17,7 +17,7 @@ struct WakeList {
     places: Vec<u32>,
     /// The task of the connection.
     task: Waker,
-    /// False while the task runs, because it will look again.
+    /// False while the task runs, because it will check again.
     is_asleep: bool,
 }
 

@@ -94,7 +94,7 @@ impl Wire {
         self.output.payload(data);
     }
 
-    /// Writes the headers of an answer, or its trailers if there is no `status`.
+    /// Writes the headers of a response, or its trailers if there is no `status`.
     pub(crate) fn headers(
         &mut self,
         stream: u32,
@@ -107,12 +107,12 @@ impl Wire {
         });
     }
 
-    /// Writes the headers of a gRPC answer with a message.
+    /// Writes the headers of a gRPC response with a message.
     pub(crate) fn grpc_head(&mut self, stream: u32) {
         self.block(stream, false, Encoder::grpc_head);
     }
 
-    /// Writes the trailers of a gRPC answer without an error.
+    /// Writes the trailers of a gRPC response without an error.
     pub(crate) fn grpc_end(&mut self, stream: u32) {
         self.block(stream, true, Encoder::grpc_end);
     }

@@ -6,8 +6,8 @@ use futures_util::future::BoxFuture;
 use http::{HeaderMap, Request};
 use kvd_api::call::PeerInfo;
 use kvd_gateway::{Messages, Reserved, Rpcs, Stage};
-use kvd_member::admission::budget::Use;
-use kvd_member::admission::loans::Resource;
+use kvd_member::admission::budget::Purpose;
+use kvd_member::admission::reclaim::Resource;
 use kvd_member::admission::refusal::Overload;
 use kvd_net::opening::Opening;
 use kvd_net::serve::{ShortCall, ShortCalls};
@@ -39,20 +39,20 @@ impl Rpcs for ThroughGateway {
         bytes: u64,
     ) -> BoxFuture<'static, Result<Reserved, Status>> {
         let kind = match stage {
-            Stage::Reading => Use::Request,
-            Stage::Decoding => Use::Decoded,
-            Stage::Answering => Use::of_answer(bytes),
+            Stage::Reading => Purpose::Request,
+            Stage::Decoding => Purpose::Decoded,
+            Stage::Answering => Purpose::of_response(bytes),
         };
-        let share = self.port.reserve(peer, kind, bytes);
-        Box::pin(async move { Ok(Box::new(share.await?) as Reserved) })
+        let reservation = self.port.reserve(peer, kind, bytes);
+        Box::pin(async move { Ok(Box::new(reservation.await?) as Reserved) })
     }
 
     fn lend_pieces(&self, peer: &PeerInfo, memory: usize, pieces: Messages) -> Messages {
-        self.port.lender(peer).bytes(memory as u64, pieces)
+        self.port.resources(peer).bytes(memory as u64, pieces)
     }
 
     fn recalled(&self, peer: &PeerInfo, bytes: usize) -> BoxFuture<'static, Status> {
-        Box::pin(self.port.lender(peer).recalled(Resource::Memory(bytes as u64)))
+        Box::pin(self.port.resources(peer).reclaimed(Resource::Memory(bytes as u64)))
     }
 
     fn refuse(&self) -> Status {

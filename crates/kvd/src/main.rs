@@ -26,7 +26,7 @@ fn main() -> ExitCode {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     if let Err(error) = repair::import_settings() {
         logging::print_fatal(&format!(
-            "kvd has lost its settings: {error}; start it again to repair the damage"
+            "kvd cannot read its settings after restarting: {error}; start it again to repair the damage"
         ));
         return EXIT_FAILURE.into();
     }
@@ -72,7 +72,7 @@ fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
             info!("restarting to repair the damage");
             drop(guard);
             logging::print_fatal(&format!(
-                "kvd cannot start itself again: {}; start it to repair the damage",
+                "kvd cannot restart itself: {}; start it to repair the damage",
                 repair::restart()
             ));
             EXIT_FAILURE.into()

@@ -21,7 +21,7 @@ use kvd_mvcc::RangeOptions;
 use kvd_net::opening::Opening;
 use kvd_server::features::Features;
 use kvd_server::features::autopilot::Autopilot;
-use kvd_server::features::v2::{V2Keys, Watch, Wish};
+use kvd_server::features::v2::{V2Keys, Watch, WatchParams};
 use kvd_setup::auto;
 use kvd_setup::flags::secrets;
 use kvd_state::apply::{self, STORAGE_VERSION};
@@ -303,7 +303,7 @@ impl V2 for ServedMember {
         since: u64,
         as_root: bool,
     ) -> BoxFuture<'_, Result<V2Watching, String>> {
-        let wish = Wish { path, recursive, since, as_root };
+        let wish = WatchParams { path, recursive, since, as_root };
         Box::pin(async move {
             self.admit_v2().await?;
             let (started, index) = self.v2.watch(wish).await.map_err(text)?;
@@ -336,9 +336,11 @@ impl V2 for ServedMember {
     ) -> BoxFuture<'_, Result<(), String>> {
         let receiver = v2_sender(peer, as_root);
         Box::pin(async move {
-            let throttled =
-                self.member.rate_limiter.throttle(&receiver, Cost::Answer(bytes), None).await;
-            throttled.map_err(text)
+            self.member
+                .rate_limiter
+                .throttle(&receiver, Cost::Answer(bytes), None)
+                .await
+                .map_err(text)
         })
     }
 

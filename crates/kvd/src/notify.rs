@@ -60,7 +60,7 @@ pub(crate) struct Notifier {
 }
 
 impl Notifier {
-    /// Errors: the thread cannot be started.
+    /// Fails if the thread cannot be started.
     pub(crate) fn start() -> io::Result<Notifier> {
         match std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) {
             Some(socket) => Notifier::start_with(socket, WAIT_MAX),

@@ -41,7 +41,7 @@ use crate::signals::Signals;
 const CORES_PER_THREAD: usize = 8;
 /// Maximum number of threads of consensus.
 const CONSENSUS_THREADS_MAX: usize = 2;
-/// Silence after which a peer is pinged, and the time for its answer. On a slow network the answer
+/// Silence after which a peer is pinged, and the time for its response. On a slow network the response
 /// waits behind megabytes of a snapshot.
 const PEER_KEEPALIVE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(15));
 /// Time for background tasks to end with the process.
@@ -53,7 +53,7 @@ const AFTER_HANDOVER: Duration = Duration::from_millis(300);
 /// The way in which a run ends without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// The process ends.
+    /// The process exits.
     Stop,
     /// The member has found damage, and the process must [start again](kvd_setup::repair::restart).
     Restart,
@@ -61,7 +61,7 @@ pub enum Exit {
 
 /// Runs a member until a signal stops it.
 ///
-/// Errors: the member cannot start, or cannot continue.
+/// Fails if the member cannot start, or cannot continue.
 pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     if settings.restore_dry_run {
         return kvd_setup::recovery::rehearse(settings.recovery.as_ref()).map(|()| Exit::Stop);
@@ -410,7 +410,8 @@ async fn stop(
     Ok(())
 }
 
-/// Turns the member's end into the process's. As in etcd, a removed member ends with success.
+/// Converts the reason why the member stopped to the process's result. As in etcd, a removed member exits
+/// with success.
 fn outcome(ending: Option<Ending>, stopped: anyhow::Result<()>) -> anyhow::Result<Exit> {
     if let (Some(Ending::Damaged(_) | Ending::Failed(_)), Err(error)) = (&ending, &stopped) {
         warn!(%error, "the member did not stop cleanly");

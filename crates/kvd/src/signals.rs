@@ -30,7 +30,7 @@ impl Signals {
     /// Starts to catch the signals, and ignores [`IGNORED`] from then on. Must be called inside a
     /// runtime.
     ///
-    /// Errors: the handlers cannot be registered.
+    /// Fails if the handlers cannot be registered.
     pub fn catch() -> io::Result<Signals> {
         for ignored in IGNORED {
             // The handler stays when this is dropped.

@@ -2,20 +2,20 @@
 //!
 //! ```text
 //! server      starts and stops a member: opens it, wires its features, and supervises its tasks
-//! serve       the way of every call: finds the RPC, admits the caller, counts, encodes
+//! serve       the path of every call: finds the RPC, admits the caller, counts, encodes
 //! peers       the services of the peer port
-//! services    a function for each RPC: checks a request, acts on it and answers
+//! services    a function for each RPC: validates a request, acts on it and responds
 //! features    autopilot, API version 2, and the handles of migration and archiver
 //! ```
 //!
-//! A module uses only what stands below it; `.ci/tidy` rejects other imports.
+//! A module uses only the modules below it; `.ci/tidy` rejects other imports.
 //!
 //! # The life of a request
 //!
 //! ```text
 //! serve/*     ── reads the message, checks the caller
 //!   ▼
-//! services/*  ── checks the form (validate)
+//! services/*  ── validates the request
 //!   │ write                                     │ read
 //!   ▼                                           ▼
 //! MemberContext::submit                       MemberContext::read_barrier

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use kvd_base::clock::unix_seconds;
 use kvd_base::ids::{LogIndex, MemberId};
 use kvd_base::tasks;
-use kvd_member::cluster::damage::mend::{self, Fetcher};
+use kvd_member::cluster::damage::records::{self, Fetcher};
 use kvd_member::limits;
 use kvd_member::replica::context::{MemberContext, MemberParts};
 use kvd_member::replica::off_thread::off_thread;
@@ -31,8 +31,8 @@ use crate::error::{Error, Result};
 use crate::features;
 use crate::supervisor::{Ending, Supervisor};
 
-/// Opens the store and starts consensus. Returns the migration with the member in it, because each refers to
-/// the other.
+/// Opens the store and starts consensus. Returns the [`Migration`], which holds the member: each refers to
+/// the other, so they are created together.
 pub(crate) async fn open(
     mut config: Config,
     settings: &features::Settings,
@@ -40,7 +40,7 @@ pub(crate) async fn open(
     supervisor: &Arc<Supervisor>,
 ) -> Result<Arc<Migration>> {
     config.store.is_backed_up = settings.backup.is_some();
-    // The directories come before the identity, so they are durable if it exists.
+    // Create the directories before the identity file, so that they are durable whenever that file exists.
     directories::prepare(&config)?;
     let space = Space::new(&config.member_dir(), &config.wal_path());
     let (store, writer) = open_store(&config, &metrics, supervisor).await?;
@@ -79,8 +79,9 @@ fn is_alone(store: &kvd_mvcc::Store) -> bool {
     apply::members(store).is_ok_and(|members| members.len() <= 1)
 }
 
-/// Mends the records that the start reads, until the result is awaited or dropped.
-fn mend_at_start(
+/// Starts a task that repairs the damaged records that startup reads. Awaiting or dropping the result stops
+/// it.
+fn repair_records_at_start(
     config: &Config,
     identity: &Identity,
     store: &kvd_mvcc::Store,
@@ -90,10 +91,10 @@ fn mend_at_start(
         cluster_id: identity.cluster_id,
         member_id: identity.member_id,
     };
-    let task = AbortOnDropHandle::new(tokio::spawn(mend::run_at_start(fetcher, store.clone())));
+    let task = AbortOnDropHandle::new(tokio::spawn(records::run_at_start(fetcher, store.clone())));
     async move {
         task.abort();
-        // The store wakes only one task, so this one must be gone before the next begins.
+        // The store notifies only one task of damage, so this task must exit before its successor starts.
         let _aborted = task.await;
     }
 }
@@ -108,7 +109,7 @@ async fn assemble(
 ) -> Result<Arc<Migration>> {
     let store = writer.store();
     let (identity, bootstrap) = identify(&config, &store)?;
-    let stop_mending = mend_at_start(&config, &identity, &store);
+    let stop_repairing = repair_records_at_start(&config, &identity, &store);
     defragment_at_start(&config, &store).await?;
     forced::resolve_unrecorded(&mut config, &apply::members(&store)?).await?;
     let waiters = Arc::new(Waiters::default());
@@ -136,7 +137,7 @@ async fn assemble(
     options.origin = origin::resolve(&config, &store, &identity, bootstrap.as_deref()).await?;
     let is_founder = bootstrap.is_some() && !options.has_begun;
     let node = Node::start(options, applier, bootstrap).await?;
-    stop_mending.await;
+    stop_repairing.await;
     log_location::record_start(&config);
     Ok(Arc::new_cyclic(|migration: &Weak<Migration>| {
         let member = MemberContext::new(MemberParts {
@@ -168,9 +169,8 @@ fn open_audit(settings: &audit::Settings, space: &Space) -> Result<Audit> {
         .map_err(|source| Error::Io { path: path.clone(), source })
 }
 
-/// Logs which member this is. Returns that, and the first members if this start founds the cluster.
-///
-/// Errors: those of [`identity::resolve`] and [`identity::check_place`].
+/// Loads and logs this member's identity. Also returns the initial members if this start founds the cluster.
+/// Fails if the identity cannot be read, or the data directory belongs to another member.
 fn identify(
     config: &Config,
     store: &kvd_mvcc::Store,
@@ -189,10 +189,10 @@ fn identify(
     Ok((resolved.identity, resolved.bootstrap))
 }
 
-/// Opens the store. It reports flushes to `metrics` and
-/// faults to `supervisor`. Its lock keeps a second process out, so it is opened before any other file.
+/// Opens the store, which reports flushes to `metrics` and faults to `supervisor`. Its lock keeps a second
+/// process out, so it must be opened before any other file.
 ///
-/// Errors: those of the store; [`crate::StartError::Identity`] if the log of the store is missing.
+/// Fails if the store cannot be opened, or with [`crate::StartError::Identity`] if its log is missing.
 async fn open_store(
     config: &Config,
     metrics: &Arc<Metrics>,
@@ -216,14 +216,14 @@ async fn open_store(
     let compactions = Arc::clone(metrics);
     options.on_compaction = Some(Arc::new(move |step| compactions.compacted(step)));
     let dir = config.member_dir().join("store");
-    let opened = tasks::spawn_blocking(move || kvd_mvcc::open(&dir, options)).await;
-    let opened =
-        opened.map_err(|error| Error::Internal(format!("opening the store failed: {error}")));
-    let (store, writer) = opened??;
+    let (store, writer) = tasks::spawn_blocking(move || kvd_mvcc::open(&dir, options))
+        .await
+        .map_err(|error| Error::Internal(format!("opening the store failed: {error}")))??;
     apply::check_supported(&store)?;
     store.set_quota(u64::try_from(config.quota()).unwrap_or(u64::MAX));
     if let Ok(state) = apply::backup(&store) {
-        // A compaction that waits for the backup goes on at once if the backup has everything.
+        // Tell the store how far the backup got, so that a compaction does not wait for data that is
+        // uploaded.
         store.note_backup(state.index, state.revision);
     }
     let applied = store.applied().map(|position| LogIndex(position.index));
@@ -251,15 +251,15 @@ async fn defragment_at_start(config: &Config, store: &kvd_mvcc::Store) -> Result
         return Ok(());
     }
     let store = store.clone();
-    let done = tasks::spawn_blocking(move || kvd_mvcc::patiently(|| store.defragment())).await;
-    let done = done.map_err(|error| {
-        Error::Internal(format!("defragmenting the store did not finish: {error}"))
-    })??;
-    tracing::info!(before = done.before, after = done.after, "defragmented the store");
+    let sizes =
+        tasks::spawn_blocking(move || kvd_mvcc::patiently(|| store.defragment())).await.map_err(
+            |error| Error::Internal(format!("defragmenting the store did not finish: {error}")),
+        )??;
+    tracing::info!(before = sizes.before, after = sizes.after, "defragmented the store");
     Ok(())
 }
 
-/// Describes the fault of a store. The engines return the system's error as text.
+/// Describes a store failure, with advice if the disk is full. The engines report that only as text.
 fn store_fault(fault: &kvd_mvcc::Error) -> String {
     let fault = format!("the store failed: {fault}");
     if fault.contains("No space left on device") {
@@ -270,11 +270,11 @@ fn store_fault(fault: &kvd_mvcc::Error) -> String {
     fault
 }
 
-/// Returns the members that this one knows without its store and its log.
+/// Returns the peers that this member knows of even if it has lost its store and its log.
 fn known_peers(config: &Config, identity: &Identity) -> Vec<kvd_raft::Member> {
     let peers = spare::peers(config).into_iter().map(|peer| kvd_raft::Member {
         id: match MemberId(peer.id) {
-            // The ID that it has if it is a founder. Any other member refuses the question.
+            // Derive the ID that the peer has if it is a founder. If that is wrong, it rejects our requests.
             MemberId::NONE => identity::member_id(&peer.urls, &identity.token),
             id => id,
         },

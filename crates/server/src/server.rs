@@ -26,16 +26,16 @@ use crate::open::open;
 use crate::supervisor::{Ending, Supervisor};
 use crate::tasks;
 
-/// Time between two tries to publish this member.
+/// Pause between attempts to write this member's name and client URLs to the log.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
-/// Time between two warnings that no leader answers.
+/// Minimum time between warnings that the member cannot reach a quorum at startup.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for handing leadership over while stopping.
 const TRANSFER_DEADLINE: Duration = Duration::from_secs(2);
-/// Time limit for writing the store back while stopping. The log has everything.
+/// Time limit for flushing the store at shutdown. Giving up is safe, because the log has every write.
 const CLOSE_DEADLINE: Duration = Duration::from_millis(1_000);
 
-/// A running member.
+/// A running member with its features and background tasks. The caller provides the sockets.
 pub struct Server {
     member: Arc<MemberContext>,
     features: Arc<Features>,
@@ -46,8 +46,8 @@ impl Server {
     /// Opens the data directory, recovers log and store, and joins consensus. The caller may serve
     /// peers at once ([`Server::node`]), and clients after [`Server::ready`].
     ///
-    /// Errors: whatever prevents a start, with the file or flag to check. After [`StartError::Damaged`]
-    /// the caller must [repair](kvd_member::cluster::damage::repair) the member in a new process.
+    /// Errors specify the file or flag to check. After [`StartError::Damaged`], the caller must
+    /// [repair](kvd_member::cluster::damage::repair) the member in a new process.
     pub fn start(
         config: Config,
         settings: features::Settings,
@@ -55,9 +55,9 @@ impl Server {
     ) -> BoxFuture<'static, Result<Server>> {
         Box::pin(async move {
             let supervisor = Supervisor::new(config.name.clone(), Arc::clone(&metrics));
-            let opened = open(config.clone(), &settings, metrics, &supervisor).await;
-            let migration =
-                opened.map_err(|error| record_if_damage(&config, &supervisor, error))?;
+            let migration = open(config.clone(), &settings, metrics, &supervisor)
+                .await
+                .map_err(|error| record_if_damage(&config, &supervisor, error))?;
             damage::record_start(&config)?;
             let member = Arc::clone(&migration.member);
             if copied::is_pending(&config) {
@@ -82,17 +82,15 @@ impl Server {
         })
     }
 
-    /// The context that services share.
     pub fn member(&self) -> &Arc<MemberContext> {
         &self.member
     }
 
-    /// The member with its features.
     pub fn features(&self) -> &Arc<Features> {
         &self.features
     }
 
-    /// Consensus. The peer port serves its `routes`.
+    /// Returns the Raft node, whose `routes` the caller must serve on the peer port.
     pub fn node(&self) -> &Node {
         &self.member.node
     }
@@ -107,7 +105,7 @@ impl Server {
         })
     }
 
-    /// Waits until this member votes, if the member records say that it does.
+    /// If this member was added as a voter, waits until Raft counts its vote.
     async fn vote(&self) {
         let mut status = self.member.raft.subscribe();
         let id = self.member.member_id;
@@ -135,7 +133,7 @@ impl Server {
                     self.supervisor.end(Ending::Failed(error.to_string()));
                     return std::future::pending().await;
                 }
-                // The log has the progress, and nothing is wrong.
+                // The member is receiving a snapshot, whose progress is logged elsewhere, so do not warn.
                 Err(_) if self.member.node.received_percent().is_some() => {
                     last_logged = Instant::now();
                 }
@@ -157,8 +155,8 @@ impl Server {
         }
         // Clients must be able to read everything that was acknowledged before a restart.
         while let Err(error) = self.member.read_barrier().await {
-            tracing::debug!(%error, "no read index yet");
-            // The barrier of a stopping member fails at once, and this loop must yield to be
+            tracing::debug!(%error, "waiting for the first linearizable read to succeed");
+            // On a stopping member the barrier fails at once. Without a sleep, this loop could not be
             // cancelled.
             tokio::time::sleep(PUBLISH_RETRY).await;
         }
@@ -169,10 +167,10 @@ impl Server {
         );
     }
 
-    /// Errors: [`StartError::Identity`] if the data belongs to another member.
+    /// Proposes this member's name and client URLs. Fails with [`StartError::Identity`] if the data belongs
+    /// to another member.
     async fn publish_once(&self) -> Result<()> {
-        // After a crash the store may lack changes of the members that are in the log. The barrier
-        // applies them.
+        // After a crash, the store may lack membership changes that are in the log. The barrier applies them.
         self.member.read_barrier().await?;
         let member = &self.member;
         let config = &self.member.config;
@@ -182,7 +180,8 @@ impl Server {
             name: config.name.clone(),
             client_urls: config.client_urls.clone(),
         });
-        member.propose(request).await.map(drop)
+        member.propose(request).await?;
+        Ok(())
     }
 
     /// Waits until the member must stop. Returns the reason. Damage is recorded on the disk by then.
@@ -199,8 +198,8 @@ impl Server {
         ending
     }
 
-    /// Hands leadership over if this member leads and has other voters. Pending requests go on and
-    /// are forwarded to the new leader.
+    /// Closes open-ended streams, and transfers leadership if this member leads and there is another voter.
+    /// Pending requests continue, and are forwarded to the new leader.
     pub async fn hand_over(&self) {
         self.member.end_streams();
         let status = self.member.status();
@@ -214,19 +213,17 @@ impl Server {
                 tracing::info!(new_leader = format!("{leader:x}"), "leadership handed over");
             }
             Ok(Err(error)) => tracing::warn!(%error, "leadership could not be handed over"),
-            Err(_) => tracing::warn!("no other member took leadership over in time"),
+            Err(_) => tracing::warn!("no other member took over leadership in time"),
         }
     }
 
-    /// Ends all watch streams, because they have no end of their own. Other requests go on.
+    /// Closes all watch streams, which would otherwise keep their connections open. Other requests continue.
     pub fn end_watches(&self) {
         self.member.store.stop_watches();
     }
 
-    /// Stops consensus, writes the store back and closes the files.
-    ///
-    /// Errors: those of closing the log or the store. No acknowledged write is lost, because the
-    /// log has it.
+    /// Stops consensus, flushes the store and closes the files. Fails if closing the log or the store fails,
+    /// but no acknowledged write is lost, because the log has it.
     pub fn stop(self) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
             self.member.stop_accepting();
@@ -236,10 +233,11 @@ impl Server {
     }
 }
 
-/// Records the error of a start if it is due to damage, and returns the error for the caller.
+/// If startup failed because of damage, records that on disk so that the next start repairs it. Returns the
+/// error to report.
 fn record_if_damage(config: &Config, supervisor: &Supervisor, error: Error) -> Error {
     let damage = match supervisor.ending() {
-        // An entry of the log has met the damage.
+        // The store found the damage while the log was being replayed.
         Some(Ending::Damaged(damage)) => Some(damage),
         _ => Damage::of(&error),
     };
@@ -251,8 +249,7 @@ fn record_if_damage(config: &Config, supervisor: &Supervisor, error: Error) -> E
     }
 }
 
-/// Compares this member's data with that of its peers, if the settings want it. Stops the member if
-/// the data differs.
+/// Runs the initial corruption check if it is enabled, and shuts consensus and the store down if it fails.
 async fn check_at_start(member: &MemberContext) -> Result<()> {
     if member.config.initial_corrupt_check
         && let Err(error) = corruption::initial(member).await
@@ -263,7 +260,7 @@ async fn check_at_start(member: &MemberContext) -> Result<()> {
     Ok(())
 }
 
-/// Stops consensus and then closes the store, also if the log failed.
+/// Stops consensus and then closes the store, even if stopping consensus failed.
 async fn stop_parts(node: &kvd_raft::Node, store: kvd_mvcc::Store) -> Result<()> {
     let stopped = node.shutdown().await;
     let closing = spawn_blocking(move || store.close());
@@ -273,7 +270,7 @@ async fn stop_parts(node: &kvd_raft::Node, store: kvd_mvcc::Store) -> Result<()>
                 .map_err(|error| Error::Internal(format!("closing the store failed: {error}")))?;
         }
         Err(_) => tracing::warn!(
-            "the store was not written back in time; the next start checks it and applies the \
+            "the store was not flushed in time; the next start checks it and applies the \
              missing entries from the log"
         ),
     }

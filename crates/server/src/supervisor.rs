@@ -1,11 +1,11 @@
-//! Runs the background tasks of a member, and decides what the end of one means.
+//! Runs a member's background tasks, and decides what happens when one of them exits.
 //!
-//! | Task of | Runs | If it panics or returns |
-//! |---|---|---|
-//! | the core | from the start to the stop | the member stops, or it would look healthy and not work |
-//! | a feature | in its phase | it restarts with back-off, and its health condition is bad |
+//! | Task | If it panics or returns |
+//! |---|---|
+//! | a core task | the member stops, because it would otherwise look healthy but not work |
+//! | a feature's task | it restarts with backoff, and its health condition is bad |
 //!
-//! A feature never stops the member, because its bug would stop one member after the other.
+//! A feature never stops the member, because the same bug would then stop every member in turn.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -24,17 +24,15 @@ use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// First pause before a restart. It doubles with each failure.
+/// Pause before a failed feature task is first restarted. It doubles with each failure, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// Longest pause before a restart.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Time for which a restarted task must run until its condition is good again.
+/// How long a restarted task must run before its health condition is good again.
 const RECOVERY: Duration = Duration::from_secs(600);
 
-/// The reason why a member must stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// A fault, with its description.
+    /// An unrecoverable error, with a message for the operator.
     Failed(String),
     /// The member has found damage. Its next start repairs it.
     Damaged(Damage),
@@ -44,12 +42,12 @@ pub enum Ending {
 
 /// Owns the background tasks of a member.
 pub(crate) struct Supervisor {
-    /// The member's name, for conditions.
+    /// The member's name, for the text of health conditions.
     name: String,
     metrics: Arc<Metrics>,
     ending: SetOnce<Ending>,
     tasks: Mutex<JoinSet<()>>,
-    /// The tasks of features, each with true from a failure until it has recovered.
+    /// For each feature task, whether it has failed and not yet run for [`RECOVERY`] since.
     failures: Mutex<BTreeMap<&'static str, bool>>,
 }
 
@@ -64,12 +62,12 @@ impl Supervisor {
         })
     }
 
-    /// Tells the member to stop. The first reason counts.
+    /// Tells the member to stop. Only the first reason is kept.
     pub(crate) fn end(&self, ending: Ending) {
         let _later_reason = self.ending.set(ending);
     }
 
-    /// Waits until the member must stop. Returns the reason.
+    /// Waits until a task or the store reports that the member must stop.
     pub(crate) async fn ended(&self) -> Ending {
         self.ending.wait().await.clone()
     }
@@ -79,7 +77,7 @@ impl Supervisor {
         self.ending.get().cloned()
     }
 
-    /// Starts a task of the core.
+    /// Starts a task that the member cannot work without. If it panics or returns, the member stops.
     pub(crate) fn start_core(self: &Arc<Self>, name: &'static str, task: BoxFuture<'static, ()>) {
         let supervisor = Arc::clone(self);
         self.tasks.lock().spawn(FutureExt::boxed(async move {
@@ -88,7 +86,8 @@ impl Supervisor {
         }));
     }
 
-    /// Starts a task of a feature. `make` returns the task for each start.
+    /// Starts a task that is restarted with backoff if it panics or returns. `make` creates it for each
+    /// start.
     pub(crate) fn start_feature(
         self: &Arc<Self>,
         name: &'static str,
@@ -118,31 +117,30 @@ impl Supervisor {
         }));
     }
 
-    /// Aborts all tasks.
     pub(crate) fn stop(&self) {
         self.tasks.lock().abort_all();
     }
 }
 
 impl Reporter for Supervisor {
-    /// The cause leaves out the message of a panic, which may hold data that the reader must not see.
+    /// Omits the panic's message, which may contain data that the reader is not allowed to see.
     fn conditions(&self) -> Vec<Condition> {
         self.failures.lock().iter().map(|(task, has_failed)| {
             Condition::checked(
                 &format!("{task}_task"),
                 has_failed.then(|| {
                     format!(
-                        "the task {task} of {} has failed, and is restarted",
+                        "the task {task} of {} has failed and is being restarted",
                         self.name
                     )
                 }),
-                "This is a bug in kvd. Report it with the lines \"a task failed\" of the member's log.",
+                "This is a bug in kvd. Report it with the \"a task failed\" lines from the member's log.",
             )
         }).collect()
     }
 }
 
-/// Runs a task that should never end. Returns a description of its end.
+/// Runs a task that should never finish. If it does, returns whether it ended or panicked, as text.
 async fn run_to_failure(task: BoxFuture<'static, ()>) -> String {
     match AssertUnwindSafe(task).catch_unwind().await {
         Ok(()) => "ended".to_owned(),

@@ -1,4 +1,4 @@
-//! The background tasks of a member, and the phase in which each runs.
+//! Lists and starts a member's background tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,10 +27,9 @@ use crate::error::Error;
 use crate::features::{Features, autopilot};
 use crate::supervisor::{Ending, Supervisor};
 
-/// Time between two tries.
+/// Pause before retrying to set the cluster version, or rechecking a snapshot transfer.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Starts all tasks.
 pub(crate) fn start(
     supervisor: &Arc<Supervisor>,
     features: &Arc<Features>,
@@ -47,7 +46,7 @@ pub(crate) fn start(
         ("compaction check", corruption::compaction(member())),
         ("scrub", end_on_damage(supervisor, damage::scrub::run(Arc::clone(monitor)))),
         ("comparison", end_on_damage(supervisor, damage::compare::run(Arc::clone(monitor)))),
-        ("mending", damage::mend::run(Arc::clone(monitor))),
+        ("record repair", damage::records::run(Arc::clone(monitor))),
         ("spare file", damage::keep_spare(member())),
         ("protocol level", protocol::run(member())),
         ("metrics history", record_metrics(member()).boxed()),
@@ -72,8 +71,8 @@ fn end_on_damage(
     search.map(move |damage| supervisor.end(Ending::Damaged(damage))).boxed()
 }
 
-/// Runs the backup, and aborts it whenever the store is an incomplete copy of a source cluster, or may be
-/// wrong. Returns if the backup does.
+/// Runs the backup, but suspends it while a migration's copy is incomplete or the members' data differs.
+/// Returns only if the backup task does.
 async fn back_up_while_complete(features: Arc<Features>) {
     let following = &features.migration.following;
     let store = &features.member.store;
@@ -92,7 +91,7 @@ async fn back_up_while_complete(features: Arc<Features>) {
     }
 }
 
-/// Samples the metrics for their history.
+/// Periodically adds a sample to the metrics history that the web UI plots.
 async fn record_metrics(member: Arc<MemberContext>) {
     loop {
         member.record_metrics();
@@ -109,8 +108,8 @@ async fn sweep_tokens(auth: Arc<Auth>) {
     }
 }
 
-/// Watches Raft's status. Reports faults and changes of the leader, and sets the cluster version
-/// once.
+/// Follows Raft's status: stops the member on a fault or removal, logs leader changes, and sets the cluster
+/// version once.
 async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
     let mut status = member.node.status();
     let mut leader = None;
@@ -135,7 +134,7 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
             let why = outdated(&member, lost).await;
             return supervisor.end(Ending::Failed(why));
         }
-        // While a member installs the store of its leader, it does not hear the leader.
+        // A member that is installing a snapshot gets no heartbeats, so do not report its leader as lost.
         let is_deaf = now.leader.is_none() && member.node.received_percent().is_some();
         if now.leader != leader && !is_deaf {
             member.metrics.v2.leads(now.leader);
@@ -146,11 +145,11 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
         let must_set = now.role == Role::Leader && apply::cluster_version(&member.store).is_none();
         while setting.try_join_next().is_some() {}
         if must_set && setting.is_empty() {
-            // A separate task, because the answer may take seconds and this loop must see faults.
+            // Use a separate task, because the proposal may take seconds and this loop must notice faults.
             setting.spawn(set_cluster_version(Arc::clone(&member)));
         }
         let changed = if is_deaf {
-            // The transfer may end without a further change.
+            // Poll, because the transfer may finish without changing the status.
             tokio::time::timeout(RETRY, status.changed()).await.unwrap_or(Ok(()))
         } else {
             status.changed().await
@@ -161,8 +160,7 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
     }
 }
 
-/// Describes a change of the leader. The words are etcd's, because scripts count them (raft
-/// `node.go`).
+/// Describes a leader change in etcd's exact words (raft `node.go`), because scripts match them.
 fn election(
     own_id: MemberId,
     before: Option<MemberId>,

@@ -20,7 +20,7 @@ impl Decoder {
 
     /// Reads a block and passes each header to `take`.
     ///
-    /// Errors: the block is malformed, so the tables of both sides may differ from here on.
+    /// Fails if the block is malformed, after which the tables of both sides may differ.
     pub(crate) fn decode(
         &mut self,
         block: &[u8],

@@ -5,7 +5,7 @@ use http::{HeaderMap, StatusCode};
 use super::{FIELD_BYTES, TABLE_BYTES};
 use crate::head::is_of_http1;
 
-/// The headers of every gRPC answer. They go into the client's table, so that each takes one byte.
+/// The headers of every gRPC response. They go into the client's table, so that each takes one byte.
 const REPEATED: [(&str, &str); 2] = [("content-type", "application/grpc"), ("grpc-status", "0")];
 /// Number of the first header in the client's table that the server has put there.
 const FIRST_OWN: usize = 62;
@@ -38,7 +38,7 @@ impl Encoder {
         }
     }
 
-    /// Writes the headers of an answer, or its trailers if there is no `status`.
+    /// Writes the headers of a response, or its trailers if there is no `status`.
     pub(crate) fn encode(
         &mut self,
         status: Option<StatusCode>,
@@ -56,14 +56,14 @@ impl Encoder {
         }
     }
 
-    /// Writes the headers of a gRPC answer with a message.
+    /// Writes the headers of a gRPC response with a message.
     pub(crate) fn grpc_head(&mut self, out: &mut Vec<u8>) {
         self.begin(out);
         self.status(StatusCode::OK, out);
         self.repeated(0, out);
     }
 
-    /// Writes the trailers of a gRPC answer without an error.
+    /// Writes the trailers of a gRPC response without an error.
     pub(crate) fn grpc_end(&mut self, out: &mut Vec<u8>) {
         self.begin(out);
         self.repeated(1, out);

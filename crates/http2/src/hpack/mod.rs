@@ -2,7 +2,7 @@
 //!
 //! Both sides keep a table of the headers that were sent last, and send a number for a header that is
 //! in it. [`Decoder`] follows the client's table. [`Encoder`] puts only two headers into the server's,
-//! which every gRPC answer repeats.
+//! which every gRPC response repeats.
 
 mod decoder;
 mod encoder;

@@ -15,7 +15,7 @@ impl<H: Handler> Session<H> {
             return if frame.payload.is_empty() {
                 Ok(())
             } else {
-                Err(Error::of(Reason::FrameSize, "an answer to SETTINGS has a payload"))
+                Err(Error::of(Reason::FrameSize, "a SETTINGS acknowledgement has a payload"))
             };
         }
         self.has_settings = true;
@@ -27,10 +27,10 @@ impl<H: Handler> Session<H> {
         Ok(())
     }
 
-    /// Gives a turn to the answers that have waited for a larger window. Called once a turn, however often
-    /// the client has changed it.
+    /// Schedules the responses that have waited for a larger window. Called once per round of polls, however
+    /// often the client has changed the window.
     ///
-    /// Errors: a window is too large.
+    /// Fails if a window is too large.
     pub(super) fn resize(&mut self) -> Result<(), Error> {
         let mut places = Vec::new();
         for (place, stream) in self.streams.all() {
@@ -67,7 +67,7 @@ impl<H: Handler> Session<H> {
         let more = frame::number(frame.number()?.to_be_bytes());
         if frame.stream == 0 {
             if more == 0 {
-                return Err(Error::protocol("a window grows by nothing"));
+                return Err(Error::protocol("WINDOW_UPDATE with an increment of 0"));
             }
             if !self.wire.open(more) {
                 return Err(Error::of(Reason::FlowControl, "a window is too large"));

@@ -1,7 +1,8 @@
 //! Holds the buffers of a connection to the memory budget of the process.
 //!
 //! The connection [asks](Handler::may_hold) before it holds more, and refuses the stream that does not fit.
-//! Unread answers and partial messages are then a loan, which the process can [recall](Handler::recalled).
+//! While memory is short, the process can [reclaim](Handler::reclaimed) unread responses and partial
+//! messages.
 
 use std::task::Context;
 
@@ -9,26 +10,26 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::Session;
 use crate::error::Reason;
-use crate::handler::{Handler, Recall};
+use crate::handler::{Handler, Reclaim};
 use crate::head::Dialect;
 use crate::stream::{Reply, UNAVAILABLE};
 
 /// Number of streams that a connection may always have.
 const STREAMS_MIN: usize = 16;
-/// Size of an unread answer or a partial message whose end would free nothing, in bytes.
+/// Size of an unread response or a partial message whose end would free nothing, in bytes.
 const SMALL: usize = 4096;
 
 /// The memory that a connection holds.
 #[derive(Default)]
 pub(super) struct Footprint {
-    /// Bytes of unread answers and partial messages.
+    /// Bytes of unread responses and partial messages.
     pub(super) kept: usize,
-    /// Bytes of requests that their readers have left in the last turn.
+    /// Bytes of requests that their readers left unread in the last round of polls.
     backlog: usize,
     /// True if it has lost one of many streams. Its other calls must not count as a few long ones.
     was_crowded: bool,
     /// Begins again whenever the client makes progress.
-    recall: Option<Recall>,
+    reclaim: Option<Reclaim>,
 }
 
 impl<H: Handler> Session<H> {
@@ -41,7 +42,7 @@ impl<H: Handler> Session<H> {
         let kept = Some(stream.kept_bytes()).filter(|bytes| *bytes > SMALL);
         stream.counted = kept.unwrap_or(0);
         self.footprint.kept = self.footprint.kept - before + stream.counted;
-        self.footprint.recall = None;
+        self.footprint.reclaim = None;
         let is_long = stream.is_long_call();
         stream.counted <= before || self.may_hold(is_long, self.footprint.kept)
     }
@@ -75,13 +76,13 @@ impl<H: Handler> Session<H> {
         if kept + self.footprint.backlog == 0 && self.streams.len() <= STREAMS_MIN {
             self.handler.release();
         }
-        let recall = self.footprint.recall.take();
+        let reclaim = self.footprint.reclaim.take();
         if kept == 0 {
             return;
         }
-        let mut recall = recall.unwrap_or_else(|| self.handler.recalled(kept));
-        if recall.as_mut().poll(context).is_pending() {
-            self.footprint.recall = Some(recall);
+        let mut reclaim = reclaim.unwrap_or_else(|| self.handler.reclaimed(kept));
+        if reclaim.as_mut().poll(context).is_pending() {
+            self.footprint.reclaim = Some(reclaim);
             return;
         }
         let keeping = self.streams.all().filter(|(_, it)| it.counted > 0);

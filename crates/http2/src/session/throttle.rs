@@ -18,25 +18,25 @@ use crate::stream::{Request, Stream};
 
 /// Shortest time for which windows stay narrow.
 const NARROW_MIN: Duration = Duration::from_secs(1);
-/// Time after which the thread's other tasks get their turn.
+/// Time after which the connection yields to the thread's other tasks.
 const SLICE: Duration = Duration::from_millis(1);
-/// Number of turns of streams between two looks at the clock.
-const TURNS_PER_LOOK: u32 = 4;
+/// Number of stream polls between two reads of the clock.
+const POLLS_PER_CLOCK_CHECK: u32 = 4;
 
 /// The time for which a connection has had its thread.
 #[derive(Default)]
 pub(crate) struct TimeSlice {
-    turns: u32,
+    polls: u32,
     /// `None` at first, so that a single call needs no clock.
     end: Option<Instant>,
     pub(crate) is_over: bool,
 }
 
 impl TimeSlice {
-    /// Counts the turn of a stream. Returns true if the time is over.
-    pub(super) fn ends_after_turn(&mut self) -> bool {
-        self.turns = self.turns.wrapping_add(1);
-        if self.turns % TURNS_PER_LOOK != 2 {
+    /// Counts one poll of a stream. Returns true if the time is over.
+    pub(super) fn ends_after_poll(&mut self) -> bool {
+        self.polls = self.polls.wrapping_add(1);
+        if self.polls % POLLS_PER_CLOCK_CHECK != 2 {
             return false;
         }
         let now = Instant::now();

@@ -234,8 +234,8 @@ fn a_connection_that_ends_answers_what_it_has() {
         let mut client = client.ready().await.unwrap();
         let request = Request::post("http://host/").body(()).unwrap();
         let (answer, mut sending) = client.send_request(request, false).unwrap();
-        let turn = tokio::time::timeout(Duration::from_millis(50), &mut server);
-        assert!(turn.await.is_err());
+        let poll_streams = tokio::time::timeout(Duration::from_millis(50), &mut server);
+        assert!(poll_streams.await.is_err());
         server.graceful_shutdown();
         let server = tokio::spawn(server);
         let mut answer = answer.await.unwrap().into_body();

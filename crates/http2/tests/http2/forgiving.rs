@@ -11,7 +11,7 @@ use crate::support::*;
 
 const END: u8 = END_STREAM | END_HEADERS;
 
-/// Sends `frames`, then a request on a stream of its own. Returns the frames up to its answer.
+/// Sends `frames`, then a request on a stream of its own. Returns the frames up to its response.
 async fn before_another(client: &mut Raw, stream: u32, frames: &[Vec<u8>]) -> Vec<Received> {
     client.send(&frames.concat()).await;
     let next = [

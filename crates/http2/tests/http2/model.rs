@@ -116,7 +116,7 @@ impl Script {
         for next in moves {
             script.add(next);
         }
-        // At last all requests are complete, and nothing holds the answers back.
+        // At last all requests are complete, and nothing holds the responses back.
         for (stream, state) in script.streams.iter().enumerate() {
             if *state == State::Open {
                 let end = frame(DATA, END_STREAM, number(stream), &[]);
@@ -136,7 +136,7 @@ impl Script {
                     self.streams.push(State::Skipped);
                 }
                 // `h2` does not count a body that nobody reads, and so misses a wrong length.
-                let length = length.filter(|_| path != "/early").map(|length| length.to_string());
+                let length = if path == "/early" { None } else { length.map(|it| it.to_string()) };
                 let headers = length.iter().map(|it| ("content-length", it.as_str()));
                 let block = post(path, &headers.collect::<Vec<_>>());
                 let flags = if ends { END_STREAM } else { 0 };
@@ -167,7 +167,7 @@ impl Script {
             Move::Reset { stream } => {
                 let state = self.streams.get_mut(stream);
                 let is_open = state.as_ref().is_some_and(|state| **state != State::Skipped);
-                if let Some(state) = state.filter(|_| is_open) {
+                if is_open && let Some(state) = state {
                     *state = State::Reset;
                 }
                 let slip = (!is_open).then_some(Slip::NeverOpen);
@@ -207,18 +207,18 @@ impl Script {
     }
 }
 
-/// The answer to a request.
+/// The response to a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Answer {
     /// Blocks of headers: the head, and maybe trailers.
     blocks: usize,
     body: Vec<u8>,
     is_complete: bool,
-    /// The code with which the server has ended an answer that is not complete.
+    /// The code with which the server has ended a response that is not complete.
     reset: Option<u32>,
 }
 
-/// Sends the frames one after the other, each after the server has done all it can. Returns the answers.
+/// Sends the frames one after the other, each after the server has done all it can. Returns the responses.
 async fn play(
     stream: DuplexStream,
     frames: impl Iterator<Item = &Vec<u8>>,

@@ -18,7 +18,7 @@ pub const PATIENCE: Duration = Duration::from_secs(10);
 /// `/whole`, and those that the client holds back, do when they have arrived. `/early` answers without one.
 pub struct Echo;
 
-/// The body of a request, as the answer.
+/// The body of a request, as the response.
 pub enum Back {
     Arriving(Body),
     Whole(Bytes),

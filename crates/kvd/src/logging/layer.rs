@@ -36,7 +36,7 @@ pub fn stopping() {
 
 /// Starts logging for the whole process. The guard must live until the last line is logged.
 ///
-/// Errors: a log file cannot be opened. Only the first call changes the log.
+/// Fails if a log file cannot be opened. Only the first call changes the log.
 pub fn init(settings: &LogSettings) -> Result<Guard, StartError> {
     let (queue, guard) = start(settings)?;
     let layer = Lines {
@@ -138,7 +138,7 @@ impl<S: Subscriber> Layer<S> for Lines {
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        // `wants` cannot do this, because `tracing` caches its answer for each place in the code.
+        // `wants` cannot do this, because `tracing` caches its response for each place in the code.
         let is_openraft = event.metadata().target().starts_with("openraft");
         if is_openraft && self.level > LogLevel::Debug && STOPPING.load(Ordering::Relaxed) {
             return;

@@ -43,7 +43,7 @@ struct Old {
 impl Rotating {
     /// Opens `path` and appends to it.
     ///
-    /// Errors: it cannot be opened.
+    /// Fails if it cannot be opened.
     pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Rotating> {
         let file = append(path)?;
         Ok(Rotating {
@@ -56,7 +56,7 @@ impl Rotating {
 
     /// Writes whole lines. Begins a new file first if they do not fit.
     ///
-    /// Errors: those of writing. If the file cannot be renamed, it keeps growing.
+    /// Fails on a write error. If the file cannot be renamed, it keeps growing.
     pub(super) fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         let max = match self.old.rotation.maxsize {
             0 => MAX_SIZE,
@@ -104,7 +104,7 @@ impl Drop for Rotating {
 
 /// Opens a file for appending.
 ///
-/// Errors: it cannot be opened.
+/// Fails if it cannot be opened.
 pub(super) fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).open(path)
 }

@@ -1,13 +1,14 @@
-//! The name under which a request takes its turns.
+//! Identifies clients and their connections for fair queuing.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
 use kvd_api::call::PeerInfo;
 
-/// A connection of a client. The default stands for the member itself, and for requests of unknown origin.
+/// Identifies a client and one of its connections. The default value stands for the member itself and for
+/// requests of unknown origin.
 ///
-/// It holds hashes, so that it is cheap to make and copy. Two clients with the same hash share their turns.
+/// It holds hashes, so it is cheap to create and copy. Two clients whose hashes collide count as one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ClientId {
     pub(super) client: u64,
@@ -15,7 +16,7 @@ pub struct ClientId {
 }
 
 impl ClientId {
-    /// Names the connection `peer` of a `user`, if the user is known.
+    /// Identifies the client by `user`, else by its certificate's common name, else by its IP address.
     #[inline]
     pub fn new(user: Option<&str>, peer: &PeerInfo) -> ClientId {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
@@ -31,17 +32,16 @@ impl ClientId {
         }
     }
 
-    /// Returns the name of all connections of this client together.
+    /// Returns an ID that stands for all connections of this client together.
     pub(crate) fn whole(self) -> ClientId {
         ClientId { connection: u64::MAX, ..self }
     }
 
-    /// Returns a name that does not wait behind the other requests of this connection.
+    /// Returns an ID with a separate queue, for requests that must not wait behind the connection's others.
     pub fn urgent(self) -> ClientId {
         ClientId { connection: self.connection ^ 1 << 62, ..self }
     }
 
-    /// Makes a name from numbers.
     #[cfg(test)]
     pub(crate) fn of(client: u64, connection: u64) -> ClientId {
         ClientId { client, connection }

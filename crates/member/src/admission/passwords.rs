@@ -1,14 +1,14 @@
 //! Hashes and compares passwords with bcrypt, on blocking threads.
 //!
-//! A hash takes tens of milliseconds of a core by design. At most one runs for each core, so
-//! guessing passwords does not starve other work. Further ones wait, and clients take turns. A
-//! connection with too many is refused.
+//! By design, one hash takes tens of milliseconds of CPU time. At most one runs per CPU, so password guessing
+//! cannot starve other work. The rest wait in a fair queue, and a connection with too many waiting is
+//! refused.
 //!
-//! The time of an answer must not show if a user exists. So a password without a stored hash is
-//! compared with a dummy hash, at the same cost.
+//! The response time must not reveal whether a user exists, so a password without a stored hash is compared
+//! with a dummy hash of the same cost.
 //!
-//! A client may give up before the answer and try again, and give up again. A correct password is
-//! therefore remembered for the next try ([`Missed`]).
+//! On a busy member, a client may time out before the comparison finishes, on every retry. A correct password
+//! is therefore remembered for the next attempt ([`AbandonedLogins`]).
 //!
 //! Source: etcd `server/auth/store.go`, `CheckPassword`; `server/etcdserver/v3_server.go`,
 //! `UserAdd`.
@@ -25,31 +25,31 @@ use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 
 use crate::admission::refusal::Overload;
-use crate::admission::{ClientId, Turns};
+use crate::admission::{ClientId, FairSemaphore};
 
-/// Costs that bcrypt supports.
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
-/// Most passwords of one connection that may wait.
+/// How many password checks of one connection may be queued before further ones are refused.
 const WAITING_MAX: usize = 1_024;
 
-/// Time for which a correct password is remembered after its client gave up, and the most of them.
-const MISSED_LIFETIME: Duration = Duration::from_secs(30);
-const MISSED_MAX: usize = 1_024;
+/// How long a correct password is remembered after its client gave up, and how many are remembered.
+const ABANDONED_LIFETIME: Duration = Duration::from_secs(30);
+const ABANDONED_MAX: usize = 1_024;
 
-/// Correct passwords whose clients gave up before the answer.
-struct Missed {
+/// Digests of correct passwords whose clients gave up before the response, so that a retry succeeds at once.
+struct AbandonedLogins {
     /// A random salt, so that a digest is useless outside of this process.
     salt: [u8; 32],
     /// Oldest first.
     digests: Mutex<VecDeque<([u8; 32], Instant)>>,
 }
 
-impl Missed {
-    fn new() -> Missed {
+impl AbandonedLogins {
+    fn new() -> AbandonedLogins {
         let mut salt = [0; 32];
-        // Without randomness no token can be made, and each login reports that.
+        // If the system has no randomness, tokens cannot be issued either, and every login reports that
+        // error.
         let _failed = rand::fill(&mut salt);
-        Missed { salt, digests: Mutex::default() }
+        AbandonedLogins { salt, digests: Mutex::default() }
     }
 
     fn digest(&self, password: &str, hash: &[u8]) -> [u8; 32] {
@@ -60,7 +60,7 @@ impl Missed {
     fn keep(&self, digest: [u8; 32]) {
         let mut digests = self.digests.lock();
         digests.push_back((digest, Instant::now()));
-        if digests.len() > MISSED_MAX {
+        if digests.len() > ABANDONED_MAX {
             digests.pop_front();
         }
     }
@@ -68,17 +68,17 @@ impl Missed {
     /// Removes `digest`. Returns true if it was there.
     fn take(&self, digest: &[u8; 32]) -> bool {
         let mut digests = self.digests.lock();
-        digests.retain(|(_, since)| since.elapsed() < MISSED_LIFETIME);
-        let place = digests.iter().position(|(kept, _)| kept == digest);
-        place.and_then(|place| digests.remove(place)).is_some()
+        digests.retain(|(_, since)| since.elapsed() < ABANDONED_LIFETIME);
+        let position = digests.iter().position(|(kept, _)| kept == digest);
+        position.and_then(|position| digests.remove(position)).is_some()
     }
 }
 
-/// Hashes and compares passwords.
+/// Runs bcrypt for clients, at most once per CPU at a time.
 pub struct Passwords {
     cost: u32,
-    places: Arc<Turns>,
-    missed: Arc<Missed>,
+    semaphore: Arc<FairSemaphore>,
+    abandoned: Arc<AbandonedLogins>,
 }
 
 impl Passwords {
@@ -94,12 +94,15 @@ impl Passwords {
                 "use default bcrypt cost instead of the invalid given cost"
             );
         }
-        Passwords { cost, places: Turns::for_each_cpu(), missed: Arc::new(Missed::new()) }
+        Passwords {
+            cost,
+            semaphore: FairSemaphore::for_each_cpu(),
+            abandoned: Arc::new(AbandonedLogins::new()),
+        }
     }
 
-    /// Hashes a password for the log: bcrypt's text in base64.
-    ///
-    /// Errors: [`Error::Unknown`] for a password above 72 bytes; `too many requests`.
+    /// Returns the base64-encoded bcrypt hash that is written to the log. Fails if the password exceeds 72
+    /// bytes, or if too many of the connection's passwords are queued.
     pub async fn hash(&self, client: ClientId, password: String) -> Result<String> {
         if password.len() > BYTES_MAX {
             let text = "bcrypt: password length exceeds 72 bytes";
@@ -109,9 +112,8 @@ impl Passwords {
         self.run(client, move || hash(&password, cost)).await?
     }
 
-    /// Returns true if `password` matches `hash`. Takes as long without a hash.
-    ///
-    /// Errors: `too many requests`.
+    /// Returns true if `password` matches `hash`. Takes just as long without a hash, to hide whether the user
+    /// exists. Fails if too many of the connection's passwords are queued.
     pub async fn verify(
         &self,
         client: ClientId,
@@ -119,27 +121,28 @@ impl Passwords {
         hash: Option<bytes::Bytes>,
     ) -> Result<bool> {
         let stored = hash.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
-        // A user without a password has a value here that is not a hash.
+        // For a user without a password, the stored value is not a bcrypt hash.
         let stored = stored.filter(|hash| hash.starts_with("$2"));
         let Some(stored) = stored else {
-            let nobody = nobody(self.cost);
-            let _compared = self.run(client, move || bcrypt::verify(&password, &nobody)).await?;
+            let dummy_hash = dummy_hash(self.cost);
+            let _compared =
+                self.run(client, move || bcrypt::verify(&password, &dummy_hash)).await?;
             return Ok(false);
         };
-        let missed = Arc::clone(&self.missed);
-        let digest = missed.digest(&password, stored.as_bytes());
-        if missed.take(&digest) {
+        let abandoned = Arc::clone(&self.abandoned);
+        let digest = abandoned.digest(&password, stored.as_bytes());
+        if abandoned.take(&digest) {
             return Ok(true);
         }
-        let (answer, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         self.run(client, move || {
             let matches = bcrypt::verify(&password, &stored).unwrap_or(false);
-            if answer.send(matches).is_err() && matches {
-                missed.keep(digest);
+            if sender.send(matches).is_err() && matches {
+                abandoned.keep(digest);
             }
         })
         .await?;
-        answered.await.map_err(|_| Error::Internal("a password was not compared".into()))
+        receiver.await.map_err(|_| Error::Internal("the password check did not finish".into()))
     }
 
     async fn run<T: Send + 'static>(
@@ -147,22 +150,24 @@ impl Passwords {
         client: ClientId,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
-        if self.places.waiting(client) >= WAITING_MAX {
+        if self.semaphore.waiting(client) >= WAITING_MAX {
             return Err(Overload::Passwords.into_error().into());
         }
-        let turn = self.places.take(client, 1, 1).await;
-        // The work goes on if the caller gives up, so it keeps its place until it is done.
+        let permit = self.semaphore.acquire(client, 1, 1).await;
+        // The work continues if the caller gives up, so the closure holds the permit.
         let done = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             work()
         })
         .await;
-        done.map_err(|error| Error::Internal(format!("a password was not hashed: {error}")))
+        done.map_err(|error| {
+            Error::Internal(format!("hashing the password did not finish: {error}"))
+        })
     }
 }
 
 /// Returns a dummy hash that matches no password. It is well formed, so comparing costs the same.
-fn nobody(cost: u32) -> String {
+fn dummy_hash(cost: u32) -> String {
     format!("$2a${cost:02}${}", ".".repeat(53))
 }
 
@@ -188,7 +193,7 @@ mod tests {
         assert!(verify("secret", hash.clone()).await.expect("compared"));
         assert!(!verify("Secret", hash).await.expect("compared"));
         assert!(!verify("", None).await.expect("compared"));
-        // As in etcd, an empty password is one.
+        // As in etcd, the empty string is a valid password.
         let empty = stored(&passwords, "").await;
         assert!(verify("", empty).await.expect("compared"));
         assert!(!verify("", Some(bytes::Bytes::new())).await.expect("compared"));
@@ -196,17 +201,17 @@ mod tests {
 
     #[tokio::test]
     async fn comparing_with_a_dummy_hash_costs_as_much() {
-        // An error would return at once.
-        assert!(matches!(bcrypt::verify("pw", &nobody(CHEAP)), Ok(false)));
+        // The dummy hash must be well formed, because bcrypt would reject a malformed one without any work.
+        assert!(matches!(bcrypt::verify("pw", &dummy_hash(CHEAP)), Ok(false)));
     }
 
     #[tokio::test]
     async fn a_correct_password_is_remembered_after_its_client_gave_up() {
         let passwords = Passwords::new(CHEAP);
         let hash = stored(&passwords, "secret").await;
-        passwords.places.resize(1);
-        let is_missed = || !passwords.missed.digests.lock().is_empty();
-        for (password, missed) in [("wrong", false), ("secret", true)] {
+        passwords.semaphore.resize(1);
+        let is_missed = || !passwords.abandoned.digests.lock().is_empty();
+        for (password, abandoned) in [("wrong", false), ("secret", true)] {
             // The first poll starts the work, then the client gives up. On a busy machine the work may
             // be done before the poll ends.
             loop {
@@ -216,9 +221,9 @@ mod tests {
                     break;
                 }
             }
-            // The work has its place until it is done.
-            let done = passwords.places.take(ClientId::default(), 1, 1).await;
-            assert_eq!(is_missed(), missed, "{password}");
+            // The abandoned comparison holds its permit until it is done.
+            let done = passwords.semaphore.acquire(ClientId::default(), 1, 1).await;
+            assert_eq!(is_missed(), abandoned, "{password}");
             drop(done);
         }
         let next = passwords.verify(ClientId::default(), "secret".into(), hash).await;

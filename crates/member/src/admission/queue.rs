@@ -1,8 +1,8 @@
-//! A weighted fair queue of two levels: clients, and the connections of each.
+//! A weighted fair queue with two levels: clients, and the connections of each client.
 //!
-//! Each level has a virtual clock that counts cost. An item is due when its cost has passed after the item
-//! before it in its line, and the item that is due first leaves first. So lines get equal cost over time, and
-//! a line that was empty does not wait for the backlog of others.
+//! Each level has a virtual clock, measured in cost. An item is due at the time of the previous item in its
+//! queue plus its own cost, and the item that is due first leaves first. All queues therefore get equal cost
+//! over time, and a queue that was empty does not wait for the backlog of others.
 //!
 //! Source: Golestani, "A self-clocked fair queueing scheme for broadband applications", 1994.
 
@@ -10,36 +10,36 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use super::ClientId;
 
-/// Lines that take turns. None of them is empty.
+/// Schedules the non-empty queues of one level: all clients, or the connections of one client.
 #[derive(Default)]
 struct Level<L> {
     now: u64,
-    /// Keeps lines with the same time in the order of their arrival.
+    /// An arrival counter that orders queues with the same due time.
     serial: u64,
-    /// The names of the lines, by their due times.
+    /// Maps `(due time, serial)` to the ID of a queue.
     schedule: BTreeMap<(u64, u64), u64>,
-    lines: HashMap<u64, L>,
+    queues: HashMap<u64, L>,
 }
 
 impl<L: Default> Level<L> {
-    /// Returns the line for a new item of this `cost`.
+    /// Returns the queue `name`. If it is new, schedules it `cost` after the current virtual time.
     fn join(&mut self, name: u64, cost: u64) -> &mut L {
-        if !self.lines.contains_key(&name) {
+        if !self.queues.contains_key(&name) {
             self.serial += 1;
             self.schedule.insert((self.now + cost, self.serial), name);
         }
-        self.lines.entry(name).or_default()
+        self.queues.entry(name).or_default()
     }
 
-    /// Takes out the line that is due first, with its name.
+    /// Removes the queue that is due first, and advances the virtual clock to its due time.
     fn pop(&mut self) -> Option<(u64, L)> {
         let ((due, _), name) = self.schedule.pop_first()?;
         self.now = due;
-        self.lines.remove_entry(&name)
+        self.queues.remove_entry(&name)
     }
 }
 
-/// The items with their costs, by client and connection.
+/// Waiting items and their costs, grouped by client and then by connection.
 pub(super) struct FairQueue<T>(Level<Level<VecDeque<(u64, T)>>>);
 
 impl<T> FairQueue<T> {
@@ -48,30 +48,30 @@ impl<T> FairQueue<T> {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.lines.is_empty()
+        self.0.queues.is_empty()
     }
 
-    /// Returns the number of items of a connection.
+    /// Returns how many items the connection `id` has queued.
     pub(super) fn length(&self, id: ClientId) -> usize {
-        let connections = self.0.lines.get(&id.client);
-        let line = connections.and_then(|level| level.lines.get(&id.connection));
-        line.map_or(0, VecDeque::len)
+        let connections = self.0.queues.get(&id.client);
+        let queue = connections.and_then(|level| level.queues.get(&id.connection));
+        queue.map_or(0, VecDeque::len)
     }
 
     pub(super) fn push(&mut self, id: ClientId, cost: u64, item: T) {
-        let line = self.0.join(id.client, cost).join(id.connection, cost);
-        line.push_back((cost, item));
+        let queue = self.0.join(id.client, cost).join(id.connection, cost);
+        queue.push_back((cost, item));
     }
 
     pub(super) fn pop(&mut self) -> Option<T> {
         let (client, mut connections) = self.0.pop()?;
-        let (connection, mut line) = connections.pop()?;
-        let (cost, item) = line.pop_front()?;
-        if let Some(&(next_cost, _)) = line.front() {
-            *connections.join(connection, next_cost) = line;
+        let (connection, mut queue) = connections.pop()?;
+        let (cost, item) = queue.pop_front()?;
+        if let Some(&(next_cost, _)) = queue.front() {
+            *connections.join(connection, next_cost) = queue;
         }
-        // A client pays afterwards, because its next item may change until its turn.
-        if !connections.lines.is_empty() {
+        // A client is charged for the item just served, because its next item may change while it waits.
+        if !connections.queues.is_empty() {
             *self.0.join(client, cost) = connections;
         }
         Some(item)
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_of_one_client_take_turns() {
+    fn connections_of_one_client_alternate() {
         assert_eq!(order(&[('a', 1, 1, 5, 4), ('b', 1, 2, 5, 2)]), "ababaa");
     }
 
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn turns_are_equal_in_cost() {
+    fn clients_get_equal_cost() {
         assert_eq!(order(&[('L', 1, 1, 30, 2), ('s', 2, 1, 10, 6)]), "ssLsssLs");
         assert_eq!(order(&[('L', 1, 1, 30, 2), ('s', 1, 2, 10, 6)]), "ssLsssLs");
     }

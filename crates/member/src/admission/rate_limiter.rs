@@ -12,22 +12,25 @@ use tokio::time::{Instant, sleep};
 use crate::admission::refusal::Overload;
 use crate::limits::RATE_WAIT_MAX;
 
-/// Time between two tries of work that is never refused, because its limit may change.
+/// How often work that is never refused retries. It cannot just sleep, because its limit may change.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Charges the answers of one call to the rates of its client.
-pub struct Bill {
+/// Charges the response bytes of one call against its client's rate limits.
+pub struct RateMeter {
     limiter: Arc<RateLimiter>,
     sender: Sender,
     deadline: Option<Instant>,
-    /// Bytes that were charged before the answer.
+    /// Bytes that [`RateMeter::prepay`] has charged, which the next charge deducts.
     prepaid: AtomicU64,
 }
 
-impl Bill {
-    /// Makes the bill of a call that ends at `deadline`.
-    pub fn new(limiter: &Arc<RateLimiter>, sender: Sender, deadline: Option<Instant>) -> Arc<Bill> {
-        Arc::new(Bill {
+impl RateMeter {
+    pub fn new(
+        limiter: &Arc<RateLimiter>,
+        sender: Sender,
+        deadline: Option<Instant>,
+    ) -> Arc<RateMeter> {
+        Arc::new(RateMeter {
             limiter: Arc::clone(limiter),
             sender,
             deadline,
@@ -35,10 +38,8 @@ impl Bill {
         })
     }
 
-    /// Waits until a long answer fits into the rate, and charges it before it is read. Otherwise any number
-    /// of lists could begin before the first one is charged.
-    ///
-    /// Errors: those of [`RateLimiter::throttle`].
+    /// Waits until a large response fits the client's rate, and charges it before it is read. Otherwise any
+    /// number of lists could start before the first is charged. Fails like [`RateLimiter::throttle`].
     pub async fn prepay(&self, bytes: u64) -> Result<()> {
         if self.prepaid.load(Ordering::Relaxed) > 0 {
             return Ok(());
@@ -49,11 +50,10 @@ impl Bill {
         Ok(())
     }
 
-    /// Waits until the earlier messages of a stream are paid for, however long that takes.
-    ///
-    /// Errors: `too many requests` if the client is shut out.
+    /// Waits, without a time limit, until the client's rate covers the stream's earlier messages. Fails with
+    /// `too many requests` if a rate limit blocks the client entirely.
     pub async fn wait_until_paid(&self) -> Result<()> {
-        let Bill { limiter, sender, .. } = self;
+        let RateMeter { limiter, sender, .. } = self;
         while !limiter.pay(sender, Cost::Answer(0), RETRY).await {
             limiter.check_not_shut_out(|| sender.clone())?;
             sleep(RETRY).await;
@@ -61,14 +61,14 @@ impl Bill {
         limiter.check_not_shut_out(|| sender.clone())
     }
 
-    /// Charges an answer, less what was prepaid.
+    /// Charges a response of `bytes`, minus what was prepaid.
     pub fn charge(&self, bytes: u64) {
         let unpaid = bytes.saturating_sub(self.prepaid.swap(0, Ordering::Relaxed));
         self.limiter.charge_answer(&self.sender, unpaid);
     }
 }
 
-/// Holds clients to their rate limits.
+/// Enforces the replicated rate limits on this member.
 pub struct RateLimiter {
     limits: Arc<RateLimits>,
     metrics: Arc<Metrics>,
@@ -86,9 +86,8 @@ impl RateLimiter {
         self.limits.is_any()
     }
 
-    /// Waits until `cost` fits into the rates of `sender`, and charges it.
-    ///
-    /// Errors: `too many requests` at once, if the wait would pass `deadline` or [`RATE_WAIT_MAX`].
+    /// Charges `cost` to `sender` and waits until its rate allows it. Fails at once with `too many requests`
+    /// if the wait would exceed `deadline` or [`RATE_WAIT_MAX`].
     pub async fn throttle(
         &self,
         sender: &Sender,
@@ -102,23 +101,22 @@ impl RateLimiter {
         self.refuse_for_rate()
     }
 
-    /// Does the same, however long it takes.
-    pub async fn throttle_patiently(&self, sender: &Sender, cost: Cost) {
-        // With the same limit as other requests, a flood of them would leave no place for this one.
+    /// Like [`RateLimiter::throttle`], but waits as long as necessary and never fails.
+    pub async fn throttle_without_deadline(&self, sender: &Sender, cost: Cost) {
+        // Accept a longer delay than other requests do, or a flood of them would starve this one.
         while !self.pay(sender, cost, 2 * RATE_WAIT_MAX).await {
             sleep(RETRY).await;
         }
     }
 
-    /// Charges the bytes of an answer to its receiver.
+    /// Charges response bytes without waiting. Any excess delays the client's next requests.
     pub fn charge_answer(&self, receiver: &Sender, bytes: u64) {
         let now = Instant::now().into_std();
         self.limits.reserve(receiver, Cost::Answer(bytes), now, Duration::MAX);
     }
 
-    /// Refuses a sender that is shut out. It is for requests that are free otherwise.
-    ///
-    /// Errors: `too many requests`.
+    /// Fails with `too many requests` if a rate limit blocks the sender entirely. Requests that are not
+    /// charged against a rate use this check instead.
     pub fn check_not_shut_out(&self, sender: impl FnOnce() -> Sender) -> Result<()> {
         if self.limits.is_any() && self.limits.shuts_out(&sender()) {
             self.refuse_for_rate()

@@ -1,4 +1,5 @@
-//! Counts and logs the causes of `too many requests`. Clients match that text, so it cannot name them.
+//! Counts and logs the causes of `too many requests`. Clients match that text, so it cannot include the
+//! cause.
 
 use std::time::Duration;
 
@@ -8,24 +9,24 @@ use kvd_telemetry::metrics::REFUSALS;
 
 static LINES: LogLimit = LogLimit::new(1, Duration::from_secs(10));
 
-/// The cause of a refusal.
+/// Why a request was refused with `too many requests`.
 #[derive(Clone, Copy, Debug)]
 pub enum Overload {
-    /// The request got no memory in time.
+    /// The request timed out waiting for memory.
     Memory,
-    /// The connection holds too much while memory is short.
+    /// The connection has too many streams or buffered bytes while memory is short.
     Streams,
-    /// The write got no turn in time.
+    /// The write timed out waiting for room in the write window.
     Writes,
     /// The client is above its rate limit.
     RateLimit,
-    /// Too many passwords of the connection wait.
+    /// The connection has too many password checks queued.
     Passwords,
-    /// Too many proposals wait for the log.
+    /// The queue of proposals for the log is full.
     Proposals,
-    /// Too many committed entries are not applied.
+    /// Applying lags too far behind the committed log.
     Apply,
-    /// A follower is above its quota until a compaction ends.
+    /// A follower is above its quota while it waits for a compaction to finish.
     Compaction,
 }
 
@@ -41,14 +42,16 @@ impl Overload {
         }
     }
 
-    /// Counts and logs a refusal.
+    /// Counts a refusal in the metrics, and logs it with a remedy at most once per cause every 10 s.
     pub fn record(self) {
         let (cause, remedy) = match self {
-            Self::Memory => ("memory", "list in pages, or raise --memory-limit"),
+            Self::Memory => ("memory", "paginate large lists, or raise --memory-limit"),
             Self::Streams => ("streams", "raise --memory-limit"),
             Self::Writes => ("writes", "check the disks and `kvctl top`"),
             Self::RateLimit => ("rate_limit", "see `kvctl limit list`"),
-            Self::Passwords => ("passwords", "reuse tokens"),
+            Self::Passwords => {
+                ("passwords", "make clients reuse tokens instead of logging in again")
+            }
             Self::Proposals => ("proposals", "check the disks"),
             Self::Apply => ("apply", "check this member's disk"),
             Self::Compaction => ("compaction", "raise the quota"),

@@ -1,11 +1,13 @@
-//! Limits the proposals that a member has in flight, so that clients take turns before the log.
+//! Limits a member's proposals in flight, so that writes queue fairly before they reach the log.
 //!
-//! The log is first come, first served. So each member lets only a window of bytes into it, and keeps the
-//! rest in a fair queue. A quiet client waits for one window of each member, however much others have sent.
+//! The log is first come, first served. Each member therefore admits only a window of bytes into it, and
+//! keeps the remaining writes in a fair queue. A quiet client waits for at most one window per member,
+//! however much others have sent.
 //!
-//! The window must cover a round trip, or it would limit the throughput. Its size follows the last proposal
-//! that found it nearly empty. Other proposals also wait for the window's own content, so their times would
-//! make it grow without end. A window that stays full drains from time to time, to get such a proposal.
+//! The window must cover a round trip, or it would limit throughput. It is sized from the latency of the last
+//! proposal that found it nearly empty. The latency of other proposals includes queuing inside the window,
+//! and would make it grow without bound. A window that stays full is drained periodically to get a new
+//! sample.
 //!
 //! Source: Cardwell et al., "BBR: congestion-based congestion control", 2016 (ProbeRTT).
 
@@ -17,75 +19,77 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::refusal::Overload;
-use super::{ClientId, Turn, Turns};
+use super::{ClientId, FairSemaphore, Permit};
 use crate::limits;
 
-/// Smallest window, in bytes: a full log entry.
+/// Smallest window, in bytes: the size of one full log entry.
 const WINDOW_MIN: u64 = limits::BATCH_BYTES_MAX as u64;
-/// Bytes of the window for each microsecond of a round trip.
+/// The throughput that the window is sized for: 200 MB/s.
 const BYTES_PER_MICROSECOND: u128 = 200;
-/// Bytes in flight below which the window is nearly empty.
+/// With fewer bytes than this in flight, the window counts as empty and a proposal measures the round trip.
 const DRAINED: u64 = 32 * 1024;
-/// Number of round trips after which a full window drains.
+/// After this many round trips without a measurement, a full window is drained to get one.
 const DRAIN_AFTER: u32 = 32;
-/// Cost of a proposal besides its bytes.
+/// Bytes added to each proposal's size, to account for its fixed overhead.
 const FIXED_COST: u64 = 256;
 
-/// The window of a member.
+/// Limits the bytes of client proposals that this member has in flight.
 pub(crate) struct WriteWindow {
-    turns: Arc<Turns>,
-    /// The time from which the last round trip is outdated.
+    semaphore: Arc<FairSemaphore>,
+    /// When the last round-trip measurement expires, after which a full window is drained.
     outdated_at: Mutex<Instant>,
 }
 
 impl WriteWindow {
     pub(crate) fn new() -> WriteWindow {
-        WriteWindow { turns: Turns::new(WINDOW_MIN), outdated_at: Mutex::new(Instant::now()) }
+        WriteWindow {
+            semaphore: FairSemaphore::new(WINDOW_MIN),
+            outdated_at: Mutex::new(Instant::now()),
+        }
     }
 
-    /// Waits for the turn of a proposal of so many bytes. A heavy one takes long to apply.
-    ///
-    /// Errors: `too many requests` if the turn does not come within `max_wait`.
+    /// Waits until a proposal of `bytes` may enter the log. `is_heavy` marks one that is slow to apply, which
+    /// counts as a full entry. Fails with `too many requests` after `max_wait`.
     pub(crate) async fn enter(
         &self,
         client: ClientId,
         bytes: usize,
         is_heavy: bool,
         max_wait: Duration,
-    ) -> Result<(Turn, RoundTrip<'_>)> {
+    ) -> Result<(Permit, RoundTrip<'_>)> {
         let cost = bytes as u64 + if is_heavy { WINDOW_MIN } else { FIXED_COST };
-        // One proposal can be sent while another is synced.
+        // Stay below the smallest window, so that one proposal can be sent while another is being synced.
         let weight = cost.min(WINDOW_MIN - 1);
-        let turn = match self.turns.try_take(weight) {
-            Some(turn) => turn,
-            None => Box::pin(timeout(max_wait, self.turns.take(client, weight, cost)))
+        let permit = match self.semaphore.try_acquire(weight) {
+            Some(permit) => permit,
+            None => Box::pin(timeout(max_wait, self.semaphore.acquire(client, weight, cost)))
                 .await
                 .map_err(|_| Overload::Writes.into_error())?,
         };
-        let started = (turn.ahead < DRAINED).then(Instant::now);
+        let started = (permit.ahead < DRAINED).then(Instant::now);
         let window = self;
-        Ok((turn, RoundTrip { window, started }))
+        Ok((permit, RoundTrip { window, started }))
     }
 }
 
-/// A proposal in flight. Dropping it sizes the window.
+/// Times a proposal in flight, and resizes the window when it is dropped.
 pub(crate) struct RoundTrip<'a> {
     window: &'a WriteWindow,
-    /// `None` unless the window was nearly empty.
+    /// `None` if other proposals were ahead of this one, which makes its latency useless as a measurement.
     started: Option<Instant>,
 }
 
 impl Drop for RoundTrip<'_> {
     fn drop(&mut self) {
-        let WriteWindow { turns, outdated_at } = self.window;
+        let WriteWindow { semaphore, outdated_at } = self.window;
         if let Some(started) = self.started {
             let took = started.elapsed();
             *outdated_at.lock() = started + took * DRAIN_AFTER;
             let most = WINDOW_MIN * limits::INFLIGHT_ENTRIES_MAX as u64;
             let bytes = u64::try_from(took.as_micros() * BYTES_PER_MICROSECOND);
-            turns.resize(bytes.unwrap_or(most).clamp(WINDOW_MIN, most));
-        } else if turns.has_waiters() && *outdated_at.lock() <= Instant::now() {
-            turns.resize(DRAINED);
+            semaphore.resize(bytes.unwrap_or(most).clamp(WINDOW_MIN, most));
+        } else if semaphore.has_waiters() && *outdated_at.lock() <= Instant::now() {
+            semaphore.resize(DRAINED);
         }
     }
 }
@@ -105,7 +109,8 @@ mod tests {
         let [sync_millis, in_flight, peak] = [1, 0, 0].map(Cell::new);
         let flood = join_all((0..200).map(async |_| {
             let max_wait = Duration::from_secs(7);
-            while let Ok(_turn) = window.enter(ClientId::default(), 100_000, false, max_wait).await
+            while let Ok(_permit) =
+                window.enter(ClientId::default(), 100_000, false, max_wait).await
             {
                 in_flight.set(in_flight.get() + 1);
                 peak.set(peak.get().max(in_flight.get()));

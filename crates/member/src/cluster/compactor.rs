@@ -19,10 +19,10 @@ use crate::replica::raft_view::RaftView;
 use crate::replica::upstream::UpstreamLink;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// Time between two looks of compaction by revision. etcd: `revInterval`.
+/// How often compaction by revision count runs. etcd: `revInterval`.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Compacts until the task is aborted.
+/// Runs the compactions that `--auto-compaction-mode` and its retention call for. Never returns.
 pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         match member.config.auto_compaction {
@@ -33,7 +33,7 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     })
 }
 
-/// The schedule of compaction by age. It finds the revision that is `period` old.
+/// Samples the store's revision at regular ticks, to find the revision that is `period` old.
 struct Schedule {
     revisions: VecDeque<i64>,
     kept: usize,
@@ -115,12 +115,12 @@ async fn by_revision(member: &MemberContext, keep: i64) {
     }
 }
 
-/// Returns true if this member compacts. A cluster that does not own its data is compacted as the owner is.
+/// Returns true on the leader, unless a source cluster owns the data: its compactions are copied instead.
 fn compacts(raft: &RaftView, upstream: &UpstreamLink) -> bool {
     raft.is_leader() && upstream.is_data_ours()
 }
 
-/// Compacts up to `revision`. Returns true if that succeeded, now or before.
+/// Compacts up to `revision`. Returns true on success, or if the revision was already compacted.
 async fn compact(member: &MemberContext, revision: i64) -> bool {
     let request = Request::Compaction(CompactionRequest { revision, physical: false });
     match member.propose(request).await {

@@ -1,9 +1,9 @@
-//! Raises the alarm NOSPACE if a disk or the index gets full although no client writes to this member, and
+//! Raises the NOSPACE alarm if a disk or the index fills up even though no client writes to this member, and
 //! disarms it when there is room again.
 //!
-//! A member disarms only an alarm that it has raised itself. The leader also does so for members that were
-//! removed. There is room when, for 2 s, store and index are below 90 % of their limits, and each disk has
-//! 1.25 times its reserve free.
+//! A member disarms only its own alarm, and the leader also those of removed members. There is room again
+//! once, for 2 s, the store and the index are below 90% of their limits and each disk has 1.25 times its
+//! reserve free.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,23 +25,22 @@ use crate::replica::context::MemberContext;
 use crate::replica::full::Full;
 use crate::replica::off_thread::off_thread;
 
-/// Time between two checks.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Time for which a disk must be nearly full before this task raises the alarm. A received snapshot
-/// takes the room of two stores for a while.
+/// How long a disk must stay nearly full before this task raises the alarm. Receiving a snapshot briefly
+/// needs space for two stores.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Time between two warnings.
+/// Minimum time between warnings about a nearly full disk.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Time for which there must be room before the alarm is disarmed.
+/// How long there must be room before the alarm is disarmed.
 const SETTLING: Duration = Duration::from_secs(2);
-/// Part of the quota, and of the memory for the index, below which there is room.
+/// There is room while the store and the index are below this percentage of their limits.
 const ROOM_PERCENT: u64 = 90;
-/// Part of the memory for the index above which deleted keys may be excused.
+/// Deleted keys that no compaction can remove yet are ignored above this percentage of the index's limit.
 const EXCUSED_PERCENT: u64 = 80;
-/// Time between two measurements of the index, relative to the time that one takes.
+/// After measuring the index, the task waits this many times as long as the measurement took.
 const INDEX_PAUSE: u32 = 20;
 
-/// Watches the member's room until the task is cancelled.
+/// Checks the disks and the index every `INTERVAL`, and raises or disarms NOSPACE. Never returns.
 pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut ticks = kvd_raft::ticks::ticks(INTERVAL);
@@ -64,18 +63,18 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
 struct Monitor {
     disk_full_since: Option<Instant>,
     last_logged: Option<Instant>,
-    /// The memory of the index, or an upper bound.
+    /// The index's size in memory, or the process's size as an upper bound while that is small enough.
     index_bytes: u64,
     index_due: Option<Instant>,
-    /// A compacted revision, and the bytes of deleted keys that do not count until the next one.
+    /// A compacted revision, and how many bytes of deleted keys are ignored until the next compaction.
     excused: (i64, u64),
     room_since: Option<Instant>,
-    /// The last compacted revision for which transfers were cancelled.
+    /// The compacted revision for which snapshot transfers were last cancelled, so that it happens only once.
     cancelled_for: i64,
 }
 
 impl Monitor {
-    /// Cancels the transfers that hold back an urgent compaction. Those that begin later do not hold it back.
+    /// Cancels the snapshot transfers that block an urgent compaction. Later transfers do not block it.
     fn free_compaction(&mut self, member: &MemberContext) {
         let compacted = member.store.compacted_revision();
         if self.cancelled_for != compacted && is_compaction_urgent(member) {
@@ -110,7 +109,8 @@ impl Monitor {
         Ok(())
     }
 
-    /// Measuring the index visits every key, so it is left out while the whole process is small enough.
+    /// Raises NOSPACE if the index exceeds its memory limit. Measuring the index visits every key, so that is
+    /// skipped while the whole process is below the limit.
     async fn check_index(&mut self, member: &MemberContext) -> Result<()> {
         let bytes_max = member.config.index_bytes_max();
         let process_bytes = recent_private_bytes();
@@ -136,10 +136,11 @@ impl Monitor {
         if is_full { member.raise_no_space(&Full::Index, 0).await } else { Ok(()) }
     }
 
-    /// Returns the memory of the index that counts.
+    /// Returns the index's size in bytes, as counted against its limit.
     ///
-    /// A compaction keeps the keys that its own revision has deleted, and the next one needs a write. So
-    /// until then they are excused as far as it takes to get the margin.
+    /// A compaction keeps the keys that were deleted at its own revision, and the next compaction needs a
+    /// write, which NOSPACE would refuse. Until then, enough of those keys are ignored to let the alarm be
+    /// disarmed.
     async fn measure_index(&mut self, store: &Store, bytes_max: u64) -> Result<u64> {
         let started = Instant::now();
         let compacted = store.compacted_revision();
@@ -183,7 +184,7 @@ impl Monitor {
         Ok(())
     }
 
-    /// Returns the member ID of an alarm that this member may disarm.
+    /// Returns the member ID of a NOSPACE alarm whose cause is gone and that this member may disarm.
     fn needless_alarm(&self, member: &MemberContext) -> Option<MemberId> {
         let alarms = member.alarms.list(AlarmType::Nospace);
         let mut ids = alarms.iter().map(|it| MemberId(it.member_id)).filter(|id| {
@@ -197,8 +198,8 @@ impl Monitor {
     }
 
     fn has_room(&self, member: &MemberContext, shortage: Shortage) -> bool {
-        // A long write raises the alarm in a store that has the margin. Without a compaction, that write
-        // must fit too.
+        // One large write can raise the alarm although the store is well below its quota. Unless a compaction
+        // has happened since, that write must fit too.
         let size = if member.store.compacted_revision() > shortage.compacted_revision {
             member.store.size()
         } else {

@@ -1,9 +1,9 @@
-//! Raises the cluster's protocol level, if all members support it: at its founding, when a command needs it,
-//! and to finalize an upgrade.
+//! Raises the cluster's protocol level once all members support it: when the cluster is founded, when a
+//! command needs a higher level, and to finalize an upgrade.
 //!
-//! An upgrade is *finalized* when the cluster has the newest level, which releases below it refuse. Each
-//! member counts the wait from its own start. So the wait needs no stored time, and begins again after a
-//! rollback.
+//! An upgrade is *finalized* when the cluster has the newest level, after which older releases cannot run in
+//! it. Each member measures the wait before automatic finalization from its own start, so the wait needs no
+//! stored time and starts over after a rollback.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,12 +23,12 @@ use tokio::time::sleep;
 use super::members;
 use crate::replica::context::MemberContext;
 
-/// Time between two questions to the founders.
+/// How often the members of a new cluster are asked which level they support.
 const FOUNDING_INTERVAL: Duration = Duration::from_millis(200);
-/// Longest time between two checks if an upgrade is due to be finalized.
+/// Longest time between checks of whether an upgrade is due to be finalized.
 const FINALIZE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs until the task is aborted.
+/// Raises the protocol level whenever one of the three occasions arises. Never returns.
 pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         tokio::join!(
@@ -39,10 +39,10 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     })
 }
 
-/// Waits for a leader. Returns true if the cluster begins with this start of the member.
+/// Waits for a leader, then returns true if the cluster was founded by this start of the member.
 ///
-/// A first member that comes late, or has lost its disk, also starts as a founder. But its empty log wins no
-/// election, and it finds the writes of the others.
+/// An initial member that starts late, or has lost its disk, also believes that it is a founder. But it
+/// cannot win an election with its empty log, and it finds that the others have already written keys.
 async fn is_new_cluster(member: &MemberContext) -> bool {
     let mut status = member.raft.subscribe();
     if !member.level_requests.is_founder || status.wait_for(|it| it.leader.is_some()).await.is_err()
@@ -53,8 +53,8 @@ async fn is_new_cluster(member: &MemberContext) -> bool {
         || member.read_barrier().await.is_ok() && member.store.current_revision() <= 1
 }
 
-/// Gives a new cluster the newest level once all founders answer, so that no feature needs all of them later.
-/// An older founder keeps the level down, because its upgrade must leave a way back.
+/// Raises a new cluster to the newest level once all founders respond, so that a feature does not later need
+/// every member to be up. A founder with an older release keeps the level down, to allow a rollback.
 async fn start_at_newest(member: &MemberContext) {
     if !is_new_cluster(member).await {
         return;
@@ -81,7 +81,7 @@ fn is_finalized(store: &Store) -> bool {
     apply::protocol_level(store) >= PROTOCOL_LEVEL
 }
 
-/// Has the leader finalize the upgrade once the wait of every member is over.
+/// On the leader, finalizes the upgrade once every member has been up for its auto-finalize delay.
 async fn finalize_when_due(member: &MemberContext) {
     let Some(wait) = member.config.auto_finalize_after else {
         return;
@@ -99,17 +99,16 @@ async fn finalize_when_due(member: &MemberContext) {
     }
 }
 
-/// Returns the seconds until all members agree to finalize. `None` if one is silent, is older or never
-/// agrees.
+/// Returns the seconds until all members agree to finalize. Returns `None` if a member is unreachable, runs
+/// an older release, or has automatic finalization disabled.
 fn longest_wait(standings: &[Standing]) -> Option<u64> {
     supporters(standings, PROTOCOL_LEVEL).ok()?;
     let mut answers = standings.iter().flat_map(|it| &it.answer);
     answers.try_fold(0, |longest, it| Some(it.finalizes_in_seconds?.max(longest)))
 }
 
-/// Returns the state of the upgrade.
-///
-/// Errors: there is no quorum, so the others may have finalized it.
+/// Reports whether the upgrade is finalized, and if not, what it waits for. Fails without a quorum, because
+/// the other members may already have finalized it.
 pub async fn upgrade_status(member: &MemberContext) -> Result<UpgradeStatus> {
     if !is_finalized(&member.store) {
         member.read_barrier().await?;
@@ -130,12 +129,10 @@ pub async fn upgrade_status(member: &MemberContext) -> Result<UpgradeStatus> {
     Ok(status)
 }
 
-/// Finalizes the upgrade, unless it is finalized.
-///
-/// Errors: [`Error::Refused`] with the member that is in the way.
+/// Finalizes the upgrade if necessary. Fails with [`Error::Refused`], naming the member that prevents it.
 pub async fn finalize(member: &MemberContext) -> Result<()> {
     member.read_barrier().await?;
-    // The command has no effect if a member was added since the question.
+    // Loop, because the command has no effect if a member was added after the members were asked.
     while !is_finalized(&member.store) {
         let standings = members::ask_all(member, Default::default()).await?;
         raise(member, &standings, PROTOCOL_LEVEL).await?;
@@ -143,14 +140,15 @@ pub async fn finalize(member: &MemberContext) -> Result<()> {
     Ok(())
 }
 
-/// Serves this member's requests for a higher level. Never returns.
+/// Tries to raise the level whenever a command on this member needs a higher one. Never returns.
 async fn serve_requests(member: Arc<MemberContext>) {
     let mut requests = member.level_requests.wanted.subscribe();
     loop {
         let level = *requests.borrow_and_update();
         if level > apply::protocol_level(&member.store) {
             let raised = match members::standings(&member).await {
-                // A feature of a new cluster may ask before `start_at_newest` has finished.
+                // On a founder, a feature may ask before `start_at_newest` is done. That is no upgrade to
+                // log.
                 Ok(standings) if member.level_requests.is_founder => {
                     propose_level(&member, &standings, level).await
                 }
@@ -182,16 +180,15 @@ async fn raise(member: &MemberContext, standings: &[Standing], level: u32) -> Re
     Ok(())
 }
 
-/// Returns the IDs of all members if each has confirmed `level`.
-///
-/// Errors: [`Error::Refused`] with the first member that has not.
+/// Returns the IDs of all members. Fails, naming the member, if one has not confirmed that it supports
+/// `level`.
 fn supporters(standings: &[Standing], level: u32) -> Result<Vec<u64>> {
     standings
         .iter()
-        .map(|standing| {
-            let name = member_name(&standing.member);
-            match &standing.answer {
-                Ok(answer) if answer.protocol_level >= level => Ok(standing.member.id),
+        .map(|status| {
+            let name = member_name(&status.member);
+            match &status.answer {
+                Ok(answer) if answer.protocol_level >= level => Ok(status.member.id),
                 Ok(answer) => Err(format!(
                     "member {name:?} supports level {}; update kvd on it",
                     answer.protocol_level
@@ -212,7 +209,7 @@ mod tests {
 
     use super::*;
 
-    fn standing(id: u64, level: Option<u32>) -> Standing {
+    fn status(id: u64, level: Option<u32>) -> Standing {
         let answer =
             level.map(|protocol_level| MemberStatus { protocol_level, ..MemberStatus::default() });
         Standing {
@@ -225,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_level_needs_the_answer_of_every_member() {
-        let with = |level| supporters(&[standing(1, Some(2)), standing(2, level)], 1);
+        let with = |level| supporters(&[status(1, Some(2)), status(2, level)], 1);
         assert_eq!(with(Some(1)).expect("both support it"), [1, 2]);
         let refusal = |level| with(level).expect_err("m2 is in the way").to_string();
         assert_eq!(refusal(Some(0)), "member \"m2\" supports level 0; update kvd on it");

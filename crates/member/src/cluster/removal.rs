@@ -1,4 +1,4 @@
-//! Marks the data of a member that must not start with it again.
+//! Marks a data directory as unusable, so that a removed or outdated member cannot restart with it.
 
 use std::sync::Arc;
 
@@ -19,11 +19,10 @@ pub async fn removed(member: &Arc<MemberContext>) {
     note_removal(member).await;
 }
 
-/// Marks the data of a removed member. Logs a failure.
+/// Marks the data directory as belonging to a removed member. A failure is only logged.
 pub async fn note_removal(member: &Arc<MemberContext>) {
-    let marking = Arc::clone(member);
-    let marked = tasks::spawn_blocking(move || identity::mark_removed(&marking.config));
-    match marked.await {
+    let member = Arc::clone(member);
+    match tasks::spawn_blocking(move || identity::mark_removed(&member.config)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
             tracing::error!(%error, "the removal could not be recorded in the data directory")
@@ -34,17 +33,18 @@ pub async fn note_removal(member: &Arc<MemberContext>) {
     }
 }
 
-/// Marks the data of a member whose disk is an older copy. Returns a description with the remedy.
+/// Marks the data directory as unusable because it was restored from an older copy. Returns a message for the
+/// operator that includes the remedy.
 pub async fn outdated(member: &Arc<MemberContext>, lost: &str) -> String {
-    let marking = Arc::clone(member);
+    let member = Arc::clone(member);
     let lost = lost.to_owned();
-    let marked = tasks::spawn_blocking(move || {
-        let config = &marking.config;
-        let what = identity::outdated(config, marking.member_id, &lost);
-        if let Err(error) = identity::mark_unusable(config, &what) {
-            tracing::error!(%error, "the outdated data could not be marked as such");
+    tasks::spawn_blocking(move || {
+        let reason = identity::outdated(&member.config, member.member_id, &lost);
+        if let Err(error) = identity::mark_unusable(&member.config, &reason) {
+            tracing::error!(%error, "cannot mark the data directory as outdated");
         }
-        what
-    });
-    marked.await.unwrap_or_else(|error| error.to_string())
+        reason
+    })
+    .await
+    .unwrap_or_else(|error| error.to_string())
 }

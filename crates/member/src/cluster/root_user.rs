@@ -1,11 +1,11 @@
 //! Enables auth in a new cluster that was given a root password.
 //!
-//! A member serves clients only after it has published itself. One with a root password first proposes the
-//! commands of `user add root`, `user grant-role root root` and `auth enable`. Each step follows from the
-//! replicated state alone, so members may race, and any of them continues after a crash.
+//! A member serves clients only after it has published its client URLs. If it has a root password, it first
+//! proposes the equivalents of `user add root`, `user grant-role root root` and `auth enable`. The next step
+//! follows from the replicated state alone, so members may race, and any of them can continue after a crash.
 //!
 //! A cluster is new if no key was ever written and its auth revision counts only those steps. `auth disable`
-//! raises the revision beyond them, so a cluster that its owner has opened stays open.
+//! raises the revision further, so authentication stays off once an operator has turned it off.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::admission::ClientId;
 use crate::replica::context::MemberContext;
 use crate::replica::upstream::UpstreamLink;
 
-/// Time between two tries of a step.
+/// Pause before a failed step is retried.
 const RETRY: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,7 +32,8 @@ enum Step {
     Enable,
 }
 
-/// Reports whether auth may be about to be enabled, as far as this member knows.
+/// Returns true while a root password could still turn authentication on: it is off, the cluster owns its
+/// data, and this member has not published its client URLs.
 pub fn is_pending(member: &MemberContext) -> bool {
     let record = apply::member(&member.store, member.member_id);
     let is_published = matches!(record, Ok(Some(record)) if !record.client_ur_ls.is_empty());
@@ -46,7 +47,7 @@ pub fn set_up<'a>(member: &'a MemberContext, password: &'a Secret) -> BoxFuture<
             match take_step(member, password).await {
                 Ok(true) => continue,
                 Ok(false) => return,
-                // Another member was faster.
+                // Another member has already taken this step.
                 Err(Error::Wire(WireError::UserNameAlreadyExists | WireError::UserNameIsEmpty)) => {
                 }
                 Err(error) => tracing::warn!(
@@ -114,7 +115,7 @@ pub fn warn_if_open(auth: &Auth, upstream: &UpstreamLink) {
     if !upstream.is_data_ours() {
         return tracing::warn!(
             "ETCD_ROOT_PASSWORD is ignored with --follow: users come from the source cluster, and this \
-             cluster is open to everyone if that one is; see `kvctl auth status`"
+             cluster is open to everyone if the source is; see `kvctl auth status`"
         );
     }
     let user = match auth.view().user(ROOT_USER) {

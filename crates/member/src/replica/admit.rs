@@ -1,4 +1,4 @@
-//! Admits the commands of clients: checks permission, quota and alarms, by the command's row.
+//! Admits client commands: checks permissions, the quota and alarms, as the command table prescribes.
 
 use kvd_api::error::WireError;
 use kvd_api::folders::prefix_end;
@@ -13,11 +13,11 @@ use super::context::MemberContext;
 use crate::admission::ClientId;
 
 impl MemberContext {
-    /// Admits a client's command and has the owner of the data carry it out. Applying it checks the caller's
-    /// permission again. It waits for the turn of `client`. `validation` is the result of checking its form.
+    /// Admits a client's command, queues it fairly as `client`, and executes it: through the log, or on the
+    /// source cluster while that owns the data. The caller's permission is checked again when it is applied.
     ///
-    /// Errors: in etcd's order, those of `validation`, the permission, the quota and the alarms; those of
-    /// [`MemberContext::propose`] and of the upstream.
+    /// Fails, in etcd's order of precedence, on the `validation` error, a missing permission, the quota or an
+    /// alarm. After that it fails like [`MemberContext::propose`], or with the source cluster's error.
     pub async fn submit(
         &self,
         client: ClientId,
@@ -26,14 +26,14 @@ impl MemberContext {
         validation: Result<(), WireError>,
     ) -> Result<Reply> {
         // Checked before the quota, so that a caller without permission cannot raise the alarm.
-        let permit = |view: &View| commands::permit(view, &*self.leases, &request, caller.as_ref());
-        if let Err(refusal) = self.authorize(permit).await {
+        let check = |view: &View| commands::permit(view, &*self.leases, &request, caller.as_ref());
+        if let Err(refusal) = self.authorize(check).await {
             // As in etcd, a malformed request gets that error first.
             validation?;
             return Err(refusal);
         }
         let cost = commands::cost(&request);
-        // An upstream has a quota and alarms of its own.
+        // While a source cluster owns the data, its own quota and alarms apply instead.
         let grows_store = cost > 0 && self.upstream.is_data_ours();
         if grows_store {
             self.check_quota(cost).await?;
@@ -47,7 +47,7 @@ impl MemberContext {
             matches!(request, command::Request::DeleteRange(_) | command::Request::Txn(_))
                 && !commands::is_small(&self.store, &self.leases, &request, &mut Work::new(false));
         let window = &self.requests.window;
-        let (turn, _round_trip) = window
+        let (permit, _round_trip) = window
             .enter(client, request.encoded_len(), is_heavy, self.config.request_timeout())
             .await?;
         match self.upstream.get() {
@@ -55,18 +55,19 @@ impl MemberContext {
                 upstream.write(caller, request).await
             }
             _ => {
-                let reply = self.propose_in_turn(caller.clone(), request, Some(turn)).await;
+                let reply = self.propose_with_permit(caller.clone(), request, Some(permit)).await;
                 reply.map_err(|error| self.hide_quota(caller.as_ref(), error))
             }
         }
     }
 
-    /// Takes the prefix and its usage out of a refusal, unless the caller may read all keys of the prefix.
+    /// Removes the prefix and its usage from a quota error, unless the caller may read all keys under the
+    /// prefix.
     fn hide_quota(&self, caller: Option<&Caller>, mut error: Error) -> Error {
         if let Error::OverQuota { prefix, reason } = &mut error
             && !self.may_read_prefix(caller, prefix)
         {
-            "a quota is full, on a prefix that this user may not read".clone_into(reason);
+            "a quota is full on a prefix that this user may not read".clone_into(reason);
         }
         error
     }
@@ -78,10 +79,8 @@ impl MemberContext {
         view.read(caller.as_ref(), prefix, &prefix_end(prefix)).is_ok()
     }
 
-    /// Refuses a request while an alarm is active. Applying it would refuse it too, but only after it has
-    /// filled the log.
-    ///
-    /// Errors: [`WireError::CorruptCluster`], [`WireError::NoSpace`].
+    /// Refuses a request while the CORRUPT or NOSPACE alarm is active. Applying it would refuse it too, but
+    /// only after it had taken up space in the log.
     #[inline]
     fn check_alarms(&self) -> Result<()> {
         if self.alarms.is_active(AlarmType::Corrupt) {

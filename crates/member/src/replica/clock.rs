@@ -1,19 +1,19 @@
-//! The member's clock in the commands that it proposes, so that the store knows the times of revisions.
+//! Timestamps the commands that this member proposes, so that the store can map revisions to times.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// Tells the time with the first write of each second. A put needs six bytes for it in the log.
+/// Adds a timestamp only to the first write of each second, because it costs six bytes in the log.
 #[derive(Debug, Default)]
 pub(super) struct Clock {
-    /// The second in which the time was told last.
+    /// The Unix time, in seconds, of the most recent command.
     second: AtomicI64,
-    /// The store's revision at the first command of that second.
+    /// The store's revision when the first command of `second` was proposed.
     revision: AtomicI64,
 }
 
 impl Clock {
-    /// Returns `now` for a command, or 0 if an earlier command carried this second. The store notes only the
-    /// time of a command that writes, so all commands carry it until `revision` has grown.
+    /// Returns the timestamp for a command: `now`, or 0 if a write has already carried this second. The store
+    /// records the time only for commands that write, so every command carries it until `revision` has grown.
     #[inline]
     pub(super) fn stamp(&self, now: i64, revision: i64) -> i64 {
         if self.second.swap(now, Ordering::Relaxed) != now {

@@ -36,7 +36,7 @@ use crate::admission::passwords::Passwords;
 use crate::admission::rate_limiter::RateLimiter;
 use crate::admission::refusal::Overload;
 use crate::admission::window::WriteWindow;
-use crate::admission::{Turn, Turns};
+use crate::admission::{FairSemaphore, Permit};
 use crate::limits;
 use crate::replica::clock::Clock;
 use crate::replica::health::Reporters;
@@ -44,120 +44,92 @@ use crate::replica::leaderless::Leaderless;
 use crate::replica::lease_link::LeaseLink;
 use crate::replica::protocol::LevelRequests;
 use crate::replica::raft_view::RaftView;
-use crate::replica::standings::Standings;
+use crate::replica::status_cache::StatusCache;
 use crate::replica::tie::Tie;
 use crate::replica::upstream::UpstreamLink;
 use crate::replica::waiters::Waiters;
 
 /// Gives services and tasks access to the member. All connections share one.
 pub struct MemberContext {
-    /// The settings.
     pub config: Config,
-    /// The cluster's ID.
     pub cluster_id: u64,
-    /// This member's ID.
     pub member_id: MemberId,
-    /// The store's read side.
+    /// For reads only. Writes go through the log.
     pub store: Store,
-    /// Consensus.
     pub node: Node,
-    /// This member's role and progress in it.
+    /// A cheap view of this member's role and applied index.
     pub raft: RaftView,
-    /// The active alarms.
     pub alarms: Arc<Alarms>,
-    /// The leases.
     pub leases: Arc<Leases>,
-    /// Users, roles and tokens.
     pub auth: Arc<Auth>,
-    /// The rate limits of clients.
     pub rate_limiter: Arc<RateLimiter>,
-    /// The audit log.
     pub audit: Audit,
-    /// The memory for long requests and answers.
+    /// Bounds the memory that large requests and responses use.
     pub budget: Arc<Budget>,
-    /// The counts by prefix, user and address.
+    /// Request counts by key prefix, user and address, for `kvctl top`.
     pub busiest: Arc<Busiest>,
-    /// The metrics.
     pub metrics: Arc<Metrics>,
-    /// The disks.
+    /// Free space on the disks of the store and the log.
     pub space: Space,
-    /// The cluster that may own the data instead of this one.
+    /// The source cluster, which owns the data during a migration.
     pub upstream: UpstreamLink,
-    /// The parts above the core that add to the member's reports.
+    /// Features that add health conditions and metrics to this member's.
     pub reporters: Reporters,
-    /// The requests for a higher protocol level.
     pub(crate) level_requests: LevelRequests,
-    /// Questions to other members about leases.
     pub(crate) lease_link: LeaseLink,
-    /// The last status of all members.
-    pub(crate) standings: Standings,
-    /// The time for which this member has known no leader.
+    pub(crate) status_cache: StatusCache,
     pub leaderless: Leaderless,
-    /// Locked during a change of the membership that this member makes as leader.
+    /// Held while this member, as leader, commits a membership change, so that changes run one at a time.
     pub(crate) changes: tokio::sync::Mutex<()>,
     /// Set while members have different data and no majority decides which is right.
     pub tie: Tie,
-    /// The queues that requests wait in.
     pub requests: Requests,
 }
 
 /// The opened components that a [`MemberContext`] is built from.
 pub struct MemberParts {
-    /// The settings.
     pub config: Config,
-    /// The IDs of the cluster and of this member.
     pub identity: Identity,
     /// True if this start founds the cluster.
     pub is_founder: bool,
-    /// The store's read side.
     pub store: Store,
-    /// Consensus.
     pub node: Node,
-    /// The applied index, which the applier updates.
+    /// The last applied log index, which the applier updates.
     pub applied: watch::Receiver<LogIndex>,
-    /// The pending requests, which the applier answers.
+    /// The proposals that wait for a result from the applier.
     pub waiters: Arc<Waiters>,
-    /// The active alarms.
     pub alarms: Arc<Alarms>,
-    /// The leases.
     pub leases: Arc<Leases>,
-    /// Users, roles and tokens.
     pub auth: Arc<Auth>,
-    /// The replicated rate limits.
     pub rate_limits: Arc<RateLimits>,
-    /// The audit log.
     pub audit: Audit,
-    /// The metrics.
     pub metrics: Arc<Metrics>,
-    /// The disks.
     pub space: Space,
-    /// The cluster that may own the data instead of this one.
     pub upstream: UpstreamLink,
 }
 
-/// The way of requests through the log.
+/// The queues and flags that control how requests are admitted.
 pub struct Requests {
     /// True while writes are refused because the index takes more memory than it may.
     pub(crate) index_is_full: AtomicBool,
-    /// True while the index is near that size, or above it.
+    /// True while the index is at 90% of its memory limit or more.
     pub(crate) index_is_tight: AtomicBool,
-    /// True from the start, or a write above the quota during a compaction, until the store is within it.
+    /// True while the store may exceed its quota because a compaction is expected to shrink it. Set at
+    /// startup and by a write above the quota during a compaction; cleared once the store is within the
+    /// quota.
     pub(super) is_overdrawn: AtomicBool,
-    /// The requests that wait for their result.
     waiters: Arc<Waiters>,
-    /// The proposals of clients that are in flight.
     pub(crate) window: WriteWindow,
-    /// The turns of hashes, and of the layouts of snapshots.
-    pub(crate) scans: Arc<Turns>,
+    /// Limits concurrent scans of the whole store, which compute a hash or a snapshot's layout.
+    pub(crate) scans: Arc<FairSemaphore>,
     /// Lets one defragmentation run at a time.
-    pub defragmentations: Arc<Turns>,
-    /// Hashes and verifies passwords.
+    pub defragmentations: Arc<FairSemaphore>,
     pub passwords: Passwords,
     clock: Clock,
     durations: Durations,
-    /// True when new requests are refused.
+    /// Set at shutdown, after which proposals and linearizable reads fail with `server stopped`.
     is_stopped: AtomicBool,
-    /// Set when streams must end.
+    /// Set at shutdown, to close open-ended streams such as watches.
     stopping: watch::Sender<bool>,
 }
 
@@ -169,8 +141,8 @@ impl Requests {
             is_overdrawn: AtomicBool::new(true),
             waiters,
             window: WriteWindow::new(),
-            scans: Turns::new(limits::HASHES_AT_ONCE),
-            defragmentations: Turns::new(1),
+            scans: FairSemaphore::new(limits::HASHES_AT_ONCE),
+            defragmentations: FairSemaphore::new(1),
             passwords: Passwords::new(bcrypt_cost),
             clock: Clock::default(),
             durations: Durations::new(|name| metrics.request_outcomes(name)),
@@ -194,7 +166,7 @@ impl MemberContext {
             member_id: parts.identity.member_id,
             busiest: Arc::default(),
             lease_link: LeaseLink::new(),
-            standings: Standings::default(),
+            status_cache: StatusCache::default(),
             reporters: Reporters::default(),
             level_requests: LevelRequests::new(parts.is_founder),
             leaderless: Leaderless::new(),
@@ -215,16 +187,14 @@ impl MemberContext {
     /// Resolves credentials to a user. Returns `None` if auth is disabled or the request carries no
     /// credentials.
     ///
-    /// Another member may have issued the token a moment ago. Then this waits until the token is
-    /// known here.
-    ///
-    /// Errors: [`WireError::InvalidAuthToken`].
+    /// If another member has just issued the token, this waits until this member has applied it. Fails with
+    /// [`WireError::InvalidAuthToken`] if the token is invalid.
     pub async fn identify(&self, credentials: &Credentials) -> Result<Option<Caller>> {
         if !self.auth.is_enabled() {
             return Ok(None);
         }
         let index = match self.auth.identify(credentials, self.raft.applied_index()) {
-            // The tokens of another cluster name no index of this log.
+            // A source cluster's token does not refer to an index of this log, so catch up completely.
             Err(_) if self.upstream.get().is_some() => {
                 Box::pin(self.read_barrier()).await?;
                 self.raft.applied_index()
@@ -234,7 +204,8 @@ impl MemberContext {
         };
         let applied =
             tokio::time::timeout(limits::TOKEN_APPLIED_WAIT, self.raft.wait_applied(index));
-        // Boxed, because every call has room for this. After a timeout the second attempt reports the error.
+        // Boxed to keep this rare wait out of every call's future. After a timeout, `identify` reports the
+        // error.
         drop(Box::pin(applied).await);
         Ok(self.auth.identify(credentials, index)?)
     }
@@ -244,7 +215,7 @@ impl MemberContext {
     /// Another member may have granted the permission a moment ago. So before it refuses, this
     /// member applies everything that was acknowledged, and checks again.
     ///
-    /// Errors: those of `check` and [`MemberContext::read_barrier`].
+    /// Fails with the error of `check` or of [`MemberContext::read_barrier`].
     pub async fn authorize(&self, check: impl Fn(&View) -> Verdict) -> Result<()> {
         if !self.auth.is_enabled() || check(&self.auth.view()).is_ok() {
             return Ok(());
@@ -253,9 +224,8 @@ impl MemberContext {
         Ok(check(&self.auth.view())?)
     }
 
-    /// Waits until this member has every change of users and roles that was acknowledged before the call.
-    ///
-    /// Errors: those of [`MemberContext::read_barrier`].
+    /// Waits until this member has every change to users and roles that was acknowledged before the call.
+    /// Fails like [`MemberContext::read_barrier`].
     pub async fn sync_users(&self) -> Result<()> {
         self.read_barrier().await?;
         if let Some(upstream) = self.upstream.get() {
@@ -274,7 +244,7 @@ impl MemberContext {
         }
     }
 
-    /// Returns Raft's status of this member with current indexes.
+    /// Returns this member's Raft status. Unlike the status in [`RaftView`], its log indexes are up to date.
     pub fn status(&self) -> Status {
         self.node.current_status()
     }
@@ -293,32 +263,32 @@ impl MemberContext {
     /// Replicates a request of the member itself. Returns the result once this member has applied
     /// it. Requests of clients go through [`MemberContext::submit`].
     ///
-    /// Errors: [`WireError::RequestIsTooLarge`] above `--max-request-bytes`;
-    /// [`WireError::TooManyRequests`] if applying lags or the queue is full; [`WireError::Timeout`]
-    /// and [`WireError::LeaderChanged`] if the request may or may not take effect; errors of
-    /// applying it. Source: etcd `server/etcdserver/v3_server.go`,
-    /// `processInternalRaftRequestOnce`.
+    /// Fails with [`WireError::RequestIsTooLarge`] above `--max-request-bytes`, with
+    /// [`WireError::TooManyRequests`] if applying lags or the queue is full, or with the error from applying
+    /// the request. After [`WireError::Timeout`] or [`WireError::LeaderChanged`], the request may still take
+    /// effect.
+    ///
+    /// Source: etcd `server/etcdserver/v3_server.go`, `processInternalRaftRequestOnce`.
     pub async fn propose(&self, request: command::Request) -> Result<Reply> {
         self.propose_as(None, request).await
     }
 
-    /// Replicates a request that was admitted for `caller` in this cluster.
-    ///
-    /// Errors: those of [`MemberContext::propose`].
+    /// Like [`MemberContext::propose`], but applies the request with the permissions of `caller`.
     pub fn propose_as(
         &self,
         caller: Option<Caller>,
         request: command::Request,
     ) -> BoxFuture<'_, Result<Reply>> {
-        Box::pin(self.propose_in_turn(caller, request, None))
+        Box::pin(self.propose_with_permit(caller, request, None))
     }
 
-    /// Does the same, and keeps `turn` while the request is in flight.
-    pub(super) async fn propose_in_turn(
+    /// Like [`MemberContext::propose_as`], and holds the write window's `permit` while the request is in
+    /// flight.
+    pub(super) async fn propose_with_permit(
         &self,
         caller: Option<Caller>,
         request: command::Request,
-        turn: Option<Turn>,
+        permit: Option<Permit>,
     ) -> Result<Reply> {
         if self.is_stopped() {
             return Err(WireError::ServerStopped.into());
@@ -332,26 +302,23 @@ impl MemberContext {
         if row.level > 0 {
             Box::pin(self.require_level(row.name, row.level)).await?;
         }
-        let result = self.replicate(row, caller, request, turn).await;
-        // An error of applying the request counts as success, because it went through the log.
+        let result = self.replicate(row, caller, request, permit).await;
+        // For the metrics, a request that failed when applied counts as a success: it went through the log.
         let ok = !matches!(result, Err(Error::Proposal(_) | Error::Wire(WireError::Timeout)));
-        let took = started.elapsed();
-        self.requests.durations.observe(row, ok, took);
+        self.requests.durations.observe(row, ok, started.elapsed());
         result
     }
 
-    /// Sends a request through the log and waits for its result.
-    ///
-    /// Errors: those of [`MemberContext::propose`].
+    /// Sends a request through the log and waits for its result, at most for the request timeout.
     async fn replicate(
         &self,
         row: &Row,
         caller: Option<Caller>,
         request: command::Request,
-        turn: Option<Turn>,
+        permit: Option<Permit>,
     ) -> Result<Reply> {
         let _span = traces::span("raft.propose");
-        // The revisions in the snapshot of an upstream are older than their copy.
+        // No timestamp during a migration's initial copy, because the copied revisions were written earlier.
         let time = if row.is_timed && self.upstream.has_complete_data() {
             (self.requests.clock).stamp(unix_seconds(), self.store.current_revision())
         } else {
@@ -359,7 +326,8 @@ impl MemberContext {
         };
         let (request_id, mut pending_result) = self.requests.waiters.register();
         let command = encode(request_id, caller, time, request);
-        // The limit is for clients. The member's own commands may hold records that an upstream has accepted.
+        // The size limit is only for clients. A migration's commands may hold larger records that the source
+        // accepted.
         if command.len() > self.config.request_bytes_max && row.scope != Scope::Cluster {
             return Err(WireError::RequestIsTooLarge.into());
         }
@@ -372,7 +340,7 @@ impl MemberContext {
             }
             proposed => proposed?,
         }
-        pending_result.keep(turn, deadline);
+        pending_result.keep(permit, deadline);
         ticks::before_limit();
         let outcome = tokio::time::timeout(timeout, pending_result.result()).await;
         drop(pending_gauge);
@@ -392,7 +360,8 @@ impl MemberContext {
     /// Waits until this member has applied everything that any member acknowledged before the call.
     /// A read after it is linearizable.
     ///
-    /// Errors: [`WireError::Timeout`], [`WireError::LeaderChanged`], [`WireError::ServerStopped`].
+    /// Fails if no quorum confirms the leader in time, the leader changes, or the member stops.
+    ///
     /// Source: Raft thesis, section 6.4; etcd `linearizableReadNotify`.
     pub async fn read_barrier(&self) -> Result<()> {
         if self.is_stopped() {
@@ -429,20 +398,21 @@ impl MemberContext {
         result
     }
 
-    /// Makes the address of a question to member `to`, which refuses one that is meant for another.
+    /// Returns the cluster and member ID that a request to peer `to` carries, so that a wrong receiver
+    /// rejects it.
     pub(crate) fn address(&self, to: MemberId) -> LeaseAddress {
         LeaseAddress { cluster_id: self.cluster_id, to: to.0 }
     }
 
-    /// Refuses a question that is meant for another member.
+    /// Rejects a peer's request that is addressed to another member or cluster.
     pub fn check_address(
         &self,
         address: Option<&LeaseAddress>,
     ) -> std::result::Result<(), tonic::Status> {
         match address {
             Some(address) if *address == self.address(self.member_id) => Ok(()),
-            Some(_) => Err(peer_refused("a question for another member")),
-            None => Err(peer_malformed("a question that names no receiver")),
+            Some(_) => Err(peer_refused("the request is addressed to another member")),
+            None => Err(peer_malformed("the request does not specify its receiver")),
         }
     }
 
@@ -453,12 +423,12 @@ impl MemberContext {
         self.end_streams();
     }
 
-    /// Ends streams that have no end of their own. Requests go on.
+    /// Closes open-ended streams, such as watches and keep-alives. Other requests continue.
     pub fn end_streams(&self) {
         self.requests.stopping.send_replace(true);
     }
 
-    /// Waits until streams must end.
+    /// Waits until shutdown requires open-ended streams to close.
     pub async fn stopped(&self) {
         let mut stopping = self.requests.stopping.subscribe();
         // `self` has the sender, so this cannot fail.

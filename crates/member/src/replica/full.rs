@@ -1,16 +1,17 @@
 //! Refuses writes if the store, a disk or the memory for the index is full, and raises the alarm NOSPACE.
 //!
 //! A write is refused before it is proposed, because applying it must not depend on a member's own disk. The
-//! alarm stops the writes of all members, so a follower does not raise it for a passing or local reason:
+//! alarm stops writes on all members, so a follower does not raise it for a temporary or local reason:
 //!
 //! - Its disk is full, but the other voters are a quorum without it.
 //! - It replays old entries, and its files hold records that later compactions remove.
 //!
-//! No member raises it for history that a compaction is about to remove. A compaction may wait long for a
-//! snapshot or a full backup to be read, so the store may take [`OVERDRAFT`] times its quota until it ends.
-//! Slow clients and transfers to other members give way at 1.7 times the quota, or under the alarm.
+//! No member raises the alarm for history that a compaction is about to remove. A compaction may have to wait
+//! a long time for a snapshot or full backup to be read, so the store may grow to [`OVERDRAFT`] times its
+//! quota meanwhile. At 1.7 times the quota, or under the alarm, slow clients and transfers to peers are
+//! cancelled.
 //!
-//! The index may take `--memory-limit` less 128 MiB, and at least half of that limit.
+//! The index may use `max(--memory-limit - 128 MiB, --memory-limit / 2)`.
 //!
 //! Source: etcd `server/storage/quota.go`, `server/etcdserver/api/v3rpc/quota.go`.
 
@@ -32,14 +33,14 @@ use super::off_thread::off_thread;
 use crate::admission::refusal::Overload;
 use crate::limits;
 
-/// Time between two checks if a compaction has ended.
+/// How often a write above the quota checks whether the compaction has finished.
 const COMPACTION_CHECK: Duration = Duration::from_millis(20);
-/// Size of a store that waits for a compaction, relative to its quota.
+/// While a compaction is pending, the store may grow to this many times its quota.
 const OVERDRAFT: u64 = 2;
-/// Part of the overdraft at which it is nearly used up.
+/// At this percentage of that larger size, the compaction becomes urgent.
 const OVERDRAFT_PERCENT: u64 = 85;
 
-/// The resource that is used up.
+/// Which resource is exhausted when NOSPACE is raised.
 pub(crate) enum Full {
     Store,
     Disk(Room),
@@ -47,10 +48,10 @@ pub(crate) enum Full {
 }
 
 impl MemberContext {
-    /// Refuses a request of `cost` bytes for which this member has no room, and raises the alarm.
+    /// Raises NOSPACE and fails with [`WireError::NoSpace`] if this member has no room for `cost` more bytes.
     ///
-    /// Errors: [`WireError::NoSpace`]; [`WireError::TooManyRequests`] if a follower cannot tell, because it
-    /// is behind with a compaction; those of [`MemberContext::propose`] and [`MemberContext::read_barrier`].
+    /// Fails with [`WireError::TooManyRequests`] if a follower cannot tell because its compaction lags, or if
+    /// the read barrier or the alarm's proposal fails.
     pub(super) async fn check_quota(&self, cost: u64) -> Result<()> {
         let full = if let Some(room) = self.space.lacks(cost, || self.store.waiting_bytes())
             && !self.can_be_spared()
@@ -74,8 +75,8 @@ impl MemberContext {
         self.passes_quota(self.store.size(), 0)
     }
 
-    /// Returns the part of the store's `size` that the quota counts. Tombstones do not count, because only a
-    /// compaction after the next write removes the last ones, and a full store takes no writes.
+    /// Returns how much of the store's `size` counts against the quota. Tombstones do not count: removing the
+    /// last ones takes another write and a compaction, and a full store accepts no writes.
     #[inline]
     pub(crate) fn counted_bytes(&self, size: u64) -> u64 {
         size.saturating_sub(self.store.tombstone_bytes())
@@ -87,7 +88,8 @@ impl MemberContext {
         u64::try_from(self.config.quota()).is_ok_and(|quota| size.saturating_add(cost) >= quota)
     }
 
-    /// Returns true if the store has passed its quota during a compaction, and is within its overdraft.
+    /// Returns true if the store exceeded its quota during a compaction, and `cost` fits within
+    /// [`OVERDRAFT`].
     fn may_overdraw(&self, cost: u64) -> bool {
         let is_overdrawn = &self.requests.is_overdrawn;
         if self.store.is_compacting() {
@@ -104,15 +106,16 @@ impl MemberContext {
             && self.store.is_compacting()
     }
 
-    /// Ends the overdraft if the store is within its quota again.
+    /// Withdraws the permission to exceed the quota for a compaction, once the store is within the quota
+    /// again.
     pub(crate) fn end_overdraft_if_within_quota(&self) {
         if !self.is_over_quota() {
             self.requests.is_overdrawn.store(false, Ordering::Relaxed);
         }
     }
 
-    /// Returns false if this member follows or is overdrawn, and its data is within the quota once it has
-    /// caught up.
+    /// Decides whether a store that appears to exceed its quota is really full. A follower or an overdrawn
+    /// member first catches up and waits for a running compaction, which may free enough space.
     async fn stays_full(&self, cost: u64) -> Result<bool> {
         let may_overdraw = self.may_overdraw(cost);
         let is_overdrawn = self.requests.is_overdrawn.load(Ordering::Relaxed);
@@ -137,13 +140,13 @@ impl MemberContext {
             sleep(COMPACTION_CHECK).await;
         }
         if is_full() {
-            // Removed records count until they are flushed.
+            // Records that a compaction has removed count against the quota until the next flush.
             off_thread(&self.store, |store| Ok(store.flush()?)).await?;
         }
         Ok(is_full())
     }
 
-    /// Returns true if this member follows and the other voters are a quorum without it.
+    /// Returns true if this member is not the leader, and the connected voters form a quorum without it.
     pub(crate) fn can_be_spared(&self) -> bool {
         let status = self.status();
         let others = status.voters.iter().filter(|id| **id != self.member_id);
@@ -151,9 +154,8 @@ impl MemberContext {
         status.role != Role::Leader && connected.count() > status.voters.len() / 2
     }
 
-    /// Raises the alarm, unless it is active.
-    ///
-    /// Errors: those of [`MemberContext::propose`].
+    /// Proposes the NOSPACE alarm unless it is already active. `refused_bytes` is the size of the write that
+    /// did not fit, or 0.
     pub(crate) async fn raise_no_space(&self, full: &Full, refused_bytes: u64) -> Result<()> {
         if self.alarms.is_active(AlarmType::Nospace) {
             return Ok(());
@@ -176,7 +178,8 @@ impl MemberContext {
                 index_bytes_max = self.config.index_bytes_max(),
                 memory_limit = self.config.memory_limit,
                 remedy,
-                "the index fills the memory: raising NOSPACE. Add memory, or make the store smaller"
+                "the index has reached its memory limit: raising NOSPACE. Add memory, or make the store \
+                 smaller"
             ),
         }
         let alarm = Alarm {
@@ -188,6 +191,7 @@ impl MemberContext {
                 compacted_revision: self.store.compacted_revision(),
             }),
         };
-        self.propose(command::Request::Alarm(alarm)).await.map(drop)
+        self.propose(command::Request::Alarm(alarm)).await?;
+        Ok(())
     }
 }

@@ -12,19 +12,19 @@ impl MemberContext {
         self.metrics.render()
     }
 
-    /// Adds a sample to the history of the metrics.
+    /// Adds a sample to the in-memory metrics history that the web UI plots.
     pub fn record_metrics(&self) {
         self.collect_sizes();
         self.metrics.record_sample();
     }
 
-    /// Returns the history of the metrics.
+    /// Returns the recent samples of the metrics as JSON, for the web UI's charts.
     pub fn metrics_history(&self) -> serde_json::Value {
         self.collect_sizes();
         self.metrics.history()
     }
 
-    /// Sets the gauges that the history has.
+    /// Sets only the gauges that the metrics history samples.
     fn collect_sizes(&self) {
         let metrics = &self.metrics;
         let store = &self.store;
@@ -43,7 +43,7 @@ impl MemberContext {
     fn collect_metrics(&self) {
         self.collect_sizes();
         let metrics = &self.metrics;
-        // The signal for new indexes comes late.
+        // Refresh the Raft gauges now, because the task that normally updates them can lag.
         metrics.raft_status(&self.raft.subscribe().borrow(), self.member_id);
         if let Some((term, index)) = self.node.last_entry() {
             metrics.log_last_index.set(gauge(index.0));
@@ -72,7 +72,7 @@ impl MemberContext {
         }
         let longest_turn = kvd_raft::longest_turn::get().as_micros();
         metrics.longest_turn.set(gauge(longest_turn as u64));
-        metrics.client_memory.set(gauge(self.budget.shared()));
+        metrics.client_memory.set(gauge(self.budget.reserved()));
         metrics.setting_unknown_member.reset();
         for name in self.unknown_members() {
             let unknown = &metrics.setting_unknown_member;

@@ -1,7 +1,7 @@
 //! The list of this member's health conditions. Metrics, `kvctl doctor` and the web UI show it.
 //!
-//! The rules for figures that etcd has, too, are in [`kvd_health`]. Each feature adds its own
-//! conditions as a [`Reporter`].
+//! [`kvd_health`] has the rules for the figures that etcd reports too. Each feature adds its own conditions
+//! as a [`Reporter`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -23,7 +23,6 @@ use super::context::MemberContext;
 use super::status::status;
 use crate::limits;
 
-/// Number of panics in this process.
 static PANICS: AtomicU64 = AtomicU64::new(0);
 
 /// Counts a panic. The process's panic hook calls this, so it also counts those of requests and helper
@@ -32,22 +31,22 @@ pub fn count_panic() {
     PANICS.fetch_add(1, Ordering::Relaxed);
 }
 
-/// A part above the core that adds to the member's reports. No method may block.
+/// Lets a feature add health conditions, metrics and status fields to the member's. No method may block.
 pub trait Reporter: Send + Sync {
-    /// Returns its health conditions. A feature that is off has none.
+    /// Returns the feature's health conditions, or none if the feature is off.
     fn conditions(&self) -> Vec<Condition>;
 
-    /// Sets its gauges.
+    /// Updates the feature's gauges just before the metrics are rendered.
     fn collect_metrics(&self) {}
 
-    /// Fills its fields in this member's answer to other members.
+    /// Fills in the feature's fields of the status that this member reports to its peers.
     fn add_standing(&self, _reply: &mut StandingReply) {}
 }
 
-/// The sources of a member's reports.
+/// The registered [`Reporter`]s, and the recent latencies from which health conditions are derived.
 #[derive(Default)]
 pub struct Reporters {
-    /// They are weak, because they hold the member.
+    /// Weak, because each reporter holds the member, which would form a cycle.
     parts: RwLock<Vec<Weak<dyn Reporter>>>,
     times: RecentTimes,
 }
@@ -82,7 +81,7 @@ impl MemberContext {
                 "disk_hang",
                 self.describe_hung_disk(),
                 "Check that disk or volume. If it does not recover, stop the member and move it to a \
-                 working disk. Until then the cluster tolerates one failure less, so do not restart \
+                 working disk. Until then the cluster tolerates one fewer failure, so do not restart \
                  other members.",
             ),
             log(name, &self.node),
@@ -100,8 +99,8 @@ impl MemberContext {
         conditions
     }
 
-    /// Returns the other members in `--initial-cluster` if this member has only ever been alone. A cluster
-    /// that has shrunk to one member has none, because removed members leave no names to compare.
+    /// Returns the other names in `--initial-cluster` if this member has always been alone. Returns nothing
+    /// for a cluster that has shrunk to one member, because the names of removed members are not kept.
     pub(super) fn unknown_members(&self) -> Vec<&str> {
         let config = &self.config;
         if config.initial_cluster.len() < 2 || !apply::has_always_been_alone(&self.store) {
@@ -150,9 +149,9 @@ impl MemberContext {
         )
     }
 
-    /// Returns the reason why this member is not ready although it may be able to read, if there is one.
+    /// Returns why this member is not ready even if it can serve reads: it is in doubt, or its disk hangs.
     pub fn unready_reason(&self) -> Option<String> {
-        // Such a member is no full voter, so a rolling restart must wait for it.
+        // A member in doubt cannot vote freely, so a rolling restart must wait for it.
         self.status().doubt.or_else(|| self.describe_hung_disk())
     }
 
@@ -171,16 +170,16 @@ impl MemberContext {
         let lagging = lags.iter().find(|(revisions, _)| *revisions == WATCH_LAG);
         let now = unix_seconds();
         let expiries = self.metrics.certificate_expiries();
-        let blocking = self.budget.loans.blocking(self.store.compacted_revision());
-        let slowest = blocking.first().filter(|_| self.store.is_compacting());
+        let blocking = self.budget.reclaimer.blocking(self.store.compacted_revision());
+        let slowest = if self.store.is_compacting() { blocking.first() } else { None };
         let figures = Figures {
             name: &self.config.name,
             status: &status(self)?,
             members: &apply::members(&self.store)?,
             alarms: Some(&self.alarms.active()),
             lagging_watchers: lagging.map(|(_, watchers)| watchers.unsigned_abs()),
-            slow_reader: slowest.map(|claim| {
-                claim.address.map_or_else(|| "a Unix socket".to_owned(), |it| it.to_string())
+            slow_reader: slowest.map(|registration| {
+                registration.address.map_or_else(|| "a Unix socket".to_owned(), |it| it.to_string())
             }),
             syncs: self.reporters.times.syncs(&self.metrics),
             round_trips: self.reporters.times.round_trips(&self.metrics),
@@ -198,7 +197,8 @@ fn disk_space(name: &str, node: &Node, space: &Space, has_alarm: bool) -> Condit
             "Free some space on the disk, or enlarge it.",
         );
     }
-    // The alarm remains until there is more room than the reserve, and the disk is its cause until then.
+    // The alarm stays until the disk has more than its reserve free, so report the disk as the cause until
+    // then.
     let is_full = if has_alarm {
         space.has_less_than(limits::DISARM_RESERVE_PERCENT)
     } else {
@@ -216,7 +216,7 @@ fn disk_space(name: &str, node: &Node, space: &Space, has_alarm: bool) -> Condit
     }
 }
 
-/// Returns a bad condition for each kind of port whose changed files cannot be used.
+/// Returns a bad condition for each kind of port whose TLS files changed but could not be reloaded.
 fn certificate_files(name: &str, metrics: &Metrics) -> impl Iterator<Item = Condition> {
     let failing = metrics.failing_reloads().into_iter();
     failing.filter(|(_, is_failing)| *is_failing > 0).map(move |(port, _)| {

@@ -11,15 +11,18 @@ use super::off_thread::off_thread;
 use super::upstream::Freshness;
 
 impl MemberContext {
-    /// Returns the lease of `key` at a revision that this member has answered, or 0 if it had none.
-    ///
-    /// Errors: those of the store.
+    /// Returns the lease of `key` at a `revision` that this member has already acknowledged, or 0 if it had
+    /// none. Fails if the revision is compacted or the store cannot be read.
     pub async fn lease_at(&self, key: Bytes, revision: i64) -> Result<i64> {
         self.wait_readable(Freshness::Serializable).await?;
         let options = RangeOptions { revision, ..RangeOptions::default() };
         let range =
             off_thread(&self.store, move |store| Ok(store.range(&key, &[], &options)?)).await?;
         let pair = KeyValue::decode(range.kvs.into_iter().next().unwrap_or_default());
-        Ok(pair.map_err(|error| Error::Internal(format!("a stored pair: {error}")))?.lease)
+        Ok(pair
+            .map_err(|error| {
+                Error::Internal(format!("cannot decode a stored key-value pair: {error}"))
+            })?
+            .lease)
     }
 }

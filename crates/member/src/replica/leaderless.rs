@@ -1,7 +1,7 @@
-//! The time since which this member has known no leader.
+//! Tracks how long this member has been without a leader.
 //!
-//! Calls that want a leader wait for one as long as an election may take. That time runs from the loss
-//! of the leader, so that calls to a member without a quorum are refused at once.
+//! Calls that require a leader wait for one for as long as an election may take. That time counts from the
+//! loss of the leader, so a member that has long been without a quorum refuses such calls at once.
 
 use std::time::Duration;
 
@@ -12,42 +12,39 @@ use tokio::time::Instant;
 
 use super::context::MemberContext;
 
-/// Election timeouts that an election may take.
+/// How long an election is assumed to take at most, in election timeouts.
 pub const NO_LEADER_MAX: u32 = 3;
 
 static LINES: LogLimit = LogLimit::new(1, Duration::from_secs(10));
 
-/// The time when the last leader was lost.
+/// Remembers when this member lost its leader.
 pub struct Leaderless {
     /// `None` while there is a leader.
     since: Mutex<Option<Instant>>,
 }
 
 impl Leaderless {
-    /// Begins without a leader.
     pub(crate) fn new() -> Leaderless {
         Leaderless { since: Mutex::new(Some(Instant::now())) }
     }
 
-    /// Notes that a leader was found or lost.
+    /// Records whether a leader is known. Repeated calls without a leader keep the time of the first.
     pub fn note(&self, has_leader: bool) {
         let mut since = self.since.lock();
         *since = if has_leader { None } else { since.or_else(|| Some(Instant::now())) };
     }
 
-    /// Returns the time of the loss. A loss that is not noted yet has just happened.
+    /// Returns when the leader was lost, or the current time if the loss has not been recorded yet.
     pub fn since(&self) -> Instant {
         self.since.lock().unwrap_or_else(Instant::now)
     }
 }
 
 impl MemberContext {
-    /// Refuses a client if this member has no leader because the others cannot dial it. No election ends
-    /// that, so the client should not wait, but try another member.
+    /// Fails with [`WireError::NoLeader`] if this member has no leader because its peers cannot connect to
+    /// it. No election fixes that, so the client should try another member instead of waiting.
     ///
     /// Differs from etcd: its followers dial the leader for their entries.
-    ///
-    /// Errors: [`WireError::NoLeader`].
     pub fn check_reachable(&self) -> Result<(), WireError> {
         if self.raft.leader().is_some() {
             return Ok(());

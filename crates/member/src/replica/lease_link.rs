@@ -19,37 +19,36 @@ pub(crate) fn client(node: &Node, id: MemberId) -> Option<Client> {
     Some(client.max_decoding_message_size(limits::LEASE_REPLY_BYTES_MAX))
 }
 
-/// The part of a member's context that requests about leases need.
+/// Batches the lease renewals that the leader must send to a quorum.
 pub(crate) struct LeaseLink {
-    /// Runs questions that go on after their caller has stopped waiting.
+    /// Runs the requests to peers, which continue after their caller has stopped waiting.
     runtime: Handle,
     waiting: Mutex<PendingRenewals>,
 }
 
-/// Renewals that wait until a quorum has noted them. One question serves all of them.
+/// Renewals that wait to be recorded by a quorum. They are sent in one request per peer.
 #[derive(Default)]
 pub(crate) struct PendingRenewals {
-    /// The latest term of these renewals.
+    /// The highest term in which any of these renewals was made.
     pub(crate) term: Term,
     pub(crate) ids: Vec<i64>,
     pub(crate) callers: Vec<oneshot::Sender<Noted>>,
-    /// Set while a task asks.
+    /// True while a task is sending batches, so that no second task is started.
     pub(crate) is_running: bool,
 }
 
-/// The answer of a quorum that was asked to note renewals.
+/// The outcome of asking a quorum to record renewals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Noted {
-    /// A quorum has noted them.
     Yes,
-    /// A later leader has asked, or too few members answer.
+    /// A leader of a later term exists, or too few members responded.
     No,
-    /// Too many members run a version that notes nothing.
+    /// Too many members run a version that cannot record renewals.
     Unsupported,
 }
 
 impl LeaseLink {
-    /// Makes a link whose questions run on the current runtime.
+    /// Must be called on the runtime that is to run the requests to peers.
     pub(crate) fn new() -> LeaseLink {
         LeaseLink { runtime: Handle::current(), waiting: Mutex::default() }
     }
@@ -58,7 +57,6 @@ impl LeaseLink {
         &self.runtime
     }
 
-    /// Locks the renewals that wait.
     pub(crate) fn waiting(&self) -> MutexGuard<'_, PendingRenewals> {
         self.waiting.lock()
     }

@@ -1,4 +1,4 @@
-//! One replica of the state: the way of a request into the log, the read barrier, and the member's health.
+//! One replica of the state: the path of a request into the log, the read barrier, and the member's health.
 //!
 //! ```text
 //! write:  admit ──► upstream, if another cluster owns the data
@@ -21,8 +21,8 @@ pub mod off_thread;
 pub(crate) mod protocol;
 pub mod raft_view;
 pub mod shortage;
-pub(crate) mod standings;
 pub mod status;
+pub(crate) mod status_cache;
 pub mod tie;
 pub mod upstream;
 pub mod waiters;

@@ -1,8 +1,8 @@
 //! Runs long reads, and reads that wait for the disk, away from the threads that serve connections.
 //!
-//! The threads for long reads have a lower priority, because puts and small reads should not wait for them
-//! when the CPUs are busy. Short reads that miss the page cache have a separate queue, so they never wait
-//! behind a list. Clients take turns in each queue.
+//! The threads for long reads have a lower priority, so that puts and small reads do not wait for them when
+//! the CPUs are busy. Short reads that miss the page cache have a separate queue, so they never wait behind a
+//! list. Each queue is fair between clients.
 
 use std::sync::{Arc, LazyLock};
 
@@ -13,30 +13,30 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::task::JoinError;
 
 use super::context::MemberContext;
-use crate::admission::{ClientId, Turns};
+use crate::admission::{ClientId, FairSemaphore};
 use crate::limits;
 
 /// Niceness of the threads for long reads. They get a third of the time of another busy thread.
 const NICENESS: i32 = 5;
 
-/// Cost of a turn besides its bytes.
-const TURN_COST: u64 = 64 * 1024;
+/// Bytes added to each job's size in the fair queue, to account for its fixed overhead.
+const JOB_COST: u64 = 64 * 1024;
 
-/// Places for long reads. More at once would only take time from short requests.
-static PLACES: LazyLock<Arc<Turns>> = LazyLock::new(Turns::for_each_cpu);
+/// Allows one long read per CPU. More would only take CPU time from short requests.
+static LONG_READS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(FairSemaphore::for_each_cpu);
 
-/// Places for decoding and compressing long messages.
-static CODEC_PLACES: LazyLock<Arc<Turns>> = LazyLock::new(Turns::for_each_cpu);
+/// Allows one job per CPU that decodes or compresses a large message.
+static CODEC_JOBS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(FairSemaphore::for_each_cpu);
 
-/// Places for short reads that wait for the disk. The log's syncs would queue behind more of them.
-static DISK_PLACES: LazyLock<Arc<Turns>> = LazyLock::new(|| Turns::new(32));
+/// Limits the short reads that wait for the disk, because the log's syncs would queue behind more of them.
+static DISK_READS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(|| FairSemaphore::new(32));
 
-/// The threads for long reads.
+/// A runtime that exists only for its pool of low-priority blocking threads.
 static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
     let threads = tokio::runtime::Builder::new_current_thread()
         .thread_name("long-reads")
         .on_thread_start(|| {
-            // On Linux this is for the calling thread alone.
+            // On Linux, this affects only the calling thread.
             if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
                 tracing::debug!(%error, "long reads have the priority of other threads");
             }
@@ -45,7 +45,7 @@ static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
     threads.expect("a runtime without drivers asks the system for nothing")
 });
 
-/// Gives up the wait for a turn when the caller leaves.
+/// Cancels a job that is still waiting for its permit when the caller goes away.
 struct AbortOnDrop<T>(Task<T>);
 
 impl<T> Drop for AbortOnDrop<T> {
@@ -54,23 +54,23 @@ impl<T> Drop for AbortOnDrop<T> {
     }
 }
 
-/// Runs a part of a long read on a thread that may block, when it is the client's turn. `bytes` is about as
-/// much as it handles. `read` must not wait for anything but the disk.
-pub async fn in_turn<T: Send + 'static>(
+/// Runs one piece of a long read on a low-priority thread, queued fairly between clients. `bytes` estimates
+/// how much it reads. `read` must not wait for anything but the disk.
+pub async fn run_long_read<T: Send + 'static>(
     client: ClientId,
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    queue(&PLACES, THREADS.handle().clone(), client, bytes, read).await
+    queue(&LONG_READS, THREADS.handle().clone(), client, bytes, read).await
 }
 
-/// Does the same for `work` on a message, which reads no file and so must not wait behind the disk.
+/// Like [`run_long_read`], for decoding or compressing. It has its own queue, so it never waits for the disk.
 pub async fn transcode<T: Send + 'static>(
     client: ClientId,
     bytes: u64,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    queue(&CODEC_PLACES, THREADS.handle().clone(), client, bytes, work).await
+    queue(&CODEC_JOBS, THREADS.handle().clone(), client, bytes, work).await
 }
 
 /// Runs a short read that has [missed the page cache](kvd_mvcc::cached_only) on a thread that may block.
@@ -78,23 +78,23 @@ pub async fn read_from_disk<T: Send + 'static>(
     client: ClientId,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    queue(&DISK_PLACES, Handle::current(), client, 0, read).await
+    queue(&DISK_READS, Handle::current(), client, 0, read).await
 }
 
 async fn queue<T: Send + 'static>(
-    places: &'static Arc<Turns>,
+    semaphore: &'static Arc<FairSemaphore>,
     threads: Handle,
     client: ClientId,
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    // A task of its own, because the caller is not polled while its client does not read. It would keep
-    // its place, and no other read could begin.
+    // Use a separate task, because the caller is not polled while its client does not read. It would be
+    // granted a permit and never use it, blocking other reads.
     let mut task = AbortOnDrop(tasks::spawn(async move {
-        let turn = places.take(client, 1, TURN_COST + bytes).await;
-        // The work goes on if the caller gives up, so it keeps its place until it is done.
+        let permit = semaphore.acquire(client, 1, JOB_COST + bytes).await;
+        // The work continues if the caller gives up, so the closure holds the permit.
         tasks::spawn_blocking_on(&threads, move || {
-            let _turn = turn;
+            let _permit = permit;
             read()
         })
         .await
@@ -102,28 +102,27 @@ async fn queue<T: Send + 'static>(
     (&mut task.0).await.flatten().map_err(unfinished)?
 }
 
-/// Runs a read of unknown size [in its turn](in_turn).
+/// Runs a read of unknown size with [`run_long_read`].
 pub async fn read_off_thread<T: Send + 'static>(
     store: &Store,
     client: ClientId,
     read: impl FnOnce(&Store) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let store = store.clone();
-    in_turn(client, limits::INLINE_RANGE_BYTES as u64, move || read(&store)).await
+    run_long_read(client, limits::INLINE_RANGE_BYTES as u64, move || read(&store)).await
 }
 
 impl MemberContext {
-    /// Runs `scan`, which reads the whole store, in its turn. A caller that leaves before that costs nothing.
-    ///
-    /// Errors: those of `scan`.
+    /// Runs `scan`, which reads the whole store, on a blocking thread. Only a few scans run at once, and one
+    /// whose caller goes away while it is queued never starts.
     pub async fn scan<T: Send + 'static>(
         &self,
         scan: impl FnOnce(&Store) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let scans = &self.requests.scans;
-        let turn = scans.take(ClientId::default(), 1, 1).await;
+        let permit = scans.acquire(ClientId::default(), 1, 1).await;
         off_thread(&self.store, move |store| {
-            let _turn = turn;
+            let _permit = permit;
             scan(store)
         })
         .await

@@ -1,8 +1,8 @@
 //! The version gate: a command is proposed only when all members can apply it.
 //!
-//! The cluster's protocol level is in the replicated state. Up to [`ROLLBACK_LEVEL`] it rises when a member
-//! first needs a higher one. Above that it rises only when the upgrade is finalized, so that the release
-//! before can return until then. `cluster/protocol.rs` asks the members and proposes the new level.
+//! The cluster's protocol level is part of the replicated state. Up to [`ROLLBACK_LEVEL`], it rises when a
+//! member first needs a higher level. Above that, it rises only when the upgrade is finalized, so that a
+//! rollback to the previous release stays possible until then. `cluster/protocol.rs` proposes the new level.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use tokio::time::{Instant, timeout};
 use super::context::MemberContext;
 use crate::limits;
 
-/// This member's requests for a higher level.
+/// Passes this member's need for a higher protocol level to the task that raises it.
 pub(crate) struct LevelRequests {
-    /// True if this is the first start of a first member. The others may have begun long ago.
+    /// True on the first start of an initial member, even if the other members started long ago.
     pub(crate) is_founder: bool,
     started: Instant,
     /// The highest level that a command has needed. Each request notifies the receiver.
@@ -46,7 +46,8 @@ impl MemberContext {
         Some(self.config.auto_finalize_after?.saturating_sub(uptime))
     }
 
-    /// Returns true if all members support `level`. Otherwise has the cluster try to reach it.
+    /// Returns true if the cluster has reached `level`. Otherwise asks a background task to raise it, unless
+    /// that requires finalizing an upgrade.
     pub fn request_level(&self, level: u32) -> bool {
         let is_reached = apply::protocol_level(&self.store) >= level;
         if !is_reached && level <= ROLLBACK_LEVEL {
@@ -56,9 +57,8 @@ impl MemberContext {
         is_reached
     }
 
-    /// Waits a moment until all members support `level`, which the command `name` needs.
-    ///
-    /// Errors: [`Error::Refused`] with the member that is in the way.
+    /// Waits briefly for the cluster to reach `level`, which the command `name` needs. Fails with
+    /// [`Error::Refused`], naming the member that prevents it or the upgrade that must be finalized.
     pub async fn require_level(&self, name: &str, level: u32) -> Result<()> {
         if self.request_level(level) {
             return Ok(());
@@ -68,20 +68,23 @@ impl MemberContext {
                 "kvd: {name} needs a finalized upgrade: see kvctl upgrade status"
             )));
         }
-        // Asks again and again, because a member may just be coming back.
+        // Repeat the request, because an unreachable member may be about to come back.
         let reached = async {
             loop {
                 let applied = self.raft.wait_until(|| apply::protocol_level(&self.store) >= level);
-                if let Ok(result) = timeout(limits::STANDING_FRESH, applied).await {
+                if let Ok(result) = timeout(limits::MEMBER_STATUS_MAX_AGE, applied).await {
                     return result;
                 }
                 self.request_level(level);
             }
         };
         timeout(limits::LEVEL_WAIT, reached).await.unwrap_or_else(|_| {
-            let obstacle = self.level_requests.obstacle.lock().clone();
-            let obstacle =
-                obstacle.unwrap_or_else(|| "the members did not answer in time".to_owned());
+            let obstacle = self
+                .level_requests
+                .obstacle
+                .lock()
+                .clone()
+                .unwrap_or_else(|| "the members did not answer in time".to_owned());
             Err(Error::Refused(format!(
                 "kvd: {name} needs protocol level {level} on all members: {obstacle}"
             )))

@@ -1,4 +1,4 @@
-//! Watches for a shortage of memory or space, and then takes [loans](crate::admission::loans) back.
+//! [Reclaims](crate::admission::reclaim) resources from slow clients when memory or disk space runs short.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,41 +8,40 @@ use futures_util::future::BoxFuture;
 
 use super::context::MemberContext;
 use super::off_thread::off_thread;
-use crate::admission::loans::Resource;
+use crate::admission::reclaim::Resource;
 
-/// Time between two checks.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Part of the store that a compaction must remove to be worth the end of a stream.
+/// Streams are closed for a compaction only if it would free at least `1 / WORTHWHILE_PART` of the store.
 const WORTHWHILE_PART: u64 = 100;
 
-/// Runs until the task is cancelled.
+/// Checks for a shortage every `INTERVAL`. Never returns.
 pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut ticks = kvd_raft::ticks::ticks(INTERVAL);
         let store = &member.store;
-        let loans = &member.budget.loans;
-        // The last compacted revision that would remove too little.
+        let reclaimer = &member.budget.reclaimer;
+        // The revision of the last compaction that would free too little, so that it is not measured again.
         let mut futile = None;
         loop {
             ticks.tick().await;
-            member.budget.take_back();
+            member.budget.reclaim();
             let revision = store.compacted_revision();
             if futile == Some(revision) || !lacks_space(&member) {
                 continue;
             }
-            // The compaction needs all of them back. That frees nothing while a backup or
-            // a peer holds it too.
-            let claims = loans.blocking(revision);
-            let snapshots = claims.iter().filter(|it| it.resource == Resource::Snapshot);
-            if claims.is_empty() || store.open_contents() > snapshots.count() {
+            // The compaction can proceed only if every holder lets go. Closing clients' streams gains nothing
+            // while a backup or a peer also holds the history.
+            let registrations = reclaimer.blocking(revision);
+            let snapshots = registrations.iter().filter(|it| it.resource == Resource::Snapshot);
+            if registrations.is_empty() || store.open_contents() > snapshots.count() {
                 continue;
             }
-            drop(claims);
+            drop(registrations);
             match off_thread(store, |store| Ok(store.compactable_bytes()?)).await {
                 Ok(bytes) if bytes < store.size() / WORTHWHILE_PART => futile = Some(revision),
-                Ok(_) => loans.blocking(revision).iter().for_each(|it| it.take_back()),
+                Ok(_) => reclaimer.blocking(revision).iter().for_each(|it| it.reclaim()),
                 Err(error) => {
-                    tracing::debug!(%error, "a compaction was not measured; trying again")
+                    tracing::debug!(%error, "cannot estimate how much a compaction would free; trying again")
                 }
             }
         }

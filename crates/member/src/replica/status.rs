@@ -9,9 +9,7 @@ use kvd_state::error::Result;
 
 use super::context::MemberContext;
 
-/// Returns the status of this member as `Maintenance.Status` answers it.
-///
-/// Errors: those of reading the store.
+/// Builds the response to `Maintenance.Status`. Fails if the store cannot be read.
 pub fn status(member: &MemberContext) -> Result<StatusResponse> {
     let status = member.status();
     let store = &member.store;
@@ -23,7 +21,7 @@ pub fn status(member: &MemberContext) -> Result<StatusResponse> {
     for alarm in member.alarms.active() {
         errors.push(alarm_text(&alarm));
     }
-    // An empty store of etcd has some pages, and etcdctl divides by this.
+    // Never report 0, because etcdctl divides by the size. Even an empty etcd store has a few pages.
     let size = store.size().max(1);
     Ok(StatusResponse {
         header: Some(member.header(store.current_revision())),
@@ -45,8 +43,8 @@ pub fn status(member: &MemberContext) -> Result<StatusResponse> {
     })
 }
 
-/// Formats an alarm like protobuf for Go: without fields that are zero, and with the number of an
-/// unknown kind.
+/// Formats an alarm as Go's protobuf text format does: a zero member ID is omitted, and an unknown type is a
+/// number.
 fn alarm_text(alarm: &AlarmMember) -> String {
     let kind = match AlarmType::try_from(alarm.alarm) {
         Ok(kind) => kind.as_str_name().to_owned(),

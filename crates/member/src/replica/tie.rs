@@ -1,23 +1,22 @@
-//! A tie: this member's data differs from that of others, and none has a majority.
+//! A tie: the members' data differs, and no version of it has a majority.
 
 use std::sync::atomic::AtomicBool;
 
 use kvd_api::error::WireError;
 use tokio::sync::watch;
 
-/// This member's part in a tie. `cluster/damage/compare.rs` writes it.
+/// Whether this member's data differs from other members' with no majority to say which is right.
+/// `cluster/damage/compare.rs` updates it.
 #[derive(Default)]
 pub struct Tie {
-    /// True during a tie.
+    /// True during a tie, when the member must not serve data.
     pub is_on: watch::Sender<bool>,
-    /// True if this member has checked its files since it noticed the tie.
+    /// True if this member has scrubbed its files without finding damage since the tie began.
     pub(crate) is_checked: AtomicBool,
 }
 
 impl Tie {
-    /// Refuses a request for keys during a tie.
-    ///
-    /// Errors: [`WireError::CorruptCluster`].
+    /// Fails with [`WireError::CorruptCluster`] during a tie, when this member's data cannot be trusted.
     #[inline]
     pub fn check(&self) -> Result<(), WireError> {
         if *self.is_on.borrow() { Err(WireError::CorruptCluster) } else { Ok(()) }

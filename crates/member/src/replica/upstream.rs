@@ -1,7 +1,7 @@
-//! The one place where the core asks which cluster owns the data.
+//! Routes requests to the source cluster while it owns the data, during a migration.
 //!
-//! Nearly always this cluster does, and [`UpstreamLink::get`] returns `None` after reading one flag.
-//! Otherwise each request asks the [`Upstream`], which answers it or leaves it to this cluster.
+//! Normally this cluster owns the data, and [`UpstreamLink::get`] returns `None` after reading one flag.
+//! Otherwise each request goes to the [`Upstream`], which either handles it or leaves it to this cluster.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,105 +18,106 @@ use kvd_state::leases::TimeToLive;
 
 use super::context::MemberContext;
 
-/// The outcome of a request that another cluster may own.
+/// The outcome of offering a request to the source cluster.
 pub enum Routed<T> {
-    /// This cluster must answer.
+    /// The request was not forwarded, so this cluster must handle it.
     Here,
-    /// The other cluster has answered.
+    /// The source cluster handled the request, with this result.
     Answered(T),
 }
 
-/// The cluster that makes a change of users or roles.
+/// Which cluster applies a change to users or roles during a migration.
 pub enum ChangedBy {
-    /// This cluster must make it.
+    /// The change was not forwarded, so this cluster must apply it.
     Here,
-    /// The other cluster has made it, at this revision.
+    /// The source cluster applied the change, at this revision.
     Upstream(i64),
-    /// The other cluster has made it, but this one may lack it and must make it, too.
+    /// The source cluster applied the change, but it may not be copied, so this cluster must apply it too.
     Both,
 }
 
-/// The state that a read needs.
+/// How up to date the local store must be for a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// Any complete state.
+    /// Any state, as long as a migration's initial copy is complete.
     Complete,
-    /// A state with all writes that this member has answered.
+    /// A state with all writes that this member has acknowledged.
     Serializable,
     /// A state with all writes that were acknowledged before the call.
     Linearizable,
 }
 
-/// Another cluster that owns the data, or has until a moment ago. Errors are its own, or timeouts.
+/// The source cluster of a migration, which owns the data or did until a moment ago. Methods fail with the
+/// source's error or a timeout.
 pub trait Upstream: Send + Sync {
-    /// Returns true while it takes the writes.
+    /// Returns true while writes go to the source cluster.
     fn owns_data(&self) -> bool;
 
-    /// Returns true if the copy has all of its keys and leases.
+    /// Returns true once all of the source's keys and leases have been copied.
     fn is_copied(&self) -> bool;
 
     /// Returns the age of the last renewal of each lease that this member has forwarded, in milliseconds.
     fn forwarded_renewals(&self) -> HashMap<i64, u64>;
 
-    /// Returns an error while its users are unknown here, so that no caller can be checked.
+    /// Fails until the source's users have been copied, because no caller's permissions can be checked
+    /// before.
     fn check_users_known(&self) -> Result<()>;
 
-    /// Returns an error if this cluster cannot serve its clients, because of it or of the copy.
+    /// Fails if the state of the source or of the copy keeps this cluster from serving clients.
     fn check_serves(&self) -> BoxFuture<'_, Result<()>>;
 
-    /// Has the owner of the data carry out a command of a client.
+    /// Executes a client's command on whichever cluster owns the data.
     fn write(&self, caller: Option<Caller>, request: Request) -> BoxFuture<'_, Result<Reply>>;
 
     /// Waits until the local store is fresh enough for a read.
     fn wait_readable(&self, freshness: Freshness) -> BoxFuture<'_, Result<()>>;
 
-    /// Refuses reads that it would refuse for the caller. The roles that are known here may be older.
+    /// Fails if the source would deny `reads` to the caller. The local copy of the roles may be out of date.
     fn authorize_reads<'a>(
         &'a self,
         caller: Option<&'a Caller>,
         reads: TxnRequest,
     ) -> BoxFuture<'a, Result<()>>;
 
-    /// Refuses a renewal that the caller may not make.
+    /// Fails if the caller may not renew lease `id`.
     fn authorize_renewal<'a>(
         &'a self,
         caller: Option<&'a Caller>,
         id: i64,
     ) -> BoxFuture<'a, Result<()>>;
 
-    /// Renews a lease. Answers with its TTL, or `None` if it does not exist.
+    /// Renews a lease on the source. The result is its TTL in seconds, or `None` if it does not exist.
     fn renew(&self, id: i64) -> BoxFuture<'_, Result<Routed<Option<i64>>>>;
 
-    /// Returns the remaining time of a lease.
     fn time_to_live(&self, id: i64, keys: bool) -> BoxFuture<'_, Result<Routed<TimeToLive>>>;
 
-    /// Returns the time that a lease has there after it has run out here, or `None` if it has none.
+    /// For a lease that has expired here, returns its remaining time on the source, or `None` if it has none.
     fn lease_time_left(&self, id: i64) -> BoxFuture<'_, Option<Duration>>;
 
-    /// Returns the IDs of all leases.
+    /// Lists the IDs of the source cluster's leases.
     fn leases(&self) -> BoxFuture<'_, Result<Routed<Vec<i64>>>>;
 
-    /// Returns one of its tokens for a user.
+    /// Logs in at the source, and returns the token that the source issued.
     fn log_in<'a>(
         &'a self,
         name: &'a str,
         password: &'a str,
     ) -> BoxFuture<'a, Result<Routed<String>>>;
 
-    /// Changes users or roles. Passwords must not be hashed yet.
+    /// Forwards a change to users or roles to the source. The request must still contain the plain password.
     fn change_users<'a>(
         &'a self,
         caller: Option<&'a Caller>,
         request: &'a Request,
     ) -> BoxFuture<'a, Result<ChangedBy>>;
 
-    /// Waits a moment for users and roles that have just changed there.
+    /// Waits briefly for recent changes to the source's users and roles to be copied.
     fn wait_for_users(&self) -> BoxFuture<'_, ()>;
 }
 
-/// A member's link to its [`Upstream`].
+/// A member's handle to the source cluster of a migration. Without a migration, each use reads one flag.
 pub struct UpstreamLink {
-    /// False while this cluster owns the data for good.
+    /// False while this cluster owns the data and no migration involves it.
     is_in_use: Arc<AtomicBool>,
     /// Weak, because the upstream holds the member.
     upstream: Weak<dyn Upstream>,
@@ -131,19 +132,18 @@ impl UpstreamLink {
         UpstreamLink { is_in_use, upstream }
     }
 
-    /// Returns the other cluster if a request may concern it.
+    /// Returns the source cluster if requests may have to go to it.
     #[inline]
     pub fn get(&self) -> Option<Arc<dyn Upstream>> {
         self.is_in_use.load(Ordering::Acquire).then(|| self.upstream.upgrade())?
     }
 
-    /// Returns the time for which a lease must not expire, because its holder renews it at a former owner of
-    /// the data.
+    /// Returns how much longer a lease must live because its holder still renews it at the source cluster.
     pub(crate) async fn lease_time_left(&self, id: i64) -> Option<Duration> {
         self.upstream.upgrade()?.lease_time_left(id).await
     }
 
-    /// Returns true if this cluster takes the writes.
+    /// Returns true if this cluster, rather than a source cluster, executes writes.
     #[inline]
     pub fn is_data_ours(&self) -> bool {
         self.get().is_none_or(|upstream| !upstream.owns_data())
@@ -155,9 +155,7 @@ impl UpstreamLink {
         self.get().is_none_or(|upstream| upstream.is_copied())
     }
 
-    /// Refuses a call while the member cannot tell what its caller may do.
-    ///
-    /// Errors: those of [`Upstream::check_users_known`].
+    /// Fails until a migration has copied the source's users, because permissions cannot be checked before.
     #[inline]
     pub fn check_users_known(&self) -> Result<()> {
         self.get().map_or(Ok(()), |upstream| upstream.check_users_known())
@@ -165,11 +163,10 @@ impl UpstreamLink {
 }
 
 impl MemberContext {
-    /// Waits until the local store is fresh enough for a read.
-    ///
-    /// Errors: those of [`MemberContext::read_barrier`] and of the upstream.
+    /// Waits until the local store is fresh enough for a read. Fails if the read barrier or the source
+    /// cluster does.
     pub async fn wait_readable(&self, freshness: Freshness) -> Result<()> {
-        // The barrier may apply the entry with which another cluster takes the writes.
+        // Check for a source again after the barrier, which may apply the entry that starts a migration.
         if freshness == Freshness::Linearizable && self.upstream.get().is_none() {
             self.read_barrier().await?;
         }
@@ -179,9 +176,8 @@ impl MemberContext {
         }
     }
 
-    /// Refuses traffic for a member that cannot serve it: it lacks a quorum, the users or the data.
-    ///
-    /// Errors: those of [`MemberContext::read_barrier`] and of the upstream.
+    /// Fails if this member cannot serve clients: it has no quorum, or a migration has not copied the users
+    /// or data.
     pub async fn check_serves(&self) -> Result<()> {
         self.read_barrier().await?;
         self.upstream.check_users_known()?;

@@ -1,9 +1,8 @@
 //! Passes the result of each applied command to the caller that waits for it.
 //!
-//! Request IDs are unique across the members and restarts of a cluster, so an entry from before a
-//! restart never answers another request. Each start counts from a random number. etcd combines 16
-//! bits of the member ID with the time of the start. But clocks go back, and two members may share
-//! these bits.
+//! Request IDs are unique across the members and restarts of a cluster, so an entry from before a restart is
+//! never mistaken for a new request. Each process counts up from a random number. etcd instead combines 16
+//! bits of the member ID with the start time, but clocks can go back and two members can share those bits.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -21,21 +20,20 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use crate::admission::Turn;
+use crate::admission::Permit;
 
 /// Number of shards, so that handlers on different cores seldom wait for each other.
 const SHARDS: usize = 16;
 
 type Shard = Mutex<HashMap<u64, Waiter, BuildHasherDefault<IdHasher>>>;
 
-/// A caller that waits for its result.
 struct Waiter {
     sender: oneshot::Sender<Result<Reply>>,
-    /// The lane of the waiting thread, if it takes many results with one wake-up.
+    /// The waiting thread's queue, if that thread receives results in batches with a single wake-up.
     lane: Option<Arc<Lane<Delivery>>>,
 }
 
-/// A result and its receiver.
+/// A result together with the channel of the caller that waits for it.
 struct Delivery(oneshot::Sender<Result<Reply>>, Result<Reply>);
 
 impl Parcel for Delivery {
@@ -55,7 +53,7 @@ struct IdHasher(u64);
 
 impl Hasher for IdHasher {
     fn finish(&self) -> u64 {
-        // The table uses the low bits first, and the high ones are better spread.
+        // The hash table uses the low bits, but multiplication mixes the high bits better.
         self.0.rotate_left(32)
     }
 
@@ -68,14 +66,14 @@ impl Hasher for IdHasher {
     }
 }
 
-/// The callers on this member that wait for a result.
+/// Maps request IDs to the callers on this member that wait for their proposals to be applied.
 pub struct Waiters {
     shards: [Shard; SHARDS],
     next: AtomicU64,
 }
 
 impl Default for Waiters {
-    /// Makes an empty table that counts from a random number.
+    /// Starts request IDs at a random number, so that they differ between members and restarts.
     fn default() -> Waiters {
         Waiters {
             shards: std::array::from_fn(|_| Mutex::new(HashMap::default())),
@@ -85,27 +83,25 @@ impl Default for Waiters {
 }
 
 impl Waiters {
-    /// Returns a new request ID and the wait for its result. Dropping the [`PendingResult`] ends the
-    /// wait, but a proposal may still be applied.
+    /// Allocates a request ID and registers a waiter for it. Dropping the [`PendingResult`] ends the wait,
+    /// but the proposal may still be applied.
     pub(crate) fn register(self: &Arc<Self>) -> (u64, PendingResult<'_>) {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         let lane = Lane::of_this_thread(&LANE);
         self.shard(id).lock().insert(id, Waiter { sender, lane });
-        (id, PendingResult { id, receiver, done: false, turn: None, waiters: self })
+        (id, PendingResult { id, receiver, done: false, permit: None, waiters: self })
     }
 
-    /// Returns a new request ID without a caller.
+    /// Allocates a unique ID without registering a waiter.
     pub(crate) fn next_id(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Returns the number of callers that wait.
     pub fn len(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().len()).sum()
     }
 
-    /// Returns true if no caller waits.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -141,28 +137,26 @@ impl Answers for Waiters {
     }
 }
 
-/// One caller's wait for its result.
+/// A registered request whose result has not arrived yet. Dropping it unregisters the request.
 pub(crate) struct PendingResult<'a> {
     id: u64,
     receiver: oneshot::Receiver<Result<Reply>>,
-    /// True after the answer, when the caller is no longer in the table.
+    /// True once the result has arrived, which also removed the waiter from the table.
     done: bool,
-    /// The turn of the proposal, and its deadline.
-    turn: Option<(Turn, Instant)>,
+    /// The proposal's permit in the write window, and the deadline until which it may be held.
+    permit: Option<(Permit, Instant)>,
     waiters: &'a Arc<Waiters>,
 }
 
 impl PendingResult<'_> {
-    /// Keeps `turn` until the result or the `deadline`, even if the caller leaves. Otherwise a client could
-    /// fill the log by cancelling its requests.
+    /// Holds `permit` until the result arrives or `deadline` passes, even if the caller goes away. Otherwise
+    /// a client could flood the log by cancelling its requests.
     #[inline]
-    pub fn keep(&mut self, turn: Option<Turn>, deadline: Instant) {
-        self.turn = turn.map(|turn| (turn, deadline));
+    pub fn keep(&mut self, permit: Option<Permit>, deadline: Instant) {
+        self.permit = permit.map(|permit| (permit, deadline));
     }
 
-    /// Waits for the result of the request.
-    ///
-    /// Errors: those of applying the request; [`Error::Proposal`] if the proposal was lost.
+    /// Waits for the result of applying the request. Fails with [`Error::Proposal`] if the proposal was lost.
     pub(crate) async fn result(&mut self) -> Result<Reply> {
         let result = (&mut self.receiver).await;
         self.done = true;
@@ -180,17 +174,17 @@ impl Drop for PendingResult<'_> {
         }
         let id = self.id;
         let waiters = Arc::clone(self.waiters);
-        let (Some((turn, deadline)), Ok(runtime)) = (self.turn.take(), Handle::try_current())
+        let (Some((permit, deadline)), Ok(runtime)) = (self.permit.take(), Handle::try_current())
         else {
             waiters.shard(id).lock().remove(&id);
             return;
         };
         let receiver = std::mem::replace(&mut self.receiver, oneshot::channel().1);
         tasks::spawn_on(&runtime, async move {
-            // No caller wants the result.
+            // The caller is gone. Wait only to hold the permit while the proposal is in flight.
             drop(tokio::time::timeout_at(deadline.into(), receiver).await);
             waiters.shard(id).lock().remove(&id);
-            drop(turn);
+            drop(permit);
         });
     }
 }
@@ -214,19 +208,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cancelled_proposal_keeps_its_turn_until_its_result() {
-        use crate::admission::{ClientId, Turns};
+    async fn a_cancelled_proposal_keeps_its_permit_until_its_result() {
+        use crate::admission::{ClientId, FairSemaphore};
         let waiters = Arc::new(Waiters::default());
-        let turns = Turns::new(1);
+        let semaphore = FairSemaphore::new(1);
         let client = ClientId::default();
         let (id, mut waiting) = waiters.register();
         let deadline = Instant::now() + std::time::Duration::from_secs(3600);
-        waiting.keep(turns.try_take(1), deadline);
+        waiting.keep(semaphore.try_acquire(1), deadline);
         drop(waiting);
         tokio::task::yield_now().await;
-        assert!(turns.try_take(1).is_none());
+        assert!(semaphore.try_acquire(1).is_none());
         waiters.fail(&[id], ProposeFailure::LeaderChanged);
-        turns.take(client, 1, 1).await;
+        semaphore.acquire(client, 1, 1).await;
         assert!(waiters.is_empty());
     }
 }

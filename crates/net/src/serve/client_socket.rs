@@ -49,7 +49,7 @@ impl<S: Watched> ClientSocket<S> {
         self.stream
             .as_mut()
             .map(Pin::new)
-            .ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "the socket is lost"))
+            .ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "the socket is closed"))
     }
 }
 

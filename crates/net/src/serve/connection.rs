@@ -43,7 +43,7 @@ const THROTTLE: usize = 1024 * 1024;
 const SILENCE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Time from the order to stop until idle HTTP/1 connections are closed. An HTTP/1 server cannot announce
-/// that, so a request may be on its way. It is answered, and the answer says that the connection ends.
+/// that, so a request may be on its way. It is answered, and the response says that the connection ends.
 const LINGER: Duration = Duration::from_millis(300);
 
 /// TLS of a listener.
@@ -66,7 +66,7 @@ pub struct Options {
     pub max_concurrent_streams: u32,
     /// Time between two pings on an HTTP/2 connection. `None` sends none.
     pub keepalive_interval: Option<Duration>,
-    /// Time limit for the answer to a ping.
+    /// Time limit for the response to a ping.
     pub keepalive_timeout: Duration,
     /// Time limit for the first bytes, which show the protocol.
     pub first_bytes_timeout: Duration,
@@ -171,7 +171,7 @@ pub(super) async fn run<G: Serve, H: Serve>(
     let Some((protocol, first_bytes)) = greeting else {
         return;
     };
-    let secure = options.tls.as_ref().filter(|_| listener.tls);
+    let secure = if listener.tls { options.tls.as_ref() } else { None };
     match (protocol, secure) {
         (Protocol::Tls, Some(secure)) => {
             // Boxed, so that connections without TLS do not carry its state.
@@ -230,7 +230,7 @@ impl Handshake<'_> {
             outcome = tokio::time::timeout(options.handshake_timeout, handshake) => outcome,
             () = stop.drain.cancelled() => return,
             () = ticket.evicted() => {
-                let error = "too many handshakes at once; this was the oldest";
+                let error = "too many TLS handshakes in progress: closed the oldest";
                 return refusal::slow_handshake(address, live, error);
             }
         };
@@ -290,7 +290,7 @@ impl<S: Connection> SniffedConnection<S> {
             Protocol::Tls | Protocol::Unknown => false,
         };
         if !is_served {
-            return debug!(?protocol, "connection closed: it speaks no protocol of this port");
+            return debug!(?protocol, "connection closed: this port does not serve its protocol");
         }
         if protocol == Protocol::Http2 && !opened(options, &self.stop).await {
             return;

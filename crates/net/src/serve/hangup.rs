@@ -1,6 +1,6 @@
 //! Notices that the client of an HTTP/1 connection has sent its last byte.
 //!
-//! A client may close its half of the connection after its request and wait for the answer, as `nc -N`
+//! A client may close its half of the connection after its request and wait for the response, as `nc -N`
 //! does. hyper allows that, but then it does not notice a client that is gone, because it reads only when
 //! it expects a request. [`HangupConnection`] reads in its place, and reports the end of the client's data
 //! ([`HungUp`](kvd_api::hangup::HungUp)).
@@ -38,7 +38,7 @@ struct Input<S> {
 impl<S: AsyncRead + Unpin> Input<S> {
     /// Reads in hyper's place. Returns true if the client has sent its last byte.
     ///
-    /// Errors: the connection is broken.
+    /// Fails if the connection is broken.
     fn listen(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         if self.is_wanted || self.is_over || !self.ahead.is_empty() {
             return Ok(false);

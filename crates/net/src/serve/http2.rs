@@ -14,7 +14,7 @@ use http_body_util::Either;
 use kvd_api::call::PeerInfo;
 use kvd_http2::Quick;
 use kvd_member::admission::budget::{Budget, Buffers};
-use kvd_member::admission::loans::Resource;
+use kvd_member::admission::reclaim::Resource;
 use kvd_member::admission::refusal::Overload;
 use tonic::body::Body as GrpcBody;
 
@@ -59,12 +59,12 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
         Infallible(self.services.serve(self.protocols, request))
     }
 
-    fn recalled(&self, bytes: usize) -> kvd_http2::Recall {
+    fn reclaimed(&self, bytes: usize) -> kvd_http2::Reclaim {
         let Some(budget) = &self.budget else {
             return Box::pin(std::future::pending());
         };
-        let lender = budget.loans.to(&self.peer);
-        Box::pin(lender.recalled(Resource::Memory(bytes as u64)).map(drop))
+        let resources = budget.reclaimer.for_client(&self.peer);
+        Box::pin(resources.reclaimed(Resource::Memory(bytes as u64)).map(drop))
     }
 
     fn lacks_memory(&self) -> bool {

@@ -39,7 +39,7 @@ pub type Connections = Arc<Semaphore>;
 /// Raises the soft limit of descriptors to the hard one. Returns a permit for each client connection that it
 /// allows.
 ///
-/// Errors: the limit leaves nothing for connections.
+/// Fails if the limit leaves nothing for connections.
 pub fn connections() -> Result<Connections, TooLow> {
     let limit = getrlimit(Resource::Nofile);
     let highest = Rlimit { current: limit.maximum, maximum: limit.maximum };

@@ -30,7 +30,7 @@ fn advice(error: &io::Error) -> &'static str {
              another port"
         }
         io::ErrorKind::AddrNotAvailable => {
-            "; no interface of this host has that address: use one that it has, or 0.0.0.0"
+            "; no interface of this host has that address: use one of its addresses, or 0.0.0.0"
         }
         io::ErrorKind::PermissionDenied => {
             "; ports below 1024 and other users' directories need privileges: choose another"
@@ -74,7 +74,7 @@ impl Listener {
     /// `reuse_port` sets `SO_REUSEPORT`. `SO_REUSEADDR` is always set, so that a restart need not
     /// wait for old connections to time out. A socket file without a listener is replaced.
     ///
-    /// Errors: [`BindError`] names the URL and what to do.
+    /// Fails with a [`BindError`] that names the URL and what to do.
     pub fn bind(url: &Url, flag: &'static str, reuse_port: bool) -> Result<Listener, BindError> {
         Listener::bind_among(url, &[], flag, reuse_port)
     }
@@ -106,7 +106,7 @@ impl Listener {
     /// Returns another handle to the same socket, to serve it until this one is served. Returns `None` for a
     /// unix socket, because its file is removed with its only handle.
     ///
-    /// Errors: the process has no free file descriptors.
+    /// Fails if the process has no free file descriptors.
     pub fn try_clone(&self) -> io::Result<Option<Listener>> {
         let Bound::Tcp(socket) = &self.bound else {
             return Ok(None);
@@ -200,13 +200,15 @@ fn address_of(url: &Url) -> io::Result<SocketAddr> {
     let (host, port) = url
         .host_and_port()
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "no host and port"))?;
-    let port: u16 = if port.is_empty() { Ok(0) } else { port.parse() }
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "ports end at 65535"))?;
+    let port: u16 = if port.is_empty() { Ok(0) } else { port.parse() }.map_err(|_| {
+        io::Error::new(io::ErrorKind::InvalidInput, "the port must be at most 65535")
+    })?;
     let host = if host.is_empty() { "::" } else { host };
     let addresses: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
     let best = addresses.iter().find(|address| address.is_ipv4()).or(addresses.first());
-    best.copied()
-        .ok_or_else(|| io::Error::new(io::ErrorKind::AddrNotAvailable, "name has no address"))
+    best.copied().ok_or_else(|| {
+        io::Error::new(io::ErrorKind::AddrNotAvailable, "the host name has no address")
+    })
 }
 
 fn bind_unix(path: &Path) -> io::Result<Bound> {

@@ -12,7 +12,7 @@ use super::greeting::Protocol;
 use crate::tls::{Live, Rejected};
 
 /// Time for which a refused client is read from. Closing a socket with unread bytes resets the connection,
-/// and the client may lose the answer.
+/// and the client may lose the response.
 const LINGER: Duration = Duration::from_secs(1);
 /// Maximum number of bytes that are read in that time.
 const LINGER_BYTES: usize = 64 * 1024;
@@ -54,7 +54,7 @@ pub(super) async fn plain_to_tls(
         );
     }
     let answer: &[u8] = match protocol {
-        // The answer of Go's servers, which its clients recognise.
+        // The response of Go's servers, which its clients recognise.
         Protocol::Http1 => {
             b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\n\r\n\
               Client sent an HTTP request to an HTTPS server.\n"
@@ -71,7 +71,7 @@ pub(super) async fn plain_to_tls(
 const GO_AWAY: &[u8] = b"\x00\x00\x49\x07\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x0c\
     Client sent a plaintext request to a TLS port; use https endpoint";
 
-/// Answers a TLS handshake on a port without TLS. The answer is plain HTTP, by which clients recognise a
+/// Answers a TLS handshake on a port without TLS. The response is plain HTTP, by which clients recognise a
 /// server without TLS.
 pub(super) async fn tls_to_plain(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),

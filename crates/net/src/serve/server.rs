@@ -85,7 +85,7 @@ impl Serving {
 /// `limit` has a permit for each connection that may be open on all listeners that share it. Without a
 /// permit, clients wait in the kernel's queue.
 ///
-/// Errors: a listener cannot be registered with the runtime.
+/// Fails if a listener cannot be registered with the runtime.
 pub fn start<G: Serve, H: Serve>(
     listeners: Vec<Listener>,
     services: &Services<G, H>,

@@ -18,7 +18,7 @@ use tower_service::Service;
 
 use super::body::{ReplyBody, RequestBody};
 
-/// The answer to a short call.
+/// The response to a short call.
 pub type Answering = Pin<Box<dyn Future<Output = Quick<GrpcBody>> + Send>>;
 
 /// Begins calls that repeat one head, with their bodies.

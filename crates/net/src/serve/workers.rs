@@ -6,7 +6,7 @@
 //! [`Load`] is low, and move away when it grows.
 //!
 //! The thread of consensus may hang in a sync. So another thread accepts connections, and they go to that of
-//! consensus only at a moment when it waits for work. Probes then get their answers while a disk stalls.
+//! consensus only at a moment when it waits for work. Probes then get their responses while a disk stalls.
 
 use std::io;
 use std::pin::Pin;
@@ -37,7 +37,7 @@ impl Workers {
     /// Starts `count` threads, or one for each core that the process may use. `consensus_runtime` serves the
     /// connections while it has time for them.
     ///
-    /// Errors: a thread or a runtime cannot be made.
+    /// Fails if a thread or a runtime cannot be created.
     pub fn start(count: Option<usize>, consensus_runtime: Option<Handle>) -> io::Result<Workers> {
         let count = match count {
             Some(count) => count.clamp(1, 1024),
@@ -153,8 +153,8 @@ impl Runtimes {
         let runtime = match (&self.consensus_runtime, place) {
             (Some(runtime), ThreadKind::Consensus) => runtime,
             _ => {
-                let turn = self.next.fetch_add(1, Ordering::Relaxed);
-                &self.handles[turn % self.handles.len()]
+                let index = self.next.fetch_add(1, Ordering::Relaxed);
+                &self.handles[index % self.handles.len()]
             }
         };
         runtime.spawn(MigratingConnection {
@@ -185,11 +185,11 @@ impl Future for MigratingConnection {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let mut turn_began = None;
+        let mut poll_began = None;
         if let (Some(consensus_runtime), ThreadKind::Consensus) =
             (&self.runtimes.consensus_runtime, self.place)
         {
-            self.runtimes.load.observe(consensus_runtime, *turn_began.insert(Instant::now()));
+            self.runtimes.load.observe(consensus_runtime, *poll_began.insert(Instant::now()));
         }
         let place = self.runtimes.place(self.place);
         if place != self.place
@@ -197,7 +197,7 @@ impl Future for MigratingConnection {
         {
             self.runtimes.spawn(connection, place);
         }
-        match (&mut self.connection, turn_began) {
+        match (&mut self.connection, poll_began) {
             (Some(connection), Some(now)) => {
                 longest_turn::measure(now, || connection.as_mut().poll(context))
             }

@@ -103,7 +103,7 @@ impl Live {
     /// Accepts a TLS connection. `closing` is cancelled when the client's certificate is no longer
     /// accepted.
     ///
-    /// Errors: [`Rejected`]. The client can delay the handshake, so the caller must limit the time.
+    /// Fails with [`Rejected`]. The client can delay the handshake, so the caller must limit the time.
     pub async fn accept(
         &self,
         stream: Box<dyn Connection>,

@@ -38,7 +38,7 @@ const BACK: Duration = Duration::from_secs(60);
 ///
 /// `hosts`: its names and addresses. `years`: its validity.
 ///
-/// Errors: `years` is 0, or a file cannot be read or written.
+/// Fails if `years` is 0, or a file cannot be read or written.
 pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, Error> {
     let years = u32::try_from(years).unwrap_or(u32::MAX);
     if years == 0 {

@@ -77,9 +77,10 @@ impl PeerDialer {
         let dialer = self.clone();
         let place = place.clone();
         Box::pin(async move {
-            let connecting =
-                dialer.connect(MemberId::NONE, &place.url, Some(place.address), Hints::default());
-            connecting.await.map_err(|error| named(&place.url, &error))
+            dialer
+                .connect(MemberId::NONE, &place.url, Some(place.address), Hints::default())
+                .await
+                .map_err(|error| named(&place.url, &error))
         })
     }
 
@@ -108,7 +109,7 @@ impl PeerDialer {
             let greeting = async {
                 let mut connection =
                     self.connect(MemberId::NONE, &url, address, Hints::default()).await?;
-                // In TLS 1.3 only an answer shows that this member's certificate was accepted.
+                // In TLS 1.3 only a response shows that this member's certificate was accepted.
                 connection.write_all(HTTP2_PREFACE).await?;
                 connection.flush().await?;
                 connection.read_u8().await
@@ -202,7 +203,7 @@ impl PeerDialer {
     }
 }
 
-/// Explains an answer that is not TLS: most likely the member's listener has none.
+/// Explains a response that is not TLS: most likely the member's listener has none.
 fn explained(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
     match inner {

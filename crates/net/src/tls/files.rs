@@ -28,7 +28,7 @@ pub(super) struct Contents {
 impl Contents {
     /// Reads every file in `options`.
     ///
-    /// Errors: [`Error::Read`] for the first file that cannot be read.
+    /// Fails with [`Error::Read`] for the first file that cannot be read.
     pub(super) fn read(options: &Options, reader: Reader) -> Result<Contents, Error> {
         Ok(Contents {
             cert: read(&options.cert_file, reader)?,
@@ -98,7 +98,7 @@ fn mark(path: &Path) -> Option<FileStamp> {
 
 /// Returns the certificates of a PEM file in their order.
 ///
-/// Errors: the file is damaged or has no certificate.
+/// Fails if the file is damaged or has no certificate.
 pub(super) fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let certificates = read.map_err(|error| damaged(path, &error))?;
@@ -111,7 +111,7 @@ pub(super) fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer
 
 /// Returns the first key of a PEM file.
 ///
-/// Errors: the file is damaged, has no key, or the key needs a password.
+/// Fails if the file is damaged or has no key, or if the key needs a password.
 pub(super) fn key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
     if kvd_tls::is_encrypted(pem) {
         let why = "the key is encrypted: decrypt it with `openssl pkey -in OLDFILE -out NEWFILE`";
@@ -128,7 +128,7 @@ pub(super) fn key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, Err
 
 /// Returns the revocation lists of a file: one in DER, as etcd requires, or any number in PEM.
 ///
-/// Errors: the file is damaged or has no list.
+/// Fails if the file is damaged or has no list.
 pub(super) fn revocation_lists(path: &Path, bytes: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
     let is_pem = bytes.windows(10).any(|window| window == b"-----BEGIN");
     if !is_pem {

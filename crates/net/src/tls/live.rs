@@ -85,7 +85,7 @@ impl fmt::Debug for Live {
 impl Live {
     /// Reads the files in `options` and uses them.
     ///
-    /// Errors: name the flag or file that cannot be used.
+    /// Fails with an error that names the flag or file that cannot be used.
     pub fn open(port: Port, options: Options, metrics: Arc<Metrics>) -> Result<Arc<Live>, Error> {
         if !options.is_empty() {
             options.check()?;

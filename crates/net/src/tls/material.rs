@@ -109,7 +109,7 @@ fn earliest<'a>(
 impl Material {
     /// Makes the configurations from `contents`, the files in `options`.
     ///
-    /// Errors: name the file that cannot be used, with the reason.
+    /// Fails with an error that names the file that cannot be used, and the reason.
     pub(super) fn build(options: &Options, contents: &Contents) -> Result<Material, Error> {
         let provider = options.protocol.provider();
         let as_server = Identity::read(
@@ -162,7 +162,7 @@ impl Material {
     /// Returns the configuration for connections to other members. May read the system's
     /// certificates, once.
     ///
-    /// Errors: the reason why there is none.
+    /// Fails with the reason why there is none.
     pub(super) fn dialling(&self) -> Result<Dialling, String> {
         self.dialling
             .get_or_init(|| self.parts.dialling().map_err(|error| error.to_string()))

@@ -31,7 +31,7 @@ pub type Parsed = (Protocol, Vec<String>);
 impl Protocol {
     /// Reads the values of the flags. Empty text means the default.
     ///
-    /// Errors: the reason why versions or suites cannot be used, in etcd's words where it has some.
+    /// Fails if the versions or suites cannot be used, in etcd's words where it has some.
     pub fn parse(min: &str, max: &str, names: &[String]) -> Result<Parsed, String> {
         let low = version_named(min)?;
         let high = version_named(max)?;
@@ -56,8 +56,8 @@ impl Protocol {
         let tls13_left = high != Some(Version::Tls12);
         if !names.is_empty() && chosen.is_empty() && !(has_tls13 && tls13_left) {
             return Err(
-                "none of --cipher-suites can be used: kvd has the ECDHE suites with AES-GCM and \
-                 ChaCha20-Poly1305 only"
+                "none of --cipher-suites can be used: kvd supports only the ECDHE suites with AES-GCM and \
+                 ChaCha20-Poly1305"
                     .into(),
             );
         }

@@ -21,7 +21,7 @@ const RESOLVE: Duration = Duration::from_secs(5);
 
 /// Checks the certificate of a caller from `address`.
 ///
-/// Errors: the difference, in etcd's words.
+/// Fails with a description of the mismatch, in etcd's words.
 pub(super) async fn check(certificate: &Certificate, address: IpAddr) -> Result<(), String> {
     let address = address.to_canonical();
     let Certificate { addresses, dns_names, .. } = certificate;
@@ -71,8 +71,7 @@ async fn leads_to(names: &[String], address: IpAddr) -> Result<bool, String> {
         }
     }
     let ask = |_| async move {
-        let lookup = tasks::spawn_blocking(move || dns_lookup::lookup_addr(&address));
-        Ok(lookup.await??)
+        Ok(tasks::spawn_blocking(move || dns_lookup::lookup_addr(&address)).await??)
     };
     match NAMES.join(&address.to_string(), ask).await {
         Ok(host) if is_among(names, &host) => return Ok(true),

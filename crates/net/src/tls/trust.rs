@@ -126,8 +126,8 @@ impl ClientVerifier {
         time: i64,
     ) -> Result<(), Error> {
         let (leaf, others) = certificates.split_first().ok_or(Error::NoCertificatesPresented)?;
-        let verified = self.verify_client_cert(leaf, others, to_unix_time(time));
-        verified.map(drop)
+        self.verify_client_cert(leaf, others, to_unix_time(time))?;
+        Ok(())
     }
 }
 
@@ -197,6 +197,6 @@ pub(super) fn verify_again(
     time: i64,
 ) -> Result<(), Error> {
     let (leaf, others) = certificates.split_first().ok_or(Error::NoCertificatesPresented)?;
-    let verified = trust.verify_server_cert(leaf, others, name, &[], to_unix_time(time));
-    verified.map(drop)
+    trust.verify_server_cert(leaf, others, name, &[], to_unix_time(time))?;
+    Ok(())
 }

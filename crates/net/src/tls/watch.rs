@@ -25,7 +25,7 @@ impl Watch {
     /// Watches `ports`. A change reaches open connections within `bound`
     /// (`--tls-recheck-interval`).
     ///
-    /// Errors: the thread cannot be started.
+    /// Fails if the thread cannot be started.
     pub fn start(ports: Vec<Arc<Live>>, bound: Duration) -> io::Result<Watch> {
         let (stop, stopped) = channel();
         let interval = (bound / 4).clamp(INTERVAL_MIN, INTERVAL_MAX);

@@ -121,7 +121,7 @@ async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
-/// Asks for `/hello` on an open connection and reads until the answer is whole.
+/// Asks for `/hello` on an open connection and reads until the response is whole.
 fn ask(stream: &mut TcpStream) -> String {
     stream.write_all(b"GET /hello HTTP/1.1\r\nhost: x\r\n\r\n").expect("write");
     let mut answer = Vec::new();

@@ -168,7 +168,7 @@ async fn short_calls_are_grpc() {
         let limit = Arc::new(Semaphore::new(10));
         let listeners = vec![listen("http://127.0.0.1:0")];
         let serving = start(listeners, &services, options, &workers, &limit).expect("start");
-        // The empty question comes back as an answer with status 0.
+        // The empty question comes back as a response with status 0.
         let status = check_health(serving.addresses()[0]).await.ok();
         assert_eq!(status, is_taken.then_some(0), "{protocols:?}");
         serving.stop(PATIENCE).await;

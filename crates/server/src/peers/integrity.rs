@@ -1,4 +1,4 @@
-//! Gives other members the hash, the digest and the store of this one.
+//! Serves this member's hash, digest and store to peers that check or repair their data.
 
 use kvd_api::pb::kvdpeerpb::integrity_server::Integrity;
 use kvd_api::pb::kvdpeerpb::{
@@ -38,8 +38,7 @@ impl Integrity for PeerPort {
     ) -> Result<Response<HashKvPeerReply>, Status> {
         let HashKvPeerRequest { address, revision, reads_has_keys } = request.into_inner();
         self.member.check_address(address.as_ref())?;
-        let hashed = self.member.scan(move |store| Ok(store.hash_kv(revision)?)).await;
-        Ok(Response::new(match hashed {
+        Ok(Response::new(match self.member.scan(move |store| Ok(store.hash_kv(revision)?)).await {
             Ok(hash) if !reads_has_keys && may_differ_from_older(&self.member.store, &hash) => {
                 refuse(HashOutcome::HashCompacted)
             }

@@ -1,5 +1,4 @@
-//! Answers other members about leases, on the peer port. `Lessor` in `proto/peer.proto` is the
-//! whole protocol.
+//! Serves other members' lease requests: the `Lessor` service of `proto/peer.proto`.
 
 use std::time::Instant;
 
@@ -9,7 +8,7 @@ use kvd_api::pb::kvdpeerpb::{
     LeaseRenewReply, LeaseRenewRequest, LeaseTtlReply, LeaseTtlRequest,
 };
 use kvd_base::ids::{LogIndex, Term};
-use kvd_member::cluster::lease::leader::Here;
+use kvd_member::cluster::lease::leader::LeaderReply;
 use kvd_member::cluster::lease::{renew, renewals};
 use kvd_state::leases::TimeToLive;
 use tonic::{Request, Response, Status};
@@ -31,9 +30,9 @@ impl Lessor for PeerPort {
         let request = request.into_inner();
         self.member.check_address(request.address.as_ref())?;
         let (outcome, ttl) = match renew::renew_here(&self.member, request.id).await? {
-            Here::NotLeader => (LeaseOutcome::LeaseNotLeader, 0),
-            Here::Unknown => (LeaseOutcome::LeaseUnknown, 0),
-            Here::Known(ttl) => (LeaseOutcome::LeaseFound, ttl),
+            LeaderReply::NotLeader => (LeaseOutcome::LeaseNotLeader, 0),
+            LeaderReply::Unknown => (LeaseOutcome::LeaseUnknown, 0),
+            LeaderReply::Known(ttl) => (LeaseOutcome::LeaseFound, ttl),
         };
         Ok(Response::new(LeaseRenewReply { outcome: outcome.into(), ttl }))
     }
@@ -76,10 +75,9 @@ impl Lessor for PeerPort {
         let LeaseRecallRequest { address, term, index } = request.into_inner();
         self.member.check_address(address.as_ref())?;
         let term = Term(term);
-        // The answer depends on what the log says about earlier leaders.
+        // Catch up first, because the reply depends on what the log says about earlier leaders.
         self.member.raft.wait_applied(LogIndex(index)).await?;
-        let recalled = self.member.leases.recall(term, Instant::now());
-        Ok(Response::new(match recalled {
+        Ok(Response::new(match self.member.leases.recall(term, Instant::now()) {
             Some((reply, _)) if self.is_current(term).await => reply,
             _ => LeaseRecallReply::default(),
         }))

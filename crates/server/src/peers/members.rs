@@ -1,4 +1,4 @@
-//! Changes the membership for other members, while this member leads.
+//! Commits the membership changes that other members forward to the leader.
 
 use kvd_api::error::peer_malformed;
 use kvd_api::pb::kvdpeerpb as pb;
@@ -15,7 +15,7 @@ impl Members for PeerPort {
         request: Request<pb::MemberChangeRequest>,
     ) -> Result<Response<pb::MemberChangeReply>, Status> {
         let Some(message) = request.into_inner().change else {
-            return Err(peer_malformed("a change of members without content"));
+            return Err(peer_malformed("the request contains no membership change"));
         };
         let done = as_leader(&self.member, &from_message(message)).await?;
         Ok(Response::new(pb::MemberChangeReply { index: done.index.0, members: done.members }))

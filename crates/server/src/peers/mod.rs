@@ -1,9 +1,9 @@
-//! The services of the peer port. Raft brings its own, and records are also served during a repair.
+//! The services on the peer port, apart from Raft's own, which `kvd_raft` provides.
 
 mod integrity;
 mod lessor;
 mod members;
-mod standing;
+mod status;
 mod tasks;
 
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use kvd_member::cluster::damage::supply::{RecordSource, RecordsService};
 use kvd_member::replica::context::MemberContext;
 use tonic::service::Routes;
 
-/// Answers the calls of other members.
+/// Implements the gRPC services that other members call.
 #[derive(Clone)]
 struct PeerPort {
     member: Arc<MemberContext>,
 }
 
-/// Returns all services of `proto/peer.proto`, each behind the check of the sender.
+/// Returns all services of `proto/peer.proto`, each wrapped in Raft's check of who sent the request.
 pub fn peer_routes(member: &Arc<MemberContext>) -> Routes {
     let port = PeerPort { member: Arc::clone(member) };
     let node = &member.node;

@@ -1,4 +1,4 @@
-//! Runs the tasks that other members relay.
+//! Runs the maintenance tasks that a client has sent to this member through another one.
 
 use kvd_api::error::peer_malformed;
 use kvd_api::pb::kvdpb::{RelayRequest, Report};
@@ -11,8 +11,10 @@ use crate::services::relay::run;
 #[tonic::async_trait]
 impl Tasks for PeerPort {
     async fn run(&self, request: Request<RelayRequest>) -> Result<Response<Report>, Status> {
-        let task = request.into_inner().task;
-        let task = task.ok_or_else(|| peer_malformed("a request without a task"))?;
+        let task = request
+            .into_inner()
+            .task
+            .ok_or_else(|| peer_malformed("the request contains no task"))?;
         Ok(Response::new(run(&self.member, task).await?))
     }
 }

@@ -1,15 +1,16 @@
 //! Admits or refuses a call before a service sees it.
 //!
 //! Admission refuses a call
-//! - on a learner, unless learners answer that RPC;
-//! - for keys, while the data of members differs and none has a majority;
-//! - that this cluster has sent to its upstream cluster;
-//! - without a leader for as long as an election may take, if the client wants one (`hasleader`);
-//! - while the users of an upstream cluster are unknown, except for health checks, `follow status` and
+//! - on a learner, unless learners serve that RPC;
+//! - for keys during a tie, when the members' data differs and no version has a majority;
+//! - that this cluster itself forwarded to its source cluster, and that has looped back;
+//! - if the client requires a leader (`hasleader`) and none was elected in time;
+//! - while the users of a source cluster are unknown, except for health checks, `follow status` and
 //!   [`RESCUE_RPCS`];
 //! - without the permission for the RPC, if auth is enabled.
 //!
-//! It follows the message, so a client that sends slowly gains nothing from an earlier permission.
+//! Admission runs after the message has arrived, so a client cannot keep a revoked permission by sending
+//! slowly.
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/interceptor.go`.
 
@@ -26,7 +27,8 @@ use super::head::{Head, Host, On, When};
 use crate::services::call::Call;
 use crate::services::leader_check;
 
-/// The RPCs that the last known root of a locked copy may call while the source cluster does not answer.
+/// The RPCs that root may still call on a standby that rejects all clients because its source cluster is
+/// unreachable, so that its data can be rescued.
 const RESCUE_RPCS: [&str; 3] = [
     "/etcdserverpb.Auth/Authenticate",
     "/etcdserverpb.Maintenance/Snapshot",
@@ -34,9 +36,8 @@ const RESCUE_RPCS: [&str; 3] = [
 ];
 
 impl Head {
-    /// Admits a call of the client at `peer`.
-    ///
-    /// Errors: see the module.
+    /// Identifies the client at `peer` and returns its [`Call`]. Fails for the reasons in the module's
+    /// header.
     pub(super) async fn admit(
         &self,
         host: &Host,
@@ -82,7 +83,7 @@ impl Head {
             rule,
             auth_revision: 0,
             retries_left: limits::AUTH_RETRIES_MAX,
-            bill: None,
+            meter: None,
         };
         if auth.is_enabled() && !matches!(call.rule, Rule::Public | Rule::Open | Rule::Messages) {
             let authentication = call.identify().await;

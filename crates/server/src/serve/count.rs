@@ -1,12 +1,11 @@
-//! Reports a call once at its start and once at its end: to the metrics, the audit log, the trace and the
-//! busiest names.
+//! Reports the start and the end of each call to the metrics, the audit log, the trace and `kvctl top`.
 
 use std::future::Future;
 use std::sync::Arc;
 
 use futures_util::future::Either;
 use kvd_api::call::PeerInfo;
-use kvd_member::admission::rate_limiter::Bill;
+use kvd_member::admission::rate_limiter::RateMeter;
 use kvd_state::auth::Caller;
 use kvd_telemetry::audit::{About, Describe, Pending};
 use kvd_telemetry::busiest::{Client, Visit};
@@ -18,24 +17,24 @@ use tonic::Code;
 use super::head::{Head, Host};
 use crate::services::call::Call;
 
-/// The unary calls that wait for other clients.
+/// The unary calls that wait for other clients, so that their duration says nothing about the member.
 const WAITING_CALLS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
-/// A call that is under way. It counts as cancelled if it is dropped before its end.
+/// Collects what is reported about a call in progress. If it is dropped early, the call counts as cancelled.
 pub(super) struct Count {
     open: OpenCall,
-    /// The line in the audit log.
+    /// The call's entry in the audit log, if that is enabled.
     line: Option<Box<Pending>>,
     span: Option<Box<Span>>,
     visit: Option<Box<Visit>>,
-    /// Charges the answers, if there are rate limits.
-    pub(super) bill: Option<Arc<Bill>>,
-    /// True if the time of the call tells how quick the member is.
+    /// Charges the response bytes to the client. `None` if no rate limit applies.
+    pub(super) meter: Option<Arc<RateMeter>>,
+    /// True if the call's duration counts as latency. False for streams and calls that wait for other
+    /// clients.
     is_timed: bool,
 }
 
 impl Count {
-    /// Counts the start of a call.
     pub(super) fn begin(host: &Host, head: &Head, peer: &PeerInfo) -> Count {
         let rpc = &head.rpc;
         let tracer = host.tracer.as_ref();
@@ -45,38 +44,40 @@ impl Count {
             line: Pending::begin(&host.member.audit, rpc.path, peer),
             span: span.map(Box::new),
             visit: None,
-            bill: None,
+            meter: None,
             is_timed: !rpc.counters.is_stream() && !WAITING_CALLS.contains(&rpc.path),
         }
     }
 
-    /// Adds the caller.
+    /// Records the authenticated user in the audit log entry.
     pub(super) fn called_by(&mut self, caller: Option<&Caller>) {
         if let Some(line) = &mut self.line {
             line.called_by(caller.map(|caller| caller.user.clone()));
         }
     }
 
-    /// Adds the content of the message.
+    /// Records the request's keys and size, for the audit log and `kvctl top`.
     pub(super) fn note(&mut self, call: &Call, message: &(impl Message + Describe)) {
         self.note_about(call, || (message.about(), message.encoded_len()));
     }
 
-    /// Adds the content of a message that a rate limit has refused.
+    /// Records a request that a rate limit has refused.
     pub(super) fn note_throttled(&mut self, call: &Call, about: impl FnOnce() -> About) {
-        // Its bytes have caused no work.
+        // Report a size of 0, because the member did no work for these bytes.
         self.note_about(call, || (about().brief(), 0));
     }
 
-    /// Adds what `describe` returns, the content and the size of a message, if a report needs it.
+    /// Records a request's summary and size. `describe` runs only if the audit log or `kvctl top` needs them.
     fn note_about(&mut self, call: &Call, describe: impl FnOnce() -> (About, usize)) {
         let busiest = &call.member.busiest;
-        // A request that is repeated has its visit already.
+        // A request that is being retried was already recorded on its first attempt.
         if self.visit.is_some() || (self.line.is_none() && !busiest.is_on()) {
             return;
         }
         let (about, bytes) = describe();
-        if let Some((key, writes)) = about.key().filter(|_| busiest.is_on()) {
+        if let Some((key, writes)) = about.key()
+            && busiest.is_on()
+        {
             let client = Client {
                 user: call.caller.as_ref().map(|caller| caller.user.clone()),
                 address: call.peer.address.map(|address| address.ip()),
@@ -89,14 +90,14 @@ impl Count {
         }
     }
 
-    /// Adds the content of a message that was refused before its service saw it.
+    /// Records in the audit log a request that was refused before it reached its service.
     pub(super) fn note_refused(&mut self, about: impl FnOnce() -> About) {
         if let Some(line) = &mut self.line {
             line.note(about().brief());
         }
     }
 
-    /// Runs the part of the call whose spans belong to it.
+    /// Wraps `part`, so that the trace spans that it opens become children of this call's span.
     pub(super) fn trace<F: Future + Unpin>(&self, part: F) -> impl Future<Output = F::Output> {
         match &self.span {
             None => Either::Left(part),
@@ -104,24 +105,24 @@ impl Count {
         }
     }
 
-    /// Adds the size of a message for the client, if the busiest names or a rate limit need it.
+    /// Records the size of a response message. `bytes` runs only if a rate limit or `kvctl top` needs it.
     pub(super) fn visited(&mut self, bytes: impl Fn() -> u64) {
-        if let Some(bill) = &self.bill {
-            bill.charge(bytes());
+        if let Some(meter) = &self.meter {
+            meter.charge(bytes());
         }
         if let Some(visit) = &mut self.visit {
             visit.answered(bytes());
         }
     }
 
-    /// Writes the line of a stream that has opened.
+    /// Writes the audit log entry for a stream as soon as it has opened.
     pub(super) fn opened(&mut self) {
         if let Some(line) = &mut self.line {
             line.opened();
         }
     }
 
-    /// Counts the end of the call.
+    /// Reports the call's outcome to the audit log, the metrics, `kvctl top` and the trace.
     pub(super) fn ended(&mut self, code: Code) {
         if let Some(mut line) = self.line.take() {
             line.answered(code);

@@ -1,4 +1,4 @@
-//! The facts about an RPC, and about the calls to it that have the same headers.
+//! An RPC's static properties, and the parsed headers of a call to it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tonic::codec::CompressionEncoding;
 use crate::features::Features;
 use crate::services::leader_check;
 
-/// The member that answers the calls.
+/// The member, features and tracer that all calls on the client port share.
 pub(super) struct Host {
     pub(super) member: Arc<MemberContext>,
     pub(super) features: Arc<Features>,
@@ -28,27 +28,26 @@ pub(super) struct Host {
     pub(super) tracer: Option<Tracer>,
 }
 
-/// The members that answer an RPC.
+/// Which members serve an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum On {
-    /// All members.
+    /// Voters and learners.
     All,
-    /// Members that vote. Learners refuse it.
+    /// Voters only. Learners refuse the RPC.
     Voters,
 }
 
-/// The state of the data in which members answer an RPC.
+/// Whether an RPC is served during a tie, when the members' data differs and no version has a majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum When {
-    /// Also during a tie, in which the data of members differs and none has a majority.
     Always,
-    /// Not during a tie, because the answer depends on keys.
+    /// Only while the members agree, because the response depends on keys.
     Agreed,
 }
 
-/// The facts about an RPC.
+/// An RPC's row in the table of `rpcs.rs`, with its metrics.
 pub(super) struct Rpc {
-    /// `/pkg.Service/Method`.
+    /// In the form `/pkg.Service/Method`.
     pub(super) path: &'static str,
     pub(super) rule: Rule,
     pub(super) on: On,
@@ -56,18 +55,18 @@ pub(super) struct Rpc {
     pub(super) counters: Arc<Method>,
 }
 
-/// The facts about the calls with the same headers.
+/// The parsed request headers. Calls with identical headers can share one, so they are parsed only once.
 pub(super) struct Head {
     pub(super) rpc: Arc<Rpc>,
     pub(super) token: Option<Arc<str>>,
-    /// Time for the answer. `None` also if it cannot be read, because most clients give up by themselves.
+    /// From `grpc-timeout`. A malformed value is ignored, because most clients enforce their own timeout.
     pub(super) timeout: Option<Duration>,
     pub(super) wants_leader: bool,
-    /// The ID of the migration whose cluster makes the call.
+    /// Set if a migrating cluster forwarded the call. Used to detect forwarding loops.
     pub(super) migration_id: Option<u64>,
-    /// The compression of the messages in both directions, as in gRPC for Go.
+    /// The request's compression. As in gRPC for Go, responses use the same.
     pub(super) encoding: Option<CompressionEncoding>,
-    /// The answer to a compression that kvd does not know.
+    /// The error to return if the request uses a compression that kvd does not support.
     unsupported: Option<Status>,
     pub(super) traceparent: Option<HeaderValue>,
     /// Counts the requests of clients with this API version.
@@ -75,7 +74,6 @@ pub(super) struct Head {
 }
 
 impl Head {
-    /// Reads the headers of a call to `rpc`.
     pub(super) fn new(metrics: &Metrics, rpc: &Arc<Rpc>, headers: &HeaderMap) -> Head {
         let version = headers.get("client-api-version").and_then(|version| version.to_str().ok());
         let timeout = headers.get("grpc-timeout");
@@ -98,14 +96,15 @@ impl Head {
         }
     }
 
-    /// Returns the end of a call that begins now. A time outside of the clock's range never comes.
+    /// Returns the deadline of a call that starts now, or `None` if it has no timeout or the timeout
+    /// overflows.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let timeout = self.timeout?;
         Instant::now().checked_add(timeout)
     }
 
-    /// Returns the name under which a call takes its turns before it is admitted. A user that is not known
-    /// here at once counts by its connection.
+    /// Identifies the client for fair queuing before the call is admitted. If the token cannot be resolved
+    /// without waiting, the client is identified by its certificate or address.
     pub(super) fn client(&self, auth: &Auth, raft: &RaftView, peer: &PeerInfo) -> ClientId {
         let caller = (self.token.is_some() && auth.is_enabled())
             .then(|| {
@@ -116,7 +115,7 @@ impl Head {
         ClientId::new(caller.as_ref().map(|caller| &*caller.user), peer)
     }
 
-    /// Refuses a call whose messages cannot be read.
+    /// Fails if the request uses an unsupported compression.
     pub(super) fn check_encoding(&self) -> Result<(), Status> {
         self.unsupported.clone().map_or(Ok(()), Err)
     }

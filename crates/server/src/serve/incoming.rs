@@ -1,7 +1,7 @@
 //! Reads the gRPC messages in the body of a request.
 //!
-//! A long message gets a share of the memory before it is read. Until then the window of its stream holds the
-//! client back. The message keeps the share, and a stream keeps nothing between its messages.
+//! Memory for a large message is reserved before it is read. Until then, HTTP/2 flow control holds the client
+//! back. The reservation lives as long as the message, so a stream holds no memory between messages.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use kvd_api::call::{PREFIX_BYTES, PeerInfo};
 use kvd_api::error::{internal, message_too_long};
 use kvd_api::unread::UPLOAD_STEPS;
 use kvd_member::admission::ClientId;
-use kvd_member::admission::budget::{Budget, Share, Use};
-use kvd_member::admission::loans::{Lender, Resource};
+use kvd_member::admission::budget::{Budget, Purpose, Reservation};
+use kvd_member::admission::reclaim::{ClientResources, Resource};
 use kvd_member::limits::SHORT_REQUEST_BYTES;
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::off_thread::transcode;
@@ -25,21 +25,21 @@ use tonic::{Code, Status};
 use super::head::Head;
 use crate::services::call::Requests;
 
-/// Memory that a request takes relative to its size, because it is copied into a command.
+/// A request reserves this many times its size, because it is copied into a command.
 const COPIES: usize = 2;
-/// Work after which other streams get their turn, in bytes.
+/// After reading this many bytes, the reader yields so that other streams can run.
 const WORK_MAX: usize = 256 * 1024;
-/// Work for a message besides its bytes.
+/// Bytes that each message counts towards `WORK_MAX` in addition to its size.
 const MESSAGE_WORK: usize = 1024;
 
 struct Reader {
     body: Body,
-    /// Bytes that have arrived and are not read.
+    /// Bytes that have arrived but have not been consumed yet.
     rest: Bytes,
     budget: Arc<Budget>,
-    lender: Lender,
+    resources: ClientResources,
     client: ClientId,
-    /// Maximum size of a message.
+    /// Maximum size of a message, in bytes.
     limit: usize,
     has_encoding: bool,
     work: usize,
@@ -56,7 +56,7 @@ pub(super) fn messages(
         body,
         rest: Bytes::new(),
         budget: Arc::clone(&member.budget),
-        lender: member.budget.loans.to(peer),
+        resources: member.budget.reclaimer.for_client(peer),
         client: head.client(&member.auth, &member.raft, peer),
         limit: member.config.message_bytes_max(),
         has_encoding: head.encoding.is_some(),
@@ -104,8 +104,8 @@ impl Reader {
 
     async fn long_message(&mut self, is_compressed: bool, length: usize) -> Result<Bytes, Status> {
         if !is_compressed {
-            let share = self.share(length * COPIES).await?;
-            return Ok(share.attach(self.bytes(length).await?));
+            let reservation = self.reserve(length * COPIES).await?;
+            return Ok(reservation.attach(self.bytes(length).await?));
         }
         let mut packed = None;
         if length <= SHORT_REQUEST_BYTES {
@@ -115,27 +115,30 @@ impl Reader {
                 return Ok(message.into());
             }
         }
-        // One share for both forms, because waiting for a second one could last for ever.
+        // Reserve for the compressed and the decompressed form together. Waiting for the second could
+        // deadlock.
         let limit = self.limit;
-        let share = self.share(length + self.limit).await?;
+        let reservation = self.reserve(length + self.limit).await?;
         let packed = match packed {
             Some(packed) => packed,
             None => self.bytes(length).await?,
         };
-        let inflated = transcode(self.client, limit as u64, move || Ok(inflate(&packed, limit)));
-        let message = inflated.await??.ok_or_else(|| message_too_long(None, limit))?;
-        drop(share);
+        let message = transcode(self.client, limit as u64, move || Ok(inflate(&packed, limit)))
+            .await??
+            .ok_or_else(|| message_too_long(None, limit))?;
+        drop(reservation);
         let bytes = (message.len() * COPIES) as u64;
-        Ok((self.budget.force(self.client, Use::Request, bytes)).attach(message))
+        Ok((self.budget.force(self.client, Purpose::Request, bytes)).attach(message))
     }
 
-    fn share(&self, bytes: usize) -> impl Future<Output = Result<Share, Status>> + use<> {
+    fn reserve(&self, bytes: usize) -> impl Future<Output = Result<Reservation, Status>> + use<> {
         let budget = Arc::clone(&self.budget);
         let client = self.client;
-        async move { Ok(budget.share(client, Use::Request, bytes as u64).await?) }
+        async move { Ok(budget.reserve(client, Purpose::Request, bytes as u64).await?) }
     }
 
-    /// Reads a part of a message.
+    /// Reads exactly `length` bytes. Fails if the client sends too slowly while the member is short of
+    /// memory.
     async fn bytes(&mut self, length: usize) -> Result<Bytes, Status> {
         if self.rest.len() >= length {
             return Ok(self.rest.split_to(length));
@@ -144,11 +147,11 @@ impl Reader {
         while bytes.len() < length {
             let end = length.min(bytes.len() + SHORT_REQUEST_BYTES.max(length / UPLOAD_STEPS));
             let memory = Resource::Memory((length * COPIES) as u64);
-            let recalled = Box::pin(self.lender.clone().recalled(memory));
+            let reclaimed = Box::pin(self.resources.clone().reclaimed(memory));
             tokio::select! {
                 biased;
                 read = self.read_up_to(end, &mut bytes) => read?,
-                error = recalled => return Err(error),
+                error = reclaimed => return Err(error),
             }
         }
         Ok(bytes.into())
@@ -168,7 +171,7 @@ impl Reader {
     /// Waits until there are unread bytes. Returns false at the end of the body.
     async fn fill(&mut self) -> Result<bool, Status> {
         while self.rest.is_empty() {
-            // An empty slice keeps its buffer.
+            // Even an empty slice would keep its buffer allocated during the wait.
             self.rest = Bytes::new();
             match self.body.frame().await {
                 Some(Ok(frame)) => self.rest = frame.into_data().unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! The way of every call on the client port, for gRPC and for JSON.
+//! The path that every call on the client port takes, for both gRPC and JSON.
 //!
 //! ```text
 //!   head ─► rpcs: the row of the RPC
@@ -7,8 +7,8 @@
 //!                                     count: once at the start, once at the end
 //! ```
 //!
-//! Every refusal, deadline and count of a call is decided here, so the services only see calls that are
-//! permitted. As in etcd, an error of the message itself comes first.
+//! Admission, deadlines and metrics are handled here, so the services see only permitted calls. As in etcd, a
+//! malformed message is reported before any other error.
 
 mod admission;
 mod count;

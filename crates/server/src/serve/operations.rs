@@ -1,22 +1,22 @@
 //! Counts the operations of a transaction before it is decoded.
 //!
-//! Two bytes on the wire are an operation of a hundred times that size in memory.
+//! An operation that takes two bytes on the wire takes about a hundred times that in memory.
 
 use kvd_api::error::WireError;
 use kvd_member::limits;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
-/// Number of the field `request_txn` in a `RequestOp`.
+/// Protobuf field number of `RequestOp.request_txn`.
 const REQUEST_TXN: u32 = 4;
-/// Levels of transactions that are counted. The decoder refuses deeper ones.
+/// How deeply nested transactions are counted. The decoder rejects deeper ones anyway.
 const DEPTH_MAX: usize = 64;
 
 /// Returns the number of comparisons and operations in an encoded `TxnRequest`, nested ones included.
 ///
 /// Differs from etcd, where only the size of a request limits their sum.
 ///
-/// Errors: [`WireError::TooManyOps`] for a list above `ops_max`, or a sum above [`limits::TXN_OPS_FACTOR`]
-/// times that.
+/// Fails with [`WireError::TooManyOps`] if one list exceeds `ops_max`, or the total exceeds
+/// [`limits::TXN_OPS_FACTOR`] times that.
 pub(super) fn count(message: &[u8], ops_max: usize) -> Result<usize, WireError> {
     let most = ops_max.saturating_mul(limits::TXN_OPS_FACTOR);
     let mut left = most;
@@ -24,7 +24,7 @@ pub(super) fn count(message: &[u8], ops_max: usize) -> Result<usize, WireError> 
     Ok(most - left)
 }
 
-/// Takes the operations of `txn` from `left`. Returns `None` if they are too many.
+/// Subtracts the operations of `txn` from the allowance `left`. Returns `None` if a limit is exceeded.
 fn take(txn: &[u8], ops_max: usize, depth: usize, left: &mut usize) -> Option<()> {
     let mut lists = [ops_max; 3];
     for (number, content) in fields(txn).filter(|(number, _)| (1..=3).contains(number)) {
@@ -39,7 +39,8 @@ fn take(txn: &[u8], ops_max: usize, depth: usize, left: &mut usize) -> Option<()
     Some(())
 }
 
-/// Returns the fields of a message that have a length, up to the first fault. The decoder reports that.
+/// Iterates over a message's length-delimited fields. Stops at malformed input, which the decoder reports
+/// later.
 fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         while !message.is_empty() {

@@ -1,8 +1,8 @@
 //! Writes the gRPC messages of a stream of replies.
 //!
-//! Short messages that are ready together become one frame. A [long](crate::services::answers::long) one is
-//! sent in pieces, and its stream ends if the client pauses in it while others need the memory. Large ones
-//! are compressed on another thread.
+//! Small messages that are ready together are sent as one frame. A [long](crate::services::responses::long)
+//! message is sent in pieces, and its stream is closed if the client stalls while others need the memory.
+//! Large messages are compressed on another thread.
 
 use std::io::Write;
 use std::pin::Pin;
@@ -18,20 +18,18 @@ use kvd_api::call::{PREFIX_BYTES, prefix};
 use kvd_api::error::{WireError, internal};
 use kvd_api::unread;
 use kvd_member::admission::ClientId;
-use kvd_member::admission::loans::Lender;
+use kvd_member::admission::reclaim::ClientResources;
 use kvd_member::limits::SHORT_REQUEST_BYTES;
 use kvd_member::replica::off_thread::transcode;
 use prost::Message;
 use tonic::Status;
 
-use crate::services::answers::long::Answer;
+use crate::services::responses::long::Payload;
 
-/// Size from which a frame takes no more messages.
+/// Once a frame has this many bytes, no further messages are added to it.
 const FRAME_BYTES: usize = 32 * 1024;
 
-/// Appends a message of so many bytes with its prefix.
-///
-/// Errors: [`WireError::AnswerTooLong`].
+/// Appends the gRPC prefix and `message`, whose encoded size is `length`. Fails if that is too long for gRPC.
 pub(super) fn frame(
     message: &impl Message,
     length: usize,
@@ -44,70 +42,75 @@ pub(super) fn frame(
     Ok(())
 }
 
-/// Compresses a message with its prefix, in a turn of `client` if it is large.
+/// Gzips a prefixed message. A large one is compressed on another thread, queued fairly as `client`.
 pub(super) async fn compress(client: ClientId, framed: Bytes) -> Result<Bytes, Status> {
     let length = framed.len();
     if length > SHORT_REQUEST_BYTES {
-        let compressing = transcode(client, length as u64, move || Ok(gzip(framed)));
-        return compressing.await?;
+        return transcode(client, length as u64, move || Ok(gzip(framed))).await?;
     }
     gzip(framed)
 }
 
 fn gzip(framed: Bytes) -> Result<Bytes, Status> {
     let mut encoder = GzEncoder::new(vec![0; PREFIX_BYTES], Compression::default());
-    let written = encoder.write_all(&framed[PREFIX_BYTES..]);
-    let finished = written.and_then(|()| encoder.finish());
-    let mut bytes = finished.map_err(|error| internal(format!("Error compressing: {error}")))?;
+    let mut bytes = encoder
+        .write_all(&framed[PREFIX_BYTES..])
+        .and_then(|()| encoder.finish())
+        .map_err(|error| internal(format!("Error compressing: {error}")))?;
     let prefix = prefix((bytes.len() - PREFIX_BYTES) as u64).ok_or(WireError::AnswerTooLong)?;
     bytes[..PREFIX_BYTES].copy_from_slice(&prefix);
     bytes[0] = 1;
-    // The plain message holds the share of the memory.
+    // Keep the uncompressed message alive until this one is sent, because it holds the memory reservation.
     Ok(unread::keeping(bytes, framed))
 }
 
-/// The bytes of a stream's replies. An error is the last item.
+/// Encodes a stream of replies as gRPC frames. The stream yields nothing after an error.
 pub(super) struct Framed<S> {
-    /// The replies with their lengths. `None` after their end.
+    /// The replies with their encoded lengths. `None` once they are exhausted.
     replies: Option<S>,
-    /// The client, if it wants compression.
+    /// `Some` if replies are compressed, with the client under which that work is queued.
     compresses_for: Option<ClientId>,
-    /// Bytes that come before the next reply.
+    /// Bytes that must be sent before the next reply is polled.
     pending: Option<unread::Items<Bytes>>,
-    lender: Lender,
+    resources: ClientResources,
 }
 
 impl<S> Framed<S> {
-    pub(super) fn new(replies: S, compresses_for: Option<ClientId>, lender: Lender) -> Framed<S> {
-        Framed { replies: Some(replies), compresses_for, pending: None, lender }
+    pub(super) fn new(
+        replies: S,
+        compresses_for: Option<ClientId>,
+        resources: ClientResources,
+    ) -> Framed<S> {
+        Framed { replies: Some(replies), compresses_for, pending: None, resources }
     }
 
-    /// Adds a reply to `out`, or makes it pending.
+    /// Appends a small, uncompressed reply to `out`. Any other reply goes into `pending`, to be sent
+    /// separately.
     fn add<M: Message>(
         &mut self,
-        reply: Answer<M>,
+        reply: Payload<M>,
         length: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), Status> {
-        let (message, share) = match reply {
-            Answer::Whole(message, None) if self.compresses_for.is_none() => {
+        let (message, reservation) = match reply {
+            Payload::Whole(message, None) if self.compresses_for.is_none() => {
                 return frame(&message, length, out);
             }
-            Answer::Whole(message, share) => (message, share),
-            Answer::Long(pieces) => {
-                self.pending = Some(pieces.framed(&self.lender));
+            Payload::Whole(message, reservation) => (message, reservation),
+            Payload::Long(pieces) => {
+                self.pending = Some(pieces.framed(&self.resources));
                 return Ok(());
             }
         };
         let mut framed = Vec::new();
         frame(&message, length, &mut framed)?;
-        let framed = unread::keeping(framed, share);
+        let framed = unread::keeping(framed, reservation);
         let client = self.compresses_for;
         let sending = async move {
             let Some(client) = client else {
                 return Ok(framed);
             };
-            // Much input may make little output, so a full socket would not end the turn.
+            // Yield explicitly: data that compresses well never fills the socket, and would hog the thread.
             tokio::task::yield_now().await;
             compress(client, framed).await
         };
@@ -118,7 +121,7 @@ impl<S> Framed<S> {
 
 impl<M: Message, S> Stream for Framed<S>
 where
-    S: Stream<Item = Result<(Answer<M>, usize), Status>> + Unpin,
+    S: Stream<Item = Result<(Payload<M>, usize), Status>> + Unpin,
 {
     type Item = Result<Bytes, Status>;
 

@@ -1,4 +1,4 @@
-//! Finds the RPC of a request on the client port.
+//! Routes each request on the client port to the handler of its RPC.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use kvd_api::error::unimplemented;
 use kvd_api::{DESCRIPTORS, OTHER_DESCRIPTORS};
 use kvd_http2::Quick;
 use kvd_member::admission::ClientId;
-use kvd_member::admission::budget::{Share, Use};
-use kvd_member::admission::loans::Lender;
+use kvd_member::admission::budget::{Purpose, Reservation};
+use kvd_member::admission::reclaim::ClientResources;
 use kvd_member::replica::off_thread::transcode;
 use kvd_telemetry::audit::Pending;
 use kvd_telemetry::traces::Tracer;
@@ -33,25 +33,22 @@ use crate::features::Features;
 use crate::services::call::Requests;
 use crate::services::leader_check::Replies;
 
-/// The RPCs of the client port, for all connections.
 struct Port {
     host: Arc<Host>,
     rpcs: Rpcs,
-    /// gRPC reflection. It refuses unknown RPCs.
+    /// The fallback, which serves gRPC reflection and rejects unknown RPCs.
     others: Routes,
 }
 
-/// The gRPC services of a member. Cheap to clone, and always ready.
+/// All gRPC services of the client port, as a tower service. It is cheap to clone, and always ready.
 #[derive(Clone)]
 pub struct ClientPort(Arc<Port>);
 
-/// The calls to an RPC with one message each way that have the same headers.
+/// A unary RPC with its headers already parsed, reusable for all calls that have the same headers.
 pub struct UnaryCalls(Arc<Route>);
 
 impl ClientPort {
-    /// Makes the services of a member.
-    ///
-    /// Errors: [`Error::Internal`] if the built-in descriptors cannot be decoded.
+    /// Fails only if the built-in service descriptors for gRPC reflection cannot be decoded.
     pub fn new(features: &Arc<Features>, tracer: Option<Tracer>) -> Result<ClientPort> {
         let member = &features.member;
         let v1 = configure_reflection().build_v1();
@@ -70,14 +67,14 @@ impl ClientPort {
         })))
     }
 
-    /// Returns the calls with this head, if their RPC has one message each way.
+    /// Prepares calls that have the path and headers of `head`. Returns `None` unless the RPC is unary.
     pub fn unary(&self, head: &Request<()>) -> Option<UnaryCalls> {
         let route = self.route(head.uri().path(), head.headers())?;
         Some(UnaryCalls(Arc::new(route)))
     }
 
-    /// Calls the RPC at `path` in process, with encoded messages. The replies hold the memory that they
-    /// take.
+    /// Calls the RPC at `path` in process with encoded messages, for the gateway. Each reply holds its memory
+    /// reservation until it is dropped.
     pub fn pass(
         &self,
         path: &str,
@@ -94,28 +91,25 @@ impl ClientPort {
         }
     }
 
-    /// Waits for memory for a request that the client at `peer` sends through the gateway.
-    ///
-    /// Errors: those of [`Budget::share`](kvd_member::admission::budget::Budget::share).
+    /// Reserves memory for a request that the client at `peer` sends through the gateway. Fails with `too
+    /// many requests` if none is free in time.
     pub fn reserve(
         &self,
         peer: &PeerInfo,
-        kind: Use,
+        kind: Purpose,
         bytes: u64,
-    ) -> BoxFuture<'static, Result<Share, Status>> {
+    ) -> BoxFuture<'static, Result<Reservation, Status>> {
         let budget = Arc::clone(&self.0.host.member.budget);
         let client = ClientId::new(None, peer);
-        Box::pin(async move { Ok(budget.share(client, kind, bytes).await?) })
+        Box::pin(async move { Ok(budget.reserve(client, kind, bytes).await?) })
     }
 
-    /// Returns the lender for the client at `peer`.
-    pub fn lender(&self, peer: &PeerInfo) -> Lender {
-        self.0.host.member.budget.loans.to(peer)
+    pub fn resources(&self, peer: &PeerInfo) -> ClientResources {
+        self.0.host.member.budget.reclaimer.for_client(peer)
     }
 
-    /// Runs `work` on so many bytes on another thread, in a turn of the client at `peer`.
-    ///
-    /// Errors: the work has panicked.
+    /// Runs `work`, which processes about `bytes` bytes, on another thread, queued fairly between clients.
+    /// Fails if `work` panics.
     pub fn run_long(
         &self,
         peer: &PeerInfo,
@@ -165,7 +159,7 @@ fn explain_unreadable(error: tonic_reflection::server::Error) -> Error {
 }
 
 impl UnaryCalls {
-    /// Answers a call whose whole `body` has arrived.
+    /// Handles a call whose whole `body` has already arrived, which avoids the cost of a body stream.
     pub fn call(&self, peer: &PeerInfo, body: Bytes) -> BoxFuture<'static, Quick<Body>> {
         let route = Arc::clone(&self.0);
         let peer = peer.clone();

@@ -1,14 +1,14 @@
 //! Applies the [rate limits](kvd_state::rate_limits) to a call that was admitted.
 //!
-//! These calls are free:
+//! These calls are not charged:
 //! - health checks;
-//! - the calls of `kvctl limit` and the login of an administrator, so that a wrong limit can be undone;
-//! - the opening of a stream of watches or renewals. Their services look at each message.
+//! - the calls of `kvctl limit` and an administrator's login, so that a wrong limit can be undone;
+//! - opening a watch or keep-alive stream, because their services check each message instead.
 
 use std::sync::Arc;
 
 use kvd_api::pb::etcdserverpb::AuthenticateRequest;
-use kvd_member::admission::rate_limiter::Bill;
+use kvd_member::admission::rate_limiter::RateMeter;
 use kvd_state::auth::{Caller, Rule};
 use kvd_state::rate_limits::{Cost, Sender};
 use prost::Message;
@@ -21,9 +21,8 @@ use crate::services::call::Call;
 const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 
 impl Head {
-    /// Waits until a call with this message fits into the rates of its client. Has `count` charge the answer.
-    ///
-    /// Errors: those of [`throttle`](kvd_member::admission::rate_limiter::RateLimiter::throttle).
+    /// Waits until the client's rate limits allow this call, and sets up `count` to charge the response.
+    /// Fails with `too many requests` if the wait would be too long.
     pub(super) async fn throttle(
         &self,
         call: &Call,
@@ -33,7 +32,8 @@ impl Head {
         if is_free(call, message) {
             return Ok(());
         }
-        // The name is not proven, so a login must not use up the rate of that user.
+        // A login's user name is not authenticated yet, so only check that it is not blocked, and do not
+        // charge it.
         call.member
             .rate_limiter
             .check_not_shut_out(|| Sender { user: login_name(call, message), address: None })?;
@@ -41,12 +41,12 @@ impl Head {
         let cost = Cost::Request(message.len() as u64);
         let deadline = self.deadline();
         call.member.rate_limiter.throttle(&sender, cost, deadline).await?;
-        count.bill = Some(Bill::new(&call.member.rate_limiter, sender, deadline));
+        count.meter = Some(RateMeter::new(&call.member.rate_limiter, sender, deadline));
         Ok(())
     }
 }
 
-/// Returns the user of a login, or `None` for another call.
+/// Returns the user name in an Authenticate request, or `None` for any other call.
 fn login_name(call: &Call, message: &[u8]) -> Option<Arc<str>> {
     let login = (call.rpc == LOGIN).then(|| AuthenticateRequest::decode(message))?;
     Some(login.ok()?.name.into())

@@ -1,4 +1,4 @@
-//! One row for each RPC: who may call it, which members answer it and when, and the function that does.
+//! One row per RPC: who may call it, which members serve it and when, and the function that handles it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +17,6 @@ use crate::services::{
 /// RPCs by path, with their handlers.
 type Table<H> = HashMap<&'static str, (Arc<Rpc>, Arc<H>)>;
 
-/// All RPCs of the client port.
 pub(super) struct Rpcs {
     pub(super) unary: Table<unary::Handler>,
     pub(super) streams: Table<streams::Handler>,
@@ -28,7 +27,7 @@ macro_rules! rpcs {
         $($table:ident::$kind:ident $method:literal $rule:ident $on:ident $when:ident $function:path;)*
     })*) => {
         impl Rpcs {
-            /// Makes the rows. `metrics` has the counters of each RPC.
+            /// Builds the lookup tables, attaching each RPC's counters from `metrics`.
             pub(super) fn new(metrics: &Metrics) -> Rpcs {
                 let mut rpcs = Rpcs { unary: Table::new(), streams: Table::new() };
                 $($(
@@ -145,7 +144,7 @@ rpcs! {
         unary::handler "ListLevel" User Voters Agreed kv::folders::list_level;
         unary::handler "View" User All Always operations::view;
     }
-    // It tells no secrets, and probes have no user.
+    // Public, because health checks reveal nothing and probes have no credentials.
     "grpc.health.v1.Health" {
         unary::handler "Check" Public All Always health::check;
         unary::handler "List" Public All Always health::list;

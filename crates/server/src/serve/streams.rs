@@ -1,4 +1,4 @@
-//! RPCs with streams.
+//! Serves streaming RPCs: admits the call, decodes its requests, and counts and encodes its replies.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -28,60 +28,58 @@ use super::head::{Head, Host};
 use super::incoming;
 use super::outgoing::Framed;
 use super::unary::{only, whole};
-use crate::services::answers::long::Answer;
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::{self, Replies};
+use crate::services::responses::long::Payload;
 
-/// The RPC whose replies keep a share of the memory between them.
+/// This RPC holds a memory reservation between its replies, so its whole stream must be reclaimable.
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
-/// The RPC that is a watch, so a rate of bytes must not end it.
+/// This RPC is really a watch, so a byte rate limit must not delay or close it.
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
 
-/// An item of a service's stream.
+/// An item of a service's response stream: a plain message, or a [`Payload`] that may be sent in pieces.
 pub(super) trait Reply: Send + 'static {
-    /// The type of its message.
     type Message: Message + 'static;
 
-    /// Returns the item as an answer.
-    fn into_answer(self) -> Answer<Self::Message>;
+    fn into_payload(self) -> Payload<Self::Message>;
 }
 
 impl<M: Message + 'static> Reply for M {
     type Message = M;
 
-    fn into_answer(self) -> Answer<M> {
-        Answer::Whole(self, None)
+    fn into_payload(self) -> Payload<M> {
+        Payload::Whole(self, None)
     }
 }
 
-impl<M: Message + 'static> Reply for Answer<M> {
+impl<M: Message + 'static> Reply for Payload<M> {
     type Message = M;
 
-    fn into_answer(self) -> Answer<M> {
+    fn into_payload(self) -> Payload<M> {
         self
     }
 }
 
-/// A call that begins.
+/// A streaming call that has not been admitted yet.
 pub(super) struct Opening {
     pub(super) host: Arc<Host>,
     pub(super) head: Head,
     pub(super) peer: PeerInfo,
 }
 
-/// Answers the calls of an RPC.
+/// The two entry points of a streaming RPC.
 pub(super) struct Handler {
-    /// By HTTP/2.
+    /// Serves a gRPC call over HTTP/2.
     pub(super) respond:
         Box<dyn Fn(Opening, Body) -> BoxFuture<'static, Response<Body>> + Send + Sync>,
-    /// In process, with encoded messages.
+    /// Serves an in-process call from the gateway, with encoded messages.
     pub(super) pass: Box<dyn Fn(Opening, Requests<Bytes>) -> Passing + Send + Sync>,
 }
 
-/// The start of a call in process.
+/// Resolves to the encoded replies once an in-process call has been admitted.
 pub(super) type Passing = BoxFuture<'static, Result<Replies<Bytes>, Status>>;
 
-/// Makes the handler for a function that takes one message.
+/// Builds the handler for a server-streaming RPC, which takes a single request.
 pub(super) fn of_one<T, M, E, F>(service: fn(Call, T) -> F) -> Handler
 where
     T: Message + Default + Clone + Describe + 'static,
@@ -97,7 +95,7 @@ where
     })
 }
 
-/// Makes the handler for a function that takes a stream of messages.
+/// Builds the handler for a bidirectional streaming RPC.
 pub(super) fn of_many<T, M, E, F>(service: fn(Call, Requests<T>) -> F) -> Handler
 where
     T: Message + Default + 'static,
@@ -112,7 +110,7 @@ where
     })
 }
 
-/// Makes the handler for a function that opens the stream of replies.
+/// Builds both entry points from `open`, which admits a call and returns its stream of replies.
 fn handler<T, M, F>(
     open: impl Fn(Opening, Requests<T>) -> F + Copy + Send + Sync + 'static,
 ) -> Handler
@@ -126,47 +124,50 @@ where
         let head = &opening.head;
         let encoding = head.encoding;
         let client = head.client(&member.auth, &member.raft, &opening.peer);
-        let lender = member.budget.loans.to(&opening.peer);
-        let keeps_share = head.rpc.path == RANGE_STREAM;
+        let resources = member.budget.reclaimer.for_client(&opening.peer);
+        let holds_memory = head.rpc.path == RANGE_STREAM;
         let requests = opening.decode(incoming::messages(member, head, &opening.peer, body));
         let pending_replies = open(opening, requests);
         Box::pin(async move {
             let framed = match pending_replies.await {
-                Ok(replies) => Framed::new(replies, encoding.map(|_| client), lender.clone()),
+                Ok(replies) => Framed::new(replies, encoding.map(|_| client), resources.clone()),
                 Err(status) => return status.into_http(),
             };
-            if !keeps_share {
+            if !holds_memory {
                 return whole(encoding, framed);
             }
-            whole(encoding, lender.bytes(PAGE_MAX, framed.boxed()))
+            whole(encoding, resources.bytes(PAGE_MAX, framed.boxed()))
         })
     };
     Handler {
         respond: Box::new(respond),
         pass: Box::new(move |opening, messages| -> Passing {
-            let lender = opening.host.member.budget.loans.to(&opening.peer);
-            let keeps_share = opening.head.rpc.path == RANGE_STREAM;
+            let resources = opening.host.member.budget.reclaimer.for_client(&opening.peer);
+            let holds_memory = opening.head.rpc.path == RANGE_STREAM;
             let requests = opening.decode(messages);
             let pending_replies = open(opening, requests);
             Box::pin(async move {
                 let replies = pending_replies.await?.map_ok(|(reply, _)| for_gateway(reply));
                 let replies = replies.try_flatten().boxed();
-                if !keeps_share {
+                if !holds_memory {
                     return Ok(replies);
                 }
-                Ok(lender.items(PAGE_MAX, replies, Bytes::len))
+                Ok(resources.items(PAGE_MAX, replies, Bytes::len))
             })
         }),
     }
 }
 
-/// Returns the message of a reply, or the pieces of a long one between two [marks](PIECES_MARK).
-fn for_gateway<M: Message>(reply: Answer<M>) -> Replies<Bytes> {
+/// Encodes a reply for the gateway: as one item, or if it is long, as pieces between two
+/// [marks](PIECES_MARK).
+fn for_gateway<M: Message>(reply: Payload<M>) -> Replies<Bytes> {
     let one = |message| stream::iter([Ok(message)]);
     match reply {
-        Answer::Whole(message, None) => one(message.encode_to_vec().into()).boxed(),
-        Answer::Whole(message, Some(share)) => one(share.attach(message.encode_to_vec())).boxed(),
-        Answer::Long(pieces) => {
+        Payload::Whole(message, None) => one(message.encode_to_vec().into()).boxed(),
+        Payload::Whole(message, Some(reservation)) => {
+            one(reservation.attach(message.encode_to_vec())).boxed()
+        }
+        Payload::Long(pieces) => {
             let mark = || one(Bytes::from_static(PIECES_MARK));
             let pieces = pieces.unframed().map_err(Status::from);
             mark().chain(pieces).chain(mark()).boxed()
@@ -175,8 +176,8 @@ fn for_gateway<M: Message>(reply: Answer<M>) -> Replies<Bytes> {
 }
 
 impl Opening {
-    /// Decodes and counts the messages of a client. The results are copies, so that a watcher's key does not
-    /// keep the message that it came in.
+    /// Decodes and counts a client's messages. Decoding copies the fields, so that a long-lived watcher's key
+    /// does not keep the whole message allocated.
     fn decode<T: Message + Default + 'static>(&self, messages: Requests<Bytes>) -> Requests<T> {
         let counters: Arc<Method> = Arc::clone(&self.head.rpc.counters);
         let client = ClientId::new(None, &self.peer);
@@ -222,7 +223,7 @@ impl Opening {
                 Box::pin(head.throttle(&call, &[], &mut count))
                     .await
                     .inspect_err(|_| count.note_throttled(&call, || describe(&request)))?;
-                call.bill = count.bill.clone().filter(|_| head.rpc.path != OBSERVE);
+                call.meter = if head.rpc.path == OBSERVE { None } else { count.meter.clone() };
             }
             let opening = Box::pin(serve(call, request, &mut count));
             let replies: Result<Replies<M>, Status> =
@@ -231,7 +232,8 @@ impl Opening {
         };
         match before(deadline, opening).await {
             Ok(replies) => {
-                // Nothing is permitted yet on a stream whose messages are checked, and each has a line.
+                // Watch and keep-alive streams authorize and audit each message, so opening one is not
+                // audited.
                 if head.rpc.rule != Rule::Messages {
                     count.opened();
                 }
@@ -248,7 +250,7 @@ impl Opening {
     }
 }
 
-/// The replies of a call with their lengths. It counts them, and the call when they end.
+/// Pairs each reply with its encoded length, and reports the replies and the call's outcome to the metrics.
 struct Counted<M> {
     replies: Replies<M>,
     count: Count,
@@ -256,11 +258,11 @@ struct Counted<M> {
 }
 
 impl<M: Reply> Stream for Counted<M> {
-    type Item = Result<(Answer<M::Message>, usize), Status>;
+    type Item = Result<(Payload<M::Message>, usize), Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let answer = match ready!(self.replies.as_mut().poll_next(context)) {
-            Some(Ok(reply)) => reply.into_answer(),
+            Some(Ok(reply)) => reply.into_payload(),
             Some(Err(status)) => {
                 self.count.ended(status.code());
                 return Poll::Ready(Some(Err(status)));
@@ -271,8 +273,8 @@ impl<M: Reply> Stream for Counted<M> {
             }
         };
         let length = match &answer {
-            Answer::Whole(message, _) => message.encoded_len(),
-            Answer::Long(pieces) => pieces.length as usize,
+            Payload::Whole(message, _) => message.encoded_len(),
+            Payload::Long(pieces) => pieces.length as usize,
         };
         self.counters.sent(length as u64);
         self.count.visited(|| length as u64);

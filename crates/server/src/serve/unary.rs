@@ -1,7 +1,8 @@
-//! RPCs with one message each way.
+//! Serves unary RPCs, which have one request and one response.
 //!
-//! A short answer is encoded at once, together with its prefix. A [long](crate::services::answers::long) one
-//! is sent in pieces. An answer is compressed if the request names a compression, as in gRPC for Go.
+//! A small response is encoded at once, together with its gRPC prefix. A
+//! [long](crate::services::responses::long) one is sent in pieces. As in gRPC for Go, the response is
+//! compressed if the request specifies a compression.
 
 use std::future::Future;
 use std::pin::pin;
@@ -18,7 +19,7 @@ use kvd_api::call::{PREFIX_BYTES, PeerInfo, before};
 use kvd_api::error::{internal, undecodable};
 use kvd_http2::Quick;
 use kvd_member::admission::ClientId;
-use kvd_member::admission::budget::{Share, Use};
+use kvd_member::admission::budget::{Purpose, Reservation};
 use kvd_member::limits;
 use kvd_telemetry::audit::{About, Describe};
 use prost::Message;
@@ -29,27 +30,27 @@ use tonic::{Code, Status};
 use super::count::Count;
 use super::head::{Head, Host};
 use super::{incoming, operations, outgoing};
-use crate::services::answers::long::{Answer, Pieces};
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::Replies;
+use crate::services::responses::long::{Payload, Pieces};
 
-/// The RPC whose message may be much larger in memory than on the wire.
+/// The only RPC whose request can be far larger in memory than on the wire.
 const TXN: &str = "/etcdserverpb.KV/Txn";
-/// Size up to which that does not matter, in bytes.
+/// A transaction of up to this many bytes is decoded without counting its operations first.
 const SMALL_TXN_BYTES: usize = 512;
 
 pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// An encoded answer.
+/// A response that is ready to be sent.
 pub(super) enum Encoded {
-    /// A message with its prefix.
+    /// The complete message, including its gRPC prefix.
     Whole(Bytes),
     /// A message that is encoded while it is sent.
     Long(Pieces),
 }
 
 impl Encoded {
-    /// Returns the size of the message.
+    /// Returns the size of the message in bytes, without the gRPC prefix.
     fn length(&self) -> u64 {
         match self {
             Encoded::Whole(framed) => (framed.len() - PREFIX_BYTES) as u64,
@@ -58,11 +59,9 @@ impl Encoded {
     }
 }
 
-/// The result of a handler.
+/// What a service function may return: a plain message, or a [`Payload`] that may be sent in pieces.
 pub(super) trait Encode {
-    /// Encodes the answer.
-    ///
-    /// Errors: those of [`outgoing::frame`].
+    /// Fails if the message is too long for gRPC.
     fn encode(self) -> Result<Encoded, Status>;
 }
 
@@ -72,19 +71,19 @@ impl<M: Message> Encode for M {
     }
 }
 
-impl<M: Message> Encode for Answer<M> {
+impl<M: Message> Encode for Payload<M> {
     fn encode(self) -> Result<Encoded, Status> {
         match self {
-            Answer::Whole(message, None) => message.encode(),
-            Answer::Whole(message, Some(share)) => {
-                Ok(Encoded::Whole(share.attach(framed(&message)?)))
+            Payload::Whole(message, None) => message.encode(),
+            Payload::Whole(message, Some(reservation)) => {
+                Ok(Encoded::Whole(reservation.attach(framed(&message)?)))
             }
-            Answer::Long(pieces) => Ok(Encoded::Long(pieces)),
+            Payload::Long(pieces) => Ok(Encoded::Long(pieces)),
         }
     }
 }
 
-/// Encodes a message with its prefix.
+/// Encodes a message with its gRPC prefix. For a large one, other tasks are first moved off this thread.
 fn framed(message: &impl Message) -> Result<Vec<u8>, Status> {
     let length = message.encoded_len();
     let mut framed = Vec::with_capacity(PREFIX_BYTES + length);
@@ -93,20 +92,19 @@ fn framed(message: &impl Message) -> Result<Vec<u8>, Status> {
     Ok(framed)
 }
 
-/// The work of a handler.
-type Answering = BoxFuture<'static, Result<Encoded, Status>>;
+/// A running service function, which resolves to its encoded response.
+type Responding = BoxFuture<'static, Result<Encoded, Status>>;
 
 /// Decodes a message and passes it to the service.
-type Start = Box<dyn Fn(Call, Bytes, &mut Count) -> Result<Answering, Status> + Send + Sync>;
+type Start = Box<dyn Fn(Call, Bytes, &mut Count) -> Result<Responding, Status> + Send + Sync>;
 
-/// Takes the messages of an RPC.
+/// A unary RPC's service function, with its request and response types erased.
 pub(super) struct Handler {
     start: Start,
-    /// Returns the content of a message, for the audit log.
+    /// Summarizes a refused request for the audit log.
     describe: fn(Bytes) -> About,
 }
 
-/// Makes the handler for a function of a service.
 pub(super) fn handler<T, A, E, F>(service: fn(Call, T) -> F) -> Handler
 where
     T: Message + Default + Describe + 'static,
@@ -128,23 +126,23 @@ where
     }
 }
 
-/// The calls to an RPC that have the same headers.
+/// A unary RPC together with parsed headers. Calls with identical headers can share one.
 pub(super) struct Route {
     pub(super) host: Arc<Host>,
     pub(super) head: Head,
     pub(super) handler: Arc<Handler>,
 }
 
-/// The message of a call.
+/// The request message of a unary call, which may not have arrived yet.
 pub(super) enum Incoming {
-    /// It is whole and uncompressed.
+    /// The message is complete and uncompressed.
     Whole(Bytes),
-    /// It must still arrive, or be checked or decompressed.
+    /// The message has yet to arrive, or to be checked or decompressed.
     Reading(BoxFuture<'static, Result<Bytes, Status>>),
 }
 
 impl Route {
-    /// Returns the message in a body that has arrived.
+    /// Extracts the message from a complete body, without copying it unless it is compressed or malformed.
     pub(super) fn arrived(&self, peer: &PeerInfo, body: Bytes) -> Incoming {
         match plain(&body, self.limit()) {
             Some(message) => Incoming::Whole(message),
@@ -152,7 +150,7 @@ impl Route {
         }
     }
 
-    /// Reads the message in any body.
+    /// Starts reading the message from a body that may still be arriving.
     pub(super) fn arriving<B>(&self, peer: &PeerInfo, body: B) -> Incoming
     where
         B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
@@ -165,7 +163,8 @@ impl Route {
         self.host.member.config.message_bytes_max()
     }
 
-    /// Answers a call.
+    /// Runs a call from start to end: reads the message, admits and throttles the caller, runs the service,
+    /// and reports the outcome.
     pub(super) async fn answer(
         &self,
         peer: PeerInfo,
@@ -174,7 +173,7 @@ impl Route {
         let Route { host, head, handler } = self;
         let mut count = Count::begin(host, head, &peer);
         let answer = {
-            let answering = pin!(async {
+            let responding = pin!(async {
                 head.check_encoding()?;
                 let message = match message {
                     Incoming::Whole(message) => message,
@@ -182,9 +181,9 @@ impl Route {
                 };
                 head.rpc.counters.received(message.len());
                 let describe = || {
-                    let about =
-                        self.operations(&message).map(|_| (handler.describe)(message.clone()));
-                    about.unwrap_or_default()
+                    self.operations(&message)
+                        .map(|_| (handler.describe)(message.clone()))
+                        .unwrap_or_default()
                 };
                 let mut call = head
                     .admit(host, peer, &mut count)
@@ -194,19 +193,19 @@ impl Route {
                     Box::pin(head.throttle(&call, &message, &mut count))
                         .await
                         .inspect_err(|_| count.note_throttled(&call, describe))?;
-                    call.bill.clone_from(&count.bill);
+                    call.meter.clone_from(&count.meter);
                 }
-                let _memory_share = match self.operations(&message)? as u64 * limits::TXN_OP_BYTES {
-                    bytes if bytes <= limits::SHORT_ANSWER_BYTES as u64 => None,
+                let _reservation = match self.operations(&message)? as u64 * limits::TXN_OP_BYTES {
+                    bytes if bytes <= limits::SHORT_RESPONSE_BYTES as u64 => None,
                     bytes => Some(Box::pin(reserve_decoded(&call, bytes)).await?),
                 };
                 if call.caller.is_some() {
                     return Box::pin(self.answer_user(call, message, &mut count)).await;
                 }
-                let answering = (handler.start)(call, message, &mut count)?;
-                count.trace(answering).await
+                let responding = (handler.start)(call, message, &mut count)?;
+                count.trace(responding).await
             });
-            before(head.deadline(), answering).await
+            before(head.deadline(), responding).await
         };
         let code = match &answer {
             Ok(answer) => {
@@ -221,9 +220,8 @@ impl Route {
         answer
     }
 
-    /// Returns the number of operations in the message of a transaction, or 0 if they cannot be many.
-    ///
-    /// Errors: those of [`operations::count`].
+    /// Counts the operations in an encoded transaction, and fails if there are too many. Returns 0 for small
+    /// transactions and for other RPCs.
     fn operations(&self, message: &[u8]) -> Result<usize, Status> {
         if message.len() <= SMALL_TXN_BYTES || self.head.rpc.path != TXN {
             return Ok(0);
@@ -231,7 +229,7 @@ impl Route {
         Ok(operations::count(message, self.host.member.config.txn_ops_max)?)
     }
 
-    /// Answers the call of a user, who may become outdated on the way.
+    /// Runs an authenticated call, and retries it if users or roles changed after the caller was identified.
     async fn answer_user(
         &self,
         mut call: Call,
@@ -239,19 +237,20 @@ impl Route {
         count: &mut Count,
     ) -> Result<Encoded, Status> {
         loop {
-            let answering = (self.handler.start)(call.clone(), message.clone(), count)?;
-            match count.trace(answering).await {
+            let responding = (self.handler.start)(call.clone(), message.clone(), count)?;
+            match count.trace(responding).await {
                 Err(refusal) => call.recover(refusal).await?,
                 answer => return answer,
             }
         }
     }
 
-    /// Answers a call over HTTP/2.
+    /// Handles a gRPC call. A small, uncompressed response is returned as a bare message, which is cheaper to
+    /// send.
     pub(super) async fn reply(&self, peer: PeerInfo, message: Incoming) -> Quick<Body> {
         match self.answer(peer.clone(), message).await {
             Ok(Encoded::Whole(framed))
-                if self.head.encoding.is_none() && framed.len() <= limits::SHORT_ANSWER_BYTES =>
+                if self.head.encoding.is_none() && framed.len() <= limits::SHORT_RESPONSE_BYTES =>
             {
                 Quick::Message(framed)
             }
@@ -260,24 +259,25 @@ impl Route {
         }
     }
 
-    /// Makes the response for an answer that is long, or that is compressed for a client.
+    /// Builds the HTTP response for a message that is large or must be compressed.
     fn long_response(&self, answer: Encoded, peer: &PeerInfo) -> Response<Body> {
-        let lender = self.host.member.budget.loans.to(peer);
+        let resources = self.host.member.budget.reclaimer.for_client(peer);
         let length = answer.length();
         let mut pieces = match answer {
             Encoded::Whole(framed) if self.head.encoding.is_some() => {
                 stream::once(outgoing::compress(ClientId::new(None, peer), framed)).boxed()
             }
             Encoded::Whole(framed) => stream::iter([Ok(framed)]).boxed(),
-            Encoded::Long(pieces) => return whole(self.head.encoding, pieces.framed(&lender)),
+            Encoded::Long(pieces) => return whole(self.head.encoding, pieces.framed(&resources)),
         };
-        if length > limits::SHORT_ANSWER_BYTES as u64 {
-            pieces = lender.bytes(length, pieces);
+        if length > limits::SHORT_RESPONSE_BYTES as u64 {
+            pieces = resources.bytes(length, pieces);
         }
         whole(self.head.encoding, pieces)
     }
 
-    /// Answers a call in process. The reply holds the memory that it takes.
+    /// Handles an in-process call from the gateway. The reply holds its memory reservation until it is
+    /// dropped.
     pub(super) async fn pass(
         &self,
         peer: PeerInfo,
@@ -292,14 +292,14 @@ impl Route {
     }
 }
 
-/// Waits for the memory that the decoded message of `call` takes. Its encoded form may have a share already,
-/// so this is in another account.
-async fn reserve_decoded(call: &Call, bytes: u64) -> Result<Share, Status> {
+/// Reserves memory for the decoded request. It has a separate purpose, because otherwise it could wait for
+/// the reservation that the encoded request already holds.
+async fn reserve_decoded(call: &Call, bytes: u64) -> Result<Reservation, Status> {
     let budget = &call.member.budget;
-    Ok(budget.share(call.client(), Use::Decoded, bytes).await?)
+    Ok(budget.reserve(call.client(), Purpose::Decoded, bytes).await?)
 }
 
-/// Makes a response from the frames of its body. An error among them becomes its status.
+/// Builds a gRPC response from its data frames. An error among them becomes the status in the trailers.
 pub(super) fn whole(
     encoding: Option<CompressionEncoding>,
     frames: impl Stream<Item = Result<Bytes, Status>> + Unpin + Send + 'static,
@@ -307,7 +307,7 @@ pub(super) fn whole(
     response(encoding, StreamBody::new(outgoing::with_trailers(frames)))
 }
 
-/// Makes a response whose messages have this compression.
+/// Adds the gRPC content type and the compression header to `body`.
 fn response<B>(encoding: Option<CompressionEncoding>, body: B) -> Response<Body>
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
@@ -329,9 +329,7 @@ fn plain(body: &Bytes, limit: usize) -> Option<Bytes> {
     is_plain.then(|| body.slice(PREFIX_BYTES..))
 }
 
-/// Returns the only message of a client.
-///
-/// Errors: those of reading, and an internal one for any other number of messages.
+/// Returns the single message of a request. Fails if reading fails, or if there is not exactly one.
 pub(super) async fn only<T>(
     mut messages: impl Stream<Item = Result<T, Status>> + Unpin,
 ) -> Result<T, Status> {

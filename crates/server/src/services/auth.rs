@@ -1,7 +1,7 @@
 //! etcd's Auth service: users, roles, permissions, and tokens for passwords.
 //!
-//! Changes go through the log, and passwords are hashed before. Reads use this member's state after
-//! a read barrier. etcd also sends reads through the log.
+//! Changes go through the log, with passwords hashed beforehand. Reads use this member's state after a read
+//! barrier, whereas etcd sends them through the log too.
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/auth.go`, `server/etcdserver/v3_server.go`.
 
@@ -24,23 +24,22 @@ use kvd_state::auth::{Caller, ROOT_ROLE, View, simple};
 use super::call::Call;
 use crate::error::{Error, Result};
 
-/// Returns the current users and roles, with the header of a revision at which they were current.
-///
-/// Errors: those of [`MemberContext::read_barrier`].
+/// Returns the current users and roles, and a header with a revision at which they were current. Fails if the
+/// read barrier does.
 async fn read(member: &MemberContext) -> Result<(Arc<View>, Option<ResponseHeader>)> {
     member.sync_users().await?;
     let auth = &member.auth;
     loop {
         let view = Arc::clone(&auth.view());
         let revision = member.store.current_revision();
-        // Tries again if a change came in between, which is rare.
+        // Retry in the rare case that users or roles changed while the revision was read.
         if Arc::ptr_eq(&view, &auth.view()) {
             return Ok((view, Some(member.header(revision))));
         }
     }
 }
 
-/// Proposes a change. Returns the header of the answer.
+/// Applies a change to users or roles, here or on a migration's source cluster. Returns the response header.
 async fn change(call: Call, mut change: command::Request) -> Result<Option<ResponseHeader>> {
     let member = &call.member;
     let client = call.client();
@@ -55,7 +54,7 @@ async fn change(call: Call, mut change: command::Request) -> Result<Option<Respo
     let revision = match member.submit(client, call.caller, change, Ok(())).await {
         Ok(Reply { revision, applied: Applied::AuthChanged }) => revision,
         Ok(other) => {
-            let text = format!("a change of users and roles was answered with {other:?}");
+            let text = format!("unexpected result for a change to users or roles: {other:?}");
             return Err(Error::Internal(text));
         }
         Err(Error::Wire(error))
@@ -93,7 +92,7 @@ async fn hash_password(
             return Ok(());
         }
         command::Request::AuthUserAdd(add) => (&mut add.password, &mut add.hashed_password),
-        // As in etcd, this request may hold a hash instead.
+        // As in etcd, this request may carry a hash instead of a password, and is then left alone.
         command::Request::AuthUserChangePassword(new) if !new.password.is_empty() => {
             (&mut new.password, &mut new.hashed_password)
         }
@@ -103,7 +102,7 @@ async fn hash_password(
     Ok(())
 }
 
-/// Makes the functions for RPCs whose request needs no check.
+/// Defines the handlers of the RPCs that only propose their request and return a header.
 macro_rules! changes {
     ($($name:ident: $command:ident($request:ident) => $response:ident;)*) => {
         $(pub(crate) async fn $name(call: Call, request: $request) -> Result<$response> {
@@ -128,7 +127,6 @@ changes! {
         => AuthRoleRevokePermissionResponse;
 }
 
-/// Answers RoleAdd.
 pub(crate) async fn role_add(
     call: Call,
     request: AuthRoleAddRequest,
@@ -138,7 +136,6 @@ pub(crate) async fn role_add(
     Ok(AuthRoleAddResponse { header })
 }
 
-/// Answers UserAdd.
 pub(crate) async fn user_add(
     call: Call,
     request: AuthUserAddRequest,
@@ -148,7 +145,6 @@ pub(crate) async fn user_add(
     Ok(AuthUserAddResponse { header })
 }
 
-/// Answers Authenticate.
 pub(crate) async fn authenticate(
     call: Call,
     request: AuthenticateRequest,
@@ -159,7 +155,7 @@ pub(crate) async fn authenticate(
 
 /// Checks a password. Returns a token and the store's revision.
 ///
-/// The error does not show if the name or the password is wrong. Differs from etcd, which has a
+/// The error does not reveal whether the name or the password is wrong. Differs from etcd, which has a
 /// separate error for a user without a password.
 async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String, i64)> {
     let member = &call.member;
@@ -175,7 +171,7 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
     }
     let auth = &member.auth;
     let give_up = Instant::now() + member.config.request_timeout();
-    // The hash that the password matched.
+    // The hash that the password has already matched, so that a retry can skip bcrypt.
     let mut checked: Option<Bytes> = None;
     while Instant::now() < give_up {
         let view = auth.login_view();
@@ -189,8 +185,7 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
         drop(view);
         if hash.is_none() || hash != checked {
             let passwords = &member.requests.passwords;
-            let matches = passwords.verify(client, password.clone(), hash.clone());
-            if !matches.await? {
+            if !passwords.verify(client, password.clone(), hash.clone()).await? {
                 tracing::warn!(user = name, "invalid authentication was requested");
                 return Err(WireError::AuthFailed.into());
             }
@@ -213,17 +208,18 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
             is_adopted: adopted.is_some(),
         });
         match member.propose(request).await {
-            // After the take-over, members wait only for tokens of their own.
+            // The cutover happened meanwhile. Issue a local token, because members no longer wait for the
+            // source's.
             Ok(_) if adopted.is_some() && member.upstream.is_data_ours() => adopted = None,
             Ok(reply) if adopted.is_some() => return Ok((secret, reply.revision)),
             Ok(Reply { revision, applied: Applied::TokenAssigned { index } }) => {
                 return Ok((format!("{secret}.{index}"), revision));
             }
             Ok(other) => {
-                let text = format!("a token was answered with {other:?}");
+                let text = format!("unexpected result for a login: {other:?}");
                 return Err(Error::Internal(text));
             }
-            // Users or roles have changed since the check, so it is repeated.
+            // Users or roles have changed since the password was checked, so start over.
             Err(Error::Wire(WireError::RevisionOfAuthStoreIsOld)) => {}
             Err(error) => return Err(error),
         }
@@ -231,13 +227,11 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
     Err(WireError::Timeout.into())
 }
 
-/// Answers AuthStatus.
 pub(crate) async fn status(call: Call, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
     let (view, header) = read(&call.member).await?;
     Ok(AuthStatusResponse { header, enabled: view.is_enabled(), auth_revision: view.revision() })
 }
 
-/// Answers UserGet.
 pub(crate) async fn user_get(
     call: Call,
     request: AuthUserGetRequest,
@@ -249,14 +243,12 @@ pub(crate) async fn user_get(
     })
 }
 
-/// Answers UserList.
 pub(crate) async fn user_list(call: Call, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
     let (view, header) = read(&call.member).await?;
     view.admin(call.caller.as_ref())?;
     Ok(AuthUserListResponse { header, users: view.user_names() })
 }
 
-/// Answers RoleGet.
 pub(crate) async fn role_get(
     call: Call,
     request: AuthRoleGetRequest,
@@ -268,7 +260,6 @@ pub(crate) async fn role_get(
     })
 }
 
-/// Answers RoleList.
 pub(crate) async fn role_list(call: Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
     let (view, header) = read(&call.member).await?;
     view.admin(call.caller.as_ref())?;

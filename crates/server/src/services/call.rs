@@ -1,8 +1,9 @@
 //! A call as the services see it.
 //!
-//! The caller is identified at an auth revision, and any change of users or roles outdates it. A request of
-//! an outdated caller is refused and has no effect. The member then identifies the caller again and
-//! [repeats](Call::recover) the request, so the client only gets an error if its token or permission is gone.
+//! The caller is identified at an auth revision, and any change to users or roles makes that identification
+//! outdated. A request with an outdated caller is refused without effect. The member then identifies the
+//! caller again and [retries](Call::recover), so the client sees an error only if its token or permission is
+//! gone.
 
 use std::sync::Arc;
 
@@ -10,8 +11,8 @@ use futures_util::stream::BoxStream;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
 use kvd_member::admission::ClientId;
-use kvd_member::admission::loans::Lender;
-use kvd_member::admission::rate_limiter::Bill;
+use kvd_member::admission::rate_limiter::RateMeter;
+use kvd_member::admission::reclaim::ClientResources;
 use kvd_member::replica::context::MemberContext;
 use kvd_state::auth::{Caller, Credentials, Rule};
 use kvd_state::rate_limits::Sender;
@@ -21,42 +22,36 @@ use tonic::Status;
 use crate::error::Result;
 use crate::features::Features;
 
-/// A call that was admitted.
+/// An admitted call: who sent it, and the member that serves it. Every service function receives one.
 #[derive(Clone)]
 pub struct Call {
-    /// The member that answers.
     pub member: Arc<MemberContext>,
-    /// Its features.
     pub features: Arc<Features>,
-    /// `/pkg.Service/Method`.
+    /// The RPC's path, as `/pkg.Service/Method`.
     pub rpc: &'static str,
     /// The user. `None` if auth is disabled, or if each message of the stream is checked by itself.
     pub caller: Option<Caller>,
-    /// The credentials, for calls that take long enough to identify the caller again.
+    /// Kept so that a long-running call can identify its caller again.
     pub credentials: Credentials,
-    /// The client's connection.
     pub peer: PeerInfo,
-    /// True if the client wants an error while there is no leader.
+    /// True if the client sent `hasleader`, and so wants an error while there is no leader.
     pub wants_leader: bool,
     /// The permission that the RPC needs.
     pub rule: Rule,
-    /// The auth revision before the caller was identified.
+    /// The auth revision just before the caller was last identified. A retry helps only if it has changed.
     pub auth_revision: u64,
-    /// Number of times that the request may be repeated.
+    /// How many more times the request may be retried because users or roles changed.
     pub retries_left: u8,
-    /// Charges a long answer, if there are rate limits.
-    pub bill: Option<Arc<Bill>>,
+    /// Charges large responses to the client. `None` if no rate limit applies.
+    pub meter: Option<Arc<RateMeter>>,
 }
 
 impl Call {
-    /// Returns the lender for the client.
-    pub(crate) fn lender(&self) -> Lender {
-        self.member.budget.loans.to(&self.peer)
+    pub(crate) fn resources(&self) -> ClientResources {
+        self.member.budget.reclaimer.for_client(&self.peer)
     }
 
-    /// Identifies the caller, and checks the permission for the RPC.
-    ///
-    /// Errors: those of [`MemberContext::identify`] and [`Rule::check`].
+    /// Identifies the caller from its credentials. Fails if they are invalid or do not permit the RPC.
     pub(crate) async fn identify(&mut self) -> Result<()> {
         loop {
             self.auth_revision = self.member.auth.view().revision();
@@ -68,9 +63,8 @@ impl Call {
         }
     }
 
-    /// Prepares another attempt, if the last one was refused because the caller became outdated.
-    ///
-    /// Errors: any other `refusal`; those of [`Call::identify`].
+    /// Identifies the caller again for a retry if `refusal` was due to a change of users or roles. Otherwise,
+    /// or if no retry is left, fails with `refusal`.
     pub(crate) async fn recover(&mut self, refusal: Status) -> Result<(), Status> {
         let is_outdated = WireError::of(&refusal) == Some(WireError::RevisionOfAuthStoreIsOld);
         if !is_outdated || !self.take_retry() {
@@ -79,9 +73,7 @@ impl Call {
         Ok(Box::pin(self.identify()).await?)
     }
 
-    /// Runs `attempt`, and repeats it while it can [recover](Call::recover).
-    ///
-    /// Errors: those of the last attempt.
+    /// Runs `attempt`, and retries it as long as it fails in a way that [`Call::recover`] can fix.
     pub(crate) async fn retrying<T, E, F>(
         mut self,
         mut attempt: impl FnMut(Call) -> F,
@@ -99,10 +91,9 @@ impl Call {
         }
     }
 
-    /// Returns the caller, identified again if it is outdated. A read calls this after the barrier, because
-    /// each attempt could meet another change there.
-    ///
-    /// Errors: [`WireError::InvalidAuthToken`].
+    /// Returns the caller, identified again if users or roles have changed. A read calls this after the read
+    /// barrier, because retrying the whole read could meet another change every time. Fails if the token is
+    /// no longer valid.
     pub(crate) fn current_caller(&self) -> Result<Option<Caller>> {
         let auth = &self.member.auth;
         if !auth.is_enabled() || auth.view().fresh(self.caller.as_ref()).is_ok() {
@@ -111,7 +102,7 @@ impl Call {
         Ok(auth.identify(&self.credentials, self.member.raft.applied_index())?)
     }
 
-    /// Returns the names under which the client may have rate limits.
+    /// Returns the user and the address by which rate limits are looked up.
     pub(crate) fn sender(&self) -> Sender {
         let user = self.caller.as_ref().map(|caller| Arc::clone(&caller.user));
         Sender {
@@ -120,23 +111,21 @@ impl Call {
         }
     }
 
-    /// Waits until an answer of so many bytes fits into the client's rates.
-    ///
-    /// Errors: those of [`Bill::prepay`].
+    /// Waits until the client's rate limits allow a response of `bytes`. Fails if that would take too long.
     pub(crate) async fn prepay(&self, bytes: u64) -> Result<()> {
-        match &self.bill {
-            Some(bill) => bill.prepay(bytes).await,
+        match &self.meter {
+            Some(meter) => meter.prepay(bytes).await,
             None => Ok(()),
         }
     }
 
-    /// Returns the name under which the call takes its turns.
+    /// Identifies the client for fair queuing and memory accounting.
     pub(crate) fn client(&self) -> ClientId {
         let user = self.caller.as_ref().map(|caller| &*caller.user);
         ClientId::new(user, &self.peer)
     }
 
-    /// Begins the line of one message of a stream in the audit log, if there is one.
+    /// Starts an audit log entry for one message of a stream. Returns `None` if there is no audit log.
     pub(crate) fn audit(&self, about: impl FnOnce() -> About) -> Option<Box<Pending>> {
         let mut line = Pending::begin(&self.member.audit, self.rpc, &self.peer)?;
         line.called_by(self.caller.as_ref().map(|caller| caller.user.clone()));
@@ -144,8 +133,8 @@ impl Call {
         Some(line)
     }
 
-    /// Counts a retry. Returns false if none is left, or if users and roles are the same as before the caller
-    /// was identified. An outdated JSON web token is refused that way.
+    /// Uses up one retry. Returns false if none is left, or if users and roles have not changed since the
+    /// caller was identified, as with an outdated JSON web token.
     fn take_retry(&mut self) -> bool {
         if self.retries_left == 0 || self.member.auth.view().revision() == self.auth_revision {
             return false;
@@ -155,5 +144,5 @@ impl Call {
     }
 }
 
-/// The messages of a client that streams.
+/// The requests that a client sends on a stream.
 pub type Requests<T> = BoxStream<'static, Result<T, Status>>;

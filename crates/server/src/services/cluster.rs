@@ -20,7 +20,6 @@ fn header(call: &Call) -> Option<ResponseHeader> {
     Some(call.member.header(0))
 }
 
-/// Answers MemberList.
 pub(crate) async fn list(call: Call, request: MemberListRequest) -> Result<MemberListResponse> {
     if request.linearizable {
         call.member.read_barrier().await?;
@@ -28,10 +27,9 @@ pub(crate) async fn list(call: Call, request: MemberListRequest) -> Result<Membe
     Ok(MemberListResponse { header: header(&call), members: apply::members(&call.member.store)? })
 }
 
-/// Answers MemberAdd.
 pub(crate) async fn add(call: Call, request: MemberAddRequest) -> Result<MemberAddResponse> {
     let urls = urls::canonical(&request.peer_ur_ls).map_err(|error| {
-        tracing::debug!(%error, "a member with invalid URLs was to be added");
+        tracing::debug!(%error, "refused to add a member with invalid peer URLs");
         WireError::MemberBadUrls
     })?;
     let member = added(urls, !request.is_learner);
@@ -48,7 +46,6 @@ pub(crate) async fn add(call: Call, request: MemberAddRequest) -> Result<MemberA
     })
 }
 
-/// Answers MemberRemove.
 pub(crate) async fn remove(
     call: Call,
     request: MemberRemoveRequest,
@@ -57,7 +54,6 @@ pub(crate) async fn remove(
     Ok(MemberRemoveResponse { header: header(&call), members })
 }
 
-/// Answers MemberUpdate.
 pub(crate) async fn update(
     call: Call,
     request: MemberUpdateRequest,
@@ -67,7 +63,6 @@ pub(crate) async fn update(
     Ok(MemberUpdateResponse { header: header(&call), members })
 }
 
-/// Answers MemberPromote.
 pub(crate) async fn promote(
     call: Call,
     request: MemberPromoteRequest,

@@ -1,4 +1,4 @@
-//! Downgrade: checks that the cluster can go to an older version, and starts or ends the job.
+//! etcd's Downgrade RPC: validates the target version, and starts or cancels the downgrade.
 //!
 //! Source: etcd `server/etcdserver/v3_server.go`, `server/etcdserver/version/version.go`.
 
@@ -43,10 +43,9 @@ fn parse_number(part: &str) -> Option<u64> {
     is_number.then(|| part.parse::<u64>().ok()).flatten()
 }
 
-/// Answers Downgrade.
 pub(crate) async fn downgrade(call: Call, request: DowngradeRequest) -> Result<DowngradeResponse> {
     let member = &call.member;
-    // The answer has the version before the job, because etcd changes it some seconds later.
+    // Respond with the version from before the downgrade, because etcd changes it only some seconds later.
     let before = cluster_version(&member.store);
     let mut revision = None;
     match DowngradeAction::try_from(request.action) {
@@ -64,7 +63,7 @@ pub(crate) async fn downgrade(call: Call, request: DowngradeRequest) -> Result<D
             if apply::downgrade(&member.store)?.enabled {
                 revision = Some(set(member, false, String::new()).await?);
             } else {
-                // etcd answers as if there had been a job.
+                // etcd reports success even if no downgrade was in progress.
                 let error = WireError::NoInflightDowngrade.message();
                 tracing::warn!(error, "failed to cancel downgrade");
             }
@@ -78,11 +77,11 @@ pub(crate) async fn downgrade(call: Call, request: DowngradeRequest) -> Result<D
     })
 }
 
-/// Checks that `target` is one minor version below the current one and that there is no job.
+/// Checks that `target` is one minor version below the cluster's, and that no downgrade is in progress.
 async fn validate(member: &MemberContext, target: &str) -> Result<Version> {
     let target = Version::parse(target).ok_or(WireError::WrongDowngradeTargetVersionFormat)?;
     cluster_version(&member.store)?;
-    // Another member may have started a job just now.
+    // Another member may have just started a downgrade.
     member.read_barrier().await?;
     let current = cluster_version(&member.store)?;
     let allowed = current.minor.checked_sub(1).map(|minor| Version { major: current.major, minor });
@@ -100,7 +99,7 @@ fn cluster_version(store: &Store) -> Result<Version> {
     Ok(version.ok_or(WireError::ClusterVersionUnavailable)?)
 }
 
-/// Starts or ends a job. Returns the store's revision.
+/// Replicates the start or cancellation of a downgrade. Returns the store's revision.
 async fn set(member: &MemberContext, enabled: bool, version: String) -> Result<i64> {
     let request = DowngradeInfoSet { enabled, version };
     let reply = member.propose(Request::DowngradeInfoSet(request)).await?;

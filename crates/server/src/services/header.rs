@@ -8,7 +8,7 @@
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_member::replica::context::MemberContext;
 
-/// Completes `header`. Without a revision it gets the current one.
+/// Adds the cluster ID, member ID and term to `header`, and the current revision if it has none.
 pub fn fill(header: &mut Option<ResponseHeader>, member: &MemberContext) {
     let revision = match header {
         Some(ResponseHeader { revision, .. }) if *revision != 0 => *revision,

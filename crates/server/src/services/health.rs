@@ -26,7 +26,6 @@ fn answer(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-/// Answers Check.
 pub(crate) async fn check(
     _: Call,
     request: HealthCheckRequest,
@@ -37,13 +36,12 @@ pub(crate) async fn check(
     }
 }
 
-/// Answers List.
 pub(crate) async fn list(_: Call, _: HealthListRequest) -> Result<HealthListResponse, Status> {
     let whole = (String::new(), answer(status_of("")));
     Ok(HealthListResponse { statuses: HashMap::from([whole]) })
 }
 
-/// Answers Watch. Sends the status once, because it never changes.
+/// Sends the status once and then keeps the stream open, because the status never changes.
 pub(crate) async fn watch(
     _: Call,
     request: HealthCheckRequest,

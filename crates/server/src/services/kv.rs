@@ -1,10 +1,10 @@
 //! etcd's KV service.
 //!
-//! Writes go through the log and are answered with what apply made of them. Reads wait for the
-//! read barrier, unless they are serializable, and run on the store as it stands here.
+//! Writes go through the log, and respond with the result of applying them. Reads wait for the read barrier,
+//! unless they are serializable, and then run on the local store.
 //!
-//! A read that may touch many keys, or that misses the page cache, leaves the thread that took the call, so
-//! that the other calls of that thread do not wait for it.
+//! A read that may touch many keys, or that misses the page cache, moves to another thread, so that the other
+//! calls on the connection's thread do not wait for it.
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/{key,quota}.go`, `server/etcdserver/v3_server.go`.
 
@@ -21,7 +21,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_api::wire::RangeResponse;
-use kvd_member::admission::budget::Share;
+use kvd_member::admission::budget::Reservation;
 use kvd_member::limits;
 use kvd_member::replica::off_thread::{off_thread, read_from_disk, read_off_thread};
 use kvd_member::replica::upstream::Freshness;
@@ -32,17 +32,16 @@ use kvd_state::config::Config;
 use kvd_telemetry::traces;
 use prost::Message;
 
-use super::answers::layout::Layout;
-use super::answers::long::Answer;
-use super::answers::reads;
-use super::answers::reads::Effect;
 use super::call::Call;
 use super::leader_check::Replies;
+use super::responses::layout::Layout;
+use super::responses::long::Payload;
+use super::responses::reads;
+use super::responses::reads::Effect;
 use super::{header, range_stream, rate_limit, validate};
 use crate::error::{Error, Result};
 
-/// Answers Range.
-pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Answer<RangeResponse>> {
+pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Payload<RangeResponse>> {
     validate::range(&request)?;
     let member = Arc::clone(&call.member);
     let started = Instant::now();
@@ -52,7 +51,7 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Answer<Ra
     result
 }
 
-async fn read_range(call: Call, request: RangeRequest) -> Result<Answer<RangeResponse>> {
+async fn read_range(call: Call, request: RangeRequest) -> Result<Payload<RangeResponse>> {
     let member = &call.member;
     prepare_read(&call, request.serializable, || as_txn(&request)).await?;
     let reading = member.auth.reading(call.current_caller()?, |view, caller| {
@@ -66,24 +65,24 @@ async fn read_range(call: Call, request: RangeRequest) -> Result<Answer<RangeRes
     result
 }
 
-async fn local_range(call: &Call, mut request: RangeRequest) -> Result<Answer<RangeResponse>> {
+async fn local_range(call: &Call, mut request: RangeRequest) -> Result<Payload<RangeResponse>> {
     let _span = traces::span("storage.range");
     let member = &call.member;
     hide_v2(&member.config, &mut request);
     member.metrics.mvcc_range.inc();
     let is_small = request.range_end.is_empty() || Work::new(true).range(&member.store, &request);
     if is_small
-        && let Some(response) = read_within(call, &request, limits::SHORT_ANSWER_BYTES).await?
+        && let Some(response) = read_within(call, &request, limits::SHORT_RESPONSE_BYTES).await?
     {
-        // Keys alone are read whatever their size.
-        if !request.keys_only || response.encoded_len() <= limits::SHORT_ANSWER_BYTES {
-            return Ok(Answer::Whole(response, None));
+        // The size limit does not apply to a keys-only read, so check the size of its response here.
+        if !request.keys_only || response.encoded_len() <= limits::SHORT_RESPONSE_BYTES {
+            return Ok(Payload::Whole(response, None));
         }
     }
     Box::pin(long_range(call, request, is_small)).await
 }
 
-/// Reads a short range. Returns `None` if it has more than `bytes_max` bytes, unless that is 0.
+/// Reads a small range. Returns `None` if it exceeds `bytes_max` bytes; 0 means no limit.
 async fn read_within(
     call: &Call,
     request: &RangeRequest,
@@ -92,8 +91,9 @@ async fn read_within(
     let response = read_short(call, request, move |store, request| {
         let bounds = RangeOptions { bytes_max, ..RangeOptions::default() };
         apply::range_within(store, request, bounds)
-    });
-    match response.await {
+    })
+    .await;
+    match response {
         Err(Error::Store(kvd_mvcc::Error::TooLong)) => Ok(None),
         response => {
             let mut response = response?;
@@ -118,34 +118,33 @@ async fn read_short<R: Clone + Send + 'static, T: Send + 'static>(
     Box::pin(read_from_disk(call.client(), move || Ok(read(&store, &request)?))).await
 }
 
-/// Reads a range whose answer needs a share of the memory, or that takes long.
+/// Reads a range that is too large to serve without a memory reservation, or that takes long to read.
 async fn long_range(
     call: &Call,
     request: RangeRequest,
     is_small: bool,
-) -> Result<Answer<RangeResponse>> {
+) -> Result<Payload<RangeResponse>> {
     let member = &call.member;
     let reads = vec![request.clone()];
     if is_small && let Some(bytes) = reads::short_size(&member.store, &reads) {
-        let share = reads::reserve_short(call, &reads, bytes).await?;
-        // The range may have grown during the wait.
+        let reservation = reads::reserve_short(call, &reads, bytes).await?;
+        // Read with a size limit again, because the range may have grown during the wait for memory.
         let is_one_key = request.range_end.is_empty();
         let bytes_max = if is_one_key { 0 } else { limits::INLINE_RANGE_BYTES };
         if let Some(response) = read_within(call, &request, bytes_max).await? {
-            return Ok(Answer::Whole(response, share));
+            return Ok(Payload::Whole(response, reservation));
         }
     }
-    let share = reads::reserve_long(call, reads, None).await?;
+    let reservation = reads::reserve_long(call, reads, None).await?;
     let client = call.client();
     let context = Arc::clone(member);
     let layout = read_off_thread(&member.store, client, move |store| {
         Layout::of_range(store, &request, |at| context.header(at))
     })
     .await?;
-    Ok(Answer::Long(layout.pieces(call, share)?))
+    Ok(Payload::Long(layout.pieces(call, reservation)?))
 }
 
-/// Answers RangeStream.
 pub(crate) async fn range_stream(
     call: Call,
     mut request: RangeRequest,
@@ -154,7 +153,8 @@ pub(crate) async fn range_stream(
     let member = &call.member;
     prepare_read(&call, request.serializable, || as_txn(&request)).await?;
     let caller = call.current_caller()?;
-    // Each chunk is checked; this is for the status of the call itself.
+    // Each chunk checks the permission again. This check makes the call itself fail, before any chunk is
+    // sent.
     let reading = member.auth.reading(caller.clone(), |view, caller| {
         view.read(caller, &request.key, &request.range_end)
     })?;
@@ -163,87 +163,88 @@ pub(crate) async fn range_stream(
     hide_v2(&member.config, &mut request);
     if call.peer.gateway {
         let chunks = range_stream::stream_on_demand(&call, held, request)?;
-        return Ok(rate_limit::throttle_replies(call.bill, chunks));
+        return Ok(rate_limit::throttle_replies(call.meter, chunks));
     }
-    // One chunk is sent while the next one is read.
+    // Reserve for two chunks of up to twice the target size: one is sent while the next is read.
     let chunks = member.config.request_bytes_max.min(limits::PIECE_BYTES / 2) as u64 * 4;
-    let share = reads::reserve(&call, false, chunks).await?;
-    let chunks = range_stream::stream(&call, held, share, request)?;
-    Ok(rate_limit::throttle_replies(call.bill, chunks))
+    let reservation = reads::reserve(&call, false, chunks).await?;
+    let chunks = range_stream::stream(&call, held, reservation, request)?;
+    Ok(rate_limit::throttle_replies(call.meter, chunks))
 }
 
-/// Answers Put.
-pub(crate) async fn put(call: Call, request: PutRequest) -> Result<Answer<PutResponse>> {
-    let form = validate::put(&request);
+pub(crate) async fn put(call: Call, request: PutRequest) -> Result<Payload<PutResponse>> {
+    let validation = validate::put(&request);
     let previous = (request.prev_kv).then(|| apply::previous_pairs(&request.key, &Bytes::new()));
     let request = command::Request::Put(request);
-    let share = match previous.filter(|_| form.is_ok()) {
-        Some(read) => Box::pin(reserve_before(&call, &request, vec![read])).await?,
-        None => None,
+    let reservation = match previous {
+        Some(read) if validation.is_ok() => {
+            Box::pin(reserve_before(&call, &request, vec![read])).await?
+        }
+        _ => None,
     };
     let client = call.client();
     let Call { member, caller, .. } = call;
-    let submitted = member.submit(client, caller, request, form);
-    match submitted.await?.applied {
+    let reply = member.submit(client, caller, request, validation).await?;
+    match reply.applied {
         Applied::Put(mut response) => {
             header::fill(&mut response.header, &member);
-            Ok(Answer::Whole(response, share))
+            Ok(Payload::Whole(response, reservation))
         }
         other => Err(mismatch("put", &other)),
     }
 }
 
-/// Answers DeleteRange.
 pub(crate) async fn delete_range(
     call: Call,
     request: DeleteRangeRequest,
-) -> Result<Answer<DeleteRangeResponse>> {
-    let form = validate::delete_range(&request);
+) -> Result<Payload<DeleteRangeResponse>> {
+    let validation = validate::delete_range(&request);
     let previous = request.prev_kv.then(|| apply::previous_pairs(&request.key, &request.range_end));
     let reads = previous.into_iter().collect();
     let request = command::Request::DeleteRange(request);
-    let (applied, deferred, share) = write(&call, request, form, reads).await?;
+    let (applied, deferred, reservation) = write(&call, request, validation, reads).await?;
     let Applied::DeleteRange(mut response) = applied else {
         return Err(mismatch("delete", &applied));
     };
     header::fill(&mut response.header, &call.member);
     if deferred.is_empty() {
-        return Ok(Answer::Whole(response, share));
+        return Ok(Payload::Whole(response, reservation));
     }
-    Box::pin(reads::complete(&call, Effect::Committed, deferred, share, move |deferred| {
+    Box::pin(reads::complete(&call, Effect::Committed, deferred, reservation, move |deferred| {
         Layout::of_delete(&response, deferred)
     }))
     .await
 }
 
-/// Carries out a write whose answer may have the results of `reads`. Returns its response, the reads that it
-/// lacks, and the memory for them.
+/// Submits a write whose response may include the results of `reads`. Returns the result of applying it, the
+/// reads that were deferred because they are large, and the memory reserved for them.
 async fn write(
     call: &Call,
     request: command::Request,
-    form: Result<(), WireError>,
+    validation: Result<(), WireError>,
     reads: Vec<RangeRequest>,
-) -> Result<(Applied, Vec<Deferred>, Option<Share>)> {
-    let share = if form.is_ok() && !reads.is_empty() {
+) -> Result<(Applied, Vec<Deferred>, Option<Reservation>)> {
+    let reservation = if validation.is_ok() && !reads.is_empty() {
         Box::pin(reserve_before(call, &request, reads)).await?
     } else {
         None
     };
     let client = call.client();
     let caller = call.caller.clone();
-    let submitted = call.member.submit(client, caller, request, form);
-    Ok(match submitted.await?.applied {
-        Applied::Unread(applied, deferred) => (*applied, deferred, share),
-        applied => (applied, Vec::new(), share),
+    let reply = call.member.submit(client, caller, request, validation).await?;
+    Ok(match reply.applied {
+        Applied::Unread(applied, deferred) => (*applied, deferred, reservation),
+        applied => (applied, Vec::new(), reservation),
     })
 }
 
-/// Waits for the memory that the `reads` of a write take. A caller without permission gets none.
+/// Reserves memory for the `reads` of a write before it is proposed. Checks the permission first, so that an
+/// unauthorized caller cannot hold memory.
 async fn reserve_before(
     call: &Call,
     request: &command::Request,
     reads: Vec<RangeRequest>,
-) -> Result<Option<Share>> {
+) -> Result<Option<Reservation>> {
     let Call { member, caller, .. } = call;
     member
         .authorize(|view| commands::permit(view, &*member.leases, request, caller.as_ref()))
@@ -257,16 +258,15 @@ async fn reserve_before(
     }
 }
 
-/// Answers Txn.
-pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnResponse>> {
+pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Payload<TxnResponse>> {
     let Call { member, caller, .. } = &call;
-    let form = validate::txn(&request, member.config.txn_ops_max);
+    let validation = validate::txn(&request, member.config.txn_ops_max);
     let mut reads = Vec::new();
     apply::possible_reads(&request, &mut reads);
     let mut effect = Effect::Committed;
-    let (mut response, deferred, share) = if apply::is_read_only(&request) {
+    let (mut response, deferred, reservation) = if apply::is_read_only(&request) {
         effect = Effect::None;
-        form?;
+        validation?;
         member.authorize(|view| view.txn(caller.as_ref(), &request, &*member.leases)).await?;
         let started = Instant::now();
         let result = read_only_txn(&call, request, reads).await;
@@ -274,32 +274,33 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnRes
         durations.observe(result.is_ok(), started.elapsed());
         result?
     } else {
-        match write(&call, command::Request::Txn(request), form, reads).await? {
-            (Applied::Txn(response), deferred, share) => (response, deferred, share),
+        match write(&call, command::Request::Txn(request), validation, reads).await? {
+            (Applied::Txn(response), deferred, reservation) => (response, deferred, reservation),
             (other, ..) => return Err(mismatch("transaction", &other)),
         }
     };
     header::fill(&mut response.header, member);
-    // A transaction may read its own puts many times, which no reservation has seen.
+    // The response may exceed any reservation, because a transaction can read its own puts many times.
     let length = response.encoded_len();
-    let is_reserved = share.is_some() || length <= limits::SHORT_ANSWER_BYTES;
+    let is_reserved = reservation.is_some() || length <= limits::SHORT_RESPONSE_BYTES;
     if deferred.is_empty() && is_reserved && length <= limits::INLINE_RANGE_BYTES {
-        return Ok(Answer::Whole(response, share));
+        return Ok(Payload::Whole(response, reservation));
     }
-    let share = share.or_else(|| deferred.is_empty().then(|| reads::force(&call, length as u64)));
+    let reservation =
+        reservation.or_else(|| deferred.is_empty().then(|| reads::force(&call, length as u64)));
     let lay_out = move |deferred| Layout::of_txn(response, deferred);
-    Box::pin(reads::complete(&call, effect, deferred, share, lay_out)).await
+    Box::pin(reads::complete(&call, effect, deferred, reservation, lay_out)).await
 }
 
 async fn read_only_txn(
     call: &Call,
     request: TxnRequest,
     reads: Vec<RangeRequest>,
-) -> Result<(TxnResponse, Vec<Deferred>, Option<Share>)> {
+) -> Result<(TxnResponse, Vec<Deferred>, Option<Reservation>)> {
     let member = &call.member;
     prepare_read(call, apply::is_serializable(&request), || request.clone()).await?;
-    // Long reads get their memory when the branch is known.
-    let share = match reads::short_size(&member.store, &reads) {
+    // Large reads reserve their memory later, once it is known which branch runs.
+    let reservation = match reads::short_size(&member.store, &reads) {
         Some(bytes) => reads::reserve_short(call, &reads, bytes).await?,
         None => None,
     };
@@ -319,29 +320,28 @@ async fn read_only_txn(
     let ranges = &member.metrics.mvcc_range;
     ranges.inc_by(response.responses.len() as u64);
     reading.finish(&member.auth)?;
-    Ok((response, deferred, share))
+    Ok((response, deferred, reservation))
 }
 
-/// Answers Compact.
 pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<CompactionResponse> {
     let client = call.client().urgent();
     let Call { member, caller, .. } = call;
     let CompactionRequest { revision, physical } = request;
     let request = command::Request::Compaction(request);
     let result = member.submit(client, caller, request, Ok(())).await;
-    // As in etcd, who asks again for a compaction that is under way waits for it, too, before
-    // being told that the revision is compacted.
-    let scrubbed = match &result {
+    // As in etcd, a repeated request for a compaction in progress also waits for it, and only then fails
+    // because the revision is compacted.
+    let compacted = match &result {
         Ok(_) => Some(revision),
         Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. })) => Some(*compacted),
         Err(_) => None,
     };
-    if let Some(revision) = scrubbed.filter(|_| physical) {
-        let loans = member.budget.loans.clone();
+    if physical && let Some(revision) = compacted {
+        let reclaimer = member.budget.reclaimer.clone();
         off_thread(&member.store, move |store| {
-            // As in etcd, a slow reader delays the return of the space, but not the answer.
-            store.wait_compacted_unless(revision, || !loans.blocking(revision).is_empty());
-            // After a crash the compaction must not run again: its hash was reported.
+            // As in etcd, a slow reader delays freeing the space, but not the response.
+            store.wait_compacted_unless(revision, || !reclaimer.blocking(revision).is_empty());
+            // Flush, so that a crash does not repeat a compaction whose hash was already reported.
             Ok(store.flush()?)
         })
         .await?;
@@ -354,17 +354,16 @@ pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<Co
     }
 }
 
-/// Cuts the v2 tree off a range, unless a flag shows it.
+/// Shortens a range to exclude the keys of the v2 API, unless the configuration makes them visible.
 fn hide_v2(config: &Config, request: &mut RangeRequest) {
     if !config.v2_keys_visible {
         v2::hide(&request.key, &mut request.range_end);
     }
 }
 
-/// Waits until the local state may be read: for a linearizable read, until it holds everything that was
-/// acknowledged before the call. An upstream checks the caller's permission for `reads`.
-///
-/// Errors: those of `wait_readable`; [`WireError::NotSupportedForLearner`] on a learner.
+/// Waits until the local store is fresh enough: for a linearizable read, until it has every write
+/// acknowledged before the call. During a migration, the source cluster also checks the caller's permission
+/// for `reads`. Fails for a linearizable read on a learner or without a quorum.
 async fn prepare_read(
     call: &Call,
     is_serializable: bool,
@@ -385,13 +384,13 @@ async fn prepare_read(
     }
 }
 
-/// Returns a transaction that needs the permission for `range` but does not read it, because permissions
-/// count for both branches.
+/// Wraps `range` in a transaction that checks its permission without reading it: the failure branch never
+/// runs, but permissions are checked for both branches.
 fn as_txn(range: &RangeRequest) -> TxnRequest {
     let request = Some(request_op::Request::RequestRange(range.clone()));
     TxnRequest { failure: vec![RequestOp { request }], ..TxnRequest::default() }
 }
 
 fn mismatch(what: &str, applied: &Applied) -> Error {
-    Error::Internal(format!("a {what} was answered with {applied:?}"))
+    Error::Internal(format!("unexpected result for a {what}: {applied:?}"))
 }

@@ -1,7 +1,7 @@
-//! Ends streams whose clients want a leader, after some time without one.
+//! Fails calls and streams that require a leader once the member has been without one for too long.
 //!
-//! A client asks for that with the metadata `hasleader: true`. Both a new call and an open stream wait
-//! as long as an election may take. So clients that reconnect while the leader changes notice nothing.
+//! A client requires a leader by sending the metadata `hasleader: true`. Both new calls and open streams wait
+//! for as long as an election may take, so clients that reconnect during a leader change notice nothing.
 //!
 //! Differs from etcd: etcd refuses a new call at once.
 //!
@@ -28,17 +28,15 @@ pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|it| it == "true")
 }
 
-/// Waits until there is a leader.
-///
-/// Errors: [`WireError::NoLeader`] if there was none for too long. A member that stops answers
-/// [`WireError::ServerStopped`] instead, because clients then go on at another one. Kubernetes lists all
-/// objects again after "no leader".
+/// Waits for a leader, and fails with [`WireError::NoLeader`] if there is none for too long. A stopping
+/// member returns [`WireError::ServerStopped`] instead, so that clients move to another member: after "no
+/// leader", Kubernetes relists all objects.
 pub(crate) async fn wait_for_leader(member: &MemberContext) -> Result<(), WireError> {
     let election = member.config.election_timeout;
     let until = member.leaderless.since() + NO_LEADER_MAX * election;
     let mut status = member.node.status();
     let has_leader = status.wait_for(|status| status.leader.is_some());
-    // A leader that stops hands over first, and knows no leader for a moment.
+    // Allow one election timeout: a stopping leader hands over first, and briefly knows no leader.
     let stopped = member.stopped().then(|()| sleep(election));
     tokio::select! {
         waited = timeout_at(until, has_leader) => match waited {
@@ -50,7 +48,7 @@ pub(crate) async fn wait_for_leader(member: &MemberContext) -> Result<(), WireEr
     }
 }
 
-/// Counts the election timeouts without a leader.
+/// Detects for one stream that the member has had no leader for several election timeouts in a row.
 pub(crate) struct LeaderCheck {
     member: Arc<MemberContext>,
     ticks: Interval,
@@ -58,7 +56,7 @@ pub(crate) struct LeaderCheck {
 }
 
 impl LeaderCheck {
-    /// Makes the check for a call. Returns `None` if the client does not want one.
+    /// Returns a check for `call`, or `None` if its client did not send `hasleader`.
     pub(crate) fn wanted(call: &Call) -> Option<LeaderCheck> {
         call.wants_leader.then(|| LeaderCheck {
             member: Arc::clone(&call.member),
@@ -79,13 +77,12 @@ impl LeaderCheck {
     }
 }
 
-/// The replies of a stream.
 pub(crate) type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// A future that resolves with the status of an early end.
+/// Resolves when a stream must be closed early, with the status for the client.
 pub(crate) type End = BoxFuture<'static, Status>;
 
-/// Returns `replies` until `check` fails, and then [`WireError::NoLeader`].
+/// Passes on `replies`, but fails with [`WireError::NoLeader`] once `check` finds the leader lost.
 pub(crate) fn guard<T: Send + 'static>(
     check: Option<LeaderCheck>,
     replies: Replies<T>,
@@ -94,7 +91,7 @@ pub(crate) fn guard<T: Send + 'static>(
     until(lost.map(FutureExt::boxed), replies)
 }
 
-/// Returns `replies` until one of `ends` resolves, and then its status.
+/// Passes on `replies` until one of `ends` resolves, and then fails with its status.
 pub(crate) fn until<T: 'static>(
     ends: impl IntoIterator<Item = End>,
     replies: Replies<T>,
@@ -106,9 +103,10 @@ pub(crate) fn until<T: 'static>(
     Box::pin(Until { ends: Some(ends), replies })
 }
 
-/// A stream with early ends. An end is polled only after it was woken.
+/// A stream that any of `ends` can close early. They are polled only when woken, so they cost little per
+/// item.
 struct Until<T> {
-    /// `None` after the end.
+    /// `None` once the stream has been closed.
     ends: Option<FuturesUnordered<End>>,
     replies: Replies<T>,
 }

@@ -23,19 +23,19 @@ use kvd_state::leases::TimeToLive;
 use kvd_telemetry::audit::Describe;
 use tonic::{Code, Status};
 
-use super::answers::long::Answer;
-use super::answers::reads;
 use super::call::{Call, Requests};
 use super::leader_check::{self, LeaderCheck, Replies};
+use super::responses::long::Payload;
+use super::responses::reads;
 use crate::error::{Error, Result};
 
-/// Answers LeaseGrant.
 pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
     let Call { member, caller, .. } = &call;
-    let limit = member.config.leases_per_user_max.zip(caller.as_ref());
-    let Some((most, caller)) = limit.filter(|_| member.auth.view().admin(caller.as_ref()).is_err())
-    else {
-        return propose_grant(call, request).await;
+    let (most, caller) = match (member.config.leases_per_user_max, caller) {
+        (Some(most), Some(caller)) if member.auth.view().admin(Some(caller)).is_err() => {
+            (most, caller)
+        }
+        _ => return propose_grant(call, request).await,
     };
     let Some(permit) = member.leases.permit(&caller.user, most) else {
         let text = format!(
@@ -45,20 +45,21 @@ pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<Leas
         return Err(Error::Peer(Box::new(passed_on(Code::ResourceExhausted, text))));
     };
     let member = Arc::clone(member);
-    // A task of its own, because the lease also counts if the client gives up.
-    let granting = tasks::spawn(async move {
-        let granted = propose_grant(call, request).await?;
-        member.leases.keep_permit(granted.id, permit);
-        Ok(granted)
-    });
-    granting.await.map_err(|error| Error::Internal(format!("a grant did not finish: {error}")))?
+    // Use a separate task, because the lease must count against the user's limit even if the client gives up.
+    tasks::spawn(async move {
+        let response = propose_grant(call, request).await?;
+        member.leases.keep_permit(response.id, permit);
+        Ok(response)
+    })
+    .await
+    .map_err(|error| Error::Internal(format!("granting the lease did not finish: {error}")))?
 }
 
 async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
     let client = call.client();
     let Call { member, caller, .. } = call;
     let chooses = request.id == 0;
-    // Raised here, as members may be started with different timeouts.
+    // Apply the minimum TTL before proposing, because it depends on timeouts that may differ between members.
     request.ttl = request.ttl.max(member.config.lease_ttl_min_seconds());
     loop {
         if chooses {
@@ -81,7 +82,6 @@ async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<Lea
     }
 }
 
-/// Answers LeaseRevoke.
 pub(crate) async fn revoke(call: Call, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
     let client = call.client().urgent();
     let Call { member, caller, .. } = call;
@@ -93,28 +93,27 @@ pub(crate) async fn revoke(call: Call, request: LeaseRevokeRequest) -> Result<Le
     }
 }
 
-/// Answers LeaseTimeToLive.
 pub(crate) async fn time_to_live(
     call: Call,
     request: LeaseTimeToLiveRequest,
-) -> Result<Answer<LeaseTimeToLiveResponse>> {
+) -> Result<Payload<LeaseTimeToLiveResponse>> {
     let Call { member, caller, .. } = &call;
     let LeaseTimeToLiveRequest { id, keys } = request;
     let (ttl, granted_ttl, keys) = match lease::time_to_live(member, id, keys).await? {
         TimeToLive::Known { ttl, granted_ttl, keys } => (ttl, granted_ttl, keys),
         TimeToLive::Unknown | TimeToLive::NotPrimary => (-1, 0, Vec::new()),
     };
-    // These are the leader's keys, which may be more than this member knows.
+    // Authorize the keys that the leader returned, which may include some that this member has not applied
+    // yet.
     member.authorize(|view| view.each_key(caller.as_ref(), Access::Read, &keys)).await?;
     let response = LeaseTimeToLiveResponse { header: header(member), id, ttl, granted_ttl, keys };
     reads::keep(&call, response)
 }
 
-/// Answers LeaseLeases.
 pub(crate) async fn leases(
     call: Call,
     _: LeaseLeasesRequest,
-) -> Result<Answer<LeaseLeasesResponse>> {
+) -> Result<Payload<LeaseLeasesResponse>> {
     let Call { member, caller, .. } = &call;
     let routed = match member.upstream.get() {
         Some(upstream) => upstream.leases().await?,
@@ -144,15 +143,14 @@ pub(crate) async fn leases(
     reads::keep(&call, response)
 }
 
-/// Answers LeaseKeepAlive.
 pub(crate) async fn keep_alive(
     call: Call,
     requests: Requests<LeaseKeepAliveRequest>,
 ) -> Result<Replies<LeaseKeepAliveResponse>> {
     let leader = LeaderCheck::wanted(&call);
     let stopping = Arc::clone(&call.member);
-    // The replies come as they are ready, because a lease that has run out is answered only when
-    // it is revoked. An error is the last item: the client opens another stream.
+    // Replies may be out of order, because the reply for an expired lease waits until the lease is revoked.
+    // An error closes the stream, and the client opens another.
     let replies = requests.map(move |request| {
         let mut call = call.clone();
         async move {
@@ -178,11 +176,11 @@ pub(crate) async fn keep_alive(
     Ok(leader_check::guard(leader, replies))
 }
 
-/// Renews one lease. The header is taken before: a client must not see a keep-alive succeed at a
-/// revision at which the lease was revoked already.
+/// Renews one lease. The header's revision is read first, so that a client never sees a keep-alive succeed at
+/// a revision at which the lease was already revoked.
 async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse> {
     let Call { member, caller, .. } = &call;
-    // A delay would cost the client its lease, so renewals are free.
+    // Renewals are not charged against rate limits, because a delay could cost the client its lease.
     member.rate_limiter.check_not_shut_out(|| call.sender())?;
     let header = header(member);
     member
@@ -204,5 +202,5 @@ fn header(member: &MemberContext) -> Option<ResponseHeader> {
 }
 
 fn mismatch(what: &str, applied: &Applied) -> Error {
-    Error::Internal(format!("a {what} was answered with {applied:?}"))
+    Error::Internal(format!("unexpected result for a {what}: {applied:?}"))
 }

@@ -22,7 +22,6 @@ use kvd_state::apply::{Applied, Reply};
 use super::call::Call;
 use crate::error::{Error, Result};
 
-/// Answers Alarm.
 pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResponse> {
     let client = call.client();
     let Call { member, caller, .. } = call;
@@ -40,23 +39,21 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
             ..AlarmResponse::default()
         });
     }
-    // As in etcd, listing alarms is replicated too, so the answer is linearizable.
+    // As in etcd, even listing alarms goes through the log, so the response is linearizable.
     let request = command::Request::Alarm(request.into());
     let Reply { revision, applied } = member.submit(client, caller, request, Ok(())).await?;
     match applied {
         Applied::Alarm(response) => {
             Ok(AlarmResponse { header: Some(member.header(revision)), ..response })
         }
-        other => Err(Error::Internal(format!("an alarm was answered with {other:?}"))),
+        other => Err(Error::Internal(format!("unexpected result for an alarm request: {other:?}"))),
     }
 }
 
-/// Answers Status.
 pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse> {
     status::status(&call.member)
 }
 
-/// Answers Hash.
 pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse> {
     let member = &call.member;
     let started = Instant::now();
@@ -66,7 +63,6 @@ pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse> {
     Ok(HashResponse { header: Some(member.header(member.store.current_revision())), hash })
 }
 
-/// Answers HashKV.
 pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> Result<HashKvResponse> {
     let member = &call.member;
     let started = Instant::now();
@@ -81,17 +77,17 @@ pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> Result<HashKv
     })
 }
 
-/// Answers MoveLeader.
 pub(crate) async fn move_leader(
     call: Call,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse> {
     hand_over(&call.member, MemberId(request.target_id)).await?;
-    // etcd answers without a header.
+    // etcd's response has no header either.
     Ok(MoveLeaderResponse::default())
 }
 
-/// Hands leadership to the member `target`.
+/// Transfers leadership to the voter `target`. Fails if this member does not lead, or `target` does not take
+/// over.
 pub(crate) async fn hand_over(member: &MemberContext, target: MemberId) -> Result<()> {
     let status = member.status();
     if !member.raft.is_leader() {
@@ -114,7 +110,6 @@ pub(crate) async fn hand_over(member: &MemberContext, target: MemberId) -> Resul
     }
 }
 
-/// Answers Defragment.
 pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<DefragmentResponse> {
     defragment_store(&call.member).await?;
     Ok(DefragmentResponse::default())
@@ -123,33 +118,36 @@ pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<Defra
 /// Returns the unused space of the store to the file system. After a success, no later snapshot of this
 /// member contains compacted data.
 ///
-/// Errors: those of the store, and of [`pending_compaction::finish`]. In the latter case all other unused
-/// space has been returned.
+/// Fails on a store error, or if a reader blocks the last compaction ([`pending_compaction::finish`]). In the
+/// latter case, all other unused space has still been freed.
 pub(crate) async fn defragment_store(member: &MemberContext) -> Result<()> {
     pending_compaction::catch_up(member).await;
-    let loans = member.budget.loans.clone();
+    let reclaimer = member.budget.reclaimer.clone();
     let metrics = &member.metrics;
     let inflight = metrics.defrag_inflight.clone();
     let times = metrics.backend_defrag.clone();
-    let turns = &member.requests.defragmentations;
-    let turn = turns.take(ClientId::default(), 1, 1).await;
+    let semaphore = &member.requests.defragmentations;
+    let permit = semaphore.acquire(ClientId::default(), 1, 1).await;
     let copying = member.space.copying(member.store.size().min(kvd_mvcc::SEGMENT_BYTES_MAX));
-    // All of this runs in the closure, because it must go on if the caller gives up.
+    // Everything runs inside the closure, because it must continue if the caller gives up.
     off_thread(&member.store, move |store| {
-        let _until_done = (copying, turn);
+        let _until_done = (copying, permit);
         tracing::info!("starting defragment");
         let started = Instant::now();
         inflight.inc();
-        let compaction = pending_compaction::finish(store, &loans);
-        let done = store.defragment();
+        let compaction = pending_compaction::finish(store, &reclaimer);
+        let result = store.defragment();
         inflight.dec();
         let took = started.elapsed();
         times.observe(took.as_secs_f64());
-        match done.map_err(Error::from).and_then(|done| compaction.map(|()| done)) {
-            Ok(done) => {
-                let before = done.before;
-                let after = done.after;
-                tracing::info!(before, after, ?took, "finished defragment");
+        match result.map_err(Error::from).and_then(|sizes| compaction.map(|()| sizes)) {
+            Ok(sizes) => {
+                tracing::info!(
+                    before = sizes.before,
+                    after = sizes.after,
+                    ?took,
+                    "finished defragment"
+                );
                 Ok(())
             }
             Err(error) => {

@@ -1,7 +1,6 @@
-//! The gRPC services: one function for each RPC. It gets an admitted [`Call`](call::Call) and the message,
-//! checks, acts, waits and answers.
+//! The gRPC services, with one function per RPC. Each receives an admitted [`Call`](call::Call) and the
+//! request, and returns the response. `serve/rpcs.rs` maps the RPCs to these functions.
 
-pub(crate) mod answers;
 pub(crate) mod auth;
 pub(crate) mod call;
 pub(crate) mod cluster;
@@ -18,6 +17,7 @@ pub(crate) mod quota;
 mod range_stream;
 pub(crate) mod rate_limit;
 pub(crate) mod relay;
+pub(crate) mod responses;
 pub(crate) mod snapshot;
 mod validate;
 pub(crate) mod watch;

@@ -1,4 +1,4 @@
-//! kvd's own service: reports for operators, and the take-over. A report is the body of an HTTP page.
+//! kvd's own Operations service: reports for operators, backups, upgrades and the cutover of a migration.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use kvd_api::pb::kvdpb::{
     CheckFollowRequest, CheckFollowResponse, Report, ReportRequest, TakeOverRequest,
     TakeOverResponse, UpgradeStatus, ViewRequest,
 };
-use kvd_member::admission::budget::Use;
+use kvd_member::admission::budget::Purpose;
 use kvd_member::cluster::protocol;
 use kvd_member::replica::off_thread::transcode;
 use kvd_telemetry::busiest::Busiest;
@@ -16,26 +16,26 @@ use kvd_telemetry::busiest::Load;
 use kvd_viewer::Viewer;
 use serde_json::{Value, json};
 
-use super::answers::long::Answer;
 use super::call::Call;
+use super::responses::long::Payload;
 use crate::error::Result;
 
-/// Memory that View needs per byte of its input, because each byte can be a node of the decoded tree.
+/// Memory that the View RPC reserves per input byte, because each byte can become a node of the decoded tree.
 const VIEW_MEMORY_FACTOR: u64 = 128;
 
-/// Answers Times with a line for each revision whose time is known: the revision, and the seconds since 1970.
+/// Lists each revision whose time is known, as a line with the revision and its Unix time in seconds.
 pub(crate) async fn times(call: Call, _: ReportRequest) -> Result<Report> {
     let times = call.member.store.revision_times().into_iter();
     let lines = times.map(|(revision, seconds)| format!("{revision} {seconds}\n"));
     Ok(Report { text: lines.collect() })
 }
 
-/// Answers Busiest.
 pub(crate) async fn busiest(call: Call, _: ReportRequest) -> Result<Report> {
     Ok(busiest_names(&call.member.busiest))
 }
 
-/// Reports the busiest names. Prefixes may be any bytes, so they are Base64 as in the JSON gateway.
+/// Reports the busiest prefixes, users and addresses. Prefixes are Base64, because they may contain any
+/// bytes.
 pub(crate) fn busiest_names(busiest: &Busiest) -> Report {
     let busiest = busiest.report();
     report(&json!({
@@ -46,13 +46,11 @@ pub(crate) fn busiest_names(busiest: &Busiest) -> Report {
     }))
 }
 
-/// Answers Metrics.
 pub(crate) async fn metrics(call: Call, _: ReportRequest) -> Result<Report> {
     let text = call.member.metrics_text();
     Ok(Report { text })
 }
 
-/// Answers Conditions.
 pub(crate) async fn conditions(call: Call, _: ReportRequest) -> Result<Report> {
     let conditions = call.member.conditions();
     let conditions: Vec<Value> =
@@ -60,40 +58,33 @@ pub(crate) async fn conditions(call: Call, _: ReportRequest) -> Result<Report> {
     Ok(report(&json!({ "conditions": conditions })))
 }
 
-/// Answers Backup.
 pub(crate) async fn backup(call: Call, _: ReportRequest) -> Result<Report> {
     Ok(report(&call.features.backup.report().await?))
 }
 
-/// Answers BackupNow.
 pub(crate) async fn backup_now(call: Call, request: ReportRequest) -> Result<Report> {
     call.features.backup.upload_now().await?;
     backup(call, request).await
 }
 
-/// Answers VerifyBackup.
 pub(crate) async fn verify_backup(call: Call, request: ReportRequest) -> Result<Report> {
     call.features.backup.verify_now().await?;
     backup(call, request).await
 }
 
-/// Answers Upgrade.
 pub(crate) async fn upgrade(call: Call, _: ReportRequest) -> Result<UpgradeStatus> {
     protocol::upgrade_status(&call.member).await
 }
 
-/// Answers FinalizeUpgrade.
 pub(crate) async fn finalize_upgrade(call: Call, request: ReportRequest) -> Result<UpgradeStatus> {
     protocol::finalize(&call.member).await?;
     upgrade(call, request).await
 }
 
-/// Answers Follow.
 pub(crate) async fn follow(call: Call, _: ReportRequest) -> Result<Report> {
     Ok(report(&json!(kvd_migration::status(&call.features.migration).await?)))
 }
 
-/// Answers CheckFollow.
 pub(crate) async fn check_follow(
     call: Call,
     request: CheckFollowRequest,
@@ -102,37 +93,35 @@ pub(crate) async fn check_follow(
     Ok(CheckFollowResponse { conditions })
 }
 
-/// Answers TakeOver with the last revision of the old cluster.
+/// Performs the cutover, and returns the last revision of the source cluster.
 pub(crate) async fn take_over(call: Call, request: TakeOverRequest) -> Result<TakeOverResponse> {
     let revision = kvd_migration::take_over(Arc::clone(&call.features.migration), request).await?;
     Ok(TakeOverResponse { revision })
 }
 
-/// Answers GiveBack.
 pub(crate) async fn give_back(call: Call, _: ReportRequest) -> Result<Report> {
     kvd_migration::give_back(&call.features.migration).await?;
     Ok(report(&json!({})))
 }
 
-/// Answers FinishFollow.
 pub(crate) async fn finish_follow(call: Call, _: ReportRequest) -> Result<Report> {
     kvd_migration::finish(&call.features.migration).await?;
     Ok(report(&json!({})))
 }
 
-/// Answers View.
-pub(crate) async fn view(call: Call, request: ViewRequest) -> Result<Answer<Report>> {
+/// Renders a stored Kubernetes object as YAML. The report's `object` is null if the value is not one.
+pub(crate) async fn view(call: Call, request: ViewRequest) -> Result<Payload<Report>> {
     let client = call.client();
     let bytes = request.value.len() as u64;
     let budget = &call.member.budget;
-    let share = budget.share(client, Use::Decoded, bytes * VIEW_MEMORY_FACTOR).await?;
+    let reservation = budget.reserve(client, Purpose::Decoded, bytes * VIEW_MEMORY_FACTOR).await?;
     transcode(client, bytes, move || {
         let viewer =
             Viewer { salt: request.salt, shows_secrets: request.show_secrets, ..Viewer::default() };
         let object = viewer.view(&request.value).map(
             |view| json!({ "yaml": view.yaml, "title": view.title, "is_secret": view.is_secret }),
         );
-        Ok(Answer::Whole(report(&json!({ "object": object })), Some(share)))
+        Ok(Payload::Whole(report(&json!({ "object": object })), Some(reservation)))
     })
     .await
 }

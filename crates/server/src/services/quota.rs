@@ -11,12 +11,11 @@ use kvd_state::config::AutoCompaction;
 use super::call::Call;
 use crate::error::{Error, Result};
 
-/// The default limit of history, as a multiple of the limit of bytes.
+/// A quota's default history limit, as a multiple of its byte limit.
 const HISTORY_FACTOR: u64 = 4;
-/// The smallest default limit of history, in bytes.
+/// Lower bound of the default history limit, in bytes.
 const HISTORY_BYTES_MIN: u64 = 1_000_000;
 
-/// Answers SetQuota.
 pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
     let Call { member, caller, .. } = call;
     let prefix = quota.prefix.clone();
@@ -44,20 +43,22 @@ pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
     })
 }
 
-/// Warns if a full history may stay full. Compaction by revision does not advance while writes are refused.
+/// Returns a warning if a full history quota might never clear, or an empty string. Compaction by revision
+/// count does not advance while writes are refused.
 fn warning(quota: &Quota, compaction: &AutoCompaction) -> &'static str {
     let limits_history = quota.history_bytes.is_some() && !quota.warn_only;
     if !limits_history || matches!(compaction, AutoCompaction::Periodic(_)) {
         return "";
     }
-    "a full history refuses puts until a compaction, and this member does not compact by time: start all \
-     members with --auto-compaction-mode=periodic --auto-compaction-retention=5m, unless a client compacts"
+    "once the history limit is reached, puts are refused until a compaction, and this member does not \
+     compact by time: unless a client compacts, start all members with --auto-compaction-mode=periodic \
+     --auto-compaction-retention=5m"
 }
 
-/// Answers DeleteQuota.
 pub(crate) async fn delete(call: Call, prefix: Prefix) -> Result<Deletion> {
     check_prefix(&prefix.prefix)?;
-    // A proposal would raise the protocol level for nothing.
+    // Check first, because proposing the deletion of a missing quota would needlessly raise the protocol
+    // level.
     call.member.read_barrier().await?;
     if call.member.store.usage(&prefix.prefix).is_none() {
         return Ok(Deletion { existed: false });
@@ -70,7 +71,6 @@ pub(crate) async fn delete(call: Call, prefix: Prefix) -> Result<Deletion> {
     Ok(Deletion { existed })
 }
 
-/// Answers ListQuotas.
 pub(crate) async fn list(call: Call, request: ListLimitsRequest) -> Result<Quotas> {
     if !request.serializable {
         call.member.read_barrier().await?;
@@ -88,7 +88,7 @@ fn check_prefix(prefix: &[u8]) -> Result<()> {
     let fault = if prefix.is_empty() {
         "a quota needs a prefix; --quota-backend-bytes limits the whole store".to_owned()
     } else if prefix.len() > LIMIT_NAME_BYTES_MAX {
-        format!("the prefix of a quota may have {LIMIT_NAME_BYTES_MAX} bytes at most")
+        format!("the prefix of a quota may be at most {LIMIT_NAME_BYTES_MAX} bytes long")
     } else if v2::PREFIX.starts_with(prefix) || v2::is_reserved(prefix) {
         "the prefix covers the keys of the v2 API, which cannot have a quota".to_owned()
     } else {

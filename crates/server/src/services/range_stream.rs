@@ -1,14 +1,15 @@
 //! RangeStream: returns a range in chunks, each about as large as the largest request.
 //!
-//! The first chunk has 10 keys. After a chunk below half of `--max-request-bytes` the number
-//! doubles, and after one above twice of that it halves. So small pairs soon come by the thousand,
-//! and pairs of a megabyte one or two at a time. Large pairs after many small ones would make a chunk
-//! that is far too long; the index knows their lengths, so fewer of them are read.
+//! The first chunk has 10 keys. The number doubles after a chunk smaller than half of `--max-request-bytes`,
+//! and halves after one larger than twice that. Small pairs therefore soon come by the thousand, and 1 MB
+//! pairs one or two at a time. If large pairs follow many small ones, the index reveals their lengths before
+//! they are read, and the chunk is shortened.
 //!
-//! All chunks show the store at one revision. The last chunk has the header, the count and `more`. The next
-//! chunk is read while the connection sends one, and none after it.
+//! All chunks show the store at one revision. The last chunk has the header, the count and `more`. While the
+//! connection sends one chunk, only the next is read ahead.
 //!
-//! That revision is a [loan](kvd_member::admission::loans), so a compaction does not end the stream.
+//! The stream pins that revision, so a compaction waits for it unless the pin is
+//! [reclaimed](kvd_member::admission::reclaim).
 //!
 //! Source: etcd `server/etcdserver/v3_server.go`, `rangeStream`.
 
@@ -19,8 +20,8 @@ use kvd_api::pb::etcdserverpb::{RangeRequest, RangeStreamResponse, ResponseHeade
 use kvd_api::wire::RangeResponse;
 use kvd_base::tasks;
 use kvd_member::admission::ClientId;
-use kvd_member::admission::budget::{Share, Use};
-use kvd_member::admission::loans::{Lender, Loan, Resource};
+use kvd_member::admission::budget::{Purpose, Reservation};
+use kvd_member::admission::reclaim::{ClientResources, Reclaimable, Resource};
 use kvd_member::limits;
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::off_thread::read_off_thread;
@@ -34,46 +35,43 @@ use super::call::Call;
 use super::leader_check::Replies;
 use crate::error::{Error, Result};
 
-/// Keys in the first chunk.
 const FIRST_CHUNK_KEYS: i64 = 10;
 
-/// Size of a chunk above which fewer pairs are read, relative to the wanted size.
+/// A chunk that would exceed this multiple of the target size is read again with fewer pairs.
 const TOO_LONG: usize = 16;
 
-/// Streams the answer to a checked `request`. Ends if the caller loses the permission to read the
-/// range.
-///
-/// Errors: the revision is compacted, or in the future.
+/// Streams the response to a validated `request`. Fails if its revision is compacted or in the future. The
+/// stream fails if the caller loses permission to read the range.
 pub(crate) fn stream(
     call: &Call,
     held: Held,
-    share: Share,
+    reservation: Reservation,
     request: RangeRequest,
 ) -> Result<Replies<RangeStreamResponse>> {
     let member = Arc::clone(&call.member);
     let client = call.client();
     let cursor =
-        Cursor::new(&member.store, &call.lender(), request, member.config.request_bytes_max)?;
+        Cursor::new(&member.store, &call.resources(), request, member.config.request_bytes_max)?;
     let read =
         move |cursor| tasks::spawn(read_chunk(Arc::clone(&member), held.clone(), client, cursor));
     let first = read(cursor);
     Ok(Box::pin(stream::try_unfold(Some(first), move |reading| {
-        let _until_sent = &share;
+        let _until_sent = &reservation;
         let read = read.clone();
         async move {
             let Some(reading) = reading else {
                 return Ok::<_, Status>(None);
             };
-            let read_to_end = reading.await.map_err(|error| Error::Internal(error.to_string()))?;
-            let (chunk, cursor) = read_to_end?;
+            let (chunk, cursor) =
+                reading.await.map_err(|error| Error::Internal(error.to_string()))??;
             let response = RangeStreamResponse { range_response: Some(chunk) };
             Ok(Some((response, cursor.map(read))))
         }
     })))
 }
 
-/// Does the same for the gateway, whose clients may be many browsers on slow links. The chunks are small, and
-/// each one is read only when the previous one has been sent, so a stream holds little memory.
+/// Like [`stream()`], for the gateway, whose clients may be many browsers on slow links. Chunks are small,
+/// and each is read only after the previous one has been sent, so a stream holds little memory.
 pub(crate) fn stream_on_demand(
     call: &Call,
     held: Held,
@@ -81,10 +79,10 @@ pub(crate) fn stream_on_demand(
 ) -> Result<Replies<RangeStreamResponse>> {
     let member = Arc::clone(&call.member);
     let client = call.client();
-    let chunk_bytes = limits::SHORT_ANSWER_BYTES.min(member.config.request_bytes_max);
-    let cursor = Cursor::new(&member.store, &call.lender(), request, chunk_bytes)?;
-    let next = move |(cursor, previous_share): (Option<Cursor>, Option<Share>)| {
-        drop(previous_share);
+    let chunk_bytes = limits::SHORT_RESPONSE_BYTES.min(member.config.request_bytes_max);
+    let cursor = Cursor::new(&member.store, &call.resources(), request, chunk_bytes)?;
+    let next = move |(cursor, previous_reservation): (Option<Cursor>, Option<Reservation>)| {
+        drop(previous_reservation);
         let member = Arc::clone(&member);
         let held = held.clone();
         async move {
@@ -92,20 +90,23 @@ pub(crate) fn stream_on_demand(
                 return Ok::<_, Status>(None);
             };
             let (bytes, cursor) = read_off_thread(&member.store, client, |_| cursor.fit()).await?;
-            let mut share = None;
-            if bytes > limits::SHORT_ANSWER_BYTES as u64 {
-                let memory = bytes * limits::JSON_ANSWER_FACTOR;
-                share = Some(member.budget.share(client, Use::of_answer(memory), memory).await?);
+            let mut reservation = None;
+            if bytes > limits::SHORT_RESPONSE_BYTES as u64 {
+                let memory = bytes * limits::JSON_RESPONSE_FACTOR;
+                reservation = Some(
+                    member.budget.reserve(client, Purpose::of_response(memory), memory).await?,
+                );
             }
             let (chunk, cursor) = read_chunk(member, held, client, cursor).await?;
             let response = RangeStreamResponse { range_response: Some(chunk) };
-            Ok(Some((response, (cursor, share))))
+            Ok(Some((response, (cursor, reservation))))
         }
     };
     Ok(Box::pin(stream::try_unfold((Some(cursor), None), next)))
 }
 
-/// Reads the next chunk. Returns no cursor with the last one.
+/// Checks the caller's permission and reads the next chunk. The returned cursor is `None` after the last
+/// chunk.
 async fn read_chunk(
     member: Arc<MemberContext>,
     held: Held,
@@ -121,25 +122,25 @@ async fn read_chunk(
     Ok((chunk, cursor))
 }
 
-/// The state of a streamed range.
+/// Tracks the progress of a RangeStream through its range.
 struct Cursor {
-    /// The rest of the range. Its limit is that of the next chunk.
+    /// The unread part of the range. Its `limit` is the number of keys in the next chunk.
     request: RangeRequest,
-    /// Limit of the whole range.
+    /// The client's limit on the total number of keys.
     limit: i64,
-    /// Number of sent keys.
+    /// Keys returned so far.
     sent: i64,
-    /// The store's revision at the start.
+    /// The store's revision when the stream began, for the response header.
     revision: i64,
-    pin: Loan<Pin>,
-    /// Wanted size of a chunk in bytes.
+    pin: Reclaimable<Pin>,
+    /// Target size of a chunk, in bytes.
     chunk_bytes: usize,
 }
 
 impl Cursor {
     fn new(
         store: &Store,
-        lender: &Lender,
+        resources: &ClientResources,
         mut request: RangeRequest,
         chunk_bytes: usize,
     ) -> Result<Cursor> {
@@ -152,12 +153,13 @@ impl Cursor {
             limit,
             sent: 0,
             revision,
-            pin: lender.lend(Resource::History(pin.revision()), pin),
+            pin: resources.register(Resource::History(pin.revision()), pin),
             chunk_bytes,
         })
     }
 
-    /// Lowers the limit until the next chunk is near the wanted size or has one pair. Returns its size.
+    /// Halves the key limit until the next chunk is near the target size or has one pair. Returns its size in
+    /// bytes.
     fn fit(mut self) -> Result<(u64, Cursor)> {
         if self.request.count_only {
             return Ok((0, self));
@@ -178,7 +180,7 @@ impl Cursor {
         }
     }
 
-    /// Reads the next pairs. Lowers the limit if they are much larger than those before.
+    /// Reads the next chunk's pairs, halving their number as long as the chunk would be far too large.
     fn read(&mut self, pin: &Pin) -> Result<RangeResponse> {
         loop {
             let is_one = self.request.limit <= 1;
@@ -195,7 +197,7 @@ impl Cursor {
         }
     }
 
-    /// Reads the next chunk. Returns no cursor with the last one.
+    /// Reads the next chunk. The returned cursor is `None` after the last chunk.
     fn chunk(mut self) -> Result<(RangeResponse, Option<Cursor>)> {
         let pin = self.pin.get()?;
         let header = Some(ResponseHeader { revision: self.revision, ..ResponseHeader::default() });

@@ -1,4 +1,4 @@
-//! Sets, deletes and lists rate limits, and throttles long answers and the creation of watchers.
+//! Sets, deletes and lists rate limits, and throttles large responses and the creation of watchers.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdpb::{Deletion, ListLimitsRequest, RateLimit, RateLimits};
 use kvd_member::admission::ClientId;
-use kvd_member::admission::rate_limiter::Bill;
+use kvd_member::admission::rate_limiter::RateMeter;
 use kvd_member::limits::LIMIT_NAME_BYTES_MAX;
 use kvd_mvcc::Table;
 use kvd_state::apply::Applied;
@@ -21,7 +21,7 @@ use super::call::{Call, Requests};
 use super::leader_check::Replies;
 use crate::error::{Error, Result};
 
-/// Answers SetRateLimit with the limit as it is stored.
+/// Stores a rate limit, and returns it with its address in canonical form.
 pub(crate) async fn set(call: Call, limit: RateLimit) -> Result<RateLimit> {
     let limit = canonical(limit)?;
     if limit.requests.is_none() && limit.bytes.is_none() {
@@ -32,10 +32,10 @@ pub(crate) async fn set(call: Call, limit: RateLimit) -> Result<RateLimit> {
     Ok(limit)
 }
 
-/// Answers DeleteRateLimit.
 pub(crate) async fn delete(call: Call, limit: RateLimit) -> Result<Deletion> {
     let limit = RateLimit { requests: None, bytes: None, ..canonical(limit)? };
-    // A proposal would raise the protocol level for nothing.
+    // Check first, because proposing the deletion of a missing limit would needlessly raise the protocol
+    // level.
     call.member.read_barrier().await?;
     if call.member.store.table_get(Table::RateLimits, &rate_limits::key(&limit)).is_none() {
         return Ok(Deletion { existed: false });
@@ -48,7 +48,6 @@ pub(crate) async fn delete(call: Call, limit: RateLimit) -> Result<Deletion> {
     Ok(Deletion { existed })
 }
 
-/// Answers ListRateLimits.
 pub(crate) async fn list(call: Call, request: ListLimitsRequest) -> Result<RateLimits> {
     if !request.serializable {
         call.member.read_barrier().await?;
@@ -57,14 +56,14 @@ pub(crate) async fn list(call: Call, request: ListLimitsRequest) -> Result<RateL
     Ok(RateLimits { limits })
 }
 
-/// Checks the name of a limit, and writes an address in its one form.
+/// Checks that a limit specifies exactly one user or IP address, and converts the address to canonical form.
 fn canonical(mut limit: RateLimit) -> Result<RateLimit> {
     if limit.user.is_empty() == limit.address.is_empty() {
         return Err(Error::Invalid("a rate limit needs either a user or an address".into()));
     }
     if limit.user.len().max(limit.address.len()) > LIMIT_NAME_BYTES_MAX {
         return Err(Error::Invalid(format!(
-            "the name of a rate limit may have {LIMIT_NAME_BYTES_MAX} bytes at most"
+            "the name of a rate limit may be at most {LIMIT_NAME_BYTES_MAX} bytes long"
         )));
     }
     if limit.user.is_empty() {
@@ -79,26 +78,27 @@ fn canonical(mut limit: RateLimit) -> Result<RateLimit> {
     Ok(limit)
 }
 
-/// Holds back each message of a long answer until the earlier ones fit into the client's rate of bytes.
+/// Delays each message of a streamed response until the client's byte rate covers the earlier ones.
 pub(crate) fn throttle_replies<M: Send + 'static>(
-    bill: Option<Arc<Bill>>,
+    meter: Option<Arc<RateMeter>>,
     replies: Replies<M>,
 ) -> Replies<M> {
-    let Some(bill) = bill else {
+    let Some(meter) = meter else {
         return replies;
     };
-    let throttled = replies.and_then(move |reply| {
-        let bill = Arc::clone(&bill);
-        async move {
-            bill.wait_until_paid().await?;
-            Ok(reply)
-        }
-    });
-    throttled.boxed()
+    replies
+        .and_then(move |reply| {
+            let meter = Arc::clone(&meter);
+            async move {
+                meter.wait_until_paid().await?;
+                Ok(reply)
+            }
+        })
+        .boxed()
 }
 
-/// Holds back each request for a new watcher until it fits into the client's rates. A refusal would make the
-/// client list again. Existing watchers get their events during the wait.
+/// Delays each request for a new watcher until the client's rate limits allow it. It never refuses one,
+/// because that would make the client relist. Existing watchers keep receiving events meanwhile.
 pub(crate) fn throttle_watchers(
     call: &Call,
     requests: Requests<WatchRequest>,
@@ -111,10 +111,10 @@ pub(crate) fn throttle_watchers(
         }
         let mut call = call.clone();
         let waiting = async move {
-            // The session refuses a watcher with wrong credentials. Only its address has a limit here.
+            // Ignore invalid credentials, which the session rejects later. The address's limit still applies.
             drop(call.identify().await);
             let cost = Cost::Request(request.encoded_len() as u64);
-            call.member.rate_limiter.throttle_patiently(&call.sender(), cost).await;
+            call.member.rate_limiter.throttle_without_deadline(&call.sender(), cost).await;
             Ok(request)
         };
         Either::Right(waiting.boxed())

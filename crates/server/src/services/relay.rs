@@ -1,11 +1,12 @@
-//! Reaches any member for a client that reaches only this one, as through a forwarded port.
+//! Relays requests to other members, for a client that can reach only this one, such as through a port
+//! forward.
 //!
 //! ```text
 //! client ── Operations.Inspect ─► this member ── Standing.Tell ─► peer port of the named member
 //! client ── Operations.Relay ───► this member ── Tasks.Run ─────► the same
 //! ```
 //!
-//! This member checks the caller. The named member trusts it, as with every call on the peer port.
+//! This member authorizes the caller. The target member trusts it, as with every call on the peer port.
 
 use kvd_api::error::{WireError, passed_on};
 use kvd_api::pb::kvdpb::relay_request::Task;
@@ -20,17 +21,15 @@ use super::call::Call;
 use super::{maintenance, operations};
 use crate::error::{Error, Result};
 
-/// Answers Inspect.
 pub(crate) async fn inspect(call: Call, request: InspectRequest) -> Result<Inspection> {
     Ok(members::inspect(&call.member, MemberId(request.member_id)).await)
 }
 
-/// Answers Relay.
 pub(crate) async fn relay(call: Call, request: RelayRequest) -> Result<Report> {
     let member = &call.member;
     let id = MemberId(request.member_id);
     let Some(task) = request.task else {
-        return Err(Error::Refused("kvd: the request names no task".to_owned()));
+        return Err(Error::Refused("kvd: the request contains no task".to_owned()));
     };
     if id == member.member_id {
         return run(member, task).await;

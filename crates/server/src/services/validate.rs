@@ -1,11 +1,10 @@
-//! Checks the form of KV requests before they are proposed or read.
+//! Validates KV requests before they are proposed or read.
 //!
 //! The rules, their order and the errors are etcd's. Clients recognise errors by their text, and
 //! scripts rely on the order if a request has two mistakes.
 //!
-//! A transaction is checked in two passes. The first checks keys, options and size. The second
-//! looks for keys that one run would write twice. It is expensive, and the first pass limits its
-//! work.
+//! A transaction is checked in two passes. The first checks keys, options and size. The second finds keys
+//! that one execution would write twice; it is expensive, but the first pass bounds its work.
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/key.go`.
 
@@ -20,17 +19,15 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_state::apply::{has_revision_filters, is_default_order, v2};
 
-/// Most levels of transactions in transactions, the outermost included.
+/// Maximum nesting depth of transactions, including the outermost.
 ///
-/// Every member decodes a log entry, and the decoder refuses messages with more than 100 levels. A
-/// level of transactions takes two of them, so every accepted transaction can be applied.
+/// Every member must decode the log entry, and the decoder rejects messages nested more than 100 deep. Each
+/// transaction level uses two of those, so this limit ensures that every accepted transaction can be applied.
 ///
 /// Differs from etcd, where only `max-txn-ops` limits the nesting.
 pub const TXN_DEPTH_MAX: usize = 32;
 
-/// Checks a range request.
-///
-/// Errors: [`WireError::EmptyKey`]; [`WireError::InvalidSortOption`] for unknown enum numbers.
+/// Rejects an empty key, and unknown values for the sort order or target.
 pub fn range(request: &RangeRequest) -> Result<(), WireError> {
     if request.key.is_empty() {
         return Err(WireError::EmptyKey);
@@ -43,9 +40,7 @@ pub fn range(request: &RangeRequest) -> Result<(), WireError> {
     Ok(())
 }
 
-/// Checks a streamed range request. Only results in order of keys can be streamed.
-///
-/// Errors: those of [`range`]; [`WireError::RangeStreamSort`], [`WireError::RangeStreamFilter`].
+/// Like [`range`], but also rejects sorting and revision filters, because results are streamed in key order.
 pub fn range_stream(request: &RangeRequest) -> Result<(), WireError> {
     range(request)?;
     if !is_default_order(request) {
@@ -57,11 +52,8 @@ pub fn range_stream(request: &RangeRequest) -> Result<(), WireError> {
     Ok(())
 }
 
-/// Checks a put request.
-///
-/// Errors: [`WireError::EmptyKey`]; [`WireError::ValueIsProvided`] and
-/// [`WireError::LeaseIsProvided`] if the request has a value or lease and also asks to keep the old
-/// one; [`WireError::ReservedKey`] for a key of the v2 tree.
+/// Rejects an empty key, a key reserved for the v2 API, and a value or lease that the request also asks to
+/// ignore.
 pub fn put(request: &PutRequest) -> Result<(), WireError> {
     if request.key.is_empty() {
         return Err(WireError::EmptyKey);
@@ -78,9 +70,6 @@ pub fn put(request: &PutRequest) -> Result<(), WireError> {
     Ok(())
 }
 
-/// Checks a delete request.
-///
-/// Errors: [`WireError::EmptyKey`].
 pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), WireError> {
     if request.key.is_empty() {
         return Err(WireError::EmptyKey);
@@ -93,9 +82,8 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), WireError> {
 /// `ops_max` limits the compares and the operations of each branch. For a nested transaction it is
 /// reduced by the length of its parent's longest list.
 ///
-/// Errors: [`WireError::TooManyOps`]; [`WireError::TxnTooDeep`] above [`TXN_DEPTH_MAX`];
-/// [`WireError::KeyNotFound`] for an operation without content; [`WireError::DuplicateKey`] if one
-/// run would write a key twice; those of the operations.
+/// Fails if there are too many operations, the nesting exceeds [`TXN_DEPTH_MAX`], an operation is empty or
+/// invalid, or one execution would write a key twice.
 pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), WireError> {
     txn_ops(request, ops_max, TXN_DEPTH_MAX)?;
     writes(&request.success)?;
@@ -120,7 +108,7 @@ fn txn_ops(request: &TxnRequest, ops_max: usize, depth_left: usize) -> Result<()
             Some(Request::RequestPut(inner)) => put(inner)?,
             Some(Request::RequestDeleteRange(inner)) => delete_range(inner)?,
             Some(Request::RequestTxn(inner)) => txn_ops(inner, ops_left, depth_left)?,
-            // The text does not fit an empty operation, but etcd answers it.
+            // This error is misleading for an empty operation, but it is what etcd returns.
             None => return Err(WireError::KeyNotFound),
         }
     }
@@ -135,10 +123,8 @@ struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    /// Adds a put of this level or of a nested branch.
-    ///
-    /// Keys in `excused` are no duplicates, because they come from the other branch of the same
-    /// nested transaction.
+    /// Records a put, and fails if its key is already put or deleted. Keys in `excused` may repeat, because
+    /// they come from the other branch of the same nested transaction.
     fn add_put(&mut self, key: &'a [u8], excused: &BTreeSet<&[u8]>) -> Result<(), WireError> {
         let is_duplicate = !self.puts.insert(key) && !excused.contains(key);
         if is_duplicate || self.deletes.contains(key) {
@@ -148,8 +134,7 @@ impl<'a> Writes<'a> {
     }
 }
 
-/// Collects the writes of `ops`. Refuses a key that the same run would put twice, or put and
-/// delete.
+/// Collects the writes of `ops`. Fails if one execution would put a key twice, or both put and delete it.
 ///
 /// Deletes of this level conflict with all nested puts. As in etcd, the order of nested
 /// transactions matters: a put after the delete of an earlier sibling is refused, and a put before
@@ -184,11 +169,10 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, WireError> {
     Ok(writes)
 }
 
-/// Disjoint half-open ranges of keys, with their first key as index.
+/// A set of disjoint half-open key ranges, indexed by their first key.
 #[derive(Default)]
 struct RangeSet<'a>(BTreeMap<&'a [u8], End<'a>>);
 
-/// The end of a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End<'a> {
     /// The range holds only its first key.
@@ -200,9 +184,8 @@ enum End<'a> {
 impl<'a> RangeSet<'a> {
     /// Adds `[key, range_end)`. An empty `range_end` means `key` alone.
     ///
-    /// A range that ends before it starts is empty. Elsewhere the end `\0` means all keys from
-    /// `key` on. But in this check etcd takes it for an ordinary end, so such a delete never
-    /// conflicts with a put.
+    /// A range that ends before it starts is empty. Elsewhere, the end `\0` means all keys from `key` on, but
+    /// etcd's check treats it as an ordinary end, so such a delete never conflicts with a put.
     fn insert(&mut self, key: &'a [u8], range_end: &'a [u8]) {
         if range_end.is_empty() {
             if !self.contains(key) {

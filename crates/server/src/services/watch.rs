@@ -6,12 +6,12 @@
 //!  timers ─► progress, lost leader ──────┘
 //! ```
 //!
-//! Everything of a stream happens when the connection asks for its next response, so that a client
-//! that does not read holds up nobody: its deliveries wait in the store's bounded outbox. A created
-//! response is ready before any event of its watcher is taken from there.
+//! A stream does all its work when the connection polls it for the next response. A client that does not read
+//! therefore delays nobody else: its deliveries wait in the store's bounded outbox. A watcher's `created`
+//! response is always queued before any of its events.
 //!
-//! The member cancels a running watcher only for a compaction. For any other reason it ends the whole stream
-//! with an error, because the Go and Python clients hide other cancellations from their callers.
+//! The member cancels a single running watcher only for a compaction. For any other reason it fails the whole
+//! stream, because the Go and Python clients hide other cancellations from their callers.
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/{watch,interceptor}.go`.
 
@@ -33,7 +33,7 @@ use kvd_api::pb::etcdserverpb::watch_create_request::FilterType;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kvd_api::wire::WatchResponse;
-use kvd_member::admission::loans::Loan;
+use kvd_member::admission::reclaim::Reclaimable;
 use kvd_member::limits;
 use kvd_member::replica::upstream::Freshness;
 use kvd_mvcc::Store;
@@ -49,69 +49,67 @@ use self::events::{EventBatch, Obstacle};
 use self::permission::{auth_refusal, interrupt, permitted};
 use self::responses::Responses;
 use self::stored::Pages;
-use super::answers::long::Answer;
 use super::call::{Call, Requests};
 use super::leader_check::{LeaderCheck, Replies, every};
 use super::rate_limit;
+use super::responses::long::Payload;
 use crate::error::Result;
 
-/// The watch ID of a response that is for no single watcher.
+/// The watch ID in responses that do not belong to one watcher.
 const NO_WATCHER: i64 = -1;
-/// Memory that a watcher takes besides its keys, in bytes.
+/// Estimated memory per watcher in addition to its keys, in bytes.
 const WATCHER_BYTES: usize = 512;
-/// So often something else than an event is looked for first: a client that reads as fast as events
-/// come must be heard, too.
-const RARE_TURN: u32 = 16;
+/// Every 16th poll checks for requests and timers before events, so that a busy stream cannot starve them.
+const CONTROL_POLL_INTERVAL: u32 = 16;
 
-/// Answers Watch.
 pub(crate) async fn watch(
     call: Call,
     requests: Requests<WatchRequest>,
-) -> Result<Replies<Answer<WatchResponse>>> {
+) -> Result<Replies<Payload<WatchResponse>>> {
     let requests = rate_limit::throttle_watchers(&call, requests);
     let session = Session::new(call, requests);
     Ok(Box::pin(Responses::Idle(Box::new(session))))
 }
 
-/// The options of a watcher.
+/// What the session remembers about each of its watchers.
 #[derive(Clone, Debug)]
 struct WatcherOptions {
     key: Bytes,
     range_end: Bytes,
-    /// On whose behalf.
+    /// The user who created the watcher, whose permission is checked again whenever users or roles change.
     held: Held,
     prev_kv: bool,
     fragment: bool,
-    /// True if the watcher gets a progress notification at the end of this period, because it had
-    /// no events. `None` if it did not ask for notifications.
+    /// Whether the watcher has had no events in this period, and so is due a progress notification. `None` if
+    /// it did not ask for notifications.
     progress: Option<bool>,
 }
 
-/// One client's stream.
+/// The state of one Watch stream and all its watchers.
 struct Session {
-    /// The call. Each watcher belongs to the user that its credentials stand for when it is created.
+    /// Its credentials are resolved again for each new watcher, so watchers may belong to different users.
     call: Call,
     watches: WatchStream,
-    /// Everything that happens besides. Each part is asked only when it has something to say.
-    rare: SelectAll<BoxStream<'static, Input>>,
-    /// Counts what was asked for: see [`RARE_TURN`].
-    turn: u32,
-    /// Tells of changes of auth.
+    /// All inputs other than events: requests, timers and notifications. Each is polled only when woken.
+    control: SelectAll<BoxStream<'static, Input>>,
+    /// Counts polls, for [`CONTROL_POLL_INTERVAL`].
+    polls: u32,
+    /// Signals changes to users and roles.
     auth_changes: watch::Receiver<u64>,
     watchers: HashMap<i64, WatcherOptions>,
-    /// Responses that are made and not yet taken.
+    /// Complete responses that the connection has not taken yet.
     ready: VecDeque<WatchResponse>,
-    /// Long responses, which come after those.
-    long: VecDeque<Answer<WatchResponse>>,
+    /// Large responses that are encoded while they are sent. They follow those in `ready`.
+    long: VecDeque<Payload<WatchResponse>>,
     /// The rest of a revision that is being sent in fragments. Nothing else is sent before it.
     unfinished: Option<Box<Pages>>,
-    /// Lasts from a long delivery until the next one has its own, so that no compaction passes between them.
-    history: Option<Arc<Loan<Vec<Hold>>>>,
-    /// Size of the keys of the `watchers`.
+    /// Keeps previous values from being compacted between one large delivery and the next.
+    history: Option<Arc<Reclaimable<Vec<Hold>>>>,
+    /// Total size of the watchers' keys and range ends, in bytes.
     key_bytes: usize,
 }
 
-/// An occurrence that a session reacts to.
+/// Something that a session must react to.
 enum Input {
     Request(Result<WatchRequest, Status>),
     Delivery(Option<Delivery>),
@@ -122,18 +120,18 @@ enum Input {
     AuthChanged,
 }
 
-/// Work that may take long: see [`Session::finish`].
+/// Work that must be awaited, and so cannot run inside a poll. [`Session::finish`] does it.
 enum Work {
     Request(WatchRequest),
-    /// Events that cannot be encoded at once.
+    /// Events that are too large to encode on the spot, or that need a disk read first.
     Events(EventBatch, Obstacle),
-    /// Events that must be read from the store.
+    /// A revision with too many events for memory, which must be read from the store in pages.
     Stored(Box<Pages>),
 }
 
-/// The next step of a stream.
+/// What polling a session produces: a response to send, or work to await first.
 enum Step {
-    Response(Answer<WatchResponse>),
+    Response(Payload<WatchResponse>),
     Work(Work),
 }
 
@@ -142,27 +140,27 @@ impl Session {
         let member = &call.member;
         let period = member.config.watch_progress_interval;
         let auth_changes = member.auth.changes();
-        let mut rare = SelectAll::new();
-        // The client may still want to hear when it has nothing more to say.
-        rare.push(requests.map(Input::Request).boxed());
+        let mut control = SelectAll::new();
+        // The end of the requests is not an input: a client may close its side and still receive events.
+        control.push(requests.map(Input::Request).boxed());
         let changes = wrappers::WatchStream::from_changes(auth_changes.clone());
-        rare.push(changes.map(|_| Input::AuthChanged).boxed());
+        control.push(changes.map(|_| Input::AuthChanged).boxed());
         let ticks = every(period + jitter(&member.store, period));
         let ticks = stream::unfold(ticks, |mut ticks| async move {
             ticks.tick().await;
             Some((Input::Progress, ticks))
         });
-        rare.push(ticks.boxed());
+        control.push(ticks.boxed());
         let ties = wrappers::WatchStream::from_changes(member.tie.is_on.subscribe());
-        rare.push(ties.map(|_| Input::Tie).boxed());
+        control.push(ties.map(|_| Input::Tie).boxed());
         if let Some(leader) = LeaderCheck::wanted(&call) {
             let lost = leader.lost().map(|()| Input::LeaderLost);
-            rare.push(stream::once(lost).boxed());
+            control.push(stream::once(lost).boxed());
         }
         Session {
             watches: member.store.watch_stream(),
-            rare,
-            turn: 0,
+            control,
+            polls: 0,
             auth_changes,
             watchers: HashMap::new(),
             ready: VecDeque::new(),
@@ -174,11 +172,11 @@ impl Session {
         }
     }
 
-    /// Returns the next step. An error ends the stream.
+    /// Handles inputs until there is a response to send or work to await. An error closes the stream.
     fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<Result<Step, Status>> {
         loop {
             if let Some(response) = self.ready.pop_front() {
-                return Poll::Ready(Ok(Step::Response(Answer::Whole(response, None))));
+                return Poll::Ready(Ok(Step::Response(Payload::Whole(response, None))));
             }
             if let Some(response) = self.long.pop_front() {
                 return Poll::Ready(Ok(Step::Response(response)));
@@ -221,26 +219,25 @@ impl Session {
         }
     }
 
-    /// Returns the next occurrence. Deliveries of events come first, because nearly all occurrences
-    /// are deliveries. Once in [`RARE_TURN`] polls the others come first, so that they are not
-    /// starved.
+    /// Returns the next input. Events are polled first, because nearly all inputs are events, except on every
+    /// [`CONTROL_POLL_INTERVAL`]th poll, so that the other inputs are not starved.
     fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<Input> {
-        self.turn = self.turn.wrapping_add(1);
-        if self.turn.is_multiple_of(RARE_TURN)
-            && let Poll::Ready(Some(input)) = self.rare.poll_next_unpin(context)
+        self.polls = self.polls.wrapping_add(1);
+        if self.polls.is_multiple_of(CONTROL_POLL_INTERVAL)
+            && let Poll::Ready(Some(input)) = self.control.poll_next_unpin(context)
         {
             return Poll::Ready(input);
         }
         if let Poll::Ready(delivery) = self.watches.poll_next(context) {
             return Poll::Ready(Input::Delivery(delivery));
         }
-        match self.rare.poll_next_unpin(context) {
+        match self.control.poll_next_unpin(context) {
             Poll::Ready(Some(input)) => Poll::Ready(input),
             Poll::Ready(None) | Poll::Pending => Poll::Pending,
         }
     }
 
-    /// Does what takes a while.
+    /// Does `work`, and queues the resulting responses. An error closes the stream.
     async fn finish(&mut self, work: Work) -> Result<(), Status> {
         match work {
             Work::Request(request) => self.request(request).await,
@@ -253,7 +250,8 @@ impl Session {
     async fn request(&mut self, request: WatchRequest) -> Result<(), Status> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                // An error ends the stream, and clients then resume elsewhere. A refusal would be final.
+                // If the wait fails, close the stream so that the client resumes elsewhere. Refusing the
+                // watcher would be final.
                 let freshness = match create.start_revision {
                     0 => Freshness::Serializable,
                     _ => Freshness::Complete,
@@ -262,11 +260,11 @@ impl Session {
                 let mut call = self.call.clone();
                 let authentication = call.identify().await;
                 let line = call.audit(|| create.about());
-                let created = self.create(authentication.map(|()| call), create).await;
-                let (code, response) = match created {
-                    Ok(response) => (Code::Ok, response),
-                    Err((code, reason)) => (code, self.refuse(reason)),
-                };
+                let (code, response) =
+                    match self.create(authentication.map(|()| call), create).await {
+                        Ok(response) => (Code::Ok, response),
+                        Err((code, reason)) => (code, self.refuse(reason)),
+                    };
                 if let Some(mut line) = line {
                     line.answered(code);
                 }
@@ -288,14 +286,13 @@ impl Session {
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.for_all_watchers(|session| session.watches.request_progress_all());
             }
-            None => tracing::debug!("a watch request that asks for nothing known"),
+            None => tracing::debug!("ignoring a watch request of an unknown type"),
         }
         Ok(())
     }
 
-    /// Creates a watcher for the caller of `call`.
-    ///
-    /// Errors: the code for the audit log, and the reason for the client. Unavailable is temporary.
+    /// Creates a watcher for the caller of `call`. The error has a code for the audit log and a reason for
+    /// the client. Code Unavailable means that the failure is temporary.
     async fn create(
         &mut self,
         call: Result<Call>,
@@ -305,17 +302,17 @@ impl Session {
             return Err((WireError::Compacted.code(), WireError::Compacted.to_string()));
         }
         if request.key.is_empty() {
-            // The smallest key there is.
+            // As in etcd, an empty key stands for the smallest possible key.
             request.key = Bytes::from_static(b"\0");
         }
         let held = permitted(call, &request).await.map_err(|refusal| auth_refusal(&refusal))?;
         let most = self.call.member.config.watchers_per_stream_max;
         if self.watches.len() >= most {
-            let reason = format!("kvd: a stream may have {most} watchers at most");
+            let reason = format!("kvd: a stream may have at most {most} watchers");
             return Err((Code::ResourceExhausted, reason));
         }
         let key_bytes = self.key_bytes + request.key.len() + request.range_end.len();
-        let is_few = key_bytes + WATCHER_BYTES * self.watches.len() <= limits::SHORT_ANSWER_BYTES;
+        let is_few = key_bytes + WATCHER_BYTES * self.watches.len() <= limits::SHORT_RESPONSE_BYTES;
         if !is_few && self.call.member.budget.is_exceeded() {
             let reason = "kvd: the member is above its --memory-limit: cancel some watchers";
             return Err((Code::ResourceExhausted, reason.to_owned()));
@@ -325,7 +322,6 @@ impl Session {
             id: request.watch_id,
             no_put: request.filters.contains(&(FilterType::Noput as i32)),
             no_delete: request.filters.contains(&(FilterType::Nodelete as i32)),
-            // The smallest key there is.
             key: request.key.clone(),
             range_end: request.range_end.clone(),
         };
@@ -354,14 +350,14 @@ impl Session {
         }
     }
 
-    /// Removes the options of a watcher.
     fn forget(&mut self, id: i64) {
         if let Some(watcher) = self.watchers.remove(&id) {
             self.key_bytes -= watcher.key.len() + watcher.range_end.len();
         }
     }
 
-    /// Runs `work`, which visits all watchers. Lets other tasks run if they are many.
+    /// Runs `work`, which visits every watcher. If there are many, other tasks are first moved off this
+    /// thread.
     fn for_all_watchers<T>(&mut self, work: fn(&mut Session) -> T) -> T {
         if self.watchers.len() <= limits::INLINE_RANGE_KEYS {
             work(self)
@@ -370,9 +366,7 @@ impl Session {
         }
     }
 
-    /// Checks that every watcher may still read its range.
-    ///
-    /// Errors: the [end of the stream](interrupt) if one may not.
+    /// Fails with the [status that closes the stream](interrupt) if any watcher may no longer read its range.
     fn check_permissions(&mut self) -> Result<(), Status> {
         let auth = &self.call.member.auth;
         let mut forbidden = None;
@@ -392,11 +386,10 @@ impl Session {
         }
     }
 
-    /// Checks that the stream may send its next delivery.
-    ///
-    /// Errors: a permission is gone, or the member has taken the previous pairs of waiting events back.
+    /// Fails if the next delivery must not be sent, because a watcher has lost its permission or the previous
+    /// values of queued events were reclaimed.
     fn check_deliverable(&mut self) -> Result<(), Status> {
-        // The delivery may have overtaken the notification about the change of auth that preceded it.
+        // An event may have overtaken the notification of an earlier change to users or roles.
         if self.auth_changes.has_changed().unwrap_or(false) {
             self.auth_changes.mark_unchanged();
             self.for_all_watchers(Session::check_permissions)?;
@@ -437,7 +430,7 @@ impl Session {
         None
     }
 
-    /// Has every watcher that wants it told how far it is, unless it had events in this period.
+    /// Requests a progress notification for each watcher that wants one and had no events in this period.
     fn request_due_progress(&mut self) {
         for (id, watcher) in &mut self.watchers {
             if watcher.progress == Some(true) {
@@ -447,7 +440,7 @@ impl Session {
         }
     }
 
-    /// The largest message that a client may send, and that fragments stay below.
+    /// Returns the size limit for fragments, which is that of the largest message a client may send.
     fn message_max(&self) -> usize {
         self.call.member.config.message_bytes_max()
     }
@@ -469,10 +462,10 @@ impl Drop for Session {
     }
 }
 
-/// Up to a tenth of the period, so that not all streams tell their progress at once.
+/// Returns up to a tenth of `period`, so that streams do not all send progress notifications at once.
 fn jitter(store: &Store, period: Duration) -> Duration {
     let streams = store.watch_streams().unsigned_abs();
-    // Neighbours in the order of their opening are far apart.
+    // Hash the stream count, so that streams opened one after another get very different values.
     let part = streams.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
     period.mul_f64(part as f64 / f64::from(1 << 16) / 10.0)
 }

@@ -1,4 +1,4 @@
-//! The initial, the periodic and the compaction check.
+//! Compares HashKV results between members: at startup, periodically, and after compactions.
 
 use std::sync::Arc;
 
@@ -16,10 +16,8 @@ use super::tally::{HashVerdict, differing, suspect, verdict};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
 
-/// Compares this member's data with that of its peers before it serves clients. Ignores peers that
-/// do not answer or are at another revision.
-///
-/// Errors: [`StartError::Inconsistent`] if the data of a peer differs.
+/// Compares this member's data with its peers' before it serves clients, ignoring peers that do not respond
+/// or are at another revision. Fails with [`StartError::Inconsistent`] if a peer's data differs.
 pub async fn initial(member: &MemberContext) -> Result<()> {
     let own_id = format!("{:x}", member.member_id);
     tracing::info!(local_member_id = own_id, "starting initial corruption check");
@@ -47,7 +45,7 @@ pub async fn initial(member: &MemberContext) -> Result<()> {
     Err(StartError::Inconsistent { member: member.member_id }.into())
 }
 
-/// Runs the periodic check until the task is aborted.
+/// On the leader, compares all members' hashes every `--corrupt-check-time`. Never returns.
 pub fn periodic(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let Some(interval) = member.config.corrupt_check_interval else {
@@ -74,7 +72,7 @@ async fn check_all(member: &MemberContext) -> Result<()> {
         && then.compact_revision == first.compact_revision
         && then.hash != first.hash;
     if changed {
-        let what = "its own hash of the same revision has changed".to_owned();
+        let what = "its hash of the same revision has changed".to_owned();
         return alarm(member, member.member_id, &what).await;
     }
     if let Some((id, what)) = suspect(&first, &then, &peers) {
@@ -89,7 +87,7 @@ async fn check_all(member: &MemberContext) -> Result<()> {
     Ok(())
 }
 
-/// Runs the compaction check until the task is aborted.
+/// On the leader, compares the hashes of recent compactions every `--compact-hash-check-time`. Never returns.
 pub fn compaction(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let Some(interval) = member.config.compact_hash_check_interval else {
@@ -108,7 +106,7 @@ pub fn compaction(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     })
 }
 
-/// Compares the newest compaction after `checked` for which all members have a hash.
+/// Compares the hashes of the newest compaction above revision `checked` that all members have hashed.
 async fn check_compactions(member: &MemberContext, checked: &mut i64) -> Result<()> {
     let mut hashes = member.store.compaction_hashes();
     hashes.retain(|hash| hash.revision > *checked);
@@ -156,7 +154,7 @@ async fn hash(store: &Store, revision: i64) -> Result<HashKv> {
     off_thread(store, move |store| Ok(store.hash_kv(revision)?)).await
 }
 
-/// Raises CORRUPT for a member, unless it is raised.
+/// Raises the CORRUPT alarm for member `id`, unless it is already active. `what` is logged as the reason.
 pub(crate) async fn alarm(member: &MemberContext, id: MemberId, what: &str) -> Result<()> {
     let is_raised =
         member.alarms.active().iter().any(|alarm| {
@@ -176,5 +174,6 @@ pub(crate) async fn alarm(member: &MemberContext, id: MemberId, what: &str) -> R
         member_id: id.0,
         alarm: AlarmType::Corrupt as i32,
     };
-    member.propose(Request::Alarm(request.into())).await.map(drop)
+    member.propose(Request::Alarm(request.into())).await?;
+    Ok(())
 }

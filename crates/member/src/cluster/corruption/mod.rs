@@ -1,4 +1,4 @@
-//! Finds members whose data differs, by HashKV.
+//! Detects members whose data differs by comparing their HashKV results.
 //!
 //! - The *initial* check runs before a member serves clients, with the gate `InitialCorruptCheck`. A
 //!   member that differs from a peer does not start.
@@ -7,14 +7,15 @@
 //! - The *compaction* check runs on the leader every `--compact-hash-check-time`, with the gate
 //!   `CompactHashCheck`. It raises CORRUPT for the minority, or for member 0 without a majority.
 //!
-//! Two hashes can be compared only if revision and compacted revision are equal. Other members, and
-//! those that do not answer, are left out. After the first compaction, two differences prove nothing:
+//! Two hashes are comparable only if both the revision and the compacted revision are equal. Members at other
+//! revisions, and those that do not respond, are skipped. After the first compaction, healthy members can
+//! also differ in two cases:
 //!
-//! - Neither member has a key. The hash of a compaction then counts fewer records than another hash of
-//!   the same revision, as in etcd. Up to 0.2.0 the hash also depends on the progress of a flush.
-//! - Only one member has kept a key that 0.2.0 and earlier lose. The comparison of digests repairs the other.
+//! - Neither member has any key. As in etcd, a compaction's hash then covers fewer records than another hash
+//!   of the same revision. Up to 0.2.0, the hash also depends on the progress of a flush.
+//! - Only one member has kept a key that 0.2.0 and earlier lose. The digest comparison repairs the other.
 //!
-//! Those releases would raise CORRUPT, so they get no hash in these cases.
+//! Those releases would raise CORRUPT in these cases, so they are sent no hash.
 //!
 //! Source: etcd `server/etcdserver/corrupt.go`.
 

@@ -23,12 +23,10 @@ pub(super) async fn hashes(member: &MemberContext, own_hash: &HashKv) -> Result<
         members.into_iter().map(|member| MemberId(member.id)).filter(|id| *id != member.member_id);
     let hashing = Duration::from_secs(member.store.size() / limits::HASHED_BYTES_PER_SECOND);
     let limit = member.config.request_timeout() + hashing;
-    let asking = others.map(|id| async move {
-        let answer =
-            tokio::time::timeout(limit, ask(member, id, own_hash)).await.unwrap_or_else(|_| {
-                let why = "no answer in time".to_owned();
-                Err(Refusal::Silent(why))
-            });
+    let requests = others.map(|id| async move {
+        let answer = tokio::time::timeout(limit, ask(member, id, own_hash))
+            .await
+            .unwrap_or_else(|_| Err(Refusal::Silent("no answer in time".to_owned())));
         if let Err(refusal) = &answer {
             tracing::warn!(
                 peer = format!("{id:x}"),
@@ -39,7 +37,7 @@ pub(super) async fn hashes(member: &MemberContext, own_hash: &HashKv) -> Result<
         }
         PeerHash { id, answer }
     });
-    Ok(tasks::join_all(asking).await)
+    Ok(tasks::join_all(requests).await)
 }
 
 async fn ask(member: &MemberContext, to: MemberId, own_hash: &HashKv) -> Result<HashKv, Refusal> {
@@ -72,7 +70,7 @@ async fn ask(member: &MemberContext, to: MemberId, own_hash: &HashKv) -> Result<
     }
 }
 
-/// Returns true if a difference between `hash` and a peer's is no reason for an alarm.
+/// Returns true if `hash` and the peer's hash can differ although both members are healthy.
 fn may_differ(store: &Store, hash: &HashKv, peer: &HashKvPeerReply) -> bool {
     let Some(peer_has_keys) = peer.has_keys else {
         return may_differ_from_older(store, hash);
@@ -81,7 +79,7 @@ fn may_differ(store: &Store, hash: &HashKv, peer: &HashKvPeerReply) -> bool {
         || peer.has_kept_replaced_key != store.has_kept_replaced_key()
 }
 
-/// The same for a peer of 0.2.0 or earlier.
+/// Returns true if a healthy peer that runs 0.2.0 or earlier could compute a hash other than `hash`.
 pub fn may_differ_from_older(store: &Store, hash: &HashKv) -> bool {
     hash.compact_revision > 0 && (!hash.has_keys || store.may_keep_replaced_key())
 }

@@ -1,33 +1,30 @@
-//! Evaluates the answers of the peers.
+//! Decides from the peers' hashes which members are corrupt. Does no I/O.
 
 use std::collections::BTreeMap;
 
 use kvd_base::ids::MemberId;
 use kvd_mvcc::HashKv;
 
-/// The answer of a peer for one revision.
+/// A peer's response to a request for its hash at one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PeerHash {
-    /// The peer's ID.
     pub(super) id: MemberId,
-    /// The hash, or the reason why there is none.
     pub(super) answer: Result<HashKv, Refusal>,
 }
 
-/// The reason why a peer returned no hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
     /// The peer has compacted the revision.
     Compacted,
     /// The peer has not reached the revision.
     Future,
-    /// The hashes differ, but those of healthy members can.
+    /// The hashes differ, but in a situation in which those of healthy members can differ too.
     Incomparable,
-    /// The peer did not answer.
+    /// The peer could not be reached, for the given reason.
     Silent(String),
 }
 
-/// Returns the peers whose data differs from `own` at its revision.
+/// Returns the peers that have the same compacted revision as `own_hash`, but a different hash.
 pub(super) fn differing(own_hash: &HashKv, peers: &[PeerHash]) -> Vec<MemberId> {
     let others = peers.iter().filter(|peer| {
         peer.answer.as_ref().is_ok_and(|hash| {
@@ -37,8 +34,8 @@ pub(super) fn differing(own_hash: &HashKv, peers: &[PeerHash]) -> Vec<MemberId> 
     others.map(|peer| peer.id).collect()
 }
 
-/// Returns a peer whose data must be wrong, with the reason: it is ahead of the leader or has
-/// another hash. The leader computed `first` before it asked the peers, and `then` after it.
+/// Returns the first peer that is ahead of the leader or has a different hash, with the reason. The leader
+/// computed `first` before it asked the peers, and `then` afterwards.
 pub(super) fn suspect(
     first: &HashKv,
     then: &HashKv,
@@ -58,7 +55,7 @@ pub(super) fn suspect(
             )
         } else if hash.compact_revision == first.compact_revision && hash.hash != first.hash {
             format!(
-                "its hash at revision {} is {}, the leader's {}",
+                "its hash at revision {} is {}, but the leader's is {}",
                 first.revision, hash.hash, first.hash
             )
         } else {

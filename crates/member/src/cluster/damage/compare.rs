@@ -1,16 +1,18 @@
 //! Compares the logical digest of this member with those of the others, every few seconds.
 //!
-//! Each member judges only itself. It asks all others for their digest at its own applied index. Members that
-//! are silent, too far ahead or behind, or of an older version abstain. Votes of learners only break a tie.
+//! Each member judges only itself. It asks all others for their digest at its own applied index, and counts
+//! each digest as a vote. Members that are unreachable, too far ahead or behind, or of an older version
+//! abstain. Learners' votes only break a tie.
 //!
-//! | The member's digest has | It |
+//! | If the member's digest has | then the member |
 //! |---|---|
 //! | fewer votes than another | stops and repairs itself |
-//! | more votes than any other | goes on |
-//! | as many votes as another | hands out no data, checks its files, and raises CORRUPT if all pass |
+//! | more votes than any other | continues |
+//! | as many votes as another (a *tie*) | serves no data, checks its files, and raises CORRUPT if all pass |
 //!
-//! Releases up to 0.2.0 lose a [replaced key](kvd_mvcc::Store::has_kept_replaced_key). So their members
-//! abstain once another member has kept one, and that member wins a tie against one that was upgraded later.
+//! Releases up to 0.2.0 lose a [replaced key](kvd_mvcc::Store::has_kept_replaced_key). Members that run them
+//! therefore abstain once another member has kept such a key, and that member wins a tie against one that was
+//! upgraded later.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,21 +36,20 @@ use crate::cluster::corruption;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
 
-/// Time before the first comparison. It doubles up to [`INTERVAL`].
+/// Delay before the first comparison. It doubles after each one, up to [`INTERVAL`].
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// Time between two comparisons.
 const INTERVAL: Duration = Duration::from_secs(4);
-/// Time for which a member waits until it has applied the entry that it is asked about.
+/// How long a member that is asked for a digest waits to apply the requested entry before it abstains.
 const APPLY_WAIT: Duration = Duration::from_secs(1);
-/// Time after which a repair has helped, if comparisons are off.
+/// If comparisons are disabled, a repair counts as successful once the member has run for this long.
 const PROBATION: Duration = Duration::from_secs(60);
-/// Number of ties in a row that raise the alarm. The member that decides may have missed one comparison.
+/// Consecutive ties that raise CORRUPT. One is not enough: the member that breaks the tie may have missed it.
 const TIES_MAX: u32 = 3;
 
-/// The result of a comparison for this member.
+/// How this member's digest compares with those of its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DigestVerdict {
-    /// All others have abstained.
+    /// No peer returned a digest.
     Unknown,
     /// No member differs. `is_complete` is true if none has abstained.
     Same {
@@ -56,23 +57,24 @@ pub(super) enum DigestVerdict {
     },
     Majority,
     Minority,
-    /// `is_checked` is true if all others that answered have checked their files.
+    /// Another digest has as many votes. `is_checked` is true if every peer that voted has scrubbed its
+    /// files.
     Tie {
         is_checked: bool,
     },
 }
 
-/// The answer of a member.
+/// One member's digest, with what is needed to weigh it against the others.
 #[derive(Clone, Copy, Debug)]
 struct Vote {
     digest: StoreDigest,
     is_learner: bool,
     is_checked: bool,
-    /// `None` for a member of 0.2.0.
+    /// `None` if the member runs 0.2.0, which does not report this.
     has_kept_replaced_key: Option<bool>,
 }
 
-/// Compares until this member is outvoted or fails its own check, and returns that finding.
+/// Compares digests periodically. Returns only when this member is outvoted or finds damage in its files.
 pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
     Box::pin(async move {
         let member = &monitor.member;
@@ -92,11 +94,11 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
                 continue;
             }
             let verdict = compare(member, index).await.unwrap_or_else(|error| {
-                tracing::debug!(%error, "the data was not compared");
+                tracing::debug!(%error, "cannot compare this member's data with its peers");
                 DigestVerdict::Unknown
             });
             let previous = std::mem::replace(&mut *monitor.verdict.lock(), verdict);
-            // One comparison without answers does not end a tie.
+            // A single comparison in which all peers abstain does not end a tie.
             let is_tied = matches!(
                 (previous, verdict),
                 (_, DigestVerdict::Tie { .. })
@@ -157,9 +159,12 @@ async fn compare(member: &MemberContext, index: LogIndex) -> Result<DigestVerdic
     let members = apply::members(&member.store)?;
     let (own, others): (Vec<Member>, Vec<Member>) =
         members.into_iter().partition(|it| MemberId(it.id) == member.member_id);
-    let Some(own) = own.first().filter(|_| !others.is_empty()) else {
+    let Some(own) = own.first() else {
         return Ok(DigestVerdict::Unknown);
     };
+    if others.is_empty() {
+        return Ok(DigestVerdict::Unknown);
+    }
     let asking = others.iter().map(|other| ask(member, other, index));
     let (reply, mut votes) = tokio::join!(answer(member, index), tasks::join_all(asking));
     let Some(own) = vote(own, reply?) else {
@@ -198,9 +203,8 @@ fn vote(member: &Member, reply: DigestReply) -> Option<Vote> {
     })
 }
 
-/// Returns this member's digest after the log entry `index`.
-///
-/// Errors: faults of this member.
+/// Returns this member's digest as of log entry `index`. The reply has no digest if the member is too far
+/// ahead of that entry or behind it. Fails if the store cannot be read.
 pub async fn answer(member: &MemberContext, index: LogIndex) -> Result<DigestReply> {
     let digest = match timeout(APPLY_WAIT, member.raft.wait_applied(index)).await {
         Ok(Ok(())) => {
@@ -217,7 +221,7 @@ pub async fn answer(member: &MemberContext, index: LogIndex) -> Result<DigestRep
     })
 }
 
-/// Judges `own` by the votes of the others. `None` abstains.
+/// Weighs this member's digest against the votes of the others. `None` is an abstention.
 fn verdict(own: Vote, others: &[Option<Vote>]) -> DigestVerdict {
     let votes = || others.iter().flatten();
     let weight = |digest: StoreDigest| {
@@ -242,8 +246,8 @@ fn verdict(own: Vote, others: &[Option<Vote>]) -> DigestVerdict {
 mod tests {
     use super::*;
 
-    /// Judges the first of members that are written as letters: capitals vote, others learn, `-` abstains.
-    /// `K` has kept a replaced key.
+    /// Returns the verdict for the first member. Each letter is a member's digest: capitals are voters, lower
+    /// case are learners, and `-` abstains. `K` has kept a replaced key.
     fn judge(members: &str) -> DigestVerdict {
         let votes: Vec<_> = members
             .chars()

@@ -1,4 +1,4 @@
-//! Writes the store of another member beside the damaged one, in as many streams as it takes.
+//! Downloads another member's store next to the damaged one, resuming the transfer if the connection breaks.
 
 use std::time::{Duration, Instant};
 
@@ -19,33 +19,34 @@ use tonic::{Code, Status, Streaming};
 use crate::replica::off_thread::blocking;
 
 /// Time limit for the first chunk of a stream, and for each further one.
-const ANSWER_LIMIT: Duration = Duration::from_secs(4);
+const FIRST_CHUNK_LIMIT: Duration = Duration::from_secs(4);
 const CHUNK_LIMIT: Duration = Duration::from_secs(60);
-/// Least time for which a broken transfer is tried again. A longer one waits as long as it has taken, and
-/// then another member is asked.
+/// A broken transfer is retried for as long as it has already run, but at least this long. After that, the
+/// repair asks another member.
 const RESUME_WAIT_MIN: Duration = Duration::from_secs(5);
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 
-/// The next reply of a stream, and the stream.
+/// An open stream and the message already read from it, which is `None` if the stream has ended.
 type Replies = (Option<FetchStoreReply>, Streaming<FetchStoreReply>);
 
-/// Returns a channel to `peer` that needs no running node.
+/// Returns a channel to `peer` that works while Raft is not running.
 pub(super) fn connect(config: &Config, peer: &Peer) -> Channel {
     let timers = (config.heartbeat_interval, config.election_timeout);
     repair::connect(&config.dialer, MemberId(peer.id), &peer.urls, timers)
 }
 
-/// One transfer.
+/// One attempt to download the store from one peer.
 pub(super) struct Download<'a> {
     pub(super) config: &'a Config,
     pub(super) peer: &'a Peer,
     pub(super) request: FetchStoreRequest,
-    /// Gets the bytes that have arrived, and about their total if the peer tells it.
+    /// Called with the bytes received so far, and the approximate total if the peer reports it.
     pub(super) on_progress: &'a (dyn Fn(u64, Option<u64>) + Sync),
 }
 
 impl Download<'_> {
-    /// Errors: [`StartError::Unrepairable`] if this member was removed; [`Error::Store`] for disk faults.
+    /// Writes the peer's store to disk without installing it. Fails with [`StartError::Unrepairable`] if this
+    /// member was removed from the cluster, and with [`Error::Store`] on a disk error.
     pub(super) async fn run(mut self) -> Result<(Replacement, Position)> {
         let dir = self.config.member_dir().join("store");
         let options = self.config.store.clone();
@@ -89,7 +90,7 @@ impl Download<'_> {
             offset += chunk.len() as u64;
             (self.on_progress)(offset, size_hint);
             if !intake.push(chunk).await {
-                // Its result has the reason.
+                // The writer has failed. `Intake::finish` returns its error.
                 break;
             }
             let message = timeout(CHUNK_LIMIT, stream.message()).await;
@@ -122,7 +123,7 @@ impl Download<'_> {
             let mut stream = client.fetch_store(self.request).await?.into_inner();
             Ok((stream.message().await?, stream))
         };
-        let limit = ANSWER_LIMIT + self.config.election_timeout;
+        let limit = FIRST_CHUNK_LIMIT + self.config.election_timeout;
         timeout(limit, asking).await.map_err(|_| silent())?.map_err(refused)
     }
 }
@@ -137,9 +138,9 @@ fn refused(status: Status) -> Error {
             Error::Refused("its version of kvd is too old to send its store".to_owned())
         }
         Code::FailedPrecondition => Error::Refused(status.message().to_owned()),
-        // Its status has its own last failure, which would quote that of this member.
+        // Do not pass on the peer's message: it includes its own last failure, which would quote ours.
         _ if NotServing::decode(status.message()).is_some_and(NotServing::is_repair) => {
-            Error::Refused("it waits for its own repair".to_owned())
+            Error::Refused("it is waiting for its own repair".to_owned())
         }
         _ => Error::Peer(Box::new(status)),
     }

@@ -22,24 +22,23 @@ use crate::replica::context::MemberContext;
 use crate::replica::health::Reporter;
 use crate::replica::off_thread::blocking;
 
-/// Seconds for which a finding makes the condition `damage` bad.
+/// How long a finding keeps the `damage` health condition bad, in seconds.
 const RECENT: i64 = 3600;
-/// Time beyond two intervals after which a scrub is overdue.
+/// A scrub is reported as overdue after two scrub intervals plus this time.
 const SCRUB_GRACE: Duration = Duration::from_secs(12 * 3600);
-/// Least time between two looks at the members.
+/// Minimum time between checks for a change in the members' URLs.
 const SPARE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Holds the results of a member's checks.
+/// Collects the results of scrubs, digest comparisons and repairs, and reports them as health conditions.
 pub struct Monitor {
     pub(super) member: Arc<MemberContext>,
     pub(super) checks: Mutex<Checks>,
     pub(super) verdict: Mutex<DigestVerdict>,
-    /// The start of the process, or the end of its last scrub.
+    /// When the last scrub finished, or when the process started if none has.
     pub(super) scrubbed: Mutex<Instant>,
 }
 
 impl Monitor {
-    /// Creates the monitor of `member`.
     pub fn new(member: Arc<MemberContext>) -> Arc<Monitor> {
         let checks = Checks::load(&member.config);
         Arc::new(Monitor {
@@ -50,12 +49,13 @@ impl Monitor {
         })
     }
 
-    /// Changes the checks in memory and in their file, and returns them. `change` gets the time. Blocks.
+    /// Applies `change` to the results in memory and in `member/checks`, and returns them. `change` receives
+    /// the current Unix time in seconds. Blocks.
     pub(super) fn update(&self, change: impl FnOnce(&mut Checks, i64)) -> Checks {
         Checks::update(&self.member.config, |checks, now| {
             let mut in_memory = self.checks.lock();
             if checks.findings + checks.repairs <= in_memory.findings + in_memory.repairs {
-                // The file has no news, and may have been lost.
+                // The file has nothing newer than memory, and may have been deleted, so start from memory.
                 checks.clone_from(&in_memory);
             }
             change(checks, now);
@@ -63,15 +63,14 @@ impl Monitor {
         })
     }
 
-    /// Notes that the last repair has helped, so that the next one begins without a pause.
+    /// Records that the last repair succeeded, so that a later repair starts without a backoff.
     pub(super) async fn confirm_repairs(self: &Arc<Self>) {
         if self.checks.lock().unconfirmed_repairs == 0 {
             return;
         }
         let monitor = Arc::clone(self);
-        let confirming =
-            blocking(move || Ok(monitor.update(|checks, _| checks.unconfirmed_repairs = 0)));
-        if let Err(error) = confirming.await {
+        let confirm = move || Ok(monitor.update(|checks, _| checks.unconfirmed_repairs = 0));
+        if let Err(error) = blocking(confirm).await {
             tracing::warn!(%error, "cannot record that the repair succeeded");
         }
     }
@@ -126,7 +125,7 @@ impl Monitor {
         }
     }
 
-    /// The cause leaves out the failed check, which may name users.
+    /// Describes the last finding by its kind only, because the details may contain user names.
     fn damage(&self) -> Condition {
         let name = &self.member.config.name;
         let checks = self.checks.lock();
@@ -183,7 +182,8 @@ pub(super) fn set_metrics(metrics: &Metrics, checks: &Checks) {
     metrics.last_finding.set(checks.last_finding.map_or(0, |(time, _)| time));
 }
 
-/// Keeps the URLs of the other members on the disk, for a repair, until the task is aborted.
+/// Keeps the other members' URLs in `member/spare`, where a repair finds them without the store. Never
+/// returns.
 pub fn keep_spare(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut status = member.raft.subscribe();
@@ -209,9 +209,7 @@ pub fn keep_spare(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     })
 }
 
-/// Writes the spare file if it is missing, damaged or outdated. Blocks.
-///
-/// Errors: [`Error::Io`](kvd_state::error::Error::Io).
+/// Rewrites `member/spare` if it is missing, damaged or outdated. Blocks, and fails on an I/O error.
 pub(super) fn save_spare(member: &MemberContext) -> Result<()> {
     if has_joined(member) {
         spare::update(&member.config.member_dir(), peers(&member.store, member.member_id))
@@ -220,7 +218,7 @@ pub(super) fn save_spare(member: &MemberContext) -> Result<()> {
     }
 }
 
-/// A member that joins knows neither itself nor all others until it has caught up.
+/// Returns true once the store lists this member. Before that, its member list is incomplete.
 fn has_joined(member: &MemberContext) -> bool {
     apply::member(&member.store, member.member_id).is_ok_and(|record| record.is_some())
 }

@@ -1,12 +1,12 @@
 //! Repairs a damaged store before this member starts. Each round tries the smallest remedy first.
 //!
 //! 1. After a failed read or checksum, the member checks its own files again.
-//! 2. It fetches the records that they lack.
-//! 3. It replaces the store by that of another member.
+//! 2. It fetches the records that are still damaged from other members.
+//! 3. It replaces the whole store with another member's.
 //!
-//! The other store may be older or newer than the damaged one. The log has the entries after an older one,
-//! because the other member refuses if it is behind the log's beginning. A newer one has only committed
-//! entries.
+//! The new store may be older or newer than the damaged one. An older one is safe because a peer refuses to
+//! send a store that predates this member's log, so the missing entries can be replayed. A newer one is safe
+//! because it contains only committed entries.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -32,27 +32,27 @@ use tokio::time::sleep;
 use tonic::service::Routes;
 
 use super::download::Download;
-use super::mend::Fetcher;
 use super::monitor::set_metrics;
+use super::records::Fetcher;
 use super::supply::{RecordSource, RecordsService};
 use crate::replica::off_thread::blocking;
 
-/// Number of new stores in a row that may fail their check.
+/// After this many downloaded stores in a row fail verification, the repair gives up and blames the disk.
 const REPAIRS_MAX: u32 = 3;
-/// Least time between two rounds of requests.
+/// Pause between two rounds of repair attempts.
 const RETRY: Duration = Duration::from_millis(500);
-/// Longest pause after a transfer that has failed, or a repair that has not helped.
+/// Longest backoff after a failed transfer, or after a repair that did not help.
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
-/// The own files rest this many times as long as their last check took.
+/// Before rechecking its own files, the member waits this many times as long as the last check took.
 const REST_FACTOR: u32 = 4;
-/// Number of fruitless repairs from which on the store of a peer comes before the own files.
+/// After this many repairs that did not help, a peer's store is tried before the member's own files.
 const RECHECKS_MAX: u32 = 2;
-/// Number of requests for records before the first one for the store. The peers may be starting, too.
+/// Rounds of asking for single records before asking for the whole store. The peers may be starting too.
 const RECORD_ROUNDS: u64 = 4;
-/// Time between two log lines about the same wait.
+/// Minimum time between log lines that say that the repair is still stuck.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The state of a repair. Callers without a login see it, so it names no keys.
+/// What a repair is doing, for display. Unauthenticated callers see it, so it must not contain keys.
 #[derive(Default)]
 pub struct Progress {
     step: Mutex<String>,
@@ -82,9 +82,8 @@ pub fn is_needed(config: &Config) -> bool {
         && !identity::is_removed(&config.data_dir)
 }
 
-/// Returns the services of the peer port during a repair.
-///
-/// Errors: the identity cannot be read.
+/// Returns the peer services that run during a repair, so that two damaged members can supply each other's
+/// records. Fails if the identity file cannot be read.
 pub fn peer_routes(config: &Config) -> Result<Routes> {
     let source = RecordSource::Files(config.member_dir().join("store"));
     Ok(identity::load(&config.data_dir)?.map_or_else(Routes::default, |identity| {
@@ -92,9 +91,10 @@ pub fn peer_routes(config: &Config) -> Result<Routes> {
     }))
 }
 
-/// Repairs the store if that [is needed](is_needed), however long it takes. Adds fetched records to `config`.
+/// Repairs the store if that [is needed](is_needed), without a time limit. Fetched records are added to
+/// `config`, for the store to use when it opens.
 ///
-/// Errors: [`StartError::Unrepairable`] if the disk keeps no store, or the member was removed.
+/// Fails with [`StartError::Unrepairable`] if the disk keeps corrupting the store, or the member was removed.
 pub fn repair<'a>(
     config: &'a mut Config,
     metrics: &'a Metrics,
@@ -126,7 +126,8 @@ struct Repair<'a> {
     has_whole_log: bool,
     recheck: Recheck,
     next_recheck: Instant,
-    /// The records that the own files lacked at their last check, or `None` if they have failed it.
+    /// The damaged records that the last check of the local files found. `None` if records cannot fix the
+    /// files.
     wanted: Option<Vec<Summary>>,
     patches: Vec<(RevKey, Bytes)>,
     failed_transfers: u32,
@@ -143,7 +144,7 @@ impl<'a> Repair<'a> {
     ) -> Result<Self> {
         let &identity::Identity { cluster_id, member_id, .. } = identity;
         let dir = config.wal_path();
-        // A log that cannot be read is repaired or refused by the start.
+        // Ignore an unreadable log here: the normal startup repairs or rejects it.
         let log = blocking(move || {
             Ok(wal::inspect(&dir, cluster_id, member_id.0, &mut |_, _, _| {}).ok())
         })
@@ -173,12 +174,13 @@ impl<'a> Repair<'a> {
         })
     }
 
-    /// Returns the patches for the own files, or none if they are whole or replaced.
+    /// Returns the fetched copies of damaged records, or none if the local files are intact or were replaced.
+    /// `fruitless` is the number of earlier repairs that did not help.
     async fn run(mut self, fruitless: u32) -> Result<Vec<(RevKey, Bytes)>> {
         tracing::warn!(damage = %self.marker.damage, "repairing the store from another member");
         if fruitless > 0 {
             let step = format!(
-                "it pauses for {:?}, because {} did not help",
+                "pausing for {:?}, because {} did not help",
                 backoff(fruitless),
                 counted(u64::from(fruitless), "repair")
             );
@@ -189,7 +191,7 @@ impl<'a> Repair<'a> {
         let mut round = 0_u64;
         loop {
             let tries_own_files = fruitless < RECHECKS_MAX || round > 0;
-            if tries_own_files && self.marker.damage.is_of_read && self.mend_own_files().await? {
+            if tries_own_files && self.marker.damage.is_of_read && self.repair_own_files().await? {
                 tracing::warn!(
                     fetched_records = self.patches.len(),
                     "the member's own files passed verification: continuing with them"
@@ -201,22 +203,24 @@ impl<'a> Repair<'a> {
             if !awaits_records && Instant::now() >= self.next_transfer && self.replace().await? {
                 return Ok(Vec::new());
             }
-            self.progress.set_step("it waits for the next attempt");
+            self.progress.set_step("waiting for the next attempt");
             sleep(RETRY).await;
         }
     }
 
-    /// Returns true if the own files and the patches make a whole store.
-    async fn mend_own_files(&mut self) -> Result<bool> {
+    /// Rechecks the local files and fetches their damaged records. Returns true if that completes the store.
+    async fn repair_own_files(&mut self) -> Result<bool> {
         let started = Instant::now();
         if started >= self.next_recheck {
-            self.progress.set_step("it checks its own files");
+            self.progress.set_step("checking its own files");
             let config = self.fetcher.config.clone();
             let mut recheck = std::mem::take(&mut self.recheck);
             (self.wanted, self.recheck) = blocking(move || {
-                let wanted = recheck.run(&config.member_dir().join("store"), config.store.engine);
-                let wanted = wanted
-                    .inspect_err(|error| tracing::debug!(%error, "the own files fail their check"));
+                let wanted = recheck
+                    .run(&config.member_dir().join("store"), config.store.engine)
+                    .inspect_err(
+                        |error| tracing::debug!(%error, "the local files failed verification"),
+                    );
                 Ok((wanted.ok(), recheck))
             })
             .await?;
@@ -237,7 +241,8 @@ impl<'a> Repair<'a> {
         Ok(false)
     }
 
-    /// Asks the other members until one begins to send its store. Returns true if that has replaced this one.
+    /// Asks the other members in turn until one starts to send its store. Returns true if that store was
+    /// installed.
     async fn replace(&mut self) -> Result<bool> {
         self.check_tries()?;
         let mut failures = Vec::new();
@@ -285,8 +290,8 @@ impl<'a> Repair<'a> {
         *self.progress.last_failure.lock() = Some(failures);
     }
 
-    /// Returns the other members. Each transfer begins with another one, because the store of the last
-    /// source may have been wrong.
+    /// Returns the other members, rotated so that each transfer starts with a different one: the previous
+    /// source's store may have been the problem.
     fn sources(&self) -> Vec<Peer> {
         let mut peers = spare::peers(&self.fetcher.config);
         let repairs = Checks::load(&self.fetcher.config).repairs as usize;
@@ -330,7 +335,7 @@ impl<'a> Repair<'a> {
         if replaced.is_ok() {
             tracing::info!(from = peer.urls.join(","), "replaced the damaged store");
         } else if let Some(begun) = begun.get() {
-            // A transfer that fails again and again must not keep the other members busy.
+            // Back off, so that a transfer that keeps failing does not keep the other members busy.
             let pause = backoff(self.failed_transfers).max(begun.elapsed() / 2);
             self.next_transfer = Instant::now() + pause.min(BACKOFF_MAX);
             self.failed_transfers += 1;
@@ -339,8 +344,8 @@ impl<'a> Repair<'a> {
     }
 
     async fn install(&mut self, replacement: Replacement, position: Position) -> Result<()> {
-        self.progress.set_step("it checks the copy");
-        // An installation that fails may have changed the own files.
+        self.progress.set_step("verifying the downloaded store");
+        // A failed installation may have changed the local files, so the last check no longer applies.
         self.wanted = None;
         let config = self.fetcher.config.clone();
         let mut marker = self.marker.clone();
@@ -360,7 +365,9 @@ impl<'a> Repair<'a> {
         })
         .await?;
         if !self.marker.is_replaced {
-            return Err(Error::Unavailable("the copy failed its check on the disk of this member"));
+            return Err(Error::Unavailable(
+                "the downloaded store failed verification on this member's disk",
+            ));
         }
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Reads this member's files back from the disk, every `--scrub-interval`.
+//! Reads and verifies all of this member's files every `--scrub-interval`, to find damage that no read has
+//! hit.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,22 +16,21 @@ use super::monitor::{Monitor, save_spare};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
 
-/// Least time from a start or a failed scrub to the next scrub. A start has read everything.
+/// Minimum delay before a scrub after startup, which has just read the store, or after a failed scrub.
 const DELAY: Duration = Duration::from_secs(600);
-/// A scrub rests this many times as long as it works.
+/// After each step, a background scrub sleeps this many times as long as the step took.
 const REST_FACTOR: u32 = 19;
-/// Longest rest. A step takes longer only if the process was paused, or the disk has stalled.
+/// Longest sleep between steps. The limit matters only if the process was paused or the disk stalled.
 const REST_MAX: Duration = Duration::from_secs(2);
 
-/// The speed of a scrub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Speed {
-    /// A twentieth of the time of one thread and of the disk.
+    /// Sleeps between steps, so that it uses 5% of one thread's time and of the disk's.
     Background,
     Full,
 }
 
-/// Scrubs at the interval until it finds damage, and returns that.
+/// Scrubs every `--scrub-interval`. Returns only when it finds damage that needs a full repair.
 pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
     Box::pin(async move {
         let Some(interval) = monitor.member.config.scrub_interval else {
@@ -50,7 +50,7 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
     })
 }
 
-/// Returns the damage that the error of a scrub shows, if any.
+/// Returns the damage that a scrub's error reveals, or `None` for other errors.
 pub(super) fn finding(error: &Error) -> Option<Damage> {
     match error {
         Error::Raft(kvd_raft::Error::Wal(error @ wal::Error::Corrupt { .. })) => {
@@ -60,9 +60,7 @@ pub(super) fn finding(error: &Error) -> Option<Damage> {
     }
 }
 
-/// Checks all files once.
-///
-/// Errors: a [`finding`], and other faults of this member.
+/// Verifies all files once. Fails on damage, which [`finding`] recognizes, or on an I/O error.
 pub(super) async fn scrub(monitor: &Arc<Monitor>, speed: Speed) -> Result<()> {
     let scrubbing = Arc::clone(monitor);
     let started = Instant::now();
@@ -79,8 +77,8 @@ pub(super) async fn scrub(monitor: &Arc<Monitor>, speed: Speed) -> Result<()> {
             !aborted.is_cancelled()
         })?;
         Ok(scrubbing.update(|checks, now| checks.last_scrub = Some(now)))
-    });
-    let checks = checks.await?;
+    })
+    .await?;
     let is_clean = checks.findings == findings && !monitor.member.store.has_damage();
     *monitor.scrubbed.lock() = Instant::now();
     if is_clean {

@@ -25,12 +25,11 @@ use crate::replica::off_thread::{blocking, off_thread};
 
 const STRANGER: &str = "it does not know this member, or belongs to another cluster";
 
-/// The answer to a request for the store.
 pub type Chunks = BoxStream<'static, Result<FetchStoreReply, Status>>;
 
-/// Returns a snapshot of the store. Reading it checks it, and damage ends the stream early.
+/// Streams a snapshot of the store. Every record is verified as it is read, and damage aborts the stream.
 ///
-/// Errors: [`Error::Refused`] if the store is of no use to the sender; faults of this member.
+/// Fails with [`Error::Refused`] if the requester must not use this store, or if the store cannot be read.
 pub async fn send(member: &Arc<MemberContext>, request: FetchStoreRequest) -> Result<Chunks> {
     if request.cluster_id == member.cluster_id
         && apply::is_removed(&member.store, MemberId(request.from))
@@ -71,7 +70,7 @@ pub async fn send(member: &Arc<MemberContext>, request: FetchStoreRequest) -> Re
 }
 
 fn ended() -> Error {
-    Error::Refused("it has ended the transfer".to_owned())
+    Error::Refused("it has aborted the transfer".to_owned())
 }
 
 fn refusal(member: &MemberContext, request: &FetchStoreRequest) -> Result<Option<&'static str>> {
@@ -92,12 +91,11 @@ fn refusal(member: &MemberContext, request: &FetchStoreRequest) -> Result<Option
     })
 }
 
-/// The place of a member's records.
+/// Where this member reads the records that a peer asks for.
 #[derive(Clone)]
 pub enum RecordSource {
-    /// An open store.
     Store(Store),
-    /// The directory of a store that waits for its repair.
+    /// The directory of a store that cannot be opened, because it is waiting for its own repair.
     Files(PathBuf),
 }
 
@@ -115,18 +113,17 @@ impl RecordSource {
     }
 }
 
-/// Answers requests for single records. The checksum in a request rules out a wrong copy.
+/// Supplies single records to peers. A request includes each record's checksum, which rules out a wrong copy.
 pub struct RecordsService {
     cluster_id: u64,
     source: RecordSource,
-    /// A search takes the memory of a segment, so one runs at a time.
-    turn: Arc<Mutex<()>>,
+    /// Allows one request at a time, because a search can load a whole segment into memory.
+    search_lock: Arc<Mutex<()>>,
 }
 
 impl RecordsService {
-    /// Creates the gRPC service, which reads records from `source`.
     pub fn server(cluster_id: u64, source: RecordSource) -> RecordsServer<RecordsService> {
-        RecordsServer::new(RecordsService { cluster_id, source, turn: Arc::default() })
+        RecordsServer::new(RecordsService { cluster_id, source, search_lock: Arc::default() })
     }
 }
 
@@ -141,9 +138,10 @@ impl Records for RecordsService {
             return Err(Error::Refused(STRANGER.to_owned()).into());
         }
         if records.iter().map(|it| u64::from(it.length)).sum::<u64>() > SEGMENT_BYTES_MAX {
-            return Err(
-                Error::Invalid("the records are too long: fetch the store".to_owned()).into()
-            );
+            return Err(Error::Invalid(
+                "the requested records are too large: fetch the whole store".to_owned(),
+            )
+            .into());
         }
         let mut wanted = Vec::new();
         for record in records {
@@ -152,9 +150,9 @@ impl Records for RecordsService {
             wanted.push(Summary { key, crc: record.crc, length: record.length });
         }
         let source = self.source.clone();
-        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let guard = Arc::clone(&self.search_lock).lock_owned().await;
         let pairs = blocking(move || {
-            let _turn = turn;
+            let _guard = guard;
             let mut intact = source.read(MemberId(from), &wanted)?;
             Ok((0..)
                 .zip(wanted)

@@ -1,7 +1,7 @@
 //! Manages the leases on the leader: revokes expired ones and replicates remaining times.
 //!
-//! A new leader first applies all entries of earlier terms, because a renewal may have cleared a
-//! checkpoint there. Then it gives every lease its remaining time. A deposed leader drops these
+//! A new leader first applies all entries of earlier terms, because one of them may clear a lease's
+//! checkpoint. It then sets each lease's deadline from its remaining time. A deposed leader drops these
 //! deadlines.
 //!
 //! Source: etcd `server/lease/lessor.go`, `runLoop`; `server/etcdserver/server.go`,
@@ -25,13 +25,16 @@ use super::renewals;
 use crate::limits;
 use crate::replica::context::MemberContext;
 
-/// Manages the leases whenever this member leads. Returns when the member stops.
+/// Expires and checkpoints leases whenever this member is the leader. Returns when the member stops.
 pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut status = member.node.status();
         loop {
-            let leads = status.wait_for(|status| status.role == Role::Leader).await;
-            let Ok(term) = leads.map(|status| status.term) else {
+            let Ok(term) = status
+                .wait_for(|status| status.role == Role::Leader)
+                .await
+                .map(|status| status.term)
+            else {
                 return;
             };
             tokio::select! {
@@ -47,27 +50,27 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
 /// Manages the leases in `term`. Never returns by itself; [`run`] drops it when the term is over.
 async fn lead(member: &Arc<MemberContext>, term: Term) {
     while let Err(error) = member.read_barrier().await {
-        tracing::debug!(%error, "this leader has no quorum yet; its leases wait");
-        // The barrier of a stopping member fails at once, and this loop must yield to be cancelled.
+        tracing::debug!(%error, "lease expiry is waiting for this leader to reach a quorum");
+        // On a stopping member the barrier fails at once. Without a sleep, this loop could not be cancelled.
         tokio::time::sleep(limits::LEASE_TICK).await;
     }
     let extend = member.config.election_timeout;
     let recalled = renewals::recall(member, term).await;
     member.leases.promote(term, Instant::now(), extend, recalled.as_ref());
-    // A stall may begin before the next tick.
+    // Start the lease clock now, so that a stall before its first tick is detected too.
     member.leases.wind_clock(Instant::now());
-    let mut notes = Notes::of(recalled.as_ref());
+    let mut recording = RenewalRecording::of(recalled.as_ref());
     let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_TICK);
     loop {
         ticks.tick().await;
-        notes.declare_or_retry(member, term).await;
+        recording.declare_or_retry(member, term).await;
         revoke_expired(member, term).await;
         checkpoint(member, term).await;
     }
 }
 
-/// Winds the clock of leases, and never returns. It runs on the thread of consensus, so it stalls whenever
-/// that thread cannot take renewals.
+/// Advances the lease clock, and never returns. It runs on the consensus thread, so the clock stops whenever
+/// that thread is too stalled to accept renewals.
 async fn wind_clock(leases: &Leases) {
     let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_CLOCK_TICK);
     loop {
@@ -82,44 +85,48 @@ async fn wind_clock(leases: &Leases) {
     }
 }
 
-/// State of the notes on this leader's renewals, and of their declaration in the log.
-enum Notes {
-    /// A quorum notes renewals, and the log does not say so yet.
+/// Whether a quorum records this leader's renewals, and whether the log says so. The next leader trusts the
+/// recorded times only if it does.
+enum RenewalRecording {
+    /// A quorum records renewals, but the log does not say so yet.
     ToDeclare(Renewals),
-    /// A quorum notes renewals, and the log says so.
+    /// A quorum records renewals, and the log says so.
     Declared,
-    /// Too few members answered at this time.
+    /// Too few members responded to the last attempt, which was made at this time.
     Missing(Instant),
 }
 
-impl Notes {
-    fn of(recalled: Option<&Recalled>) -> Notes {
+impl RenewalRecording {
+    fn of(recalled: Option<&Recalled>) -> RenewalRecording {
         match recalled.map(|recalled| recalled.is_whole) {
-            Some(true) => Notes::ToDeclare(Renewals::Noted),
-            Some(false) => Notes::ToDeclare(Renewals::NotedAnew),
-            None => Notes::Missing(Instant::now()),
+            Some(true) => RenewalRecording::ToDeclare(Renewals::Noted),
+            Some(false) => RenewalRecording::ToDeclare(Renewals::NotedAnew),
+            None => RenewalRecording::Missing(Instant::now()),
         }
     }
 
-    /// Declares the notes in the log, or asks again if renewals can be noted. The answer changes
-    /// when the last member has been upgraded.
+    /// Declares in the log that renewals are recorded, or periodically asks again whether a quorum can record
+    /// them. That can become possible when a member is upgraded.
     async fn declare_or_retry(&mut self, member: &Arc<MemberContext>, term: Term) {
         match *self {
-            Notes::Declared if member.leases.noting_term().is_some() => {}
-            Notes::Declared => *self = Notes::Missing(Instant::now()),
-            Notes::ToDeclare(renewals) => match renewals::declare(member, term, renewals).await {
-                Ok(()) => *self = Notes::Declared,
-                Err(error) => {
-                    tracing::debug!(%error, "the log does not say yet that renewals are noted")
+            RenewalRecording::Declared if member.leases.noting_term().is_some() => {}
+            RenewalRecording::Declared => *self = RenewalRecording::Missing(Instant::now()),
+            RenewalRecording::ToDeclare(renewals) => {
+                match renewals::declare(member, term, renewals).await {
+                    Ok(()) => *self = RenewalRecording::Declared,
+                    Err(error) => {
+                        tracing::debug!(%error, "cannot declare that a quorum records lease renewals")
+                    }
                 }
-            },
-            Notes::Missing(last_try) if last_try.elapsed() < limits::LEASE_NOTE_RETRY => {}
-            Notes::Missing(_) => match renewals::recall(member, term).await {
+            }
+            RenewalRecording::Missing(last_try)
+                if last_try.elapsed() < limits::LEASE_NOTE_RETRY => {}
+            RenewalRecording::Missing(_) => match renewals::recall(member, term).await {
                 Some(_) => {
                     member.leases.set_notes(term, true);
-                    *self = Notes::ToDeclare(Renewals::NotedAnew);
+                    *self = RenewalRecording::ToDeclare(Renewals::NotedAnew);
                 }
-                None => *self = Notes::Missing(Instant::now()),
+                None => *self = RenewalRecording::Missing(Instant::now()),
             },
         }
     }
@@ -130,7 +137,7 @@ async fn revoke_expired(member: &MemberContext, term: Term) {
     if expired.is_empty() {
         return;
     }
-    // Another leader may have taken over, and its clock decides then.
+    // If another leader has taken over, only its clock may expire leases.
     match verify_leadership(member, Wait::ForQuorum).await {
         Ok(Some(now)) if now == term => {}
         _ => {
@@ -178,10 +185,8 @@ async fn checkpoint(member: &MemberContext, term: Term) {
             leases: leases.collect(),
             ..LeaseCheckpoint::default()
         };
-        let proposed = member.propose(command::Request::LeaseCheckpoint(checkpoint));
-        if let Err(error) = proposed.await {
-            // The next checkpoint follows after one interval. A new leader grants more time until
-            // then.
+        if let Err(error) = member.propose(command::Request::LeaseCheckpoint(checkpoint)).await {
+            // The next checkpoint follows after one interval. A failover before then only extends the leases.
             tracing::warn!(%error, "the remaining lease TTLs could not be replicated");
             return;
         }

@@ -1,4 +1,4 @@
-//! Asks the leader to renew a lease, or how much time is left of it.
+//! Forwards lease renewals and time-to-live requests to the leader.
 
 use kvd_api::pb::kvdpeerpb::{LeaseOutcome, LeaseRenewRequest, LeaseTtlRequest};
 use kvd_base::ids::MemberId;
@@ -9,25 +9,22 @@ use crate::replica::context::MemberContext;
 use crate::replica::lease_link::{self, Client};
 use crate::replica::raft_view::RaftView;
 
-/// The answer of a member that was taken for the leader.
-pub enum Here<T> {
-    /// The member does not lead.
+/// The result of a lease request on the member that was believed to be the leader.
+pub enum LeaderReply<T> {
     NotLeader,
-    /// The lease does not exist.
     Unknown,
-    /// The lease exists.
     Known(T),
 }
 
-/// Has the leader renew a lease. Returns `None` if the leader cannot be reached.
-pub(super) async fn renew(member: &MemberContext, id: i64) -> Option<Here<i64>> {
+/// Asks the leader to renew a lease, and returns its TTL. Returns `None` if the leader cannot be reached.
+pub(super) async fn renew(member: &MemberContext, id: i64) -> Option<LeaderReply<i64>> {
     let (mut client, to) = leader(member)?;
     let request = LeaseRenewRequest { address: Some(member.address(to)), id };
     let reply = answer(&member.raft, to, client.renew(request)).await?;
     Some(match reply.outcome() {
-        LeaseOutcome::LeaseNotLeader => Here::NotLeader,
-        LeaseOutcome::LeaseUnknown => Here::Unknown,
-        LeaseOutcome::LeaseFound => Here::Known(reply.ttl),
+        LeaseOutcome::LeaseNotLeader => LeaderReply::NotLeader,
+        LeaseOutcome::LeaseUnknown => LeaderReply::Unknown,
+        LeaseOutcome::LeaseFound => LeaderReply::Known(reply.ttl),
     })
 }
 
@@ -50,7 +47,7 @@ pub(super) async fn time_to_live(member: &MemberContext, id: i64, keys: bool) ->
     }
 }
 
-/// Returns a client of the leader, and its ID.
+/// Returns a client for the leader, and its ID. Returns `None` if no leader is known or this member leads.
 fn leader(member: &MemberContext) -> Option<(Client, MemberId)> {
     let to = member.raft.leader()?;
     if to == member.member_id {
@@ -59,7 +56,7 @@ fn leader(member: &MemberContext) -> Option<(Client, MemberId)> {
     Some((lease_link::client(&member.node, to)?, to))
 }
 
-/// Waits for the answer of the leader `to`, at most until another member leads.
+/// Waits for `reply` from the leader `to`. Returns `None` if the call fails or another member becomes leader.
 async fn answer<T>(
     raft: &RaftView,
     to: MemberId,
@@ -71,7 +68,7 @@ async fn answer<T>(
         reply = reply => match reply {
             Ok(reply) => Some(reply.into_inner()),
             Err(error) => {
-                tracing::debug!(%error, "the leader did not answer a request about a lease");
+                tracing::debug!(%error, "the leader did not respond to a lease request");
                 None
             }
         },

@@ -8,16 +8,16 @@
 //! expiry_loop (on the leader) ── proposes LeaseExpire when a lease has run out
 //! ```
 //!
-//! The set of leases is replicated. The leader alone decides when a lease runs out, by its
-//! monotonic clock. A renewal is no log entry, but a quorum notes it in memory before it is
-//! answered ([`renewals`]). A new leader asks for these notes and gives every lease its remaining
-//! time and one election timeout more.
+//! The set of leases is replicated, but only the leader decides when a lease expires, using its monotonic
+//! clock. A renewal is not written to the log. Instead, a quorum records it in memory before it is
+//! acknowledged ([`renewals`]). A new leader collects these records and gives every lease its remaining time
+//! plus one election timeout.
 //!
-//! No lease ends early:
+//! These rules keep a lease from expiring early:
 //! - A leader manages leases only after it has applied all entries of earlier terms
 //!   ([`expiry_loop`]).
 //! - It confirms with a quorum that it leads before each renewal and each round of expiries.
-//! - Time in which the leader stood still does not count (`state/leases/clock.rs`).
+//! - Time during which the leader was stalled does not count (`state/leases/clock.rs`).
 //! - An expiry counts only if it is applied in the term of the leader that proposed it
 //!   (`state/apply/lease.rs`).
 

@@ -1,4 +1,4 @@
-//! Renews leases and tells their remaining time, here or at the leader.
+//! Renews leases and reports their remaining time, locally on the leader or by forwarding to it.
 //!
 //! Source: etcd `server/etcdserver/v3_server.go`, `LeaseRenew`, `leaseTimeToLive`.
 
@@ -13,7 +13,7 @@ use kvd_raft::Role;
 use kvd_state::error::{Error, Result};
 use kvd_state::leases::{Renewal, TimeToLive};
 
-use super::leader::{self, Here};
+use super::leader::{self, LeaderReply};
 use super::renewals;
 use crate::limits;
 use crate::replica::context::MemberContext;
@@ -21,13 +21,13 @@ use crate::replica::lease_link::Noted;
 use crate::replica::raft_view::RaftView;
 use crate::replica::upstream::{Routed, Upstream};
 
-/// Time between two tries to find the leader.
+/// Pause before a request is retried after it did not reach the leader.
 const RETRY: Duration = Duration::from_millis(50);
 
 /// Renews a lease. Returns its TTL in seconds, or `None` if the lease does not exist.
 ///
-/// Errors: [`WireError::NoLeader`] if there is no leader for too long; [`WireError::Timeout`] if
-/// the leader does not answer in time; [`WireError::TimeoutWaitAppliedIndex`].
+/// Fails with [`WireError::NoLeader`] if no leader is elected in time, [`WireError::Timeout`] if the leader
+/// does not respond in time, or [`WireError::TimeoutWaitAppliedIndex`] if this leader lags in applying.
 pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> {
     if let Some(upstream) = member.upstream.get()
         && let Routed::Answered(ttl) = upstream.renew(id).await?
@@ -38,22 +38,23 @@ pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> 
         loop {
             if member.raft.is_leader() {
                 match renew_here(member, id).await? {
-                    Here::NotLeader => {}
-                    Here::Unknown => return Ok(None),
-                    Here::Known(ttl) => return Ok(Some(ttl)),
+                    LeaderReply::NotLeader => {}
+                    LeaderReply::Unknown => return Ok(None),
+                    LeaderReply::Known(ttl) => return Ok(Some(ttl)),
                 }
             } else {
                 match leader::renew(member, id).await {
-                    Some(Here::Unknown) => return Ok(None),
-                    Some(Here::Known(ttl)) => return Ok(Some(ttl)),
-                    Some(Here::NotLeader) | None => {}
+                    Some(LeaderReply::Unknown) => return Ok(None),
+                    Some(LeaderReply::Known(ttl)) => return Ok(Some(ttl)),
+                    Some(LeaderReply::NotLeader) | None => {}
                 }
             }
             pause(&member.raft).await;
         }
     };
-    let renewed = tokio::time::timeout(member.config.request_timeout(), renewing).await;
-    let ttl = renewed.unwrap_or_else(|_| Err(out_of_time(&member.raft)))?;
+    let ttl = tokio::time::timeout(member.config.request_timeout(), renewing)
+        .await
+        .unwrap_or_else(|_| Err(out_of_time(&member.raft)))?;
     if ttl.is_none()
         && let Some(upstream) = Box::pin(upstream_after_barrier(member)).await?
         && let Routed::Answered(ttl) = upstream.renew(id).await?
@@ -63,9 +64,7 @@ pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> 
     Ok(ttl)
 }
 
-/// Returns the remaining time of a lease. Never returns [`TimeToLive::NotPrimary`].
-///
-/// Errors: those of [`renew`].
+/// Returns the remaining time of a lease, and never [`TimeToLive::NotPrimary`]. Fails like [`renew`].
 pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result<TimeToLive> {
     if let Some(upstream) = member.upstream.get()
         && let Routed::Answered(left) = upstream.time_to_live(id, keys).await?
@@ -85,8 +84,9 @@ pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result
             pause(&member.raft).await;
         }
     };
-    let asked = tokio::time::timeout(member.config.request_timeout(), asking).await;
-    let remaining = asked.unwrap_or_else(|_| Err(out_of_time(&member.raft)))?;
+    let remaining = tokio::time::timeout(member.config.request_timeout(), asking)
+        .await
+        .unwrap_or_else(|_| Err(out_of_time(&member.raft)))?;
     if remaining == TimeToLive::Unknown
         && let Some(upstream) = Box::pin(upstream_after_barrier(member)).await?
         && let Routed::Answered(left) = upstream.time_to_live(id, keys).await?
@@ -96,16 +96,17 @@ pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result
     Ok(remaining)
 }
 
-/// Waits before the next try, at most until the leader changes.
+/// Sleeps before a retry, but returns early if the leader changes.
 async fn pause(raft: &RaftView) {
     let leader = raft.leader();
     let mut status = raft.subscribe();
     let changed = status.wait_for(|status| status.leader != leader);
-    // The pause ends either way.
+    // A timeout and a new leader both mean that it is time to retry.
     drop(tokio::time::timeout(RETRY, changed).await);
 }
 
-/// Returns the upstream if it owns the data by now. The leader then knows no lease, although they all live.
+/// Catches up with the log, and returns the source cluster if it turns out to own the data. In that case the
+/// leader reports every lease as unknown, although the leases are alive.
 async fn upstream_after_barrier(member: &MemberContext) -> Result<Option<Arc<dyn Upstream>>> {
     if member.upstream.get().is_some() {
         member.read_barrier().await?;
@@ -113,8 +114,7 @@ async fn upstream_after_barrier(member: &MemberContext) -> Result<Option<Arc<dyn
     Ok(member.upstream.get().filter(|upstream| upstream.owns_data()))
 }
 
-/// Returns the error of a request that the leader did not answer in time. As in etcd, a missing
-/// leader has an error of its own.
+/// Returns the error for a request that timed out. As in etcd, a missing leader has its own error.
 fn out_of_time(raft: &RaftView) -> Error {
     match raft.leader() {
         None => WireError::NoLeader.into(),
@@ -122,26 +122,24 @@ fn out_of_time(raft: &RaftView) -> Error {
     }
 }
 
-/// Renews a lease if this member leads.
-///
-/// Errors: [`WireError::TimeoutWaitAppliedIndex`].
-pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<Here<i64>> {
+/// Renews a lease if this member is the leader. Fails if applying lags, or a required proposal fails.
+pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<LeaderReply<i64>> {
     let is_known = member.leases.contains(id);
     let has_others = member.raft.subscribe().borrow().voters.len() > 1;
-    // A quorum that notes the renewal also confirms the leadership.
-    let noting = member.leases.noting_term().filter(|_| is_known && has_others);
+    // A quorum that records the renewal also confirms the leadership, which saves a round trip.
+    let noting = if is_known && has_others { member.leases.noting_term() } else { None };
     let term = match noting {
         Some(term) => Some(term),
         None if is_known => verify_leadership(member, Wait::ForQuorum).await?,
         None => verify_leadership(member, Wait::UntilApplied).await?,
     };
     let Some(term) = term else {
-        return Ok(Here::NotLeader);
+        return Ok(LeaderReply::NotLeader);
     };
     loop {
         match member.leases.renew(id, term, Instant::now()) {
-            Renewal::NotPrimary => return Ok(Here::NotLeader),
-            Renewal::Unknown => return Ok(Here::Unknown),
+            Renewal::NotPrimary => return Ok(LeaderReply::NotLeader),
+            Renewal::Unknown => return Ok(LeaderReply::Unknown),
             Renewal::Renewed { ttl, to_note } => {
                 let is_sure = if to_note && has_others {
                     note(member, id, term).await?
@@ -149,10 +147,10 @@ pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<Here<i64
                     noting.is_none()
                 };
                 if !is_sure {
-                    return Ok(Here::NotLeader);
+                    return Ok(LeaderReply::NotLeader);
                 }
                 member.metrics.lease_renewed.inc();
-                return Ok(Here::Known(ttl));
+                return Ok(LeaderReply::Known(ttl));
             }
             Renewal::Expired(mut settled) => {
                 // `changed` fails once the lease is revoked or this member is deposed.
@@ -163,10 +161,10 @@ pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<Here<i64
     }
 }
 
-/// Has a quorum note a renewal. Returns false if this member no longer leads or the next try may
-/// succeed.
+/// Asks a quorum to record a renewal. Returns false if the caller must retry, because this member is no
+/// longer the leader or too few members responded.
 ///
-/// If too many members run a version that notes nothing, the log declares that first.
+/// If too many members run a version that cannot record renewals, this declares that in the log instead.
 async fn note(member: &Arc<MemberContext>, id: i64, term: Term) -> Result<bool> {
     match renewals::note(member, term, id).await {
         Noted::Yes => Ok(true),
@@ -179,13 +177,12 @@ async fn note(member: &Arc<MemberContext>, id: i64, term: Term) -> Result<bool> 
     }
 }
 
-/// Removes the replicated checkpoint of a lease before it is renewed. The next leader would
-/// otherwise take the old remaining time for the time after the renewal.
+/// Removes the replicated checkpoint of a lease before it is renewed. Otherwise the next leader would restore
+/// the remaining time from before the renewal.
 async fn clear_checkpoint(member: &Arc<MemberContext>, id: i64, term: Term) -> Result<()> {
-    // A separate task, because the caller may be a stream whose client does not read. Such a stream
-    // is not polled, and it would hold the gate that the expiry of all leases needs.
-    let clearing = tasks::spawn(clear_behind_gate(Arc::clone(member), id, term));
-    clearing.await.unwrap_or_else(|error| {
+    // Use a separate task, because the caller may be a stream whose client does not read. Such a stream is
+    // not polled, and would keep holding the lock that the expiry loop needs.
+    tasks::spawn(clear_behind_gate(Arc::clone(member), id, term)).await.unwrap_or_else(|error| {
         let what = format!("clearing the checkpoint of lease {id:x} did not finish: {error}");
         Err(Error::Internal(what))
     })
@@ -200,9 +197,7 @@ async fn clear_behind_gate(member: Arc<MemberContext>, id: i64, term: Term) -> R
     Ok(())
 }
 
-/// Returns the remaining time of a lease if this member leads.
-///
-/// Errors: [`WireError::TimeoutWaitAppliedIndex`].
+/// Returns the remaining time of a lease if this member is the leader. Fails like `verify_leadership`.
 pub async fn time_to_live_here(member: &MemberContext, id: i64, keys: bool) -> Result<TimeToLive> {
     match verify_leadership(member, Wait::UntilApplied).await? {
         Some(term) => Ok(member.leases.time_to_live(id, term, Instant::now(), keys)),
@@ -221,12 +216,12 @@ pub(super) enum Wait {
 
 /// Confirms with a quorum that this member leads. Returns its term, or `None` if it does not lead.
 ///
-/// Errors: [`WireError::TimeoutWaitAppliedIndex`].
+/// Fails with [`WireError::TimeoutWaitAppliedIndex`] if applying does not catch up in time.
 pub(super) async fn verify_leadership(member: &MemberContext, wait: Wait) -> Result<Option<Term>> {
     let Ok(index) = Box::pin(member.node.read_index()).await else {
         return Ok(None);
     };
-    // Read after the answer: a leader that was deposed in between knows it by then.
+    // Read the status after the read index: a leader that was deposed meanwhile knows it by now.
     let status = member.status();
     if status.role != Role::Leader {
         return Ok(None);

@@ -1,20 +1,20 @@
-//! Notes renewals on a quorum, so that the remaining time of a lease survives its leader.
+//! Records renewals on a quorum, so that a lease's remaining time survives a failover.
 //!
-//! A renewal is no log entry, and only the leader acts on it. But a quorum notes it in memory
-//! before it is answered ([`note`]), and a new leader asks a quorum for its notes ([`recall`]). Two
-//! quorums have a member in common, so the new leader misses no renewal that was answered.
+//! A renewal is not written to the log, and only the leader acts on it. But a quorum records it in memory
+//! before it is acknowledged ([`note`]), and a new leader asks a quorum for those records ([`recall`]). Any
+//! two quorums overlap, so the new leader learns of every acknowledged renewal.
 //!
 //! ```text
 //!   renewal ─► leader ── Note ──► quorum ─► answered        new leader ── Recall ──► quorum
 //!                                   └── when each lease was renewed last ──────────────┘
 //! ```
 //!
-//! Three rules keep a lease from ending early:
-//! - A member that has answered the leader of a term notes nothing for leaders of earlier terms.
-//! - A lease without a note counts as renewed when the member's memory began. Memory begins at the
-//!   member's start, at a change of members and with an installed snapshot.
-//! - The log says which leaders have their renewals noted (`LeaseCheckpoint.renewals`). After any
-//!   other leader, such as one of an older version, every lease gets its whole TTL.
+//! Three rules keep a lease from expiring early:
+//! - A member that has responded to the leader of a term records nothing for leaders of earlier terms.
+//! - A lease without a record counts as renewed when the member began recording. Recording begins anew at
+//!   startup, after a membership change, and after a snapshot is installed.
+//! - The log says which leaders had their renewals recorded (`LeaseCheckpoint.renewals`). After any other
+//!   leader, such as one of an older version, every lease gets its full TTL.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -36,7 +36,7 @@ use crate::replica::context::MemberContext;
 use crate::replica::lease_link::LeaseLink;
 use crate::replica::lease_link::{self, Client, Noted, PendingRenewals};
 
-/// Has a quorum note a renewal by this member, which leads in `term`.
+/// Asks a quorum to record that this member, the leader in `term`, has renewed lease `id`.
 ///
 /// Like a read index, [`Noted::Yes`] confirms that no other member led at the time of the call.
 pub(super) async fn note(member: &Arc<MemberContext>, term: Term, id: i64) -> Noted {
@@ -64,8 +64,8 @@ pub(super) async fn note(member: &Arc<MemberContext>, term: Term, id: i64) -> No
     receiver.await.unwrap_or(Noted::No)
 }
 
-/// Takes all renewals that wait. Returns `None` if there are none; the task that asks must then
-/// end.
+/// Takes all pending renewals as one batch. Returns `None` if there are none, and the calling task must then
+/// exit, because the next renewal starts a new one.
 fn take(lease_link: &LeaseLink) -> Option<PendingRenewals> {
     let mut waiting = lease_link.waiting();
     let is_running = !waiting.callers.is_empty();
@@ -85,26 +85,27 @@ async fn ask_to_note(member: &Arc<MemberContext>, term: Term, ids: Vec<i64>) -> 
     if !is_current(&member.node, term).await || !member.leases.note(term, &ids, Instant::now()) {
         return Noted::No;
     }
-    let question = ask_others(member, |mut client, to| {
+    let request = ask_others(member, |mut client, to| {
         let request =
             LeaseNoteRequest { address: Some(member.address(to)), term: term.0, ids: ids.clone() };
         async move { client.note(request).await }
     });
-    question.quorum(|reply| reply.noted).await.0
+    request.quorum(|reply| reply.noted).await.0
 }
 
-/// Asks a quorum for its notes. Returns `None` if too few members answer or support the question.
+/// Collects the recorded renewal times from a quorum. Returns `None` if too few members respond or support
+/// it.
 ///
 /// This member must lead in `term` and have applied an entry of it.
 pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Recalled> {
     let (memory_here, reigns) = member.leases.recall(term, Instant::now())?;
     let index = member.raft.applied_index();
-    let question = ask_others(member, |mut client, to| {
+    let request = ask_others(member, |mut client, to| {
         let request =
             LeaseRecallRequest { address: Some(member.address(to)), term: term.0, index: index.0 };
         async move { client.recall(request).await }
     });
-    let (outcome, replies) = question.quorum(|reply| reply.known).await;
+    let (outcome, replies) = request.quorum(|reply| reply.known).await;
     if outcome != Noted::Yes {
         return None;
     }
@@ -120,7 +121,7 @@ pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Re
     })
 }
 
-/// Declares in the log if a quorum notes the renewals of the leader of `term`.
+/// Writes to the log whether a quorum records the renewals of the leader of `term`.
 pub(super) async fn declare(member: &MemberContext, term: Term, renewals: Renewals) -> Result<()> {
     let checkpoint =
         LeaseCheckpoint { term: term.0, renewals: renewals.into(), ..LeaseCheckpoint::default() };
@@ -130,18 +131,18 @@ pub(super) async fn declare(member: &MemberContext, term: Term, renewals: Renewa
 
 type ReplyResult<T> = std::result::Result<Response<T>, Status>;
 
-/// A question to the other voters.
-struct Question<T> {
-    /// Number of voters that must agree.
+/// A request in flight to the other voters.
+struct QuorumRequest<T> {
+    /// How many other voters must agree to form a quorum with this member.
     needed: usize,
     answers: FuturesUnordered<oneshot::Receiver<ReplyResult<T>>>,
 }
 
-/// Asks the other voters. Leaves out those without a connection if the rest is enough for a quorum.
+/// Sends a request to the other voters. Skips disconnected voters if the rest suffice for a quorum.
 ///
-/// Each request goes on after a quorum has answered, because every further member that has the
-/// notes helps a later leader.
-fn ask_others<T, A>(member: &MemberContext, ask: impl Fn(Client, MemberId) -> A) -> Question<T>
+/// The requests continue after a quorum has responded, because every additional member that records a renewal
+/// helps a later leader.
+fn ask_others<T, A>(member: &MemberContext, ask: impl Fn(Client, MemberId) -> A) -> QuorumRequest<T>
 where
     T: Send + 'static,
     A: Future<Output = ReplyResult<T>> + Send + 'static,
@@ -162,16 +163,16 @@ where
         let (sender, receiver) = oneshot::channel();
         tasks::spawn_on(member.lease_link.runtime(), async move {
             if let Ok(answer) = tokio::time::timeout(limits::LEASE_NOTE_WAIT, asking).await {
-                // The caller may have had enough answers.
+                // The caller may already have its quorum.
                 let _late = sender.send(answer);
             }
         });
         answers.push(receiver);
     }
-    Question { needed, answers }
+    QuorumRequest { needed, answers }
 }
 
-impl<T> Question<T> {
+impl<T> QuorumRequest<T> {
     /// Waits until a quorum has agreed, this member included, or cannot agree any more.
     async fn quorum(mut self, agrees: impl Fn(&T) -> bool) -> (Noted, Vec<T>) {
         let mut replies = Vec::new();

@@ -1,4 +1,4 @@
-//! Sends a change of the membership from the member that a client asked to the leader.
+//! Forwards a client's membership change to the leader.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use kvd_state::datadir::identity;
 use kvd_state::error::{Error, Result};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::leader::{Done, as_leader, check_quorum};
+use super::leader::{CommittedChange, as_leader, check_quorum};
 use super::rules::VOTE_PATIENCE;
 use super::service;
 use crate::limits;
@@ -30,14 +30,14 @@ pub fn added(peer_urls: Vec<String>, voter: bool) -> kvd_raft::Member {
     }
 }
 
-/// Has the leader make a change. Returns the new members once this member has applied the change.
+/// Asks the leader to make a change. Returns the new member list once this member has applied the change.
 ///
-/// Errors: etcd's refusals; [`WireError::Timeout`] if there is no leader or no quorum for as long
-/// as a request may take. After a timeout, a lost connection or a lost leader the change may take
-/// effect later.
+/// Fails if the change breaks one of etcd's rules, or with [`WireError::Timeout`] if there is no leader or
+/// quorum within the request timeout. After a timeout, a lost connection or a lost leader, the change may
+/// still take effect.
 pub async fn change(member: &Arc<MemberContext>, change: Change) -> Result<Vec<Member>> {
     let members = apply::members(&member.store)?;
-    // Only the leader knows how much of the log a learner has, so it alone judges a promotion.
+    // Only the leader knows how much of the log a learner has, so only the leader checks a promotion.
     if !matches!(change, Change::Promote(_)) {
         check_quorum(member, &members, &change)?;
     }
@@ -48,7 +48,7 @@ pub async fn change(member: &Arc<MemberContext>, change: Change) -> Result<Vec<M
     }
 }
 
-async fn through_leader(member: &Arc<MemberContext>, change: &Change) -> Result<Done> {
+async fn through_leader(member: &Arc<MemberContext>, change: &Change) -> Result<CommittedChange> {
     let mut status = member.raft.subscribe();
     loop {
         let leader = match status.wait_for(|status| status.leader.is_some()).await {
@@ -64,7 +64,7 @@ async fn through_leader(member: &Arc<MemberContext>, change: &Change) -> Result<
             // Nothing was done, and another member leads or soon will.
             Err(Error::Wire(WireError::NotLeader)) => sleep(limits::CHANGE_PAUSE).await,
             Ok(done) if leader != member.member_id => {
-                seen_here(&member.raft, done.index).await;
+                wait_until_applied(&member.raft, done.index).await;
                 return Ok(done);
             }
             other => return other,
@@ -74,10 +74,10 @@ async fn through_leader(member: &Arc<MemberContext>, change: &Change) -> Result<
 
 /// Waits until this member has applied a change, so that the client sees it here. A removed member
 /// never applies its own removal.
-async fn seen_here(raft: &RaftView, index: LogIndex) {
+async fn wait_until_applied(raft: &RaftView, index: LogIndex) {
     let mut status = raft.subscribe();
     tokio::select! {
-        // If the member stops, the caller gets the leader's answer all the same.
+        // If the member stops, the caller still gets the leader's response.
         applied = raft.wait_applied(index) => drop(applied),
         removed = status.wait_for(|status| status.removed) => drop(removed),
         () = sleep(VOTE_PATIENCE) => {}

@@ -1,4 +1,4 @@
-//! Makes changes of the membership as the leader, one at a time.
+//! Validates and commits membership changes on the leader, one at a time.
 
 use std::sync::Arc;
 
@@ -16,19 +16,18 @@ use super::status;
 use crate::limits;
 use crate::replica::context::MemberContext;
 
-/// A change that was made.
+/// A membership change that has been committed and applied.
 #[derive(Clone, Debug)]
-pub struct Done {
-    /// Index of its log entry.
+pub struct CommittedChange {
+    /// Index of the change's log entry.
     pub index: LogIndex,
-    /// The members after it.
+    /// The member list after the change.
     pub members: Vec<Member>,
 }
 
-/// Makes a change as the leader.
-///
-/// Errors: [`WireError::NotLeader`] if this member does not lead, and then nothing was done.
-pub async fn as_leader(member: &Arc<MemberContext>, change: &Change) -> Result<Done> {
+/// Commits `change`. Fails with [`WireError::NotLeader`], having changed nothing, if this member does not
+/// lead.
+pub async fn as_leader(member: &Arc<MemberContext>, change: &Change) -> Result<CommittedChange> {
     let done = match timeout(member.config.request_timeout(), commit(member, change)).await {
         Ok(done) => done,
         Err(_) => Err(WireError::Timeout.into()),
@@ -47,21 +46,21 @@ pub async fn as_leader(member: &Arc<MemberContext>, change: &Change) -> Result<D
     done
 }
 
-async fn commit(member: &Arc<MemberContext>, change: &Change) -> Result<Done> {
+async fn commit(member: &Arc<MemberContext>, change: &Change) -> Result<CommittedChange> {
     let done = commit_picked(member, &|| Some(change.clone())).await?;
-    // This `pick` always returns a change.
+    // `None` cannot occur, because the closure above always returns a change.
     done.ok_or_else(|| WireError::NotLeader.into())
 }
 
-/// Makes the change that `pick` returns, as the leader. Calls `pick` after each fresh look at the
-/// members, and makes its change only if they are the same when it is committed.
+/// Commits the change that `pick` returns, or returns `None` if `pick` does. The change commits only if the
+/// membership is still the one that `pick` saw; otherwise `pick` is called again.
 ///
-/// Returns `None` if `pick` does. Errors: those of [`super::change()`]; [`WireError::NotLeader`] if
-/// this member does not lead, and then nothing was done.
+/// Fails like [`super::change()`], or with [`WireError::NotLeader`], having changed nothing, if this member
+/// does not lead.
 pub async fn as_leader_if(
     member: &Arc<MemberContext>,
     pick: &(dyn Fn() -> Option<Change> + Send + Sync),
-) -> Result<Option<Done>> {
+) -> Result<Option<CommittedChange>> {
     match timeout(member.config.request_timeout(), commit_picked(member, pick)).await {
         Ok(done) => done,
         Err(_) => Err(WireError::Timeout.into()),
@@ -71,8 +70,8 @@ pub async fn as_leader_if(
 async fn commit_picked(
     member: &Arc<MemberContext>,
     pick: &(dyn Fn() -> Option<Change> + Send + Sync),
-) -> Result<Option<Done>> {
-    let _turn = member.changes.lock().await;
+) -> Result<Option<CommittedChange>> {
+    let _guard = member.changes.lock().await;
     loop {
         let basis = current_basis(member).await?;
         let members = apply::members(&member.store)?;
@@ -95,7 +94,7 @@ async fn commit_picked(
                     wait_for_vote(member, id).await;
                 }
                 let members = apply::members(&member.store)?;
-                return Ok(Some(Done { index, members }));
+                return Ok(Some(CommittedChange { index, members }));
             }
             Err(kvd_raft::Error::Superseded) => sleep(limits::CHANGE_PAUSE).await,
             Err(error) => return Err(error.into()),
@@ -103,8 +102,8 @@ async fn commit_picked(
     }
 }
 
-/// Returns the current members as the basis of a change. On return the member records are as recent
-/// as the basis.
+/// Returns Raft's current membership, on which a change is conditional. On return, the member records in the
+/// store are at least as recent.
 async fn current_basis(member: &MemberContext) -> Result<Basis> {
     member.read_barrier().await?;
     let basis = member.node.basis()?;
@@ -125,15 +124,11 @@ pub(super) fn check_quorum(
         local_id: member.member_id,
         connected_since: &|id| member.node.connected_since(id),
     };
-    let checked = view.check_quorum(change);
-    if let Err(error) = checked {
-        tracing::warn!(
-            ?change,
-            %error,
-            "refused a membership change that would endanger the quorum"
-        );
+    if let Err(error) = view.check_quorum(change) {
+        tracing::warn!(?change, %error, "refused a membership change that would endanger the quorum");
+        return Err(error.into());
     }
-    Ok(checked?)
+    Ok(())
 }
 
 fn validate(member: &MemberContext, members: &[Member], change: &Change) -> Result<()> {
@@ -171,7 +166,7 @@ fn check_ready(member: &MemberContext, id: MemberId) -> Result<()> {
 
 /// Hands leadership over, because a leader cannot remove itself. The new leader then makes the
 /// change.
-async fn leave(node: &Node) -> Result<Done> {
+async fn leave(node: &Node) -> Result<CommittedChange> {
     match node.transfer_leadership(None).await {
         Ok(leader) => {
             let new_leader = format!("{leader:x}");
@@ -187,8 +182,8 @@ async fn leave(node: &Node) -> Result<Done> {
     }
 }
 
-/// Waits until a promoted member knows that it has a vote, because the caller may send it a request next.
-/// The member is in sync, so this takes a moment.
+/// Waits until a promoted member knows that it is a voter, because the client may send it a request next. The
+/// member has caught up, so the wait is short.
 async fn wait_for_vote(member: &MemberContext, id: MemberId) {
     let is_voter = status::ask_until(member, id, |it| {
         it.and_then(|it| it.status).is_some_and(|it| !it.is_learner)

@@ -4,13 +4,13 @@
 //! services/cluster ──► change ──► peer port of the leader (service), or this member
 //!                                        │
 //!                                        ▼
-//! leader: one change at a time ──► linearizable look at the members ──► rules ──► one log entry
+//! leader: one change at a time ──► linearizable read of the members ──► rules ──► one log entry
 //! ```
 //!
-//! [`rules`] holds etcd's conditions and errors. The entry changes Raft's membership and the member
-//! records in one step (`state/apply/cluster.rs`), so a crash leaves both changed or neither.
-//! Clients see a member that was added with a vote as a voter at once. Raft counts its vote when it
-//! has caught up (`raft/keeper.rs`).
+//! [`rules`] holds etcd's preconditions and errors. One entry changes both Raft's membership and the member
+//! records (`state/apply/cluster.rs`), so a crash leaves both changed or neither. A member added as a voter
+//! is listed as one at once, but Raft may count its vote only after it has caught up
+//! (`raft/membership/promoter.rs`).
 //!
 //! [`standings`] asks every member for its status.
 

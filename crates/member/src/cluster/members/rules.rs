@@ -1,4 +1,4 @@
-//! The conditions for changes of the membership, with etcd's errors.
+//! The preconditions for membership changes, with etcd's errors.
 //!
 //! Source: etcd `server/etcdserver/server.go` (`mayAddMember` and its siblings),
 //! `server/etcdserver/api/membership/cluster.go` (`IsReadyTo…`, `ValidateConfigurationChange`).
@@ -12,13 +12,12 @@ use kvd_raft::Change;
 
 use crate::limits;
 
-/// The members, as the member that checks a change sees them.
+/// The membership and its connectivity, as seen by the member that checks a change.
 pub(crate) struct View<'a> {
-    /// The members.
     pub members: &'a [Member],
     /// The member that checks the change.
     pub(crate) local_id: MemberId,
-    /// Returns the time since which the connection to a member has been open.
+    /// Returns when the connection to a member was opened, or `None` if there is none.
     pub connected_since: &'a dyn Fn(MemberId) -> Option<Instant>,
 }
 
@@ -27,7 +26,7 @@ impl View<'_> {
         self.members.iter().filter(|member| !member.is_learner)
     }
 
-    /// Counts the voters to which this member has been connected for a while, itself included.
+    /// Counts this member and the voters to which it has been connected for `HEALTH_INTERVAL`.
     fn healthy(&self, now: Instant) -> usize {
         self.voters()
             .map(|voter| MemberId(voter.id))
@@ -37,14 +36,13 @@ impl View<'_> {
 
     fn connected_for(&self, id: MemberId, now: Instant) -> bool {
         let since = (self.connected_since)(id);
-        // etcd counts from the connection, and kvd from the first answer over it.
+        // etcd measures from the start of the connection, but kvd from the first response on it.
         let enough = limits::HEALTH_INTERVAL.saturating_sub(limits::HEALTH_SLACK);
         since.is_some_and(|since| now.saturating_duration_since(since) >= enough)
     }
 
-    /// Refuses a change that would endanger the quorum (`--strict-reconfig-check`).
-    ///
-    /// Errors: [`WireError::NotEnoughStartedMembers`], [`WireError::UnhealthyCluster`].
+    /// Refuses a change that would endanger the quorum (`--strict-reconfig-check`), because too few voters
+    /// have started or are connected.
     pub(crate) fn check_quorum(&self, change: &Change) -> Result<(), WireError> {
         let now = Instant::now();
         match change {
@@ -53,7 +51,7 @@ impl View<'_> {
                 if member.voter && !self.enough_started(None, 1, 0) {
                     return Err(WireError::NotEnoughStartedMembers);
                 }
-                // The new member does not run, so it counts only as a voter.
+                // The new member is not running yet, so it raises the quorum without counting as healthy.
                 if voters > 1 && self.healthy(now) < quorum(voters + 1) {
                     return Err(WireError::UnhealthyCluster);
                 }
@@ -86,8 +84,8 @@ impl View<'_> {
         }
     }
 
-    /// Returns true if the voters that have started are a quorum of all voters. Leaves out `gone`,
-    /// and adds `more` voters, of which `more_started` have started.
+    /// Returns true if the started voters would form a quorum after the change. The change removes `gone` and
+    /// adds `more` voters, of which `more_started` have started.
     fn enough_started(&self, gone: Option<MemberId>, more: usize, more_started: usize) -> bool {
         let stay = || self.voters().filter(|voter| Some(MemberId(voter.id)) != gone);
         let all = stay().count() + more;
@@ -146,8 +144,8 @@ impl View<'_> {
     }
 }
 
-/// Returns the members as the check of `change` counts them. A member that is listed as a voter and is still
-/// `without_vote` cannot make up for a removed one.
+/// Returns the members for the quorum check of `change`. For a removal, members that are listed as voters but
+/// are still `without_vote` in Raft count as learners, because they cannot replace the removed voter.
 pub(crate) fn counted(
     members: &[Member],
     without_vote: &[MemberId],
@@ -168,7 +166,7 @@ pub(crate) fn is_ready(learner_matched: LogIndex, leader_last: LogIndex) -> bool
     learner_matched.0 as f64 >= leader_last.0 as f64 * limits::LEARNER_READY
 }
 
-/// Returns the reason for etcd's metric of failed promotions.
+/// Returns the `Reason` label for etcd's metric of failed promotions.
 pub(crate) fn promote_failure(error: WireError) -> &'static str {
     match error {
         WireError::MemberNotFound => "membership: ID not found",
@@ -181,7 +179,7 @@ fn quorum(members: usize) -> usize {
     members / 2 + 1
 }
 
-/// Time limit for the vote of a member that was just promoted.
+/// How long a response waits for a committed change to reach the promoted or the forwarding member.
 pub(super) const VOTE_PATIENCE: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
@@ -207,10 +205,10 @@ mod tests {
         })
     }
 
-    /// Judges as member 1; `connected` have been reached for a long time.
+    /// Checks `change` as member 1, which has long been connected to the members in `connected`.
     fn judge(members: &[Member], connected: &[u64], change: &Change) -> Result<(), WireError> {
         let long = Instant::now().checked_sub(2 * limits::HEALTH_INTERVAL);
-        let since = |id: MemberId| long.filter(|_| connected.contains(&id.0));
+        let since = |id: MemberId| if connected.contains(&id.0) { long } else { None };
         let view = View { members, local_id: MemberId(1), connected_since: &since };
         view.check_quorum(change)
     }

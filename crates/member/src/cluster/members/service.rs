@@ -1,5 +1,4 @@
-//! Passes changes of the membership to the leader, over the peer port. `Members` in
-//! `proto/peer.proto` is the whole protocol.
+//! Forwards membership changes to the leader over the peer port, using `Members` in `proto/peer.proto`.
 
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdpeerpb as pb;
@@ -10,13 +9,13 @@ use kvd_raft::Change;
 use kvd_raft::Node;
 use kvd_state::error::{Error, Result};
 
-use super::leader::Done;
+use super::leader::CommittedChange;
 
 /// Asks `leader` to make a change.
 ///
-/// Errors: [`WireError::NotLeader`] if nothing was done and another try may help; the leader's own
-/// errors; [`WireError::TimeoutDueToConnectionLost`] if the answer was lost.
-pub(super) async fn ask(node: &Node, leader: MemberId, change: &Change) -> Result<Done> {
+/// Fails with the leader's error, with [`WireError::NotLeader`] if nothing was changed and a retry may
+/// succeed, or with [`WireError::TimeoutDueToConnectionLost`] if the response was lost.
+pub(super) async fn ask(node: &Node, leader: MemberId, change: &Change) -> Result<CommittedChange> {
     let Some(peer) = node.peer(leader) else {
         return Err(WireError::NotLeader.into());
     };
@@ -25,7 +24,7 @@ pub(super) async fn ask(node: &Node, leader: MemberId, change: &Change) -> Resul
     match client.change(request).await {
         Ok(reply) => {
             let reply = reply.into_inner();
-            Ok(Done { index: LogIndex(reply.index), members: reply.members })
+            Ok(CommittedChange { index: LogIndex(reply.index), members: reply.members })
         }
         Err(status) if kvd_raft::was_not_sent(&status) => Err(WireError::NotLeader.into()),
         Err(status) => Err(match WireError::of(&status) {

@@ -1,7 +1,7 @@
-//! The status of all members.
+//! Collects the status of all members.
 //!
-//! A page or a command may reach only one member and wants to know about all. So each member
-//! answers the others over the peer port; `Standing` in `proto/peer.proto` is the whole protocol.
+//! The web UI or `kvctl` may be able to reach only one member, but shows all of them. That member therefore
+//! asks the others over the peer port, using `Standing` in `proto/peer.proto`.
 
 use std::sync::Arc;
 
@@ -25,16 +25,14 @@ use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::status::status;
 
-/// Asks all members for their status. The list is in order of ID. A member that does not answer
-/// within [`limits::STANDING_TIMEOUT`] is in it with the reason.
-///
-/// Errors: those of reading this member's own records.
+/// Returns the status of all members in ID order, possibly from a short-lived cache. A member that does not
+/// respond within [`limits::STANDING_TIMEOUT`] is listed with the reason. Fails if the store cannot be read.
 pub async fn standings(member: &MemberContext) -> Result<Arc<[Standing]>> {
     let request = StandingRequest::default();
-    member.standings.get(ask_all(member, request)).await
+    member.status_cache.get(ask_all(member, request)).await
 }
 
-/// As [`standings`], but never returns an earlier answer.
+/// Like [`standings`], but bypasses the cache.
 pub fn ask_all(
     member: &MemberContext,
     request: StandingRequest,
@@ -46,7 +44,7 @@ pub fn ask_all(
     })
 }
 
-/// Asks a member again and again, until `is_reached` accepts its status. `None` stands for no answer.
+/// Polls member `id` until `is_reached` accepts its status, which is `None` if the member did not respond.
 pub async fn ask_until(
     member: &MemberContext,
     id: MemberId,
@@ -57,7 +55,6 @@ pub async fn ask_until(
     }
 }
 
-/// Asks one member for its status.
 async fn ask(member: &MemberContext, record: Member, request: StandingRequest) -> Standing {
     let began = unix_time();
     let answer = reply_of(member, MemberId(record.id), request).await;
@@ -76,9 +73,8 @@ pub async fn inspect(member: &MemberContext, id: MemberId) -> Inspection {
     ask(member, record, request).await.into_inspection()
 }
 
-/// Asks all members for the history of their metrics. Each has its `history`, or the `failure` to get it.
-///
-/// Errors: those of reading this member's own records.
+/// Asks all members for their metrics history. Each entry has either a `history` or a `failure` field. Fails
+/// if the member list cannot be read from the store.
 pub async fn histories(member: &MemberContext) -> Result<Vec<Value>> {
     let request = StandingRequest { with_history: true, ..StandingRequest::default() };
     let members = apply::members(&member.store)?;
@@ -105,15 +101,14 @@ async fn reply_of(
     }
     let peer = member.node.peer(id).ok_or("not known as a peer")?;
     let mut client = StandingClient::new(peer);
-    let asking = client.tell(request);
-    match tokio::time::timeout(limits::STANDING_TIMEOUT, asking).await {
+    match tokio::time::timeout(limits::STANDING_TIMEOUT, client.tell(request)).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => Err(explain(&status)),
         Err(_) => Err("no answer in time".to_owned()),
     }
 }
 
-/// Answers a request for this member's status.
+/// Builds this member's status, with the optional parts that `request` asks for.
 pub fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<StandingReply> {
     let mut reply = StandingReply {
         status: Some(status(member)?),
@@ -139,7 +134,9 @@ pub fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<Sta
     for reporter in member.reporters.all() {
         reporter.add_standing(&mut reply);
     }
-    if let Some(upstream) = member.upstream.get().filter(|_| request.with_renewals) {
+    if request.with_renewals
+        && let Some(upstream) = member.upstream.get()
+    {
         reply.forwarded_renewals = upstream.forwarded_renewals();
     }
     Ok(reply)
@@ -154,7 +151,7 @@ fn unreached_ids(own_id: MemberId, node: &Node) -> Vec<u64> {
         .collect()
 }
 
-/// Returns the reason for a missing answer, without the words of the layers in between.
+/// Returns a short reason for a failed status request, without the transport's error chain.
 fn explain(status: &Status) -> String {
     if kvd_raft::was_not_sent(status) {
         return "cannot connect".to_owned();

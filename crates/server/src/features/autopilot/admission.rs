@@ -1,4 +1,4 @@
-//! Admits new members, and tells them about this one.
+//! Handles the requests of members with an empty disk: describes this cluster to them, and adds them to it.
 
 use kvd_autopilot::bootstrap::{JoinReply, JoinRequest, KnownMember, PeerIdentity, Started};
 use kvd_autopilot::plan::{self, Admission, Applicant, Kind};
@@ -12,7 +12,7 @@ use super::Autopilot;
 use super::view::view;
 use crate::error::Result;
 
-/// Returns the identity of this member, for members that look for a cluster.
+/// Describes this member and its cluster to a peer that is deciding whether to found or join a cluster.
 pub fn identity(autopilot: &Autopilot) -> PeerIdentity {
     let member = &autopilot.member;
     let settings = autopilot.settings();
@@ -50,7 +50,7 @@ pub fn identity(autopilot: &Autopilot) -> PeerIdentity {
     }
 }
 
-/// Adds the member that asks, if this member leads and the plan admits it.
+/// Adds the requesting member as a learner, if this member is the leader and autopilot's rules admit it.
 pub async fn join(autopilot: &Autopilot, request: &JoinRequest) -> JoinReply {
     let member = &autopilot.member;
     if let Some(reply) = refused(autopilot, request) {
@@ -67,19 +67,19 @@ pub async fn join(autopilot: &Autopilot, request: &JoinRequest) -> JoinReply {
     if apply::is_removed(&member.store, who.id) {
         return JoinReply::Renew;
     }
-    // The first change may remove a member, and the second then adds the new one.
+    // A replacement takes two changes: the first removes the old member, and the second adds the new one.
     for _ in 0..2 {
         match step(autopilot, &who).await {
             Ok(Some(reply)) => return reply,
             Ok(None) => {}
             Err(error) => {
                 return JoinReply::Wait {
-                    reason: format!("the leader cannot change the members now: {error}"),
+                    reason: format!("the leader cannot change the membership now: {error}"),
                 };
             }
         }
     }
-    JoinReply::Wait { reason: "the members of the cluster have just changed".to_owned() }
+    JoinReply::Wait { reason: "the cluster's membership has just changed".to_owned() }
 }
 
 fn refused(autopilot: &Autopilot, request: &JoinRequest) -> Option<JoinReply> {
@@ -95,7 +95,7 @@ fn refused(autopilot: &Autopilot, request: &JoinRequest) -> Option<JoinReply> {
     let cluster_id = format!("{:x}", member.cluster_id);
     if request.token != settings.token || request.cluster_id != cluster_id {
         return refuse(format!(
-            "the request names cluster {} with token {:?}, but this is cluster {cluster_id} with {:?}",
+            "the request is for cluster {} with token {:?}, but this is cluster {cluster_id} with {:?}",
             request.cluster_id, request.token, settings.token
         ));
     }
@@ -119,8 +119,7 @@ fn refuse(reason: String) -> Option<JoinReply> {
     Some(JoinReply::Refused { reason })
 }
 
-/// Looks at the members once and makes at most one change. Returns `None` if another change must
-/// follow.
+/// Decides on the applicant and makes at most one membership change. Returns `None` if another must follow.
 async fn step(autopilot: &Autopilot, who: &Applicant) -> Result<Option<JoinReply>> {
     let member = &autopilot.member;
     let decided = Mutex::new(None);
@@ -153,18 +152,18 @@ async fn step(autopilot: &Autopilot, who: &Applicant) -> Result<Option<JoinReply
         None => done.map(|_| {
             Some(JoinReply::Wait { reason: "the member records cannot be read".to_owned() })
         }),
-        // A member with this disk has started before, so its data was deleted since.
+        // The member with this disk's ID has already started once, so its data has been deleted since.
         Some((Admission::Known, true)) => Ok(Some(JoinReply::Renew)),
         Some((Admission::Known, false)) => Ok(Some(admitted())),
         Some((Admission::Wait(reason), _)) => Ok(Some(JoinReply::Wait { reason })),
         Some((Admission::Refuse(reason), _)) => Ok(Some(JoinReply::Refused { reason })),
         Some((Admission::Add, _)) => {
             let why = "it has an empty disk and asked to join";
-            autopilot.did(&member.metrics, Kind::Join, &who.name, why, &error);
+            autopilot.record_action(&member.metrics, Kind::Join, &who.name, why, &error);
             done.map(|_| Some(admitted()))
         }
         Some((Admission::Replace(action), _)) => {
-            autopilot.did(&member.metrics, Kind::Replace, &who.name, &action.why, &error);
+            autopilot.record_action(&member.metrics, Kind::Replace, &who.name, &action.why, &error);
             done.map(|_| None)
         }
     }

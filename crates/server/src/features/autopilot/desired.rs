@@ -1,4 +1,4 @@
-//! The wanted number of members, from a source outside of the cluster.
+//! Reads the desired number of members from a source outside the cluster, such as a StatefulSet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,71 +6,69 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-/// Time limit of a periodic reading.
+/// Timeout for one periodic read of the source.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The reason why a source has returned no number, as a text for people.
+/// Why the desired number of members could not be read. The text is shown to operators.
 #[derive(Debug, thiserror::Error)]
 pub enum DesiredError {
-    /// The source has not answered, or has failed temporarily. Asking again may help.
+    /// The source did not respond or failed temporarily, so a retry may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// The source has refused the request, or has answered with something other than a number.
+    /// The source refused the request, or responded with something other than a number.
     #[error("{0}")]
     Refused(String),
 }
 
-/// A source of the wanted number of members.
+/// Tells autopilot how many members the cluster should have.
 pub trait DesiredSource: Send + Sync + 'static {
-    /// Returns its name for people, such as `statefulset kvd/etcd`.
+    /// Returns a name for logs and reports, such as `statefulset kvd/etcd`.
     fn name(&self) -> String;
 
-    /// Reads the number. The caller limits the time.
+    /// Reads the desired number of members. The caller applies the timeout.
     fn read(&self) -> BoxFuture<'_, Result<u32, DesiredError>>;
 }
 
-/// The last reading.
+/// The latest known desired number of members, and whether it is still current.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DesiredReading {
     /// The last number that was read successfully.
     pub count: Option<u32>,
-    /// The error of the last reading, if it failed.
+    /// The error of the most recent read, if it failed.
     pub error: Option<String>,
 }
 
 impl DesiredReading {
-    /// Returns the number unless the last reading failed. Only this number may lead to an irreversible step,
-    /// because the wanted number can change while its source is silent.
+    /// Returns the number unless the most recent read failed. Only a confirmed number may lead to an
+    /// irreversible step, because the desired number can change while its source is unreachable.
     pub fn confirmed(&self) -> Option<u32> {
-        self.count.filter(|_| self.error.is_none())
+        if self.error.is_none() { self.count } else { None }
     }
 }
 
-/// The source and its last reading.
+/// Reads the desired number of members from its source, if there is one, and remembers the result.
 pub struct Desired {
     source: Option<Arc<dyn DesiredSource>>,
     last: Mutex<DesiredReading>,
 }
 
 impl Desired {
-    /// Makes a value without a reading.
     pub fn new(source: Option<Arc<dyn DesiredSource>>) -> Desired {
         Desired { source, last: Mutex::default() }
     }
 
-    /// Returns the name of the source, or an empty text without a source.
+    /// Returns the source's name, or an empty string if there is no source.
     pub fn source(&self) -> String {
         self.source.as_ref().map_or_else(String::new, |source| source.name())
     }
 
-    /// Returns the last reading.
     pub fn last(&self) -> DesiredReading {
         self.last.lock().clone()
     }
 
-    /// Reads the number. Keeps the last number if that fails.
+    /// Reads the desired number again. If that fails, the result has the previous number and the error.
     pub async fn refresh(&self) -> DesiredReading {
-        // The reading contains the error, and `record` has logged it.
+        // The error can be dropped: `record` has logged it and stored it in the result.
         drop(self.read(PATIENCE).await);
         self.last()
     }

@@ -1,4 +1,4 @@
-//! The loop of autopilot. Every member observes, and the leader acts.
+//! Autopilot's main loop. Every member observes its peers, but only the leader acts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +12,14 @@ use super::Autopilot;
 use super::state::called;
 use super::view::view;
 
-/// Time between two looks at the members.
+/// How often the members' connections and progress are polled.
 const TICK: Duration = Duration::from_millis(500);
-/// Time between two readings of the wanted number of members on the leader.
+/// How often the leader reads the desired number of members.
 const DESIRED_LEADER: Duration = Duration::from_secs(2);
-/// The same on other members. They need the number when they become leader and when they stop.
+/// How often other members read it. They need the number only when they become leader or stop.
 const DESIRED_OTHERS: Duration = Duration::from_secs(10);
 
-/// Runs until the task is cancelled.
+/// Observes the members, and on the leader carries out autopilot's plan. Never returns.
 pub(crate) async fn run(autopilot: Arc<Autopilot>) {
     tokio::join!(observe(&autopilot), read_desired(&autopilot));
 }
@@ -56,7 +56,7 @@ async fn plan_and_act(autopilot: &Autopilot) {
         Ok(view) => view,
         Err(error) => return tracing::error!(%error, "the member records cannot be read"),
     };
-    let leads = status.role == Role::Leader && autopilot.has_looked();
+    let leads = status.role == Role::Leader && autopilot.has_polled();
     let metrics = &member.metrics;
     let tolerance = if leads { plan::failure_tolerance(&view) } else { 0 };
     metrics.autopilot_healthy.set(i64::from(leads && plan::is_healthy(&view)));
@@ -71,18 +71,19 @@ async fn plan_and_act(autopilot: &Autopilot) {
     }
 }
 
-/// Plans without the wanted number of members while its source does not confirm it.
+/// Plans the next action, ignoring the desired number of members unless its last read succeeded.
 fn plan_for(autopilot: &Autopilot, view: &View) -> Plan {
     let view =
         View { members: view.members.clone(), desired: autopilot.desired().last().confirmed() };
     plan::plan(&view, &autopilot.settings().policy)
 }
 
-/// Carries out an action if a fresh look at the members leads to the same plan.
+/// Carries out `action` only if the plan still calls for it after a linearizable read of the membership.
 async fn act(autopilot: &Autopilot, action: &Action, who: &str) {
     let member = &autopilot.member;
     if action.kind == Kind::Leave {
-        // The periodic reading may be waiting for a source that has fallen silent since.
+        // Confirm the desired number first: the periodic read may be stuck on a source that stopped
+        // responding.
         autopilot.desired().refresh().await;
     }
     let pick = || {
@@ -92,11 +93,15 @@ async fn act(autopilot: &Autopilot, action: &Action, who: &str) {
         is_same_action.then(|| change(action))
     };
     match members::as_leader_if(member, &pick).await {
-        Ok(Some(_)) => autopilot.did(&member.metrics, action.kind, who, &action.why, ""),
+        Ok(Some(_)) => autopilot.record_action(&member.metrics, action.kind, who, &action.why, ""),
         Ok(None) => {}
-        Err(error) => {
-            autopilot.did(&member.metrics, action.kind, who, &action.why, &error.to_string())
-        }
+        Err(error) => autopilot.record_action(
+            &member.metrics,
+            action.kind,
+            who,
+            &action.why,
+            &error.to_string(),
+        ),
     }
 }
 

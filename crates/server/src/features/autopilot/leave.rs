@@ -15,20 +15,21 @@ use super::Autopilot;
 use super::desired::{Desired, DesiredError};
 use super::view::view;
 
-/// Time limit for leaving, including the wait for the wanted number of members. After it, the leader removes
-/// this member later, if it has a quorum.
+/// Time limit for leaving, including reading the desired number of members. After that, the member just
+/// stops, and the leader removes it later if it has a quorum.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Time between two tries. The leader refuses during another change, and if it was not connected
-/// with enough voters for long enough.
+/// Pause between attempts to leave. The leader refuses during another change, or if it has not been connected
+/// to enough voters for long enough.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Time between two requests for the wanted number of members.
+/// How often a stopping member asks for the desired number of members until it gets a response.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Removes this member if the cluster shrinks. Returns true if it has left.
+/// Removes this member from the cluster if it is stopping because of a scale-down. Returns true if it has
+/// left.
 ///
-/// The caller stops the process afterwards and must not have stopped consensus. The member leaves
-/// if the wanted number of members does not include the number in its name. Without such numbers it
-/// leaves if more members answer than are wanted.
+/// Consensus must still be running, and the caller stops the process afterwards. A member whose name ends in
+/// an ordinal leaves if that ordinal is beyond the desired number. Otherwise it leaves if more members are
+/// reachable than are desired.
 pub fn leave(autopilot: &Autopilot) -> BoxFuture<'_, bool> {
     Box::pin(leave_if_unwanted(autopilot))
 }
@@ -63,23 +64,29 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
         );
         return false;
     }
-    let why = format!("{desired} members are wanted, and its process was told to stop");
+    let why = format!("the desired size is {desired}, and its process was told to stop");
     tracing::info!(reason = why, name, "this member is leaving the cluster permanently");
     loop {
         match members::change(member, Change::Remove(member.member_id)).await {
             Ok(_) => {
-                autopilot.did(&member.metrics, Kind::Leave, name, &why, "");
+                autopilot.record_action(&member.metrics, Kind::Leave, name, &why, "");
                 return left(autopilot).await;
             }
             Err(_) if member.status().removed => return left(autopilot).await,
             Err(error) if Instant::now() >= deadline => {
-                autopilot.did(&member.metrics, Kind::Leave, name, &why, &error.to_string());
+                autopilot.record_action(
+                    &member.metrics,
+                    Kind::Leave,
+                    name,
+                    &why,
+                    &error.to_string(),
+                );
                 return false;
             }
             Err(error) => {
                 tracing::info!(%error, "this member cannot leave the cluster yet; trying again");
                 sleep(PAUSE).await;
-                // Another member may have left instead.
+                // Check again, because another member may have left meanwhile and completed the scale-down.
                 if !goes_for_good(autopilot, name, desired, first) {
                     tracing::info!(
                         name,
@@ -93,7 +100,7 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
     }
 }
 
-/// Asks for the wanted number until the source answers or refuses. Returns `None` without a source.
+/// Asks for the desired number until the source responds or refuses. Returns `None` without a source.
 ///
 /// Earlier requests stay open while new ones begin, because the source may be slow, or may have lost them.
 async fn ask_until(desired: &Desired, deadline: Instant) -> Result<Option<u32>, DesiredError> {
@@ -123,7 +130,7 @@ fn goes_for_good(autopilot: &Autopilot, name: &str, desired: u32, first: u32) ->
     }
 }
 
-/// Marks the data of this member as unusable. At its next start there may be no member to tell it.
+/// Marks this member's data as unusable, because at its next start no peer may be left to report the removal.
 async fn left(autopilot: &Autopilot) -> bool {
     let member = &autopilot.member;
     note_removal(member).await;

@@ -8,8 +8,8 @@
 //!                                         └─▶ report: GET /v1/autopilot
 //! ```
 //!
-//! Every member observes, and only the leader acts. It makes a change only if a quorum has
-//! confirmed it as leader and the members are the same as when it decided.
+//! Every member observes, but only the leader acts. It makes a change only if a quorum has confirmed its
+//! leadership and the membership is the same as when it decided.
 
 mod admission;
 mod desired;

@@ -1,4 +1,4 @@
-//! The status of the cluster, as this member sees it.
+//! Builds autopilot's status report from this member's view of the cluster.
 
 use kvd_autopilot::plan::{self, View};
 use kvd_autopilot::status::{Held, MemberStatus, Next, Phase, Status};
@@ -10,7 +10,7 @@ use super::Autopilot;
 use super::state::{called, millis};
 use super::view::view;
 
-/// Returns the answer of `GET /v1/autopilot`. Only the leader knows lags and plans.
+/// Builds the response to `GET /v1/autopilot`. Replication lag and plans are known only on the leader.
 pub fn report(autopilot: &Autopilot) -> Status {
     let member = &autopilot.member;
     let settings = autopilot.settings();
@@ -71,7 +71,7 @@ fn members(autopilot: &Autopilot, view: &View, leader: Option<MemberId>) -> Vec<
     let member = &autopilot.member;
     let first = autopilot.settings().policy.first_ordinal;
     let leads = leader == Some(member.member_id);
-    // The caller has reported damaged records. Here they only lack client URLs.
+    // The caller reports unreadable member records. Here the only effect is that client URLs are missing.
     let records = apply::members(&member.store).unwrap_or_default();
     view.members
         .iter()
@@ -102,7 +102,7 @@ fn members(autopilot: &Autopilot, view: &View, leader: Option<MemberId>) -> Vec<
             },
             lag: member.lag,
             stable_ms: if member.local {
-                // For itself, a member reports the time for which it has had all entries.
+                // A member has no connection to itself, so it reports how long it has been caught up.
                 member.caught_up_for.map_or(0, millis)
             } else {
                 millis(member.stable_for())

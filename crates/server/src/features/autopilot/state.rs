@@ -17,27 +17,25 @@ use parking_lot::Mutex;
 
 use super::desired::{Desired, DesiredSource};
 
-/// Number of actions that the status shows.
+/// How many recent actions the status report keeps.
 const ACTIONS_MAX: usize = 20;
-/// Longest time between two looks that counts as silence of the other members. Looks are twice a
-/// second. After a longer pause this process stood still or its clock jumped, which says nothing
-/// about the others.
-const BETWEEN_LOOKS_MAX: Duration = Duration::from_secs(1);
+/// The most that one poll adds to a peer's time without contact. Polls run twice per second, so a longer gap
+/// means that this process was paused or its clock jumped, which says nothing about the peer.
+const POLL_GAP_MAX: Duration = Duration::from_secs(1);
 
-/// Settings of autopilot.
 #[derive(Clone)]
 pub struct Settings {
-    /// Lets this member act. Otherwise it only reports the state of the members.
+    /// True in auto mode. Otherwise autopilot only reports on the members, and changes nothing.
     pub enabled: bool,
-    /// Conditions and delays of the leader's actions.
+    /// The thresholds and delays that govern the leader's actions.
     pub policy: Policy,
-    /// Source of the wanted number of members.
+    /// Where the desired number of members is read from.
     pub desired: Option<Arc<dyn DesiredSource>>,
     /// Value of `--initial-cluster-token`.
     pub token: String,
-    /// Identifies this member's disk. Empty if the disk was never used in auto mode.
+    /// A random ID of this member's disk. Empty if the disk was never used in auto mode.
     pub nonce: String,
-    /// Promise with which this member founded its cluster, if it did.
+    /// The bootstrap promise with which this member founded its cluster, if it did.
     pub promise: Option<Promise>,
 }
 
@@ -69,95 +67,91 @@ impl Default for Settings {
     }
 }
 
-/// Observations of one member. Only [`Autopilot::watch`] writes them.
+/// The connection and replication history of one member. Only [`Autopilot::watch`] updates it.
 #[derive(Clone, Copy, Debug, Default)]
-struct Track {
-    /// Time of the last look at which the connection to it was open.
+struct MemberHistory {
+    /// The last poll at which the connection to the member was open.
     contact: Option<Instant>,
-    /// Time without a connection since then.
+    /// How long the connection has been down, not counting pauses of this process.
     silent: Duration,
-    /// Time since which it has all but the latest entries.
+    /// Since when the member has had, at every poll, all entries that existed at the previous poll.
     caught_up_since: Option<Instant>,
 }
 
-impl Track {
-    /// Records one look. `before` is the time of the look before; `None` for a new member.
+impl MemberHistory {
+    /// Records one poll. `before` is the time of the previous poll, or `None` for a new member.
     fn observe(&mut self, now: Instant, is_open: bool, before: Option<Instant>) {
         if is_open {
             self.contact = Some(now);
             self.silent = Duration::ZERO;
         } else if let Some(before) = before {
             let passed = now.saturating_duration_since(before);
-            self.silent += passed.min(BETWEEN_LOOKS_MAX);
+            self.silent += passed.min(POLL_GAP_MAX);
         }
     }
 }
 
 #[derive(Default)]
-struct Watched {
-    members: HashMap<MemberId, Track>,
-    /// Time of the last look.
-    looked: Option<Instant>,
-    /// Index of the last entry at the look before; zero if this member did not lead.
+struct Observations {
+    members: HashMap<MemberId, MemberHistory>,
+    /// When the members were last polled.
+    last_poll: Option<Instant>,
+    /// The last log index at the previous poll, or zero if this member was not the leader then.
     last_index: LogIndex,
 }
 
-/// The autopilot of a member.
+/// Holds autopilot's observations of the members, its current plan and its recent actions.
 pub struct Autopilot {
     pub(super) member: Arc<MemberContext>,
     settings: Settings,
     desired: Desired,
-    watched: Mutex<Watched>,
+    observations: Mutex<Observations>,
     plan: Mutex<Plan>,
     actions: Mutex<VecDeque<(Instant, status::Done)>>,
 }
 
 impl Autopilot {
-    /// Makes the state of a member that starts.
     pub(crate) fn new(member: Arc<MemberContext>, settings: Settings) -> Autopilot {
         Autopilot {
             member,
             desired: Desired::new(settings.desired.clone()),
             settings,
-            watched: Mutex::default(),
+            observations: Mutex::default(),
             plan: Mutex::default(),
             actions: Mutex::default(),
         }
     }
 
-    /// Returns the member.
     pub fn member(&self) -> &Arc<MemberContext> {
         &self.member
     }
 
-    /// The settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// The wanted number of members.
     pub fn desired(&self) -> &Desired {
         &self.desired
     }
 
-    /// Looks at all members once, as the member `own_id`. The caller does so at an even pace.
+    /// Polls the connection and progress of every member. Must be called at regular intervals.
     pub(super) fn watch(&self, node: &Node, own_id: MemberId) {
         let status = node.current_status();
         let leads = status.role == Role::Leader;
         let now = Instant::now();
-        let mut watched = self.watched.lock();
+        let mut observations = self.observations.lock();
         let before = std::mem::replace(
-            &mut watched.last_index,
+            &mut observations.last_index,
             if leads { status.last_index } else { LogIndex(0) },
         );
         let ids: Vec<MemberId> = status.voters.iter().chain(&status.learners).copied().collect();
-        watched.members.retain(|id, _| ids.contains(id));
-        let looked = watched.looked.replace(now);
+        observations.members.retain(|id, _| ids.contains(id));
+        let last_poll = observations.last_poll.replace(now);
         for id in ids {
-            let is_new = !watched.members.contains_key(&id);
-            let track = watched.members.entry(id).or_default();
+            let is_new = !observations.members.contains_key(&id);
+            let track = observations.members.entry(id).or_default();
             let is_open = id == own_id || node.connected_since(id).is_some();
-            track.observe(now, is_open, looked.filter(|_| !is_new));
+            track.observe(now, is_open, if is_new { None } else { last_poll });
             let has = if id == own_id { Some(status.last_index) } else { node.matched_index(id) };
             let caught_up = before > LogIndex(0) && has.is_some_and(|has| has >= before);
             track.caught_up_since =
@@ -174,13 +168,13 @@ impl Autopilot {
         status: &Status,
     ) -> View {
         let now = Instant::now();
-        let watched = self.watched.lock();
+        let observations = self.observations.lock();
         View {
             members: records
                 .into_iter()
                 .map(|record| {
                     let id = MemberId(record.id);
-                    let track = watched.members.get(&id);
+                    let track = observations.members.get(&id);
                     let local = id == own_id;
                     let since = |at: Instant| now.saturating_duration_since(at);
                     let reachable = node.connected_since(id).map(since);
@@ -213,14 +207,14 @@ impl Autopilot {
 
     /// Returns the time since the connection to a member was last seen open.
     pub(super) fn contact(&self, id: MemberId) -> Option<Duration> {
-        let watched = self.watched.lock();
-        let contact = watched.members.get(&id)?.contact?;
+        let observations = self.observations.lock();
+        let contact = observations.members.get(&id)?.contact?;
         Some(contact.elapsed())
     }
 
-    /// Returns true once there are enough looks to judge the members.
-    pub(super) fn has_looked(&self) -> bool {
-        self.watched.lock().last_index > LogIndex(0)
+    /// Returns true once this member has polled the others as leader, which it must do before it judges them.
+    pub(super) fn has_polled(&self) -> bool {
+        self.observations.lock().last_index > LogIndex(0)
     }
 
     pub(super) fn set_plan(&self, plan: Plan) {
@@ -232,7 +226,14 @@ impl Autopilot {
     }
 
     /// Records and logs an action. An empty `error` means success.
-    pub(super) fn did(&self, metrics: &Metrics, kind: Kind, member: &str, why: &str, error: &str) {
+    pub(super) fn record_action(
+        &self,
+        metrics: &Metrics,
+        kind: Kind,
+        member: &str,
+        why: &str,
+        error: &str,
+    ) {
         if error.is_empty() {
             tracing::info!(action = kind.name(), member, reason = why, "autopilot acted");
             metrics.autopilot_actions.with_label_values(&[kind.name()]).inc();
@@ -253,7 +254,7 @@ impl Autopilot {
             age_ms: 0,
         };
         let mut actions = self.actions.lock();
-        // An action that fails again and again takes one line of the status.
+        // Collapse repeats, so that an action that keeps failing takes only one line of the report.
         if let Some((at, last)) = actions.front_mut()
             && *last == done
         {
@@ -273,7 +274,7 @@ impl Autopilot {
     }
 }
 
-/// Returns the name of the member that `action` concerns, for people.
+/// Returns the display name of the member that `action` concerns, or its hexadecimal ID if it is unknown.
 pub(super) fn called(view: &View, action: &Action) -> String {
     let member = view.members.iter().find(|member| member.id == action.id);
     member.map_or_else(|| format!("{:x}", action.id), |member| member.called().to_owned())
@@ -291,13 +292,13 @@ mod tests {
     fn a_pause_of_this_process_does_not_count_as_silence_of_others() {
         let begun = Instant::now();
         let at = |millis| begun + Duration::from_millis(millis);
-        let mut track = Track::default();
+        let mut track = MemberHistory::default();
         track.observe(at(0), false, None);
         assert_eq!(track.silent, Duration::ZERO);
         track.observe(at(500), false, Some(at(0)));
         track.observe(at(1_000), false, Some(at(500)));
         assert_eq!(track.silent, Duration::from_secs(1));
-        // An hour without a look.
+        // An hour without a poll.
         track.observe(at(3_600_000), false, Some(at(1_000)));
         assert_eq!(track.silent, Duration::from_secs(2));
         // A clock that went back.

@@ -7,9 +7,7 @@ use kvd_state::apply;
 use super::Autopilot;
 use crate::error::Result;
 
-/// Returns the members as the plan needs them.
-///
-/// Errors: those of reading the member records.
+/// Builds the planner's input: each member's record, reachability and lag. Fails if the store cannot be read.
 pub(super) fn view(autopilot: &Autopilot, status: &Status) -> Result<View> {
     let member = &autopilot.member;
     let records = apply::members(&member.store)?;

@@ -17,42 +17,39 @@ use kvd_state::apply::{Applied, Pinned, Reply};
 use kvd_state::auth::Caller;
 use kvd_telemetry::metrics::v2::Kind;
 
-use super::watch::{self, Watch, Wish};
+use super::watch::{self, Watch, WatchParams};
 use crate::error::{Error, Result};
 
-/// Most revisions that a read tries, because a compaction may overtake it.
+/// How many times a read starts over at a newer revision because a compaction overtook it.
 const PINS_MAX: usize = 8;
-/// The user with all permissions.
 const ROOT: &str = "root";
-/// Error code of an invalid field.
+/// etcd's v2 error code `EcodeInvalidField`.
 const INVALID_FIELD: u32 = 209;
 
-/// The v2 tree of a member.
+/// Serves the v2 API's key tree from one member, for the gateway.
 #[derive(Clone)]
 pub struct V2Keys {
     member: Arc<MemberContext>,
 }
 
 impl V2Keys {
-    /// Gives access to the tree of a member.
     pub fn new(member: Arc<MemberContext>) -> V2Keys {
         V2Keys { member }
     }
 
-    /// Admits a request for keys, as the column `When` does for an RPC.
-    ///
-    /// Errors: [`WireError::CorruptCluster`] during a tie.
+    /// Fails with [`WireError::CorruptCluster`] during a tie, when this member's data differs from its peers'
+    /// and cannot be trusted. The v3 RPCs for keys have the same check.
     pub fn admit(&self) -> Result<()> {
         Ok(self.member.tie.check()?)
     }
 
-    /// Replicates a change and returns the answer, which may be a refusal. Sets the wall time and
-    /// the lease of the request.
+    /// Replicates a change and returns its reply, which may be a v2 error. Fills in the request's wall time
+    /// and lease ID first, so that applying it is deterministic.
     ///
     /// `as_root` means that the client has logged in as root. While auth is enabled, only root may
     /// use the v2 API, and applying the request checks that.
     ///
-    /// Errors: those of [`MemberContext::submit`].
+    /// Fails like [`MemberContext::submit`].
     pub async fn write(
         &self,
         client: ClientId,
@@ -82,7 +79,7 @@ impl V2Keys {
                 Ok(Reply { applied: Applied::V2(reply), .. }) => return Ok(reply),
                 Ok(other) => {
                     return Err(Error::Internal(format!(
-                        "a v2 request was answered with {other:?}"
+                        "unexpected result for a v2 request: {other:?}"
                     )));
                 }
                 Err(Error::Wire(WireError::LeaseAlreadyExists)) => {}
@@ -96,15 +93,14 @@ impl V2Keys {
         V2Reply {
             outcome: Some(Outcome::Error(V2Error {
                 code: INVALID_FIELD,
-                cause: format!("kvd: a path may have {most} elements at most").into(),
+                cause: format!("kvd: a path may have at most {most} elements").into(),
             })),
             index: 0,
         }
     }
 
-    /// Reads a node. With `quorum` the read is linearizable, else it uses this member's state.
-    ///
-    /// Errors: those of [`MemberContext::read_barrier`]; faults of the store.
+    /// Reads a node, linearizably if `quorum` is set, and otherwise from this member's state. Fails if the
+    /// read barrier fails or the store cannot be read.
     pub async fn get(
         &self,
         client: ClientId,
@@ -119,7 +115,7 @@ impl V2Keys {
             }
             self.member.read_barrier().await?;
         }
-        // A directory may have very many nodes.
+        // Read on another thread, because a directory may contain very many nodes.
         let reply =
             read_off_thread(&self.member.store, client, move |store| read(store, &path, recursive))
                 .await?;
@@ -128,11 +124,10 @@ impl V2Keys {
         Ok(reply)
     }
 
-    /// Starts a watch. Returns it with the current index, or an error if its events are gone.
-    ///
-    /// Errors: faults of the store.
-    pub async fn watch(&self, wish: Wish) -> Result<(Result<Watch, V2Error>, u64)> {
-        watch::start(Arc::clone(&self.member), wish).await
+    /// Starts a watch, and returns it with the current v2 index. The inner error means that the requested
+    /// events are no longer in the history. Fails if the store cannot be read.
+    pub async fn watch(&self, params: WatchParams) -> Result<(Result<Watch, V2Error>, u64)> {
+        watch::start(Arc::clone(&self.member), params).await
     }
 
     /// Returns the committed log index and the term, for the headers of a reply.
@@ -141,18 +136,18 @@ impl V2Keys {
         (status.commit_index, status.term)
     }
 
-    /// Returns the answer of `/v2/stats/store`.
+    /// Returns the JSON body of `/v2/stats/store`.
     pub fn store_stats(&self) -> String {
         self.member.metrics.v2.store_json()
     }
 
-    /// Returns the answer of `/v2/stats/self`.
+    /// Returns the JSON body of `/v2/stats/self`.
     pub fn self_stats(&self) -> String {
         let member = &self.member;
         member.metrics.v2.self_json(member.member_id, &member.config.name, &member.status())
     }
 
-    /// Returns the answer of `/v2/stats/leader`, or `None` if this member does not lead.
+    /// Returns the JSON body of `/v2/stats/leader`, or `None` if this member is not the leader.
     pub fn leader_stats(&self) -> Option<String> {
         let counters = &self.member.metrics.v2;
         let id = self.member.member_id;

@@ -8,4 +8,4 @@ mod keys;
 mod watch;
 
 pub use keys::V2Keys;
-pub use watch::{Watch, Wish};
+pub use watch::{Watch, WatchParams};

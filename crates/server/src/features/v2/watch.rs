@@ -16,48 +16,47 @@ use prost::Message;
 
 use crate::error::{Error, Result};
 
-/// Error code of a watch whose first events are gone.
+/// etcd's v2 error code for a watch that starts before the oldest event in the history.
 const EVENT_INDEX_CLEARED: u32 = 401;
 
-/// A request to watch.
+/// The parameters of a v2 watch.
 #[derive(Clone, Debug)]
-pub struct Wish {
-    /// The path. It need not be clean.
+pub struct WatchParams {
+    /// The path to watch. It is normalized when the watch starts.
     pub path: Bytes,
     /// Includes all nodes below the path.
     pub recursive: bool,
-    /// The index of the first wanted event. 0 means the next one.
+    /// The v2 index of the first event to return. 0 means the next event.
     pub since: u64,
-    /// True if the client has logged in as root. While auth is enabled, it must.
+    /// True if the client has logged in as root, which is required while authentication is on.
     pub as_root: bool,
 }
 
-/// A running watch. The statistics count it until it is dropped.
+/// A running v2 watch. It counts in `/v2/stats/store` until it is dropped.
 pub struct Watch {
     member: Arc<MemberContext>,
-    /// The caller.
+    /// The caller, whose permission is checked again before each event.
     held: Held,
-    wish: Wish,
-    /// Keys of past events that are not checked yet, oldest first.
+    params: WatchParams,
+    /// Store keys of past events that have not been matched against the path yet, oldest first.
     kept: VecDeque<Bytes>,
     /// The revision at which past events are read.
     at: i64,
     live: WatchStream,
-    /// New events that are not checked yet.
+    /// New events that have not been matched against the path yet.
     arrived: VecDeque<V2Event>,
 }
 
-/// Starts a watch. Returns code 401 if the history does not reach back to its first event.
-///
-/// Errors: faults of the store.
+/// Starts a watch, and returns it with the current v2 index. The inner error has code 401 if the history does
+/// not reach back to `since`. Fails if the caller is not permitted or the store cannot be read.
 pub(super) async fn start(
     member: Arc<MemberContext>,
-    mut wish: Wish,
+    mut params: WatchParams,
 ) -> Result<(Result<Watch, V2Error>, u64)> {
-    wish.path = v2::clean(&wish.path);
-    let caller = wish.as_root.then(|| Caller::lasting(ROOT_USER.into()));
+    params.path = v2::clean(&params.path);
+    let caller = params.as_root.then(|| Caller::lasting(ROOT_USER.into()));
     let held = Held::new(&member.auth, caller)?;
-    let since = i64::try_from(wish.since).unwrap_or(i64::MAX);
+    let since = i64::try_from(params.since).unwrap_or(i64::MAX);
     let mut live = member.store.watch_stream();
     let (key, range_end) = v2::ring();
     let current = member.store.current_revision();
@@ -68,7 +67,7 @@ pub(super) async fn start(
         ..WatchOptions::default()
     };
     live.watch(options)
-        .map_err(|error| Error::Internal(format!("the ring of v2 events: {error}")))?;
+        .map_err(|error| Error::Internal(format!("cannot watch the v2 event history: {error}")))?;
     let index = u64::try_from(current).unwrap_or(0);
     let kept = match since {
         0 => VecDeque::new(),
@@ -84,7 +83,7 @@ pub(super) async fn start(
         },
     };
     member.metrics.v2.watcher(1);
-    let watch = Watch { member, held, wish, kept, at: current, live, arrived: VecDeque::new() };
+    let watch = Watch { member, held, params, kept, at: current, live, arrived: VecDeque::new() };
     Ok((Ok(watch), index))
 }
 
@@ -101,22 +100,24 @@ impl Watch {
     /// Waits for the next event of the watch. Returns `None` if the member stops, if the client was
     /// so slow that its next event is gone, or if the caller has lost the permission.
     ///
-    /// Errors: faults of the store.
+    /// Fails if the store cannot be read.
     pub async fn next(&mut self) -> Result<Option<V2Event>> {
         let event = self.find().await?;
         let (key, range_end) = v2::ring();
         let may_see = self.held.check(&self.member.auth, &key, &range_end).is_ok();
-        Ok(event.filter(|_| may_see))
+        Ok(if may_see { event } else { None })
     }
 
     async fn find(&mut self) -> Result<Option<V2Event>> {
         if !self.kept.is_empty() {
             let keys = std::mem::take(&mut self.kept);
-            let wish = self.wish.clone();
+            let params = self.params.clone();
             let at = self.at;
-            let reading =
-                off_thread(&self.member.store, move |store| next_kept(store, &wish, at, keys));
-            let (event, rest) = match reading.await {
+            let (event, rest) = match off_thread(&self.member.store, move |store| {
+                next_kept(store, &params, at, keys)
+            })
+            .await
+            {
                 // The client was so slow that its next events are gone.
                 Err(Error::Store(kvd_mvcc::Error::Compacted { .. })) => return Ok(None),
                 next => next?,
@@ -128,22 +129,23 @@ impl Watch {
         }
         loop {
             while let Some(event) = self.arrived.pop_front() {
-                if concerns(&self.member.store, &event, &self.wish) {
+                if matches_watch(&self.member.store, &event, &self.params) {
                     return Ok(Some(event));
                 }
             }
             match self.live.next().await {
                 Some(Delivery::Events { events, .. }) => {
                     for event in events.iter() {
-                        let event = mvccpb::Event::decode(event.encoded())
-                            .map_err(|error| Error::Internal(format!("an event: {error}")))?;
+                        let event = mvccpb::Event::decode(event.encoded()).map_err(|error| {
+                            Error::Internal(format!("cannot decode an event: {error}"))
+                        })?;
                         if let Some(pair) = event.kv {
                             self.arrived.push_back(v2::decode_event(&pair)?);
                         }
                     }
                 }
                 Some(Delivery::Progress { .. }) => {}
-                // The client asks again, and then reads the history.
+                // Close the watch. The client then watches again, and gets these events from the history.
                 Some(Delivery::Compacted { .. } | Delivery::Stored { .. }) | None => {
                     return Ok(None);
                 }
@@ -158,11 +160,11 @@ impl Drop for Watch {
     }
 }
 
-/// Returns the first past event of the watch, and the keys after it. Skips events whose keys are
-/// gone.
+/// Returns the first event in `kept` that matches the watch, and the remaining keys. Skips events that are no
+/// longer stored.
 fn next_kept(
     store: &Store,
-    wish: &Wish,
+    params: &WatchParams,
     at: i64,
     mut kept: VecDeque<Bytes>,
 ) -> Result<(Option<V2Event>, VecDeque<Bytes>)> {
@@ -173,9 +175,9 @@ fn next_kept(
             continue;
         };
         let pair = KeyValue::decode(pair.clone())
-            .map_err(|error| Error::Internal(format!("a stored event: {error}")))?;
+            .map_err(|error| Error::Internal(format!("cannot decode a stored event: {error}")))?;
         let event = v2::decode_event(&pair)?;
-        if concerns(store, &event, wish) {
+        if matches_watch(store, &event, params) {
             return Ok((Some(event), kept));
         }
     }
@@ -186,22 +188,23 @@ fn next_kept(
 /// - it is at the watched path;
 /// - it is below the path, the watch is recursive, and no element in between is hidden;
 /// - it removed a directory above the path, together with the watched node.
-fn concerns(store: &Store, event: &V2Event, wish: &Wish) -> bool {
-    let Some(node) = event.node.as_ref().filter(|_| !event.refresh) else {
-        return false;
+fn matches_watch(store: &Store, event: &V2Event, params: &WatchParams) -> bool {
+    let node = match &event.node {
+        Some(node) if !event.refresh => node,
+        _ => return false,
     };
-    if node.key == wish.path {
+    if node.key == params.path {
         return true;
     }
-    if let Some(below) = below(&node.key, &wish.path) {
-        return wish.recursive && !below.windows(2).any(|bytes| bytes == b"/_");
+    if let Some(below) = below(&node.key, &params.path) {
+        return params.recursive && !below.windows(2).any(|bytes| bytes == b"/_");
     }
     let is_removal = matches!(&event.action[..], "delete" | "expire");
     let was_directory = event.prev_node.as_ref().is_some_and(|node| node.dir);
-    is_removal && was_directory && below(&wish.path, &node.key).is_some() && {
+    is_removal && was_directory && below(&params.path, &node.key).is_some() && {
         let before = i64::try_from(node.modified_index).unwrap_or(1) - 1;
-        // If the revision is compacted, the node may have existed.
-        v2::existed(store, &wish.path, before).unwrap_or(true)
+        // If that revision is compacted, assume that the node existed.
+        v2::existed(store, &params.path, before).unwrap_or(true)
     }
 }
 

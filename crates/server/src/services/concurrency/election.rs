@@ -1,5 +1,5 @@
-//! etcd's election service. The oldest key of a queue is the leader, and its value is the
-//! proclamation.
+//! etcd's election service. The owner of the oldest key in a queue is the leader, and that key's value is
+//! what it has proclaimed.
 //!
 //! Source: etcd `server/etcdserver/api/v3election/election.go`,
 //! `client/v3/concurrency/election.go`.
@@ -26,7 +26,7 @@ use super::queue::{self, QueuedKey};
 use crate::services::call::Call;
 use crate::services::leader_check::{self, LeaderCheck, Replies};
 
-/// Answers Campaign.
+/// Joins the election's queue, and waits until the caller's key is the oldest.
 pub(crate) async fn campaign(
     call: Call,
     request: CampaignRequest,
@@ -34,16 +34,16 @@ pub(crate) async fn campaign(
     let caller = &OnBehalf::new(call);
     let CampaignRequest { name, lease, value } = request;
     let lease = caller.session(lease).await?;
-    let (mut waiting, entered) = queue::enter(caller, &name, lease, value.clone(), None).await?;
+    let (mut waiting, joined) = queue::enter(caller, &name, lease, value.clone(), None).await?;
     waiting.begin();
-    let place = waiting.place().clone();
+    let entry = waiting.entry().clone();
     let has_value =
-        entered.succeeded || pairs_of(&entered, 0)?.pop().is_some_and(|kv| kv.value == value);
-    if !has_value && let Err(error) = proclaim_in(caller, &place, value).await {
+        joined.succeeded || pairs_of(&joined, 0)?.pop().is_some_and(|kv| kv.value == value);
+    if !has_value && let Err(error) = proclaim_in(caller, &entry, value).await {
         waiting.leave().await;
         return Err(error);
     }
-    match queue::wait_for_turn(caller, &name, &place).await {
+    match queue::wait_until_first(caller, &name, &entry).await {
         Ok(Some(_)) => {
             waiting.keep();
         }
@@ -62,24 +62,24 @@ pub(crate) async fn campaign(
         }
     }
     Ok(CampaignResponse {
-        header: entered.header,
-        leader: Some(LeaderKey { name, key: place.key, rev: place.revision, lease }),
+        header: joined.header,
+        leader: Some(LeaderKey { name, key: entry.key, rev: entry.revision, lease }),
     })
 }
 
 async fn proclaim_in(
     caller: &OnBehalf,
-    place: &QueuedKey,
+    entry: &QueuedKey,
     value: Bytes,
 ) -> Result<Option<ResponseHeader>, Status> {
-    let written = queue::write(caller, place, value).await?;
+    let written = queue::write(caller, entry, value).await?;
     if !written.succeeded {
         return Err(WireError::ElectionNotLeader.into());
     }
     Ok(written.header)
 }
 
-/// Answers Proclaim.
+/// Changes the leader's value without a new election. Fails if the leader's key is gone.
 pub(crate) async fn proclaim(
     call: Call,
     request: ProclaimRequest,
@@ -88,27 +88,25 @@ pub(crate) async fn proclaim(
     let Some(leader) = request.leader else {
         return Err(WireError::ElectionLeaderMissing.into());
     };
-    let place = QueuedKey {
+    let entry = QueuedKey {
         lease: caller.session(leader.lease).await?,
         key: leader.key,
         revision: leader.rev,
     };
-    let header = proclaim_in(caller, &place, request.value).await?;
+    let header = proclaim_in(caller, &entry, request.value).await?;
     Ok(ProclaimResponse { header })
 }
 
-/// Answers Resign.
 pub(crate) async fn resign(call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {
     let caller = &OnBehalf::new(call);
     let Some(leader) = request.leader else {
         return Err(WireError::ElectionLeaderMissing.into());
     };
-    let place = QueuedKey { key: leader.key, revision: leader.rev, lease: leader.lease };
-    let header = queue::leave(caller, &place).await?.header;
+    let entry = QueuedKey { key: leader.key, revision: leader.rev, lease: leader.lease };
+    let header = queue::leave(caller, &entry).await?.header;
     Ok(ResignResponse { header })
 }
 
-/// Answers Leader.
 pub(crate) async fn leader(call: Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
     let caller = &OnBehalf::new(call);
     let (header, mut pairs) = caller.range(queue::oldest(&request.name)).await?;
@@ -118,7 +116,7 @@ pub(crate) async fn leader(call: Call, request: LeaderRequest) -> Result<LeaderR
     Ok(LeaderResponse { header: Some(header), kv: Some(kv) })
 }
 
-/// Returns every leader of an election and all of its proclamations.
+/// The state of an Observe stream, which yields each leader of an election and every value that it proclaims.
 struct Observation {
     caller: OnBehalf,
     held: Held,
@@ -133,7 +131,7 @@ impl Observation {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
             if let Some(response) = self.ready.pop_front() {
-                // The watch does not check permissions.
+                // Check the permission for each response, because the internal watch does not.
                 let (prefix, end) = queue::bounds(&self.name);
                 self.held.check(&self.caller.member().auth, &prefix, &end)?;
                 return Ok(response);
@@ -206,12 +204,12 @@ fn watch(
 ) -> Result<WatchStream, Status> {
     let mut watches = caller.member().store.watch_stream();
     let options = WatchOptions { key, range_end, start_revision, ..WatchOptions::default() };
-    let made = watches.watch(options);
-    made.map_err(|error| internal(error.to_string()))?;
+    watches.watch(options).map_err(|error| internal(error.to_string()))?;
     Ok(watches)
 }
 
-/// Waits for the next events and their revision. Returns `None` if they are compacted or too many.
+/// Waits for the next events and their revision. Returns `None` if they were compacted or do not fit in
+/// memory.
 async fn next_events(
     caller: &OnBehalf,
     watches: &WatchStream,
@@ -233,10 +231,9 @@ async fn next_events(
 fn pair(event: &Event) -> Result<KeyValue, Status> {
     let decoded = mvccpb::Event::decode(event.encoded())
         .map_err(|error| internal(format!("an event cannot be decoded: {error}")))?;
-    decoded.kv.ok_or_else(|| internal("an event has no pair"))
+    decoded.kv.ok_or_else(|| internal("an event has no key-value pair"))
 }
 
-/// Answers Observe.
 pub(crate) async fn observe(
     call: Call,
     request: LeaderRequest,

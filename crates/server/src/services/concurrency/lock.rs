@@ -1,8 +1,8 @@
 //! etcd's lock service. The owner of the oldest key in a queue holds the lock.
 //!
-//! The key is attached to the caller's lease, so a lock outlives its holder by the TTL at most. The
-//! holder may not notice that it has lost the lock. `docs/locks.md` describes the fencing token for
-//! that.
+//! The key is attached to the caller's lease, so a lock outlives its holder by at most the TTL. A holder may
+//! not notice that it has lost the lock; `docs/locks.md` describes the fencing token that guards against
+//! this.
 //!
 //! Source: etcd `server/etcdserver/api/v3lock/lock.go`, `client/v3/concurrency/mutex.go`.
 
@@ -16,20 +16,20 @@ use super::on_behalf::{OnBehalf, pairs_of};
 use super::queue::{self, QueuedKey};
 use crate::services::call::Call;
 
-/// Answers Lock.
+/// Joins the lock's queue, and waits until the caller's key is the oldest.
 pub(crate) async fn lock(call: Call, request: LockRequest) -> Result<LockResponse, Status> {
     let caller = &OnBehalf::new(call);
     let LockRequest { name, lease } = request;
     let lease = caller.session(lease).await?;
     let oldest = queue::oldest(&name);
-    let (mut waiting, entered) =
+    let (mut waiting, joined) =
         queue::enter(caller, &name, lease, Bytes::new(), Some(oldest)).await?;
-    let owner = pairs_of(&entered, 1)?.pop();
-    if owner.is_none_or(|owner| owner.create_revision == waiting.place().revision) {
-        return Ok(locked(waiting.keep(), entered.header));
+    let owner = pairs_of(&joined, 1)?.pop();
+    if owner.is_none_or(|owner| owner.create_revision == waiting.entry().revision) {
+        return Ok(locked(waiting.keep(), joined.header));
     }
     waiting.begin();
-    match queue::wait_for_turn(caller, &name, waiting.place()).await {
+    match queue::wait_until_first(caller, &name, waiting.entry()).await {
         Ok(Some(header)) => Ok(locked(waiting.keep(), Some(header))),
         Ok(None) => {
             waiting.keep();
@@ -42,13 +42,12 @@ pub(crate) async fn lock(call: Call, request: LockRequest) -> Result<LockRespons
     }
 }
 
-fn locked(place: QueuedKey, header: Option<ResponseHeader>) -> LockResponse {
-    LockResponse { header, key: place.key, fencing_token: place.revision }
+fn locked(entry: QueuedKey, header: Option<ResponseHeader>) -> LockResponse {
+    LockResponse { header, key: entry.key, fencing_token: entry.revision }
 }
 
-/// Answers Unlock.
 pub(crate) async fn unlock(call: Call, request: UnlockRequest) -> Result<UnlockResponse, Status> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
-    let answer = OnBehalf::new(call).delete(delete).await?;
-    Ok(UnlockResponse { header: answer.header })
+    let response = OnBehalf::new(call).delete(delete).await?;
+    Ok(UnlockResponse { header: response.header })
 }

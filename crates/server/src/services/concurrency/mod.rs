@@ -1,4 +1,4 @@
-//! Locks and elections, which are clients inside the process.
+//! The lock and election services, which are built on the KV, lease and watch services as in-process clients.
 
 pub(crate) mod election;
 pub(crate) mod lock;

@@ -29,42 +29,35 @@ use crate::services::{kv, lease};
 /// `client/v3/concurrency/session.go`, `defaultSessionTTL`.
 const SESSION_TTL_SECONDS: i64 = 60;
 
-/// The caller of a request, for further calls.
+/// An in-process client that calls the KV and lease services with the credentials of the original caller.
 #[derive(Clone)]
 pub(crate) struct OnBehalf {
     call: Call,
 }
 
 impl OnBehalf {
-    /// Makes further calls for the client of `call`.
     pub(crate) fn new(mut call: Call) -> OnBehalf {
-        // The called services check each request.
+        // No RPC-level rule applies, because the called services check the permissions of each request.
         call.rule = Rule::Messages;
         OnBehalf { call }
     }
 
-    /// The member's context.
     pub(crate) fn member(&self) -> &Arc<MemberContext> {
         &self.call.member
     }
 
-    /// Makes a call as if the client had sent it, on the same connection and with the same token.
-    /// Identifies the caller again, because much time may have passed since the last call.
-    ///
-    /// Errors: those of [`Call::identify`] and of the service.
+    /// Makes a call as if the client had sent it, on the same connection and with the same token. Identifies
+    /// the caller again, because it may have waited a long time since the last call.
     async fn call<R: Clone, T, F>(&self, service: fn(Call, R) -> F, request: R) -> Result<T, Status>
     where
         F: Future<Output = Result<T>>,
     {
         let mut call = self.call.clone();
         call.identify().await?;
-        let answer = call.retrying(move |call| service(call, request.clone()));
-        answer.await.map_err(as_of_a_client)
+        call.retrying(move |call| service(call, request.clone())).await.map_err(as_of_a_client)
     }
 
-    /// Returns `lease`, or grants a new one if it is 0. The caller must keep it alive.
-    ///
-    /// Errors: those of LeaseGrant.
+    /// Returns `lease`, or grants a new lease if it is 0. The client must keep it alive.
     pub(crate) async fn session(&self, lease: i64) -> Result<i64, Status> {
         if lease != 0 {
             return Ok(lease);
@@ -73,17 +66,10 @@ impl OnBehalf {
         Ok(self.call(lease::grant, grant).await?.id)
     }
 
-    /// Runs a transaction.
-    ///
-    /// Errors: those of Txn.
     pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
-        let answer = self.call(kv::txn, txn).await?;
-        Ok(answer.message().await?)
+        Ok(self.call(kv::txn, txn).await?.message().await?)
     }
 
-    /// Deletes a range of keys.
-    ///
-    /// Errors: those of DeleteRange.
     pub(crate) async fn delete(
         &self,
         delete: DeleteRangeRequest,
@@ -91,20 +77,18 @@ impl OnBehalf {
         Ok(self.call(kv::delete_range, delete).await?.message().await?)
     }
 
-    /// Reads a range linearizably. Returns its header and pairs.
-    ///
-    /// Errors: those of Range.
+    /// Reads a range, and returns the response header and the decoded key-value pairs.
     pub(crate) async fn range(
         &self,
         range: RangeRequest,
     ) -> Result<(ResponseHeader, Vec<KeyValue>), Status> {
-        let answer = self.call(kv::range, range).await?.message().await?;
-        Ok((answer.header.unwrap_or_default(), pairs(&answer)?))
+        let response = self.call(kv::range, range).await?.message().await?;
+        Ok((response.header.unwrap_or_default(), pairs(&response)?))
     }
 }
 
-/// Converts an error like etcd's inner client, which keeps only the text. An error for a caller
-/// that gave up keeps its code.
+/// Converts an error to code Unknown, as etcd's in-process client does. Cancellations and timeouts keep their
+/// code.
 fn as_of_a_client(status: Status) -> Status {
     match status.code() {
         Code::Cancelled | Code::DeadlineExceeded => status,
@@ -115,18 +99,17 @@ fn as_of_a_client(status: Status) -> Status {
 fn pairs(range: &RangeResponse) -> Result<Vec<KeyValue>, Status> {
     range
         .decode_kvs()
-        .map_err(|error| internal(format!("a stored pair cannot be decoded: {error}")))
+        .map_err(|error| internal(format!("cannot decode a stored key-value pair: {error}")))
 }
 
 /// Returns the pairs of the range at operation `index` of a transaction.
 pub(crate) fn pairs_of(txn: &TxnResponse, index: usize) -> Result<Vec<KeyValue>, Status> {
-    match txn.responses.get(index).map(|answer| &answer.response) {
+    match txn.responses.get(index).map(|response| &response.response) {
         Some(Some(OpResponse::ResponseRange(range))) => pairs(range),
-        other => Err(internal(format!("a range was answered with {other:?}"))),
+        other => Err(internal(format!("unexpected result for a range: {other:?}"))),
     }
 }
 
-/// Makes an operation of a transaction.
 pub(crate) fn op(request: Op) -> RequestOp {
     RequestOp { request: Some(request) }
 }

@@ -6,8 +6,8 @@
 //!  NAME/70b9   created at 19   so a deletion wakes one waiter
 //! ```
 //!
-//! The name of a key contains its lease, so a lease has at most one place in a queue. The key is
-//! deleted with its lease, and also when its caller gives up waiting.
+//! A key's name contains its lease ID, so a lease has at most one entry in a queue. The key is deleted with
+//! its lease, and also when its caller gives up waiting.
 //!
 //! Source: etcd `client/v3/concurrency/key.go`.
 
@@ -29,22 +29,21 @@ use super::on_behalf::{OnBehalf, op, pairs_of};
 
 /// Returns the range of all keys in the queue `name`.
 pub(crate) fn bounds(name: &[u8]) -> (Bytes, Bytes) {
-    // `0` comes after `/`.
+    // `0` is the byte after `/`, so the range covers exactly the prefix `NAME/`.
     (Bytes::from([name, b"/"].concat()), Bytes::from([name, b"0"].concat()))
 }
 
-/// A key in a queue.
+/// One waiter's or holder's key in the queue of a lock or election.
 #[derive(Clone, Debug)]
 pub(crate) struct QueuedKey {
-    /// `NAME/LEASE`.
+    /// `NAME/LEASE`: the name of the lock or election, and the lease ID in hexadecimal.
     pub(crate) key: Bytes,
-    /// The revision at which it was created. It decides the order and is the fencing token.
+    /// The key's create revision, which determines its position in the queue and serves as the fencing token.
     pub(crate) revision: i64,
-    /// The lease of the key.
     pub(crate) lease: i64,
 }
 
-/// Returns the key of a lease in the queue `name`. The number has Go's format.
+/// Returns the key of `lease` in the queue `name`. The ID is formatted like Go's `%x`, as in etcd.
 pub(crate) fn key(name: &[u8], lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     Bytes::from([name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat())
@@ -63,7 +62,6 @@ pub(crate) fn oldest(name: &[u8]) -> RangeRequest {
     }
 }
 
-/// Makes a request for one key.
 pub(crate) fn get(key: &Bytes) -> RangeRequest {
     RangeRequest { key: key.clone(), ..RangeRequest::default() }
 }
@@ -80,29 +78,34 @@ fn created_at(key: &Bytes, revision: i64) -> Compare {
     }
 }
 
-/// Takes a place in the queue `name` for `lease`, or finds its existing one. Also reads `also` in
-/// the same transaction, as its second operation.
+/// Creates the key for `lease` in the queue `name`, or finds the existing one. Also reads the range `also`,
+/// as the second operation of the same transaction.
 ///
-/// A separate task does this. If the caller gives up before the answer, the task still gets the
-/// place and deletes it.
+/// This runs as a separate task, so that if the caller gives up before the response, the new key is still
+/// deleted.
 ///
-/// Errors: those of Txn, also for a missing lease.
+/// Fails if the transaction does, for example because the lease does not exist.
 pub(crate) async fn enter(
     caller: &OnBehalf,
     name: &[u8],
     lease: i64,
     value: Bytes,
     also: Option<RangeRequest>,
-) -> Result<(PlaceGuard, TxnResponse), Status> {
+) -> Result<(QueuedKeyGuard, TxnResponse), Status> {
     let caller = caller.clone();
     let key = key(name, lease);
-    let entering = tasks::spawn(async move {
-        let (place, answer) = ask(&caller, key, lease, value, also).await?;
-        let waiting =
-            PlaceGuard { caller, place, gives_up: answer.succeeded, runtime: Handle::current() };
-        Ok::<_, Status>((waiting, answer))
-    });
-    entering.await.map_err(|error| kvd_api::error::internal(error.to_string()))?
+    tasks::spawn(async move {
+        let (entry, response) = ask(&caller, key, lease, value, also).await?;
+        let guard = QueuedKeyGuard {
+            caller,
+            entry,
+            gives_up: response.succeeded,
+            runtime: Handle::current(),
+        };
+        Ok::<_, Status>((guard, response))
+    })
+    .await
+    .map_err(|error| kvd_api::error::internal(error.to_string()))?
 }
 
 async fn ask(
@@ -119,56 +122,52 @@ async fn ask(
         success: [op(Op::RequestPut(put))].into_iter().chain(also()).collect(),
         failure: [op(Op::RequestRange(get(&key)))].into_iter().chain(also()).collect(),
     };
-    let answer = caller.txn(txn).await?;
-    let revision = if answer.succeeded {
-        answer.header.map_or(0, |header| header.revision)
+    let response = caller.txn(txn).await?;
+    let revision = if response.succeeded {
+        response.header.map_or(0, |header| header.revision)
     } else {
-        pairs_of(&answer, 0)?.first().map_or(0, |kv| kv.create_revision)
+        pairs_of(&response, 0)?.first().map_or(0, |kv| kv.create_revision)
     };
-    let place = QueuedKey { key, revision, lease };
-    Ok((place, answer))
+    let entry = QueuedKey { key, revision, lease };
+    Ok((entry, response))
 }
 
-/// Writes the value of a place if its key still exists.
-///
-/// Errors: those of Txn.
+/// Sets the value of a queued key, unless the key was deleted or recreated since.
 pub(crate) async fn write(
     caller: &OnBehalf,
-    place: &QueuedKey,
+    entry: &QueuedKey,
     value: Bytes,
 ) -> Result<TxnResponse, Status> {
     let put =
-        PutRequest { key: place.key.clone(), value, lease: place.lease, ..PutRequest::default() };
-    if_there(caller, place, Op::RequestPut(put)).await
+        PutRequest { key: entry.key.clone(), value, lease: entry.lease, ..PutRequest::default() };
+    if_there(caller, entry, Op::RequestPut(put)).await
 }
 
-/// Deletes the key of a place if it still exists.
-///
-/// Errors: those of Txn.
-pub(crate) async fn leave(caller: &OnBehalf, place: &QueuedKey) -> Result<TxnResponse, Status> {
-    let delete = DeleteRangeRequest { key: place.key.clone(), ..DeleteRangeRequest::default() };
-    if_there(caller, place, Op::RequestDeleteRange(delete)).await
+/// Deletes a queued key, unless it was deleted or recreated since.
+pub(crate) async fn leave(caller: &OnBehalf, entry: &QueuedKey) -> Result<TxnResponse, Status> {
+    let delete = DeleteRangeRequest { key: entry.key.clone(), ..DeleteRangeRequest::default() };
+    if_there(caller, entry, Op::RequestDeleteRange(delete)).await
 }
 
-async fn if_there(caller: &OnBehalf, place: &QueuedKey, then: Op) -> Result<TxnResponse, Status> {
+async fn if_there(caller: &OnBehalf, entry: &QueuedKey, then: Op) -> Result<TxnResponse, Status> {
     let txn = TxnRequest {
-        compare: vec![created_at(&place.key, place.revision)],
+        compare: vec![created_at(&entry.key, entry.revision)],
         success: vec![op(then)],
         failure: Vec::new(),
     };
     caller.txn(txn).await
 }
 
-/// Waits until `place` is the first in the queue `name`. Returns the header of the read that showed
-/// it, or `None` if the key was deleted or its lease has ended.
+/// Waits until `entry` is the oldest key in the queue `name`. Returns the header of the read that showed
+/// this, or `None` if the key was deleted or its lease expired.
 ///
-/// Differs from etcd, where a deleted place waits until all older ones are gone.
+/// Differs from etcd, where a caller whose key was deleted keeps waiting until all older keys are gone.
 ///
-/// Errors: those of Txn; [`WireError::ServerStopped`].
-pub(crate) async fn wait_for_turn(
+/// Fails if a read fails or the member stops.
+pub(crate) async fn wait_until_first(
     caller: &OnBehalf,
     name: &[u8],
-    place: &QueuedKey,
+    entry: &QueuedKey,
 ) -> Result<Option<ResponseHeader>, Status> {
     let (prefix, range_end) = bounds(name);
     let before = RangeRequest {
@@ -177,33 +176,30 @@ pub(crate) async fn wait_for_turn(
         limit: 1,
         sort_order: SortOrder::Descend as i32,
         sort_target: SortTarget::Create as i32,
-        max_create_revision: place.revision - 1,
+        max_create_revision: entry.revision - 1,
         keys_only: true,
         ..RangeRequest::default()
     };
-    let look = TxnRequest {
-        success: vec![op(Op::RequestRange(get(&place.key))), op(Op::RequestRange(before))],
+    let check = TxnRequest {
+        success: vec![op(Op::RequestRange(get(&entry.key))), op(Op::RequestRange(before))],
         ..TxnRequest::default()
     };
     loop {
-        let seen = caller.txn(look.clone()).await?;
+        let seen = caller.txn(check.clone()).await?;
         let header = seen.header.unwrap_or_default();
         let own_pair = pairs_of(&seen, 0)?;
-        if own_pair.first().map(|kv| kv.create_revision) != Some(place.revision) {
+        if own_pair.first().map(|kv| kv.create_revision) != Some(entry.revision) {
             return Ok(None);
         }
         let Some(KeyValue { key: before, .. }) = pairs_of(&seen, 1)?.pop() else {
             return Ok(Some(header));
         };
-        one_deleted(caller, [before, place.key.clone()], header.revision).await?;
+        one_deleted(caller, [before, entry.key.clone()], header.revision).await?;
     }
 }
 
-/// Waits until one of `keys` is deleted after `revision`, at which they exist.
-///
-/// It may return early, so the caller checks the keys.
-///
-/// Errors: [`WireError::ServerStopped`].
+/// Waits until one of `keys`, which exist at `revision`, is deleted. It may return early, so the caller must
+/// read the keys again. Fails if the member stops.
 async fn one_deleted(caller: &OnBehalf, keys: [Bytes; 2], revision: i64) -> Result<(), Status> {
     let member = caller.member();
     let mut watches = member.store.watch_stream();
@@ -214,8 +210,7 @@ async fn one_deleted(caller: &OnBehalf, keys: [Bytes; 2], revision: i64) -> Resu
             no_put: true,
             ..WatchOptions::default()
         };
-        let made = watches.watch(options);
-        made.map_err(|error| kvd_api::error::internal(error.to_string()))?;
+        watches.watch(options).map_err(|error| kvd_api::error::internal(error.to_string()))?;
     }
     loop {
         let delivery = tokio::select! {
@@ -230,54 +225,53 @@ async fn one_deleted(caller: &OnBehalf, keys: [Bytes; 2], revision: i64) -> Resu
     }
 }
 
-/// A place whose caller waits. Dropping it deletes the key, because the caller has gone.
-pub(crate) struct PlaceGuard {
+/// Deletes a queued key when dropped, so that a caller that disconnects while waiting leaves the queue.
+pub(crate) struct QueuedKeyGuard {
     caller: OnBehalf,
-    place: QueuedKey,
-    /// True if dropping deletes the key. False for an existing place until its caller waits.
+    entry: QueuedKey,
+    /// True if dropping deletes the key. For a key that already existed, false until the caller starts to
+    /// wait.
     gives_up: bool,
     runtime: Handle,
 }
 
-impl PlaceGuard {
-    /// The place.
-    pub(crate) fn place(&self) -> &QueuedKey {
-        &self.place
+impl QueuedKeyGuard {
+    pub(crate) fn entry(&self) -> &QueuedKey {
+        &self.entry
     }
 
-    /// Begins the wait. From here on dropping also deletes a place that existed before.
+    /// Marks the start of the wait. From here on, dropping also deletes a key that existed before the call.
     pub(crate) fn begin(&mut self) {
         self.gives_up = true;
     }
 
-    /// Ends the wait and keeps the place.
+    /// Disarms the guard, so that the key stays in the queue.
     pub(crate) fn keep(mut self) -> QueuedKey {
         self.gives_up = false;
-        self.place.clone()
+        self.entry.clone()
     }
 
-    /// Ends the wait and deletes the key before it returns. Logs a failure. The key is then deleted
-    /// with its lease.
+    /// Deletes the key and waits for that. A failure is only logged, and the key then expires with its lease.
     pub(crate) async fn leave(mut self) {
         self.gives_up = false;
-        give_up(&self.caller, &self.place).await;
+        give_up(&self.caller, &self.entry).await;
     }
 }
 
-impl Drop for PlaceGuard {
+impl Drop for QueuedKeyGuard {
     fn drop(&mut self) {
         if self.gives_up {
             let caller = self.caller.clone();
-            let place = self.place.clone();
-            self.runtime.spawn(async move { give_up(&caller, &place).await });
+            let entry = self.entry.clone();
+            self.runtime.spawn(async move { give_up(&caller, &entry).await });
         }
     }
 }
 
-async fn give_up(caller: &OnBehalf, place: &QueuedKey) {
-    if let Err(error) = leave(caller, place).await {
-        let lease_id = format!("{:016x}", place.lease);
-        tracing::debug!(lease_id, %error, "a place in a queue could not be deleted; it ends with its lease");
+async fn give_up(caller: &OnBehalf, entry: &QueuedKey) {
+    if let Err(error) = leave(caller, entry).await {
+        let lease_id = format!("{:016x}", entry.lease);
+        tracing::debug!(lease_id, %error, "cannot delete a waiter's key; it will expire with its lease");
     }
 }
 

@@ -1,8 +1,8 @@
 //! Reads keys as a hierarchy: counts them by folder, and lists one level.
 //!
-//! Both require the permission to read the whole range, and are linearizable. The walk through a level seeks
-//! past each folder after its first key, so it costs one index lookup per result. It runs twice: once to
-//! learn the size of the answer, and once to collect the results.
+//! Both are linearizable, and require permission to read the whole range. Listing a level skips each folder
+//! after its first key, so it costs one index lookup per result. The listing runs twice: once to measure the
+//! response, and once to collect it.
 
 use bytes::Bytes;
 use futures_util::stream;
@@ -12,22 +12,21 @@ use kvd_api::pb::kvdpb::{CountFoldersRequest, ListLevelRequest};
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
 use kvd_member::limits;
-use kvd_member::replica::off_thread::{in_turn, read_off_thread};
+use kvd_member::replica::off_thread::{read_off_thread, run_long_read};
 use kvd_mvcc::{Pin, RangeOptions};
 use kvd_state::auth::PermittedRead;
 use prost::Message;
 
 use super::{as_txn, hide_v2, prepare_read};
 use crate::error::{Error, Result};
-use crate::services::answers::long::{Answer, Pieces};
-use crate::services::answers::reads;
 use crate::services::call::Call;
+use crate::services::responses::long::{Payload, Pieces};
+use crate::services::responses::reads;
 
-/// Maximum number of folders in an answer to CountFolders.
+/// Maximum number of folders in a CountFolders response.
 const FOLDERS_MAX: u32 = 10_000;
 
-/// Answers CountFolders.
-pub(crate) async fn count(call: Call, request: CountFoldersRequest) -> Result<Answer<Folders>> {
+pub(crate) async fn count(call: Call, request: CountFoldersRequest) -> Result<Payload<Folders>> {
     let (range, reading) = begin_read(&call, &request.prefix, &request.from).await?;
     let query = FolderQuery {
         key: range.key,
@@ -48,11 +47,11 @@ pub(crate) async fn count(call: Call, request: CountFoldersRequest) -> Result<An
     Ok(answer)
 }
 
-/// Answers ListLevel.
+/// Lists the keys and folders directly below a prefix, like one level of a directory tree.
 pub(crate) async fn list_level(
     call: Call,
     request: ListLevelRequest,
-) -> Result<Answer<RangeResponse>> {
+) -> Result<Payload<RangeResponse>> {
     if !(1..=SEPARATOR_BYTES_MAX).contains(&request.separator.len()) {
         return Err(Error::Invalid(format!(
             "the separator has {} bytes: give 1 to {SEPARATOR_BYTES_MAX} bytes, such as /",
@@ -68,20 +67,21 @@ pub(crate) async fn list_level(
         header: Some(member.header(level.pin.revision())),
         ..RangeResponse::default()
     };
-    let (length, pairs, level) = in_turn(client, limits::INLINE_RANGE_BYTES as u64, move || {
-        let mut length = 0;
-        let mut pairs = 0;
-        level.walk(|pair| {
-            length += pair.encoded_len() as u64;
-            pairs += 1;
-        })?;
-        Ok((length, pairs, level))
-    })
-    .await?;
+    let (length, pairs, level) =
+        run_long_read(client, limits::INLINE_RANGE_BYTES as u64, move || {
+            let mut length = 0;
+            let mut pairs = 0;
+            level.walk(|pair| {
+                length += pair.encoded_len() as u64;
+                pairs += 1;
+            })?;
+            Ok((length, pairs, level))
+        })
+        .await?;
     call.prepay(length).await?;
-    let memory = (length + pairs * limits::LONG_ANSWER_KEY_BYTES) * limits::JSON_ANSWER_FACTOR;
-    let share = member.budget.share_for_list(client, memory).await?;
-    let encoded = in_turn(client, length, move || {
+    let memory = (length + pairs * limits::LONG_RESPONSE_KEY_BYTES) * limits::JSON_RESPONSE_FACTOR;
+    let reservation = member.budget.reserve_for_list(client, memory).await?;
+    let encoded = run_long_read(client, length, move || {
         response.more = level.walk(|pair| response.kvs.push(pair.encode_to_vec().into()))?;
         Ok(Bytes::from(response.encode_to_vec()))
     })
@@ -89,8 +89,8 @@ pub(crate) async fn list_level(
     let length = encoded.len() as u64;
     let pieces = encoded.chunks(limits::PIECE_BYTES);
     let pieces = Vec::from_iter(pieces.map(|piece| Ok(encoded.slice_ref(piece))));
-    let pieces = Pieces::new(length, stream::iter(pieces), Some(share))?;
-    Ok(Answer::Long(pieces))
+    let pieces = Pieces::new(length, stream::iter(pieces), Some(reservation))?;
+    Ok(Payload::Long(pieces))
 }
 
 /// Waits for the read barrier, and checks that the caller may read the keys with `prefix`, starting at
@@ -156,5 +156,6 @@ fn first_pair(pin: &Pin, from: &[u8], end: &[u8]) -> Result<Option<KeyValue>> {
     let options =
         RangeOptions { limit: 1, count_max: 1, keys_only: true, ..RangeOptions::default() };
     let pair = pin.range(from, end, &options)?.kvs.pop().map(KeyValue::decode);
-    pair.transpose().map_err(|error| Error::Internal(format!("a stored pair: {error}")))
+    pair.transpose()
+        .map_err(|error| Error::Internal(format!("cannot decode a stored key-value pair: {error}")))
 }

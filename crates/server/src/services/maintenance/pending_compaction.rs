@@ -12,22 +12,22 @@
 use std::time::{Duration, Instant};
 
 use kvd_api::error::passed_on;
-use kvd_member::admission::loans::{Claim, Loans, Resource};
+use kvd_member::admission::reclaim::{Reclaimer, Registration, Resource};
 use kvd_member::replica::context::MemberContext;
 use kvd_mvcc::Store;
 use tonic::Code;
 
 use crate::error::{Error, Result};
 
-/// Longest wait for the leader's commit index.
+/// How long a defragmentation waits for this member to catch up with the leader.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
-/// Time for watchers to read their events. It is well below the default timeout of etcdctl, 5 s.
+/// How long watchers may block the compaction. It is well below etcdctl's default timeout of 5 s.
 const WATCHER_WAIT: Duration = Duration::from_secs(2);
-/// Time for other readers to finish.
+/// How long other readers may block the compaction before the defragmentation fails.
 const READER_WAIT: Duration = Duration::from_secs(10);
 
-/// Applies a compaction that another member has just acknowledged. Gives up soon, because a defragmentation
-/// must also work without a quorum.
+/// Waits to apply any compaction that another member has just acknowledged. Gives up quickly, because a
+/// defragmentation must also work without a quorum.
 pub(super) async fn catch_up(member: &MemberContext) {
     let barrier = tokio::time::timeout(CATCH_UP_WAIT, member.read_barrier()).await;
     if !matches!(barrier, Ok(Ok(_))) {
@@ -37,9 +37,9 @@ pub(super) async fn catch_up(member: &MemberContext) {
 
 /// Blocks until the last compaction has removed its records.
 ///
-/// Errors: Aborted if a reader prevents that; clients do not retry this code. The store's error if it has
-/// abandoned the compaction.
-pub(super) fn finish(store: &Store, loans: &Loans) -> Result<()> {
+/// Fails with code Aborted, which clients do not retry, if a reader prevents that. Fails with the store's
+/// error if the store has abandoned the compaction.
+pub(super) fn finish(store: &Store, reclaimer: &Reclaimer) -> Result<()> {
     let revision = store.compacted_revision();
     let mut blocked_since = None;
     let mut is_overdue = false;
@@ -50,13 +50,13 @@ pub(super) fn finish(store: &Store, loans: &Loans) -> Result<()> {
         }
         let delay = blocked_since.get_or_insert_with(Instant::now).elapsed();
         if delay >= WATCHER_WAIT {
-            end_watchers(store, loans, revision);
+            end_watchers(store, reclaimer, revision);
         }
         is_overdue = delay >= READER_WAIT;
         is_overdue
     });
     if is_overdue {
-        return Err(blocked_error(loans, revision));
+        return Err(blocked_error(reclaimer, revision));
     }
     match store.abandoned_work() {
         Some(error) if store.is_compacting() => Err(error.into()),
@@ -64,28 +64,32 @@ pub(super) fn finish(store: &Store, loans: &Loans) -> Result<()> {
     }
 }
 
-/// Ends the watchers that block the compaction, unless it would have to wait for another reader anyway.
-fn end_watchers(store: &Store, loans: &Loans, revision: i64) {
-    let claims = loans.all_blocking(revision);
-    if store.open_contents() == 0 && claims.iter().all(|claim| is_watcher(claim)) {
-        for claim in claims {
-            claim.revoke();
+/// Closes the watch streams that block the compaction, unless it would have to wait for another reader
+/// anyway.
+fn end_watchers(store: &Store, reclaimer: &Reclaimer, revision: i64) {
+    let registrations = reclaimer.all_blocking(revision);
+    if store.open_contents() == 0
+        && registrations.iter().all(|registration| is_watcher(registration))
+    {
+        for registration in registrations {
+            registration.revoke();
         }
     }
 }
 
-fn is_watcher(claim: &Claim) -> bool {
-    matches!(claim.resource, Resource::WatchHistory(_))
+fn is_watcher(registration: &Registration) -> bool {
+    matches!(registration.resource, Resource::WatchHistory(_))
 }
 
-fn blocked_error(loans: &Loans, revision: i64) -> Error {
-    let claims = loans.all_blocking(revision);
-    let claim = claims.iter().find(|claim| !is_watcher(claim));
-    let reader = match claim.map(|claim| (claim.resource, claim.address)) {
-        Some((Resource::Snapshot, Some(address))) => format!("a snapshot for {address}"),
-        Some((_, Some(address))) => format!("a list for {address}"),
-        _ => "a backup, snapshot or list".to_owned(),
-    };
+fn blocked_error(reclaimer: &Reclaimer, revision: i64) -> Error {
+    let registrations = reclaimer.all_blocking(revision);
+    let registration = registrations.iter().find(|registration| !is_watcher(registration));
+    let reader =
+        match registration.map(|registration| (registration.resource, registration.address)) {
+            Some((Resource::Snapshot, Some(address))) => format!("a snapshot for {address}"),
+            Some((_, Some(address))) => format!("a list for {address}"),
+            _ => "a backup, snapshot or list".to_owned(),
+        };
     let text = format!(
         "kvd: the defragmentation could not finish, because {reader} is reading compacted data: try again \
          when it has ended"

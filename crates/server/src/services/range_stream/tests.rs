@@ -1,5 +1,5 @@
 use kvd_api::call::PeerInfo;
-use kvd_member::admission::loans::Loans;
+use kvd_member::admission::reclaim::Reclaimer;
 use kvd_mvcc::{EngineKind, Options, Writer};
 use tempfile::TempDir;
 
@@ -32,8 +32,8 @@ fn all() -> RangeRequest {
 }
 
 fn begin(store: &Store, request: RangeRequest) -> Cursor {
-    let lender = Loans::default().to(&PeerInfo::default());
-    Cursor::new(store, &lender, request, CHUNK_BYTES).expect("begins")
+    let resources = Reclaimer::default().for_client(&PeerInfo::default());
+    Cursor::new(store, &resources, request, CHUNK_BYTES).expect("begins")
 }
 
 fn chunks(store: &Store, request: RangeRequest) -> Vec<RangeResponse> {

@@ -1,8 +1,8 @@
 //! Turns the events of a delivery into responses.
 //!
 //! A few small events are encoded at once. Many or large ones are sent [in pieces](LongEvents). If a previous
-//! pair is not cached, another thread loads it together with those of the queued events, so the rate of a
-//! stream is not limited by the latency of the disk.
+//! value is not cached, another thread loads it together with those of the queued events, so that disk
+//! latency does not limit the stream's throughput.
 
 use std::sync::Arc;
 
@@ -16,11 +16,11 @@ use kvd_telemetry::busiest::{Client, Load};
 use tonic::Status;
 
 use super::{Session, Work};
-use crate::services::answers::events::LongEvents;
+use crate::services::responses::events::LongEvents;
 
-/// Maximum number of previous pairs that are looked up for a response that is encoded at once.
-const INLINE_LOOK_UPS: usize = 16;
-/// Maximum number of queued events whose previous pairs are loaded in advance.
+/// With `prev_kv`, a batch of more events than this is sent in pieces, because each event needs a lookup.
+const INLINE_LOOKUPS_MAX: usize = 16;
+/// When a previous value must be read from disk, those of up to this many queued events are read with it.
 const LOOK_AHEAD: usize = 128;
 
 /// Events for the watcher `id`, complete up to `revision`.
@@ -34,9 +34,9 @@ pub(super) struct EventBatch {
 
 /// The reason why events cannot be encoded at once.
 pub(super) enum Obstacle {
-    /// They must be sent in pieces.
+    /// The events are too many or too large, so they must be sent in pieces.
     Size,
-    /// A previous pair must be read from the disk.
+    /// An event's previous value is not cached, so it must be read on another thread.
     Disk,
 }
 
@@ -55,9 +55,9 @@ impl Session {
         };
         watcher.progress = watcher.progress.map(|_| false);
         let prev_kv = watcher.prev_kv;
-        let mut room = limits::SHORT_ANSWER_BYTES;
+        let mut room = limits::SHORT_RESPONSE_BYTES;
         if watcher.fragment {
-            // Leaves room for the other fields.
+            // Use half of the fragment limit, to leave room for the response's other fields.
             room = room.min(self.message_max() / 2);
         }
         let events = self.encode_short(&batch.events, prev_kv, room)?;
@@ -75,7 +75,7 @@ impl Session {
         Ok(())
     }
 
-    /// Encodes events if that is quick, and if they fit into `room` bytes.
+    /// Encodes `events` on this thread. Fails if that would be slow, or if they exceed `room` bytes.
     fn encode_short(
         &self,
         events: &[Arc<Event>],
@@ -83,8 +83,8 @@ impl Session {
         mut room: usize,
     ) -> Result<Vec<Bytes>, Obstacle> {
         let store = &self.call.member.store;
-        let events_max = if prev_kv { INLINE_LOOK_UPS } else { limits::INLINE_RANGE_KEYS };
-        // Only a long delivery reads the pairs that a compaction waits to remove.
+        let events_max = if prev_kv { INLINE_LOOKUPS_MAX } else { limits::INLINE_RANGE_KEYS };
+        // Only `send_long` can read previous values that are compacted but still held for this stream.
         let needs_history = prev_kv
             && self.history.is_some()
             && events
@@ -100,7 +100,7 @@ impl Session {
                 match cached_only(|| store.event_with_short_prev(event, pair_room)) {
                     Ok(whole) => whole,
                     Err(kvd_mvcc::Error::NotCached) => return Err(Obstacle::Disk),
-                    // A long delivery reports faults to the client.
+                    // Fall back to `send_long`, which reads again and reports any error to the client.
                     Err(_) => return Err(Obstacle::Size),
                 }
             } else {
@@ -112,25 +112,25 @@ impl Session {
         Ok(encoded)
     }
 
-    /// Returns up to `limit` queued events whose watchers want the previous pair.
+    /// Returns up to `limit` queued events whose watchers set `prev_kv`.
     fn queued_with_previous(&self, limit: usize) -> Vec<Arc<Event>> {
         self.watches
             .peek_events(limit, |id| self.watchers.get(&id).is_some_and(|watcher| watcher.prev_kv))
     }
 
-    /// Lets compactions continue, unless a queued event needs its previous pair.
+    /// Lets compactions proceed, unless a queued event still needs its previous value.
     fn release_unneeded_history(&mut self) {
         if self.history.is_some() && self.queued_with_previous(1).is_empty() {
             self.history = None;
         }
     }
 
-    /// Loads the previous pairs of `batch` and of the next events, and queues the response.
+    /// Reads the previous values of `batch` and of the next events from disk, then queues the response.
     pub(super) async fn send_cold(&mut self, batch: EventBatch) -> Result<(), Status> {
         let store = self.call.member.store.clone();
-        // A compaction during the wait must not remove the pairs.
+        // Hold the previous values, so that a compaction during the read cannot remove them.
         let hold = store.previous_pairs(&batch.events).hold;
-        self.history = Some(Arc::new(self.call.lender().watch_history(hold)));
+        self.history = Some(Arc::new(self.call.resources().watch_history(hold)));
         let mut events = batch.events.to_vec();
         events.extend(self.queued_with_previous(LOOK_AHEAD));
         let result = read_from_disk(self.call.client(), move || {
@@ -138,7 +138,8 @@ impl Session {
         })
         .await;
         self.check_deliverable()?;
-        // An error may concern a later event. The long delivery reads again, and reports its own errors.
+        // The error may concern a later event, so do not report it. `send_long` reads again and reports its
+        // own.
         if result.is_ok() && self.send_short(&batch).is_ok() {
             return Ok(());
         }
@@ -168,10 +169,12 @@ impl Session {
         Ok(())
     }
 
-    /// Counts the events of a watcher, if someone wants to know the busiest clients.
+    /// Adds a watcher's events to the statistics for `kvctl top`, if they are being collected.
     pub(super) fn count(&self, id: i64, events: usize, bytes: impl FnOnce() -> u64) {
         let busiest = &self.call.member.busiest;
-        if let Some(watcher) = self.watchers.get(&id).filter(|_| busiest.is_on()) {
+        if busiest.is_on()
+            && let Some(watcher) = self.watchers.get(&id)
+        {
             let address = self.call.peer.address;
             let client = Client { user: watcher.held.user(), address: address.map(|it| it.ip()) };
             let load = Load { events: events as u64, bytes: bytes(), ..Load::default() };

@@ -9,9 +9,8 @@ use tonic::{Code, Status};
 use crate::error::{Error, Result};
 use crate::services::call::Call;
 
-/// Returns the caller if it may watch the range.
-///
-/// Errors: the credentials are not valid, or the caller may not read the range.
+/// Returns the caller's identity, for the watcher to keep. Fails if the credentials are invalid or the caller
+/// may not read the range.
 pub(super) async fn permitted(
     call: Result<Call>,
     request: &WatchCreateRequest,
@@ -26,11 +25,12 @@ pub(super) async fn permitted(
         .await
 }
 
-/// Returns the code and the reason with which a watcher is refused. Like etcd, it names three errors and
-/// reports others as a lack of permission, in Go's format. A check that found no quorum stays Unavailable.
+/// Returns the code and cancel reason for a refused watcher, in Go's format. As in etcd, three errors are
+/// passed on and others become PermissionDenied. A check that failed for lack of a quorum stays Unavailable.
 pub(super) fn auth_refusal(refusal: &Status) -> (Code, String) {
     if refusal.code() == Code::Unavailable {
-        // Clients give up after the exact text "no leader", which they expect only with `hasleader`.
+        // Add a prefix: clients give up on the exact text "no leader", which they expect only with
+        // `hasleader`.
         let reason = format!("kvd: cannot check the permission: {}", refusal.message());
         return (Code::Unavailable, reason);
     }
@@ -46,8 +46,9 @@ pub(super) fn auth_refusal(refusal: &Status) -> (Code, String) {
     (code, format!("rpc error: code = {code:?} desc = {error}"))
 }
 
-/// Logs that a running watcher has lost its authorization, and returns the status that ends its stream. After
-/// Unavailable, clients log in and recreate their watchers, and they report a refusal at that point.
+/// Logs that a running watcher has lost its authorization, and returns the status that closes its stream. On
+/// Unavailable, clients log in again and recreate their watchers, which surfaces any refusal to their
+/// callers.
 ///
 /// Differs from etcd: etcd checks a watcher only at its creation.
 pub(super) fn interrupt(call: &Call, held: &Held, refusal: WireError) -> Status {
@@ -66,8 +67,8 @@ pub(super) fn interrupt(call: &Call, held: &Held, refusal: WireError) -> Status 
             "closed a watch stream because {cause}"
         );
     }
-    // A copy without the users of its source cluster refuses new streams as Unavailable until an operator
-    // acts. Clients would retry in silence.
+    // While a migration lacks the source's users, new streams are refused as Unavailable until an operator
+    // acts. Use another code, or clients would retry silently forever.
     if let Err(error) = call.member.upstream.check_users_known() {
         return passed_on(Code::FailedPrecondition, error.to_string());
     }

@@ -6,9 +6,9 @@ use std::task::{Context, Poll};
 use futures_util::Stream;
 use tonic::Status;
 
-use super::{Answer, Session, Step, WatchResponse};
+use super::{Payload, Session, Step, WatchResponse};
 
-/// The responses of a session, which is away while it works.
+/// A session as a stream of responses. While asynchronous work runs, its future owns the session.
 pub(super) enum Responses {
     Idle(Box<Session>),
     Working(Pin<Box<dyn Future<Output = Result<Box<Session>, Status>> + Send>>),
@@ -16,7 +16,7 @@ pub(super) enum Responses {
 }
 
 impl Stream for Responses {
-    type Item = Result<Answer<WatchResponse>, Status>;
+    type Item = Result<Payload<WatchResponse>, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {

@@ -10,7 +10,7 @@ use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use kvd_api::error::passed_on;
 use kvd_api::wire::WatchResponse;
 use kvd_member::admission::ClientId;
-use kvd_member::admission::loans::Loan;
+use kvd_member::admission::reclaim::Reclaimable;
 use kvd_member::replica::off_thread::read_off_thread;
 use kvd_mvcc::{Event, Hold, StoredEvents};
 use prost::Message;
@@ -19,9 +19,9 @@ use tonic::{Code, Status};
 use super::events::EventBatch;
 use super::{Session, Work};
 use crate::error::{Error, Result};
-use crate::services::answers::events::LongEvents;
-use crate::services::answers::long::{Answer, Pieces, read_lent};
 use crate::services::call::Call;
+use crate::services::responses::events::LongEvents;
+use crate::services::responses::long::{Payload, Pieces, explain_reclaimed};
 
 /// The unread events of one revision for the watcher `id`.
 #[derive(Clone)]
@@ -31,7 +31,7 @@ pub(super) struct Pages {
     client: ClientId,
     prev_kv: bool,
     events: StoredEvents,
-    history: Arc<Loan<Vec<Hold>>>,
+    history: Arc<Reclaimable<Vec<Hold>>>,
 }
 
 impl Pages {
@@ -41,8 +41,9 @@ impl Pages {
         let page = read_off_thread(&self.call.member.store, self.client, move |store| {
             let page = events.read(store)?;
             Ok((page, events))
-        });
-        let (page, rest) = read_lent(&self.history, page.await)?;
+        })
+        .await;
+        let (page, rest) = explain_reclaimed(&self.history, page)?;
         self.events = rest;
         Ok(page)
     }
@@ -66,7 +67,8 @@ impl Pages {
         Ok(bytes)
     }
 
-    /// Returns the encoded events. The stream fails unless they have the `bytes` that were announced.
+    /// Streams the encoded events. Fails unless they add up to `bytes`, the length already sent to the
+    /// client.
     fn encode(self, bytes: u64) -> impl Stream<Item = Result<Bytes>> + Send + 'static {
         let pages = stream::try_unfold((self, bytes), |(mut pages, left)| async move {
             match pages.next().await? {
@@ -117,11 +119,12 @@ impl Session {
             client: ClientId::new(watcher.held.user().as_deref(), &self.call.peer),
             prev_kv: watcher.prev_kv,
             events,
-            history: Arc::new(self.call.lender().watch_history(Some(hold))),
+            history: Arc::new(self.call.resources().watch_history(Some(hold))),
         })))
     }
 
-    /// Queues the next fragments, or the whole response.
+    /// Queues the next page as fragments, or the whole revision as one response if the watcher accepts no
+    /// fragments.
     pub(super) async fn send_stored(&mut self, mut pages: Box<Pages>) -> Result<(), Status> {
         let watcher = self.watchers.get(&pages.id);
         if !watcher.is_some_and(|watcher| watcher.fragment) {
@@ -140,7 +143,7 @@ impl Session {
         self.send_long(batch).await
     }
 
-    /// Errors: the response is longer than a gRPC message, and those of reading the store.
+    /// Queues all pages as one response. Fails if it is too long for gRPC or the store cannot be read.
     async fn send_whole(&mut self, pages: Pages) -> Result<()> {
         let count = pages.events.remaining();
         let bytes = pages.clone().measure().await?;
@@ -150,7 +153,7 @@ impl Session {
         let length = head.len() as u64 + bytes;
         let pieces = stream::iter([Ok(head)]).chain(pages.encode(bytes));
         let response = Pieces::new(length, pieces, None)?;
-        self.long.push_back(Answer::Long(response));
+        self.long.push_back(Payload::Long(response));
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
-//! Lays out a long answer of the KV service, before its pairs are read.
+//! Lays out a large KV response before its key-value pairs are read.
 //!
-//! Each nested message begins with its length. The index knows the lengths of all pairs, so the bytes around
-//! the pairs can be written first:
+//! In protobuf, each nested message begins with its length. The index knows the lengths of all pairs, so the
+//! bytes around the pairs can be encoded first:
 //!
 //! ```text
 //!   header, op( range( header ─ pairs ─ count ) ), op( delete( header, deleted ─ pairs ) )
@@ -17,21 +17,21 @@ use futures_util::stream::{self, StreamExt};
 use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::etcdserverpb::{DeleteRangeResponse, RangeRequest, ResponseHeader, TxnResponse};
 use kvd_api::wire::RangeResponse;
-use kvd_member::admission::budget::Share;
+use kvd_member::admission::budget::Reservation;
 use kvd_member::limits;
-use kvd_member::replica::off_thread::in_turn;
+use kvd_member::replica::off_thread::run_long_read;
 use kvd_mvcc::{Hold, ListOptions, Listing, LongRange, Store};
 use kvd_state::apply::{self, Deferred};
 use prost::Message;
 
-use super::long::{Pieces, begin_field, cuts, field_length, read_lent};
+use super::long::{Pieces, begin_field, cuts, explain_reclaimed, field_length};
 use crate::error::Result;
 use crate::services::call::Call;
 
-/// Number of pieces that are encoded before the connection needs them.
+/// How many pieces are encoded before the connection asks for them.
 pub(crate) const AHEAD: usize = 2;
 
-/// Numbers of fields in `rpc.proto`.
+/// Protobuf field numbers from `rpc.proto`.
 mod field {
     pub(super) const KVS: u32 = 2;
     pub(super) const PREV_KV: u32 = 2;
@@ -43,25 +43,25 @@ mod field {
     pub(super) const RESPONSE_TXN: u32 = 4;
 }
 
-/// A piece of a message.
+/// A consecutive piece of the encoded response.
 enum Part {
     Encoded(Vec<u8>),
-    /// Pairs in memory, with the number of their field.
+    /// Encoded key-value pairs that are in memory, with their protobuf field number.
     Read(u32, Vec<Bytes>),
-    /// Pairs in the store.
+    /// Key-value pairs that are still in the store: the field number, the range, and the positions in it.
     Unread(u32, Arc<LongRange>, Range<usize>),
 }
 
-/// A message whose pairs are not encoded.
+/// The plan of a response whose total length is known, but whose key-value pairs are encoded only when sent.
 #[derive(Default)]
 pub(crate) struct Layout {
-    /// The parts with their lengths.
+    /// Each part with its encoded length in bytes.
     parts: Vec<(Part, usize)>,
     length: usize,
     holds: Vec<Hold>,
 }
 
-/// The pairs of a range, with the other fields of its response.
+/// The result of a range, whose pairs are either in `response` or still `unread` in the store.
 struct Listed {
     response: RangeResponse,
     unread: Option<LongRange>,
@@ -93,10 +93,10 @@ impl Listed {
     }
 }
 
-/// The reads that a response lacks, in the order of its operations.
+/// The large reads that were deferred while a request was applied, in the order of its operations.
 struct Gaps {
     reads: Peekable<vec::IntoIter<Deferred>>,
-    /// The number of the next operation.
+    /// The position of the next operation, counting nested ones.
     op: usize,
 }
 
@@ -106,7 +106,7 @@ impl Gaps {
         Gaps { reads, op: 0 }
     }
 
-    /// Returns the pairs that the next operation lacks.
+    /// Advances to the next operation, and runs its deferred read if it has one.
     fn next(&mut self) -> Result<Option<Listed>> {
         let read = self.reads.next_if(|read| read.op == self.op);
         self.op += 1;
@@ -114,12 +114,11 @@ impl Gaps {
     }
 }
 
-/// These functions visit the index, and read pairs that must be sorted. Call them from a thread that may
-/// block.
+/// These functions walk the index, and read any pairs that must be sorted, so they must run on a thread that
+/// may block.
 impl Layout {
-    /// Lays out the response to a range. `header` completes the header of a revision.
-    ///
-    /// Errors: those of the range.
+    /// Lays out the response to a range. `header` builds the response header for the revision that was read.
+    /// Fails if the revision is unavailable or the store cannot be read.
     pub(crate) fn of_range(
         store: &Store,
         request: &RangeRequest,
@@ -146,9 +145,7 @@ impl Layout {
         Ok(Layout::range(listed))
     }
 
-    /// Lays out the response to a deletion.
-    ///
-    /// Errors: faults of the store.
+    /// Lays out a delete response, adding the previous pairs from `reads`. Fails if the store cannot be read.
     pub(crate) fn of_delete(
         response: &DeleteRangeResponse,
         reads: Vec<Deferred>,
@@ -156,9 +153,7 @@ impl Layout {
         Ok(Layout::write(response, field::PREV_KVS, Gaps::new(reads).next()?))
     }
 
-    /// Lays out the response to a transaction.
-    ///
-    /// Errors: faults of the store.
+    /// Lays out a transaction's response, adding the results of `reads`. Fails if the store cannot be read.
     pub(crate) fn of_txn(response: TxnResponse, reads: Vec<Deferred>) -> Result<Layout> {
         Layout::txn(response, &mut Gaps::new(reads))
     }
@@ -205,7 +200,7 @@ impl Layout {
         layout
     }
 
-    /// Lays out the response to a write, whose last field has the previous pairs.
+    /// Lays out a put or delete response, appending the `previous` pairs as field `number`.
     fn write(response: &impl Message, number: u32, previous: Option<Listed>) -> Layout {
         let mut layout = Layout::default();
         layout.push_encoded(response.encode_to_vec());
@@ -241,13 +236,13 @@ impl Layout {
         }
     }
 
-    /// Takes the pairs out of `listed`.
+    /// Moves the pairs of `listed` into the layout as field `number`, split into pieces.
     fn push_pairs(&mut self, number: u32, listed: &mut Listed) {
         let pairs = std::mem::take(&mut listed.response.kvs);
         let pieces = cuts(pairs.iter().map(Bytes::len), limits::PIECE_BYTES);
         let mut pairs = pairs.into_iter();
-        for places in pieces {
-            let piece: Vec<Bytes> = pairs.by_ref().take(places.len()).collect();
+        for positions in pieces {
+            let piece: Vec<Bytes> = pairs.by_ref().take(positions.len()).collect();
             let length = piece.iter().map(|pair| field_length(pair.len())).sum();
             self.push(Part::Read(number, piece), length);
         }
@@ -257,37 +252,36 @@ impl Layout {
         self.holds.extend(long.hold.take());
         let long = Arc::new(long);
         let lengths = long.lengths.iter().map(|length| *length as usize);
-        for places in cuts(lengths, limits::PIECE_BYTES) {
-            let lengths = long.lengths[places.clone()].iter();
+        for positions in cuts(lengths, limits::PIECE_BYTES) {
+            let lengths = long.lengths[positions.clone()].iter();
             let length = lengths.map(|length| field_length(*length as usize)).sum();
-            self.push(Part::Unread(number, Arc::clone(&long), places), length);
+            self.push(Part::Unread(number, Arc::clone(&long), positions), length);
         }
     }
 
-    /// Returns the message. Its pieces are read and encoded in the turns of the caller.
-    ///
-    /// Errors: those of [`Pieces::new`].
-    pub(crate) fn pieces(self, call: &Call, share: Option<Share>) -> Result<Pieces> {
+    /// Turns the layout into a stream whose pieces are read and encoded on the threads for long reads. Fails
+    /// if the response is too long for gRPC.
+    pub(crate) fn pieces(self, call: &Call, reservation: Option<Reservation>) -> Result<Pieces> {
         let client = call.client();
-        let history = Arc::new(call.lender().history(self.holds));
+        let history = Arc::new(call.resources().history(self.holds));
         let pieces = stream::iter(self.parts).map(move |(part, length)| {
             let history = Arc::clone(&history);
             async move {
                 match part {
                     Part::Encoded(encoded) => Ok(encoded.into()),
-                    part => {
-                        let reading = in_turn(client, length as u64, move || part.encode(length));
-                        read_lent(&history, reading.await)
-                    }
+                    part => explain_reclaimed(
+                        &history,
+                        run_long_read(client, length as u64, move || part.encode(length)).await,
+                    ),
                 }
             }
         });
-        Pieces::new(self.length as u64, pieces.buffered(AHEAD), share)
+        Pieces::new(self.length as u64, pieces.buffered(AHEAD), reservation)
     }
 }
 
 impl Part {
-    /// Returns the bytes. Each pair is copied once, to its final place.
+    /// Encodes this part into `length` bytes, copying each pair only once.
     fn encode(self, length: usize) -> Result<Bytes> {
         let mut message = Vec::with_capacity(length);
         match self {
@@ -298,16 +292,16 @@ impl Part {
                     message.extend_from_slice(&pair);
                 }
             }
-            Part::Unread(number, long, places) => {
-                let mut starts = Vec::with_capacity(places.len());
-                for length in &long.lengths[places.clone()] {
+            Part::Unread(number, long, positions) => {
+                let mut starts = Vec::with_capacity(positions.len());
+                for length in &long.lengths[positions.clone()] {
                     begin_field(number, *length as usize, &mut message);
                     starts.push(message.len());
                     message.resize(message.len() + *length as usize, 0);
                 }
-                let first = places.start;
-                long.read(places, |place, pair| {
-                    message[starts[place - first]..][..pair.len()].copy_from_slice(pair);
+                let first = positions.start;
+                long.read(positions, |position, pair| {
+                    message[starts[position - first]..][..pair.len()].copy_from_slice(pair);
                 })?;
             }
         }

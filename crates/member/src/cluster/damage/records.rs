@@ -1,4 +1,4 @@
-//! Fetches single damaged records from the other members, while this one serves.
+//! Repairs individual damaged records with copies from other members, while this member keeps serving.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -23,27 +23,24 @@ use super::download::connect;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::{blocking, off_thread};
 
-/// Time without a copy of any wanted record after which the member stops for a repair.
+/// If no peer supplies any damaged record for this long, the member stops for a full repair.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Time between two rounds of requests, and before a leader whose apply waits hands over.
+/// Pause between rounds of requests. Also how long a leader blocked on a damaged record keeps leadership.
 const RETRY: Duration = Duration::from_millis(250);
-/// Time by which each peer is asked later than the one before, so that usually only one sends.
+/// Each peer is asked this much later than the previous one, so that usually only one sends the records.
 const STAGGER: Duration = Duration::from_millis(50);
-/// Size at which a request ends, and the size that each record counts besides its pair.
+/// A request asks for about this many bytes. Each record counts `RECORD_OVERHEAD` bytes besides its length.
 const BATCH_BYTES: u64 = 1 << 20;
 const RECORD_OVERHEAD: u64 = 64;
 
-/// Asks the other members for records.
+/// Fetches intact copies of records from the other members. Works whether or not Raft is running.
 pub struct Fetcher {
-    /// The member's settings.
     pub config: Config,
-    /// The cluster's ID.
     pub cluster_id: u64,
-    /// This member's ID.
     pub member_id: MemberId,
 }
 
-/// Mends the store of a running member, until the task is aborted.
+/// Repairs records whenever the running member's store reports damage. Never returns.
 pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let member = &monitor.member;
@@ -56,38 +53,39 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, ()> {
             poll_fn(|context| member.store.poll_damage(context)).await;
             tokio::select! {
                 biased;
-                () = fetcher.mend(&member.store) => {}
+                () = fetcher.repair_records(&member.store) => {}
                 () = hand_over_while_stuck(member) => {}
             }
             let monitor = Arc::clone(&monitor);
-            let recording = off_thread(&member.store, move |store| {
+            let result = off_thread(&member.store, move |store| {
                 record(&monitor, store);
                 Ok(())
-            });
-            if let Err(error) = recording.await {
-                tracing::warn!(%error, "cannot record the damage");
+            })
+            .await;
+            if let Err(error) = result {
+                tracing::warn!(%error, "cannot record the damage that was found");
             }
         }
     })
 }
 
-/// Mends a store while the start replays the log, until the task is aborted.
+/// Repairs records while the log is replayed at startup, before the member is running. Never returns.
 pub async fn run_at_start(fetcher: Fetcher, store: Store) {
     loop {
         poll_fn(|context| store.poll_damage(context)).await;
-        fetcher.mend(&store).await;
-        // The findings stay for the running member.
+        fetcher.repair_records(&store).await;
+        // The findings are left in the store, for `run` to log once the member is running.
         sleep(STAGGER).await;
     }
 }
 
-/// Logs and counts the findings of the store. Blocks.
+/// Logs the damage and repairs that the store has found, and adds them to the member's counts. Blocks.
 fn record(monitor: &Monitor, store: &Store) {
     let findings = store.take_findings();
     if findings.problems.is_empty() && findings.repairs == 0 {
         return;
     }
-    // A scrub may have found more since the last call.
+    // Passing no records still schedules the rewrite of any damaged segment that a scrub has found.
     store.mend(&[]);
     monitor.update(|checks, now| {
         for damage in &findings.problems {
@@ -115,7 +113,7 @@ async fn hand_over_while_stuck(member: &MemberContext) {
         {
             match member.node.transfer_leadership(None).await {
                 Ok(_) => tracing::warn!(
-                    "leadership handed over because an entry waits for a damaged record"
+                    "leadership handed over because applying an entry needs a damaged record"
                 ),
                 Err(error) => tracing::warn!(%error, "leadership could not be handed over"),
             }
@@ -124,15 +122,15 @@ async fn hand_over_while_stuck(member: &MemberContext) {
 }
 
 impl Fetcher {
-    /// Returns once no record is wanted. Never returns if the store has failed, which ends the member.
-    async fn mend(&self, store: &Store) {
-        if let Err(error) = self.try_mend(store).await {
-            tracing::error!(%error, "no member has supplied the damaged records");
+    /// Returns once no damaged record remains. Never returns after a failure, because the member then exits.
+    async fn repair_records(&self, store: &Store) {
+        if let Err(error) = self.try_repair_records(store).await {
+            tracing::error!(%error, "no other member could supply the damaged records");
             std::future::pending().await
         }
     }
 
-    async fn try_mend(&self, store: &Store) -> Result<()> {
+    async fn try_repair_records(&self, store: &Store) -> Result<()> {
         let mut last_progress = Instant::now();
         loop {
             let wanted = off_thread(store, |store| Ok(store.wanted_records()?)).await?;
@@ -152,7 +150,8 @@ impl Fetcher {
         }
     }
 
-    /// Returns verified copies of the first of the `wanted` records, as far as the peers have them.
+    /// Fetches the first batch of the `wanted` records, and verifies their checksums. Returns what the first
+    /// useful peer has, which may be only some of them, or nothing.
     pub(super) async fn fetch(&self, wanted: &[Summary]) -> Result<Vec<(RevKey, Bytes)>> {
         let mut bytes = 0;
         let batch = wanted.iter().take_while(|record| {
@@ -163,11 +162,11 @@ impl Fetcher {
         let batch = &wanted[..batch.count()];
         let config = self.config.clone();
         let peers = blocking(move || Ok(spare::peers(&config))).await?;
-        let asking = (0..).zip(peers).map(|(turn, peer)| async move {
-            sleep(STAGGER * turn).await;
+        let requests = (0..).zip(peers).map(|(position, peer)| async move {
+            sleep(STAGGER * position).await;
             (self.ask(&peer, batch).await, peer.urls.join(","))
         });
-        let mut answers = FuturesUnordered::from_iter(asking);
+        let mut answers = FuturesUnordered::from_iter(requests);
         while let Some((answer, from)) = answers.next().await {
             match answer {
                 Ok(records) if records.is_empty() => {}
@@ -181,7 +180,7 @@ impl Fetcher {
                     );
                     return Ok(records);
                 }
-                Err(error) => tracing::debug!(from, %error, "a member has supplied no records"),
+                Err(error) => tracing::debug!(from, %error, "cannot fetch records from a peer"),
             }
         }
         Ok(Vec::new())
@@ -200,8 +199,9 @@ impl Fetcher {
         };
         let mut client = RecordsClient::new(connect(&self.config, peer))
             .max_decoding_message_size(2 * SEGMENT_BYTES_MAX as usize);
-        let reply = timeout(PATIENCE, client.fetch(request)).await;
-        let reply = reply.map_err(|_| Error::Unavailable("no answer in time"))?;
+        let reply = timeout(PATIENCE, client.fetch(request))
+            .await
+            .map_err(|_| Error::Unavailable("no answer in time"))?;
         let pairs = reply.map_err(|status| Error::Peer(Box::new(status)))?.into_inner().pairs;
         let verified = pairs.into_iter().filter_map(|(position, pair)| {
             let record = wanted.get(position as usize)?;

@@ -1,4 +1,4 @@
-//! Tells other members the status of this one.
+//! Reports this member's status to other members.
 
 use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest, standing_server};
 use kvd_member::cluster::members::own_reply;

@@ -1,4 +1,4 @@
-//! Builds and sends answers that may be large.
+//! Builds and sends responses that may be large.
 
 pub(crate) mod events;
 pub(crate) mod fragments;

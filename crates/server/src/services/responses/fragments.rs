@@ -1,4 +1,4 @@
-//! Cuts large watch responses, for clients that ask for fragments.
+//! Splits large watch responses for clients that accept fragments.
 
 use std::ops::Range;
 
@@ -7,17 +7,17 @@ use prost::Message;
 
 use super::long::cuts;
 
-/// Cuts events into parts below `limit` bytes, as far as single events allow. `lengths` are those of their
-/// fields. Returns each part's response without events, and the places of its events. The last part is marked
-/// as a fragment only if `empty` is.
+/// Splits events of the given encoded `lengths` into fragments below `limit` bytes, as far as single events
+/// allow. Returns, for each fragment, a copy of `empty` and the positions of its events. The last one keeps
+/// the `fragment` flag of `empty`.
 pub(crate) fn fragments(
     empty: &WatchResponse,
     lengths: impl Iterator<Item = usize>,
     limit: usize,
 ) -> Vec<(WatchResponse, Range<usize>)> {
     let part = WatchResponse { fragment: true, ..empty.clone() };
-    let places = cuts(lengths, limit.saturating_sub(part.encoded_len() + 1));
-    let mut parts: Vec<_> = places.into_iter().map(|at| (part.clone(), at)).collect();
+    let positions = cuts(lengths, limit.saturating_sub(part.encoded_len() + 1));
+    let mut parts: Vec<_> = positions.into_iter().map(|at| (part.clone(), at)).collect();
     if let Some((last, _)) = parts.last_mut() {
         last.fragment = empty.fragment;
     }

@@ -1,0 +1,203 @@
+//! Sends many or large events to a watcher in [pieces](super::long).
+//!
+//! All watchers share the same encoded events. A piece is copied from them, and its previous values are read,
+//! only when the client has room for it. A watcher therefore holds one piece, however large the revision is.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use kvd_api::wire::WatchResponse;
+use kvd_member::admission::ClientId;
+use kvd_member::admission::budget::Purpose;
+use kvd_member::admission::reclaim::Reclaimable;
+use kvd_member::limits;
+use kvd_member::replica::off_thread::{read_from_disk, run_long_read};
+use kvd_mvcc::{Event, Hold, LongRange, cached_only};
+use prost::Message;
+
+use super::fragments::fragments;
+use super::long::{Payload, Pieces, begin_field, cuts, explain_reclaimed, field_length};
+use crate::error::{Error, Result};
+use crate::services::call::Call;
+
+/// Protobuf field number of `WatchResponse.events`.
+const EVENTS: u32 = 11;
+/// Protobuf field number of `Event.prev_kv`.
+const PREV_KV: u32 = 3;
+/// Most previous values per piece that the connection's own thread reads. The threads for long reads have low
+/// priority, so a watcher that waited there for every few events would fall further behind.
+const INLINE_PAIRS: usize = 256;
+
+/// The events' previous key-value pairs, which are kept from compaction until they have been sent.
+struct PreviousPairs {
+    range: LongRange,
+    history: Arc<Reclaimable<Vec<Hold>>>,
+}
+
+/// A batch of watch events that is too large to encode at once, with the sizes needed to send it in pieces.
+pub(crate) struct LongEvents {
+    events: Arc<[Arc<Event>]>,
+    /// The previous key-value pair of each event, if the watcher set `prev_kv`.
+    previous: Option<PreviousPairs>,
+    /// The encoded size of each event as a field of the response, in bytes.
+    lengths: Vec<usize>,
+}
+
+impl LongEvents {
+    /// Computes the encoded sizes of `events`, including their previous values if `wants_previous`. Many
+    /// events are measured on another thread, and this fails only if that work panics.
+    pub(crate) async fn new(
+        call: &Call,
+        client: ClientId,
+        events: Arc<[Arc<Event>]>,
+        wants_previous: bool,
+    ) -> Result<LongEvents> {
+        let store = call.member.store.clone();
+        let resources = call.resources();
+        let count = events.len();
+        let measure = move || {
+            let previous = wants_previous.then(|| {
+                let mut range = store.previous_pairs(&events);
+                let history = Arc::new(resources.watch_history(range.hold.take()));
+                PreviousPairs { range, history }
+            });
+            Ok(LongEvents::measure(events, previous))
+        };
+        if count <= limits::INLINE_RANGE_KEYS {
+            measure()
+        } else {
+            run_long_read(client, count as u64 * limits::LONG_RESPONSE_KEY_BYTES, measure).await
+        }
+    }
+
+    fn measure(events: Arc<[Arc<Event>]>, previous: Option<PreviousPairs>) -> LongEvents {
+        let mut long = LongEvents { events, previous, lengths: Vec::new() };
+        let positions = 0..long.events.len();
+        long.lengths = positions.map(|at| field_length(long.content(at))).collect();
+        long
+    }
+
+    /// Returns the total encoded size of the events, in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.lengths.iter().sum::<usize>() as u64
+    }
+
+    /// Returns the hold that keeps the previous values of these and all later events from being compacted.
+    pub(crate) fn history(&self) -> Option<Arc<Reclaimable<Vec<Hold>>>> {
+        Some(Arc::clone(&self.previous.as_ref()?.history))
+    }
+
+    fn previous_length(&self, position: usize) -> usize {
+        (self.previous.as_ref()).map_or(0, |pairs| pairs.range.lengths[position] as usize)
+    }
+
+    fn content(&self, position: usize) -> usize {
+        let event = self.events[position].as_bytes().len();
+        match self.previous_length(position) {
+            0 => event,
+            pair => event + field_length(pair),
+        }
+    }
+
+    /// Builds one response, or several fragments below `fragment_limit` bytes, taking all other fields from
+    /// `empty`. Fails if a response is too long for gRPC.
+    pub(crate) fn responses(
+        self,
+        call: &Call,
+        client: ClientId,
+        empty: &WatchResponse,
+        fragment_limit: usize,
+    ) -> Result<Vec<Payload<WatchResponse>>> {
+        let long = Arc::new(self);
+        let respond = |(empty, positions): (WatchResponse, Range<usize>)| {
+            let head = empty.encode_to_vec();
+            let length = head.len() + long.lengths[positions.clone()].iter().sum::<usize>();
+            let pieces = Arc::clone(&long).pieces(call, client, positions);
+            let pieces = stream::iter([Ok(Bytes::from(head))]).chain(pieces);
+            Ok(Payload::Long(Pieces::new(length as u64, pieces, None)?))
+        };
+        let parts = fragments(empty, long.lengths.iter().copied(), fragment_limit);
+        parts.into_iter().map(respond).collect()
+    }
+
+    /// Encodes all events, in pieces, as the `events` field of a `WatchResponse`.
+    pub(crate) fn into_pieces(
+        self,
+        call: &Call,
+        client: ClientId,
+    ) -> BoxStream<'static, Result<Bytes>> {
+        let positions = 0..self.events.len();
+        Arc::new(self).pieces(call, client, positions)
+    }
+
+    /// Encodes the events at `positions`, in pieces. Each piece waits for a memory reservation first.
+    fn pieces(
+        self: Arc<Self>,
+        call: &Call,
+        client: ClientId,
+        positions: Range<usize>,
+    ) -> BoxStream<'static, Result<Bytes>> {
+        let copies = if call.peer.gateway { limits::JSON_RESPONSE_FACTOR } else { 1 };
+        let lengths = self.lengths[positions.clone()].iter().copied();
+        let cuts = cuts(lengths, limits::EVENTS_PIECE_BYTES);
+        let budget = Arc::clone(&call.member.budget);
+        let pieces = stream::iter(cuts).then(move |cut| {
+            let cut = positions.start + cut.start..positions.start + cut.end;
+            let long = Arc::clone(&self);
+            let budget = Arc::clone(&budget);
+            async move {
+                let bytes = long.lengths[cut.clone()].iter().sum::<usize>();
+                let reservation =
+                    budget.reserve_eventually(client, Purpose::Events, bytes as u64 * copies).await;
+                Ok(reservation.attach(long.piece(client, cut, bytes).await?))
+            }
+        });
+        pieces.boxed()
+    }
+
+    /// Encodes one piece: on this thread if that is quick and needs no disk read, and otherwise on another.
+    async fn piece(
+        self: Arc<Self>,
+        client: ClientId,
+        positions: Range<usize>,
+        bytes: usize,
+    ) -> Result<Vec<u8>> {
+        let is_brief = positions.len() <= INLINE_PAIRS && bytes <= limits::INLINE_RANGE_BYTES;
+        if !is_brief && self.previous.is_some() {
+            return run_long_read(client, bytes as u64, move || self.encode(positions, bytes))
+                .await;
+        }
+        match cached_only(|| self.encode(positions.clone(), bytes)) {
+            Err(Error::Store(kvd_mvcc::Error::NotCached)) => {
+                read_from_disk(client, move || self.encode(positions, bytes)).await
+            }
+            piece => piece,
+        }
+    }
+
+    /// Encodes the events at `positions`, whose total size is `bytes`, and reads their previous values.
+    fn encode(&self, positions: Range<usize>, bytes: usize) -> Result<Vec<u8>> {
+        let mut piece = Vec::with_capacity(bytes);
+        let mut starts = Vec::with_capacity(positions.len());
+        for position in positions.clone() {
+            begin_field(EVENTS, self.content(position), &mut piece);
+            piece.extend_from_slice(self.events[position].as_bytes());
+            let pair = self.previous_length(position);
+            if pair > 0 {
+                begin_field(PREV_KV, pair, &mut piece);
+            }
+            starts.push(piece.len());
+            piece.resize(piece.len() + pair, 0);
+        }
+        if let Some(previous) = &self.previous {
+            let first = positions.start;
+            let read = previous.range.read(positions, |position, pair| {
+                piece[starts[position - first]..][..pair.len()].copy_from_slice(pair);
+            });
+            explain_reclaimed(&previous.history, read.map_err(Into::into))?;
+        }
+        Ok(piece)
+    }
+}
