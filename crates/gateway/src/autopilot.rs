@@ -14,7 +14,7 @@ use http::request::Parts;
 use http::{Method, StatusCode, header};
 use kvd_api::error::WireError;
 
-use crate::error::{self, JSON};
+use crate::error::{self, JSON, ok};
 use crate::login::{Logins, Summary};
 use crate::paths::with_not_found;
 use crate::rest;
@@ -83,9 +83,8 @@ pub fn waiting_peer_router(peer: Arc<dyn AutopilotPeer>) -> Router {
 }
 
 fn json(body: String) -> Response {
-    let mut response = Response::new(Body::from(body));
+    let mut response = ok(JSON, body);
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, JSON);
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, error::NOSNIFF);
     headers.insert(header::CACHE_CONTROL, http::HeaderValue::from_static("no-store"));
     response

@@ -94,9 +94,7 @@ impl Error {
 
     /// The response if a stream fails before its first message.
     pub(crate) fn into_stream_response(self) -> Response {
-        let mut response = Response::new(Body::from(self.to_stream_line()));
-        *response.status_mut() = http_status(self.code());
-        response.headers_mut().insert(header::CONTENT_TYPE, JSON);
+        let mut response = with_body(http_status(self.code()), JSON, self.to_stream_line());
         response.extensions_mut().insert(self.code());
         response
     }
@@ -111,16 +109,13 @@ pub(crate) const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
 
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
-        let mut response = Response::new(Body::from(self.to_json()));
-        *response.status_mut() = http_status(self.code());
+        let mut response = with_body(http_status(self.code()), JSON, self.to_json());
         // For the audit log.
         response.extensions_mut().insert(self.code());
-        let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, JSON);
         if self.code() == Code::Unauthenticated {
             // A text that no header can carry is left out. The body has the whole text.
             if let Ok(value) = HeaderValue::from_str(&self.to_string()) {
-                headers.insert(header::WWW_AUTHENTICATE, value);
+                response.headers_mut().insert(header::WWW_AUTHENTICATE, value);
             }
         }
         response
@@ -148,6 +143,22 @@ pub fn http_status(code: Code) -> StatusCode {
     }
 }
 
+pub(crate) fn with_body(
+    status: StatusCode,
+    content_type: HeaderValue,
+    body: impl Into<Body>,
+) -> Response {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
+}
+
+/// A response with status 200.
+pub(crate) fn ok(content_type: HeaderValue, body: impl Into<Body>) -> Response {
+    with_body(StatusCode::OK, content_type, body)
+}
+
 /// A successful response with one line of JSON, which no cache may store.
 pub(crate) fn uncached_json(body: &serde_json::Value) -> Response {
     uncached(JSON, format!("{body}\n"))
@@ -155,20 +166,15 @@ pub(crate) fn uncached_json(body: &serde_json::Value) -> Response {
 
 /// A successful response that no cache may store.
 pub(crate) fn uncached(content_type: HeaderValue, body: String) -> Response {
-    let mut response = Response::new(Body::from(body));
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, content_type);
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    let mut response = ok(content_type, body);
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }
 
 /// An error status with one line of text, in the format of Go's `http.Error`.
 pub(crate) fn page_text(status: StatusCode, line: &str) -> Response {
-    let mut response = Response::new(Body::from(format!("{line}\n")));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, TEXT);
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, NOSNIFF);
+    let mut response = with_body(status, TEXT, format!("{line}\n"));
+    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, NOSNIFF);
     response
 }
 

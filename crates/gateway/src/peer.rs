@@ -5,17 +5,17 @@
 
 use std::sync::Arc;
 
-use axum::body::{Body, Bytes};
+use axum::body::Bytes;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use kvd_api::pb::etcdserverpb;
 use kvd_base::ids::MemberId;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::error::{self, Error, JSON};
+use crate::error::{self, Error, JSON, ok};
 use crate::member::Member;
 
 /// Header with the cluster's ID. A joining member notices by it that it has asked the wrong
@@ -70,7 +70,7 @@ pub(crate) async fn members(
     let mut response = match id_in(&headers, &FROM_MEMBER) {
         Some(id) if is_own && member.is_removed(MemberId(id)) => error::removed(),
         _ => match serde_json::to_string(&infos(member.members())) {
-            Ok(body) => json_page(body + "\n"),
+            Ok(body) => ok(JSON, body + "\n"),
             Err(error) => return Error::BadReply(error.to_string()).into_response(),
         },
     };
@@ -114,7 +114,7 @@ pub(crate) async fn hash_kv(
             fields[name] = value.into();
         }
     }
-    let mut response = json_page(fields.to_string());
+    let mut response = ok(JSON, fields.to_string());
     name_cluster(&mut response, member.as_ref());
     response
 }
@@ -128,12 +128,7 @@ pub(crate) async fn downgrade_enabled(
         return error::only_get();
     }
     let mut response = match timeout(member.request_timeout(), member.downgrade_enabled()).await {
-        Ok(Ok(enabled)) => {
-            let mut response = Response::new(Body::from(enabled.to_string()));
-            let text = HeaderValue::from_static("text/plain");
-            response.headers_mut().insert(header::CONTENT_TYPE, text);
-            response
-        }
+        Ok(Ok(enabled)) => ok(HeaderValue::from_static("text/plain"), enabled.to_string()),
         Ok(Err(reason)) => error::failed(&format!("failed linearized read: {reason}")),
         Err(_) => error::failed("failed linearized read: context deadline exceeded"),
     };
@@ -154,12 +149,6 @@ fn revision(body: &[u8]) -> Option<i64> {
 fn id_in(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     let text = headers.get(name)?.to_str().ok()?;
     u64::from_str_radix(text, 16).ok()
-}
-
-fn json_page(body: String) -> Response {
-    let mut response = Response::new(Body::from(body));
-    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
-    response
 }
 
 fn name_cluster(response: &mut Response, member: &dyn Member) {

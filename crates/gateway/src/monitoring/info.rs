@@ -9,7 +9,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, header};
 use serde_json::json;
 
-use crate::error::{self, JSON};
+use crate::error::{self, JSON, ok};
 use crate::login::Logins;
 use crate::member::Member;
 
@@ -24,9 +24,7 @@ pub(crate) async fn version(State(member): State<Arc<dyn Member>>, method: Metho
     let storage = json!(versions.storage.unwrap_or_else(|| "unknown".to_string()));
     let body =
         format!("{{\"etcdserver\":{server},\"etcdcluster\":{cluster},\"storage\":{storage}}}");
-    let mut response = Response::new(Body::from(body));
-    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
-    response
+    ok(JSON, body)
 }
 
 /// Answers `/debug/vars` with those of etcd's Go variables that have a counterpart here.

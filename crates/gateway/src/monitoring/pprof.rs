@@ -6,14 +6,13 @@
 //! Source: etcd `pkg/debugutil/pprof.go`; Go `net/http/pprof`.
 
 use axum::Router;
-use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::any;
 use http::request::Parts;
 use http::{Method, StatusCode, header};
 
-use crate::error::{self, NOSNIFF, TEXT};
+use crate::error::{self, NOSNIFF, TEXT, ok};
 use crate::login::Logins;
 
 /// Names of Go's profiles. None of them is served.
@@ -39,10 +38,8 @@ pub(crate) fn router(logins: &Logins) -> Router {
 }
 
 fn text(body: String) -> Response {
-    let mut response = Response::new(Body::from(body));
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, TEXT);
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, NOSNIFF);
+    let mut response = ok(TEXT, body);
+    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, NOSNIFF);
     response
 }
 

@@ -9,7 +9,6 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::Body;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::response::Response;
@@ -19,7 +18,7 @@ use http::{Method, header};
 use kvd_api::pb::etcdserverpb::AlarmType;
 use tokio::time::Instant;
 
-use crate::error::{self, NOSNIFF, TEXT};
+use crate::error::{self, NOSNIFF, TEXT, ok};
 use crate::member::{Check, Member, Probe};
 
 /// The checks of `/livez`.
@@ -68,9 +67,7 @@ fn probe_route(
 
 /// Returns the good response of `/health`.
 pub(crate) fn healthy() -> Response {
-    let mut response = Response::new(Body::from(r#"{"health":"true","reason":""}"#));
-    response.headers_mut().insert(header::CONTENT_TYPE, TEXT);
-    response
+    ok(TEXT, r#"{"health":"true","reason":""}"#)
 }
 
 /// Answers `/health`: `{"health":"true","reason":""}`, or 503 with the first problem.
@@ -150,8 +147,7 @@ async fn run(
         output.clear();
     }
     output.push_str("ok\n");
-    let mut response = Response::new(Body::from(output));
-    response.headers_mut().insert(header::CONTENT_TYPE, TEXT);
+    let mut response = ok(TEXT, output);
     response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, NOSNIFF);
     response
 }

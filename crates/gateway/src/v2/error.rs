@@ -2,13 +2,12 @@
 //!
 //! Source: etcd 3.4 `etcdserver/api/v2error`, `etcdserver/api/v2http/httptypes`.
 
-use axum::body::Body;
 use axum::response::Response;
 use http::{HeaderName, HeaderValue, StatusCode, header};
 use kvd_api::pb::kvdcommandpb::V2Error;
 
 use super::json;
-use crate::error::{JSON, page_text};
+use crate::error::{JSON, page_text, with_body};
 
 pub(super) const UNAUTHORIZED: u32 = 110;
 pub(super) const PREV_VALUE_REQUIRED: u32 = 201;
@@ -66,9 +65,7 @@ pub(super) fn of_keys(error: &V2Error, index: u64) -> Response {
         body += &format!(",\"cause\":{}", json::string(&error.cause));
     }
     body.push_str(&format!(",\"index\":{index}}}\n"));
-    let mut response = Response::new(Body::from(body));
-    *response.status_mut() = status(error.code);
-    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
+    let mut response = with_body(status(error.code), JSON, body);
     response.headers_mut().insert(ETCD_INDEX, HeaderValue::from(index));
     response
 }
@@ -76,10 +73,7 @@ pub(super) fn of_keys(error: &V2Error, index: u64) -> Response {
 /// An error of the other endpoints: `{"message":"..."}`.
 pub(super) fn of_members(status: StatusCode, message: &str) -> Response {
     let body = format!("{{\"message\":{}}}", json::string(message.as_bytes()));
-    let mut response = Response::new(Body::from(body));
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
-    response
+    with_body(status, JSON, body)
 }
 
 /// The response for an unsupported method. `allowed` lists the supported methods.

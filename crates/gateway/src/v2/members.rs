@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use kvd_api::error::WireError;
@@ -22,7 +21,7 @@ use super::context::Api;
 use super::error;
 use super::guard::{self, Caller};
 use crate::call;
-use crate::error::JSON;
+use crate::error::{JSON, ok, with_body};
 
 const PREFIX: &str = "/v2/members";
 /// Maximum size of a request.
@@ -113,7 +112,7 @@ impl Call<'_> {
                 let members: Vec<ListedMember> =
                     self.list().await?.into_iter().map(ListedMember::from).collect();
                 match serde_json::to_string(&members) {
-                    Ok(list) => Ok(json(StatusCode::OK, format!("{{\"members\":{list}}}\n"))),
+                    Ok(list) => Ok(ok(JSON, format!("{{\"members\":{list}}}\n"))),
                     Err(_) => Err(internal()),
                 }
             }
@@ -151,7 +150,7 @@ impl Call<'_> {
         self.ask::<MemberRemoveResponse>("MemberRemove", request)
             .await
             .map_err(|status| failed_for(id, status))?;
-        Ok(no_content())
+        Ok(StatusCode::NO_CONTENT.into_response())
     }
 
     async fn update(&self, below: &str, request: Request) -> Result<Response, Response> {
@@ -161,28 +160,15 @@ impl Call<'_> {
         self.ask::<MemberUpdateResponse>("MemberUpdate", request)
             .await
             .map_err(|status| failed_for(id, status))?;
-        Ok(no_content())
+        Ok(StatusCode::NO_CONTENT.into_response())
     }
-}
-
-fn json(status: StatusCode, body: String) -> Response {
-    let mut response = Response::new(Body::from(body));
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
-    response
 }
 
 fn member_page(status: StatusCode, member: Member) -> Response {
     match serde_json::to_string(&ListedMember::from(member)) {
-        Ok(body) => json(status, body + "\n"),
+        Ok(body) => with_body(status, JSON, body + "\n"),
         Err(_) => internal(),
     }
-}
-
-fn no_content() -> Response {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = StatusCode::NO_CONTENT;
-    response
 }
 
 fn internal() -> Response {

@@ -2,16 +2,15 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
 use http::request::Parts;
-use http::{HeaderName, Method, StatusCode, header};
+use http::{HeaderName, Method, StatusCode};
 
 use super::context::Api;
 use super::error;
 use super::guard::{self, Caller};
-use crate::error::{JSON, TEXT};
+use crate::error::{JSON, TEXT, ok};
 use crate::login::{Logins, Summary};
 
 /// Returns the response for a caller without a login, or `None` if the caller may see the page: root with its
@@ -22,7 +21,11 @@ async fn without_login(api: &Api, head: &Parts) -> Option<Response> {
     let is_admitted = !api.member.requires_login()
         || matches!(guard::admit(api, &head.headers).await, Some(Caller::Root(_)))
         || logins.is_user(head).await;
-    if is_admitted { None } else { Some(json(Summary::of(&api.member.autopilot().await).public())) }
+    if is_admitted {
+        None
+    } else {
+        Some(ok(JSON, Summary::of(&api.member.autopilot().await).public()))
+    }
 }
 
 /// Lists the client URLs of all members.
@@ -38,15 +41,7 @@ pub(super) async fn machines(State(api): State<Arc<Api>>, head: Parts) -> Respon
     let mut urls: Vec<String> =
         api.member.members().into_iter().flat_map(|member| member.client_ur_ls).collect();
     urls.sort_unstable();
-    let mut response = Response::new(Body::from(urls.join(", ")));
-    response.headers_mut().insert(header::CONTENT_TYPE, TEXT);
-    response
-}
-
-fn json(body: String) -> Response {
-    let mut response = Response::new(Body::from(body));
-    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
-    response
+    ok(TEXT, urls.join(", "))
 }
 
 /// Answers a GET with `page`, if the caller may see it.
@@ -59,18 +54,18 @@ async fn stats(api: &Api, head: &Parts, page: impl FnOnce() -> Response) -> Resp
 
 /// Answers with this member's counts of operations.
 pub(super) async fn store_stats(State(api): State<Arc<Api>>, head: Parts) -> Response {
-    stats(&api, &head, || json(api.tree.store_stats())).await
+    stats(&api, &head, || ok(JSON, api.tree.store_stats())).await
 }
 
 /// Answers with this member and its leader.
 pub(super) async fn self_stats(State(api): State<Arc<Api>>, head: Parts) -> Response {
-    stats(&api, &head, || json(api.tree.self_stats())).await
+    stats(&api, &head, || ok(JSON, api.tree.self_stats())).await
 }
 
 /// Answers with the leader's followers.
 pub(super) async fn leader_stats(State(api): State<Arc<Api>>, head: Parts) -> Response {
     stats(&api, &head, || match api.tree.leader_stats() {
-        Some(stats) => json(stats),
+        Some(stats) => ok(JSON, stats),
         None => error::of_members(StatusCode::FORBIDDEN, "not current leader"),
     })
     .await
@@ -79,7 +74,7 @@ pub(super) async fn leader_stats(State(api): State<Arc<Api>>, head: Parts) -> Re
 /// Reports whether authentication is on. The v2 API cannot change that.
 pub(super) async fn auth_enable(State(api): State<Arc<Api>>, method: Method) -> Response {
     let mut response = match method {
-        Method::GET => json(format!("{{\"enabled\":{}}}\n", api.member.auth_enabled())),
+        Method::GET => ok(JSON, format!("{{\"enabled\":{}}}\n", api.member.auth_enabled())),
         Method::PUT | Method::DELETE => unsupported(),
         _ => return error::method_not_allowed("GET,PUT,DELETE"),
     };
