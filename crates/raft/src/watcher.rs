@@ -120,7 +120,7 @@ fn stopped(context: &NodeContext) {
         // openraft reports why it stopped, unless it panicked.
         if status.running && status.fault.is_none() {
             status.fault =
-                Some("consensus stopped without reporting a reason; look for a panic in the member's log output".to_owned());
+                Some("consensus stopped unexpectedly; look for a panic in the log".to_owned());
         }
         status.running = false;
         status.leader = None;
