@@ -127,8 +127,7 @@ where
             if self.session.wire.output.is_full() {
                 return Ok(true);
             }
-            let read = READ.with_borrow_mut(|buffer| self.read_into(buffer, context));
-            match read {
+            match READ.with_borrow_mut(|buffer| self.read_into(buffer, context)) {
                 Poll::Ready(Ok(true)) => {}
                 Poll::Ready(Ok(false)) => {
                     self.end(Ok(()));

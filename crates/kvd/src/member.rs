@@ -99,8 +99,7 @@ impl Member for ServedMember {
             if let Some(reason) = self.member.unready_reason() {
                 return Err(reason);
             }
-            let serves = self.member.check_serves().await;
-            serves.map_err(|error| error.to_string())?;
+            self.member.check_serves().await.map_err(|error| error.to_string())?;
             // The probe waits until clients are served, so that the member gets no traffic earlier.
             self.opening.ready().await;
             self.read()

@@ -53,8 +53,13 @@ impl AbandonedLogins {
     }
 
     fn digest(&self, password: &str, hash: &[u8]) -> [u8; 32] {
-        let parts = Sha256::new().chain_update(self.salt).chain_update(hash);
-        parts.chain_update([0]).chain_update(password).finalize().into()
+        Sha256::new()
+            .chain_update(self.salt)
+            .chain_update(hash)
+            .chain_update([0])
+            .chain_update(password)
+            .finalize()
+            .into()
     }
 
     fn keep(&self, digest: [u8; 32]) {

@@ -271,8 +271,8 @@ impl ClientResources {
 
 /// Cuts `bytes` into slices of up to `most` bytes.
 pub fn slices(bytes: Bytes, most: usize) -> impl Stream<Item = Bytes> {
-    let starts = stream::iter((0..bytes.len()).step_by(most));
-    starts.map(move |start| bytes.slice(start..bytes.len().min(start + most)))
+    stream::iter((0..bytes.len()).step_by(most))
+        .map(move |start| bytes.slice(start..bytes.len().min(start + most)))
 }
 
 #[cfg(test)]

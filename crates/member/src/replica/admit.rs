@@ -54,10 +54,10 @@ impl MemberContext {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
                 upstream.write(caller, request).await
             }
-            _ => {
-                let reply = self.propose_with_permit(caller.clone(), request, Some(permit)).await;
-                reply.map_err(|error| self.hide_quota(caller.as_ref(), error))
-            }
+            _ => self
+                .propose_with_permit(caller.clone(), request, Some(permit))
+                .await
+                .map_err(|error| self.hide_quota(caller.as_ref(), error)),
         }
     }
 

@@ -49,8 +49,7 @@ impl MemberContext {
             metrics.log_last_index.set(gauge(index.0));
             metrics.log_last_term.set(gauge(term.0));
         }
-        let oldest_call = self.space.disk_watch.oldest();
-        let pending_seconds = oldest_call.map_or(0, |call| call.age.as_secs());
+        let pending_seconds = self.space.disk_watch.oldest().map_or(0, |call| call.age.as_secs());
         metrics.disk_pending_sync.set(gauge(pending_seconds));
         let clock = unix_time().as_millis();
         metrics.clock.set(i64::try_from(clock).unwrap_or(i64::MAX));
@@ -67,22 +66,20 @@ impl MemberContext {
         let lag = self.store.watch_lag();
         metrics.watch_lag_max.set(lag.max);
         for (revisions, watchers) in lag.watchers {
-            let lagging = &metrics.watch_lagging;
-            lagging.with_label_values(&[&revisions.to_string()]).set(watchers);
+            metrics.watch_lagging.with_label_values(&[&revisions.to_string()]).set(watchers);
         }
         let longest_turn = kvd_raft::longest_turn::get().as_micros();
         metrics.longest_turn.set(gauge(longest_turn as u64));
         metrics.client_memory.set(gauge(self.budget.reserved()));
         metrics.setting_unknown_member.reset();
         for name in self.unknown_members() {
-            let unknown = &metrics.setting_unknown_member;
-            unknown.with_label_values(&[name]).set(1);
+            metrics.setting_unknown_member.with_label_values(&[name]).set(1);
         }
         metrics.set_alarms(&self.alarms.active());
         metrics.protocol_level.set(apply::protocol_level(&self.store).into());
         if let Ok(quotas) = apply::quotas(&self.store) {
-            let levels = quotas.iter().flat_map(|quota| quota.levels());
-            let fullest = levels.map(|level| level.percent()).max();
+            let fullest =
+                quotas.iter().flat_map(|quota| quota.levels()).map(|level| level.percent()).max();
             metrics.quota_usage_max.set(gauge(fullest.unwrap_or(0)));
         }
         for reporter in self.reporters.all() {

@@ -129,8 +129,7 @@ impl MemberContext {
     }
 
     fn has_raised_no_space(&self) -> bool {
-        let alarms = self.alarms.list(AlarmType::Nospace);
-        alarms.iter().any(|it| it.member_id == self.member_id.0)
+        self.alarms.list(AlarmType::Nospace).iter().any(|it| it.member_id == self.member_id.0)
     }
 
     fn memory(&self) -> Condition {
@@ -218,8 +217,7 @@ fn disk_space(name: &str, node: &Node, space: &Space, has_alarm: bool) -> Condit
 
 /// Returns a bad condition for each kind of port whose TLS files changed but could not be reloaded.
 fn certificate_files(name: &str, metrics: &Metrics) -> impl Iterator<Item = Condition> {
-    let failing = metrics.failing_reloads().into_iter();
-    failing.filter(|(_, is_failing)| *is_failing > 0).map(move |(port, _)| {
+    metrics.failing_reloads().into_iter().filter(|(_, is_failing)| *is_failing > 0).map(move |(port, _)| {
         Condition::bad(
             &format!("{port}_certificates"),
             format!(

@@ -119,8 +119,7 @@ impl MemberContext {
         &self,
         scan: impl FnOnce(&Store) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let scans = &self.requests.scans;
-        let permit = scans.acquire(ClientId::default(), 1, 1).await;
+        let permit = self.requests.scans.acquire(ClientId::default(), 1, 1).await;
         off_thread(&self.store, move |store| {
             let _permit = permit;
             scan(store)

@@ -51,8 +51,7 @@ impl MemberContext {
     pub fn request_level(&self, level: u32) -> bool {
         let is_reached = apply::protocol_level(&self.store) >= level;
         if !is_reached && level <= ROLLBACK_LEVEL {
-            let wanted = &self.level_requests.wanted;
-            wanted.send_modify(|wanted| *wanted = level.max(*wanted));
+            self.level_requests.wanted.send_modify(|wanted| *wanted = level.max(*wanted));
         }
         is_reached
     }

@@ -66,8 +66,10 @@ impl Open {
 
     /// Returns the subject's common name, for log lines.
     pub(super) fn common_name(&self) -> String {
-        let leaf = self.chain.first().map(|der| Certificate::read(der));
-        leaf.and_then(Result::ok)
+        self.chain
+            .first()
+            .map(|der| Certificate::read(der))
+            .and_then(Result::ok)
             .and_then(|certificate| certificate.common_name)
             .unwrap_or_default()
     }

@@ -295,8 +295,7 @@ impl Route {
 /// Reserves memory for the decoded request. It has a separate purpose, because otherwise it could wait for
 /// the reservation that the encoded request already holds.
 async fn reserve_decoded(call: &Call, bytes: u64) -> Result<Reservation, Status> {
-    let budget = &call.member.budget;
-    Ok(budget.reserve(call.client(), Purpose::Decoded, bytes).await?)
+    Ok(call.member.budget.reserve(call.client(), Purpose::Decoded, bytes).await?)
 }
 
 /// Builds a gRPC response from its data frames. An error among them becomes the status in the trailers.

@@ -46,8 +46,7 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Payload<R
     let member = Arc::clone(&call.member);
     let started = Instant::now();
     let result = read_range(call, request).await;
-    let durations = &member.metrics.reads.range_request;
-    durations.observe(result.is_ok(), started.elapsed());
+    member.metrics.reads.range_request.observe(result.is_ok(), started.elapsed());
     result
 }
 
@@ -59,8 +58,7 @@ async fn read_range(call: Call, request: RangeRequest) -> Result<Payload<RangeRe
     })?;
     let started = Instant::now();
     let result = local_range(&call, request).await;
-    let durations = &member.metrics.reads.range;
-    durations.observe(result.is_ok(), started.elapsed());
+    member.metrics.reads.range.observe(result.is_ok(), started.elapsed());
     reading.finish(&member.auth)?;
     result
 }
@@ -270,8 +268,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Payload<TxnRe
         member.authorize(|view| view.txn(caller.as_ref(), &request, &*member.leases)).await?;
         let started = Instant::now();
         let result = read_only_txn(&call, request, reads).await;
-        let durations = &member.metrics.reads.read_only_txn_request;
-        durations.observe(result.is_ok(), started.elapsed());
+        member.metrics.reads.read_only_txn_request.observe(result.is_ok(), started.elapsed());
         result?
     } else {
         match write(&call, command::Request::Txn(request), validation, reads).await? {
@@ -317,8 +314,7 @@ async fn read_only_txn(
         })
         .await?
     };
-    let ranges = &member.metrics.mvcc_range;
-    ranges.inc_by(response.responses.len() as u64);
+    member.metrics.mvcc_range.inc_by(response.responses.len() as u64);
     reading.finish(&member.auth)?;
     Ok((response, deferred, reservation))
 }

@@ -58,8 +58,7 @@ pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse> {
     let member = &call.member;
     let started = Instant::now();
     let hash = member.scan(|store| Ok(store.hash()?)).await?;
-    let metric = &member.metrics.mvcc_hash;
-    metric.observe(started.elapsed().as_secs_f64());
+    member.metrics.mvcc_hash.observe(started.elapsed().as_secs_f64());
     Ok(HashResponse { header: Some(member.header(member.store.current_revision())), hash })
 }
 
@@ -67,8 +66,7 @@ pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> Result<HashKv
     let member = &call.member;
     let started = Instant::now();
     let hashed = member.scan(move |store| Ok(store.hash_kv(request.revision)?)).await?;
-    let metric = &member.metrics.mvcc_hash_rev;
-    metric.observe(started.elapsed().as_secs_f64());
+    member.metrics.mvcc_hash_rev.observe(started.elapsed().as_secs_f64());
     Ok(HashKvResponse {
         header: Some(member.header(hashed.current_revision)),
         hash: hashed.hash,
@@ -126,8 +124,7 @@ pub(crate) async fn defragment_store(member: &MemberContext) -> Result<()> {
     let metrics = &member.metrics;
     let inflight = metrics.defrag_inflight.clone();
     let times = metrics.backend_defrag.clone();
-    let semaphore = &member.requests.defragmentations;
-    let permit = semaphore.acquire(ClientId::default(), 1, 1).await;
+    let permit = member.requests.defragmentations.acquire(ClientId::default(), 1, 1).await;
     let copying = member.space.copying(member.store.size().min(kvd_mvcc::SEGMENT_BYTES_MAX));
     // Everything runs inside the closure, because it must continue if the caller gives up.
     off_thread(&member.store, move |store| {

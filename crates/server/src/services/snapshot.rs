@@ -78,8 +78,7 @@ async fn send(call: Call, export: Export, sender: mpsc::Sender<Bytes>) -> Result
         return Err(Error::Backup(format!("the snapshot was cut off: {error}")));
     }
     let took = started.elapsed();
-    let metrics = &call.member.metrics;
-    metrics.backend_snapshot.observe(took.as_secs_f64());
+    call.member.metrics.backend_snapshot.observe(took.as_secs_f64());
     tracing::info!(
         total_bytes,
         ?took,

@@ -149,9 +149,8 @@ impl V2Keys {
 
     /// Returns the JSON body of `/v2/stats/leader`, or `None` if this member is not the leader.
     pub fn leader_stats(&self) -> Option<String> {
-        let counters = &self.member.metrics.v2;
         let id = self.member.member_id;
-        self.member.raft.is_leader().then(|| counters.leader_json(id))
+        self.member.raft.is_leader().then(|| self.member.metrics.v2.leader_json(id))
     }
 }
 

@@ -118,8 +118,10 @@ impl LongEvents {
             let pieces = stream::iter([Ok(Bytes::from(head))]).chain(pieces);
             Ok(Payload::Long(Pieces::new(length as u64, pieces, None)?))
         };
-        let parts = fragments(empty, long.lengths.iter().copied(), fragment_limit);
-        parts.into_iter().map(respond).collect()
+        fragments(empty, long.lengths.iter().copied(), fragment_limit)
+            .into_iter()
+            .map(respond)
+            .collect()
     }
 
     /// Encodes all events, in pieces, as the `events` field of a `WatchResponse`.

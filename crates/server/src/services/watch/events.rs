@@ -43,8 +43,7 @@ pub(super) enum Obstacle {
 impl Session {
     /// Queues the response for `batch`, or returns the work that is needed for it.
     pub(super) fn send_events(&mut self, batch: EventBatch) -> Option<Work> {
-        let metrics = &self.call.member.metrics;
-        metrics.debugging_mvcc_events.inc_by(batch.events.len() as u64);
+        self.call.member.metrics.debugging_mvcc_events.inc_by(batch.events.len() as u64);
         let obstacle = self.send_short(&batch).err()?;
         Some(Work::Events(batch, obstacle))
     }
