@@ -3,7 +3,7 @@
 //! [`pb`] has the code generated from `proto/`, under etcd's package names. [`wire`] has messages
 //! written by hand, which are sent in their stored encoding. [`error`] has a row for every error
 //! that etcd's clients recognise by its text. [`call`] has the client and the deadline of a call.
-//! [`folders`] divides keys at slashes. [`standing`] has what members say about themselves.
+//! [`folders`] divides keys at slashes. [`member_status`] has what members say about themselves.
 //! [`health`] has conditions and their remedies. [`follow`] has the status of a migration,
 //! and the feature `serde` adds the reports `backup` and `busiest`.
 //!
@@ -23,10 +23,10 @@ pub mod follow;
 #[cfg(feature = "server")]
 pub mod hangup;
 pub mod health;
+pub mod member_status;
 pub mod pb;
 pub mod quota;
 pub mod refusal;
-pub mod standing;
 #[cfg(feature = "server")]
 pub mod unread;
 pub mod wire;

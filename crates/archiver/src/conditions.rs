@@ -130,7 +130,7 @@ impl Reporter for Backup {
         self.set_gauges();
     }
 
-    fn add_standing(&self, reply: &mut StandingReply) {
+    fn add_status(&self, reply: &mut StandingReply) {
         if self.settings.is_some() {
             let state = self.state();
             reply.backup_is_stuck = self.status.is_stuck(&state);

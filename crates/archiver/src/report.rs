@@ -198,8 +198,8 @@ impl Backup {
         metrics.backup_full.set(state.full_uploaded);
         let interval = settings.verify_interval.map_or(0, |interval| interval.as_secs());
         metrics.backup_verify_interval.set(i64::try_from(interval).unwrap_or(i64::MAX));
-        metrics.backup_proved.set(state.proved);
-        metrics.backup_proof_ok.set((state.proved > 0 && state.proof_failure.is_empty()).into());
+        metrics.backup_verified_at.set(state.proved);
+        metrics.backup_verify_ok.set((state.proved > 0 && state.proof_failure.is_empty()).into());
     }
 }
 

@@ -16,8 +16,8 @@
 
 use std::time::Duration;
 
+use kvd_api::member_status::MemberStatus;
 use kvd_api::pb::kvdcommandpb::BackupState;
-use kvd_api::standing::MemberStatus;
 use kvd_base::ids::MemberId;
 use kvd_member::cluster::members;
 use tokio::time::Instant;
@@ -65,7 +65,7 @@ impl Uploader {
         if members.is_empty() {
             return true;
         }
-        let statuses = members::standings(&self.member).await.unwrap_or_default();
+        let statuses = members::statuses(&self.member).await.unwrap_or_default();
         !statuses
             .iter()
             .filter(|peer| members.contains(&MemberId(peer.member.id)))

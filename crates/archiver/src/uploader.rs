@@ -278,7 +278,7 @@ impl Uploader {
         if state.number > 0 {
             return self.begin_chain(state, true).await;
         }
-        let statuses = members::standings(&self.member).await?;
+        let statuses = members::statuses(&self.member).await?;
         let states =
             statuses.iter().filter_map(|other| other.answer.as_ref().ok()?.backup.as_ref());
         match states.max_by_key(|state| state.number) {

@@ -72,7 +72,7 @@ impl Drop for Report {
             metadata: self.metadata.take(),
             is_root: self.is_root.get(),
             op: self.op.take(),
-            answer: outcome,
+            outcome,
         });
     }
 }

@@ -49,18 +49,18 @@ pub trait Rpcs: Send + Sync + 'static {
 
     /// Returns a long `text` as a stream whose memory the member may reclaim. The stream then ends with an
     /// error. That happens only if the client stops reading while memory is short.
-    fn lend(&self, peer: &PeerInfo, text: Bytes) -> Messages {
-        self.lend_pieces(peer, text.len(), one(text))
+    fn reclaimable(&self, peer: &PeerInfo, text: Bytes) -> Messages {
+        self.reclaimable_pieces(peer, text.len(), one(text))
     }
 
     /// Does the same for a text that is written on demand, and holds `memory` bytes until its end.
-    fn lend_pieces(&self, _peer: &PeerInfo, _memory: usize, pieces: Messages) -> Messages {
+    fn reclaimable_pieces(&self, _peer: &PeerInfo, _memory: usize, pieces: Messages) -> Messages {
         pieces
     }
 
     /// Waits until the member reclaims the `bytes` that are held for a slow client. Returns the error to send
     /// to that client.
-    fn recalled(&self, _peer: &PeerInfo, _bytes: usize) -> BoxFuture<'static, Status> {
+    fn reclaimed(&self, _peer: &PeerInfo, _bytes: usize) -> BoxFuture<'static, Status> {
         Box::pin(std::future::pending())
     }
 
@@ -95,7 +95,7 @@ pub enum Stage {
     /// Its JSON is decoded.
     Decoding,
     /// Its response is written as JSON, and sent.
-    Answering,
+    Responding,
 }
 
 /// Returns the client of an HTTP request.

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, StatusCode};
 use kvd_api::call::PeerInfo;
+use kvd_api::member_status::PolledMember;
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
-use kvd_api::standing::Standing;
 use kvd_base::ids::MemberId;
 use tonic::Code;
 
@@ -93,7 +93,7 @@ pub struct HttpCall {
     /// The operation and the key of a request to `/v2/keys`.
     pub op: Option<(&'static str, Bytes)>,
     /// The status, and gRPC's code for it. `None` if the client left before the response.
-    pub answer: Option<(StatusCode, Code)>,
+    pub outcome: Option<(StatusCode, Code)>,
 }
 
 /// The member behind the HTTP endpoints.
@@ -136,7 +136,7 @@ pub trait Member: Send + Sync + 'static {
 
     /// Asks every member for its status. Returns the responses, ordered by ID. The error is a text
     /// for the client.
-    fn standings(&self) -> BoxFuture<'_, Result<Arc<[Standing]>, String>>;
+    fn member_statuses(&self) -> BoxFuture<'_, Result<Arc<[PolledMember]>, String>>;
 
     /// Returns the time since another member has last answered, or `None` if it has not since this one
     /// started.

@@ -4,30 +4,8 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::{Deserialize, Serialize};
-
-/// The response of `/v1/busiest`.
-#[derive(Deserialize)]
-struct Report {
-    seconds: f64,
-    prefixes: Vec<Counts>,
-    users: Vec<Counts>,
-    addresses: Vec<Counts>,
-}
-
-/// The counts of a name. Older versions lack the last three.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Counts {
-    name: String,
-    reads: f64,
-    writes: f64,
-    events: f64,
-    bytes: f64,
-    errors: f64,
-    timed: f64,
-    microseconds: f64,
-}
+use kvd_api::busiest::{BusiestReport, Counts};
+use serde::Serialize;
 
 /// The work for a name in a second.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -71,7 +49,7 @@ pub struct Load {
 impl Load {
     /// Adds up the members' responses to `/v1/busiest`. `show` makes a prefix printable.
     pub fn sum(responses: impl Iterator<Item = String>, show: fn(&[u8]) -> String) -> Load {
-        let reports: Vec<Report> =
+        let reports: Vec<BusiestReport> =
             responses.filter_map(|text| serde_json::from_str(&text).ok()).collect();
         Load {
             prefixes: rows(
@@ -86,8 +64,8 @@ impl Load {
 }
 
 fn rows(
-    reports: &[Report],
-    part: impl Fn(&Report) -> &Vec<Counts>,
+    reports: &[BusiestReport],
+    part: impl Fn(&BusiestReport) -> &Vec<Counts>,
     text: impl Fn(&str) -> String,
 ) -> Vec<LoadRow> {
     let mut sums: BTreeMap<&str, (LoadRow, f64, f64)> = BTreeMap::new();
@@ -95,13 +73,13 @@ fn rows(
         let seconds = report.seconds.max(0.1);
         for counts in part(report) {
             let (row, timed, microseconds) = sums.entry(&counts.name).or_default();
-            row.reads += counts.reads / seconds;
-            row.writes += counts.writes / seconds;
-            row.events += counts.events / seconds;
-            row.bytes += counts.bytes / seconds;
-            row.errors += counts.errors / seconds;
-            *timed += counts.timed;
-            *microseconds += counts.microseconds;
+            row.reads += counts.reads as f64 / seconds;
+            row.writes += counts.writes as f64 / seconds;
+            row.events += counts.events as f64 / seconds;
+            row.bytes += counts.bytes as f64 / seconds;
+            row.errors += counts.errors as f64 / seconds;
+            *timed += counts.timed as f64;
+            *microseconds += counts.microseconds as f64;
         }
     }
     let calls: f64 = sums.values().map(|(row, ..)| row.calls()).sum();

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use kvd_api::error::NotServing;
 use kvd_api::health::{Condition, member_name};
+use kvd_api::member_status::PolledMember;
 use kvd_api::pb::etcdserverpb::{Member, StatusResponse};
 use kvd_api::pb::kvdpb::{Inspection, QuotaUsage, RateLimit};
 use kvd_api::refusal::PeerRefusal;
-use kvd_api::standing::Standing;
 
 use crate::Load;
 
@@ -146,8 +146,8 @@ impl MemberView {
     }
 }
 
-impl From<&Standing> for MemberView {
-    fn from(standing: &Standing) -> MemberView {
+impl From<&PolledMember> for MemberView {
+    fn from(standing: &PolledMember) -> MemberView {
         let inspection = standing.clone().into_inspection();
         let presence = match &inspection.status {
             Some(status) => Presence::Answers(Box::new(status.clone())),

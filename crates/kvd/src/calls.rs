@@ -41,17 +41,17 @@ impl Rpcs for ThroughGateway {
         let kind = match stage {
             Stage::Reading => Purpose::Request,
             Stage::Decoding => Purpose::Decoded,
-            Stage::Answering => Purpose::of_response(bytes),
+            Stage::Responding => Purpose::of_response(bytes),
         };
         let reservation = self.port.reserve(peer, kind, bytes);
         Box::pin(async move { Ok(Box::new(reservation.await?) as Reserved) })
     }
 
-    fn lend_pieces(&self, peer: &PeerInfo, memory: usize, pieces: Messages) -> Messages {
+    fn reclaimable_pieces(&self, peer: &PeerInfo, memory: usize, pieces: Messages) -> Messages {
         self.port.resources(peer).bytes(memory as u64, pieces)
     }
 
-    fn recalled(&self, peer: &PeerInfo, bytes: usize) -> BoxFuture<'static, Status> {
+    fn reclaimed(&self, peer: &PeerInfo, bytes: usize) -> BoxFuture<'static, Status> {
         Box::pin(self.port.resources(peer).reclaimed(Resource::Memory(bytes as u64)))
     }
 

@@ -9,9 +9,9 @@ use futures_util::{Stream, StreamExt, stream};
 use http::HeaderMap;
 use kvd_api::ETCD_VERSION;
 use kvd_api::call::PeerInfo;
+use kvd_api::member_status::PolledMember;
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::pb::kvdcommandpb::{V2Event, V2Reply, V2Request};
-use kvd_api::standing::Standing;
 use kvd_base::ids::{LogIndex, MemberId, Term};
 use kvd_gateway::{Check, HttpCall, Member, Probe, ProcessStats, V2, V2Watching, Versions};
 use kvd_member::admission::ClientId;
@@ -129,8 +129,8 @@ impl Member for ServedMember {
         })
     }
 
-    fn standings(&self) -> BoxFuture<'_, Result<Arc<[Standing]>, String>> {
-        Box::pin(async { members::standings(&self.member).await.map_err(text) })
+    fn member_statuses(&self) -> BoxFuture<'_, Result<Arc<[PolledMember]>, String>> {
+        Box::pin(async { members::statuses(&self.member).await.map_err(text) })
     }
 
     fn silence(&self, id: MemberId) -> Option<Duration> {
@@ -244,7 +244,7 @@ impl Member for ServedMember {
         if let Some((op, key)) = call.op {
             line.note(About::of_key(op, &key));
         }
-        if let Some((status, code)) = call.answer {
+        if let Some((status, code)) = call.outcome {
             line.answered_by_http(status.as_u16(), code);
         }
     }
@@ -327,7 +327,7 @@ impl V2 for ServedMember {
         })
     }
 
-    fn throttle_answer(
+    fn throttle_response(
         &self,
         peer: &PeerInfo,
         as_root: bool,
@@ -337,13 +337,13 @@ impl V2 for ServedMember {
         Box::pin(async move {
             self.member
                 .rate_limiter
-                .throttle(&receiver, Cost::Answer(bytes), None)
+                .throttle(&receiver, Cost::Response(bytes), None)
                 .await
                 .map_err(text)
         })
     }
 
-    fn charge_answer(&self, peer: &PeerInfo, as_root: bool, bytes: u64) {
+    fn charge_response(&self, peer: &PeerInfo, as_root: bool, bytes: u64) {
         self.member.rate_limiter.charge_answer(&v2_sender(peer, as_root), bytes);
     }
 

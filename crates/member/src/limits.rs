@@ -71,7 +71,7 @@ pub const LEASE_NOTE_RETRY: Duration = Duration::from_secs(10);
 /// Largest lease response accepted from the leader, in bytes. It may list all keys attached to the lease.
 pub const LEASE_REPLY_BYTES_MAX: usize = 1 << 30;
 /// Time limit for another member to return its status.
-pub const STANDING_TIMEOUT: Duration = Duration::from_secs(2);
+pub const MEMBER_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the collected status of all members is cached.
 pub const MEMBER_STATUS_MAX_AGE: Duration = Duration::from_millis(900);
 

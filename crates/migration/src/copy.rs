@@ -238,7 +238,7 @@ async fn begin(
 ) -> Result<()> {
     state.cluster_id = identity::choose_cluster(&source.unverified).await?;
     let mut level = lease_copy::LEVEL;
-    for peer in members::standings(&migration.member).await?.iter() {
+    for peer in members::statuses(&migration.member).await?.iter() {
         let name = &peer.member.name;
         match &peer.answer {
             Ok(answer) if answer.can_follow => level = level.min(answer.protocol_level),

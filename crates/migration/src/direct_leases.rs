@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvd_api::health::member_name;
+use kvd_api::member_status::PolledMember;
 use kvd_api::pb::kvdpeerpb::StandingRequest;
-use kvd_api::standing::Standing;
 use kvd_base::escape;
 use kvd_client::Client;
 use kvd_member::cluster::members;
@@ -139,13 +139,13 @@ pub(crate) async fn find_promised(migration: &Migration, ids: HashSet<i64>) -> R
     Ok(promised.map(|it| it.id))
 }
 
-async fn ask_renewals(migration: &Migration) -> Result<Arc<[Standing]>> {
+async fn ask_renewals(migration: &Migration) -> Result<Arc<[PolledMember]>> {
     let request = StandingRequest { with_renewals: true, ..StandingRequest::default() };
     members::ask_all(&migration.member, request).await
 }
 
 /// Returns the seconds since a member has last forwarded a renewal of a lease, or `None` if none has.
-fn forwarded_age(statuses: &[Standing], id: i64) -> Option<f64> {
+fn forwarded_age(statuses: &[PolledMember], id: i64) -> Option<f64> {
     statuses
         .iter()
         .filter_map(|it| it.answer.as_ref().ok()?.forwarded_renewals.get(&id))
@@ -162,7 +162,7 @@ pub(crate) async fn name(client: &Client, id: i64) -> Result<String> {
     Ok(format!("the lease {id:016x}{of_keys}"))
 }
 
-async fn describe(client: &Client, statuses: &[Standing], id: i64) -> Result<String> {
+async fn describe(client: &Client, statuses: &[PolledMember], id: i64) -> Result<String> {
     let lease = format!("{} is renewed at the source cluster", name(client, id).await?);
     let unknown =
         statuses.iter().find(|it| !it.answer.as_ref().is_ok_and(|it| it.protocol_level >= LEVEL));

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvd_api::follow::{DirectWrite, millis};
+use kvd_api::member_status::PolledMember;
 use kvd_api::pb::kvdpeerpb::StandingRequest;
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_api::standing::Standing;
 use kvd_base::escape;
 use kvd_member::cluster::members;
 use kvd_member::limits;
@@ -144,10 +144,10 @@ async fn classify(migration: &Migration) -> Result<()> {
 }
 
 /// Returns the longest time for which a member may have waited for the response to a forwarded write.
-fn longest_wait(statuses: &[Standing]) -> Duration {
+fn longest_wait(statuses: &[PolledMember]) -> Duration {
     let waits = statuses.iter().map(|it| match &it.answer {
         Ok(answer) => Duration::from_millis(answer.unanswered_ms),
-        Err(_) => limits::STANDING_TIMEOUT,
+        Err(_) => limits::MEMBER_STATUS_TIMEOUT,
     });
     waits.max().unwrap_or_default().saturating_add(ANSWER_GRACE)
 }
@@ -231,7 +231,7 @@ impl Pending {
         });
     }
 
-    fn remove_forwarded(&mut self, statuses: &[Standing]) {
+    fn remove_forwarded(&mut self, statuses: &[PolledMember]) {
         let mut total = 0;
         for answer in statuses.iter().filter_map(|it| it.answer.as_ref().ok()) {
             for revision in &answer.forwarded_revisions {

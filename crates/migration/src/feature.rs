@@ -327,7 +327,7 @@ impl Reporter for Migration {
         self.member.metrics.follow_trouble.set(has_trouble.into());
     }
 
-    fn add_standing(&self, reply: &mut StandingReply) {
+    fn add_status(&self, reply: &mut StandingReply) {
         reply.can_follow = true;
         // Read first, so that a write is unanswered or has its revision noted.
         let unanswered = self.notes.oldest_in_flight();

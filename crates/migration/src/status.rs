@@ -77,7 +77,7 @@ pub fn status(migration: &Migration) -> BoxFuture<'_, Result<Status>> {
             }
         }
         if is_open && !state.is_finished || !is_open && migration.source.is_some() {
-            let statuses = members::standings(&migration.member).await?;
+            let statuses = members::statuses(&migration.member).await?;
             troubles.extend(
                 statuses
                     .iter()

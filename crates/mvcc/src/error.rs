@@ -119,7 +119,7 @@ impl Error {
 
     /// Returns true if the request caused this error, so that every member returns it. Returns false for a
     /// local failure.
-    pub fn is_answer(&self) -> bool {
+    pub fn is_request_error(&self) -> bool {
         matches!(self, Error::Compacted { .. } | Error::FutureRevision { .. })
     }
 }

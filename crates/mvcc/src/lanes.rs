@@ -102,32 +102,32 @@ impl<T: Parcel> Drop for End<T> {
 
 /// Notifications grouped by the thread that receives them. They are sent when this is dropped.
 #[derive(Debug)]
-pub struct Heaps<T: Parcel> {
-    heaps: Vec<(Arc<Lane<T>>, Vec<T>)>,
+pub struct ParcelBatch<T: Parcel> {
+    batches: Vec<(Arc<Lane<T>>, Vec<T>)>,
 }
 
-impl<T: Parcel> Default for Heaps<T> {
-    fn default() -> Heaps<T> {
-        Heaps { heaps: Vec::new() }
+impl<T: Parcel> Default for ParcelBatch<T> {
+    fn default() -> ParcelBatch<T> {
+        ParcelBatch { batches: Vec::new() }
     }
 }
 
-impl<T: Parcel> Heaps<T> {
+impl<T: Parcel> ParcelBatch<T> {
     /// Adds a notification for a task on `lane`'s thread. Without a lane, it is delivered at once.
     pub fn add(&mut self, lane: Option<Arc<Lane<T>>>, parcel: T) {
         let Some(lane) = lane else {
             return parcel.arrive();
         };
-        match self.heaps.iter_mut().find(|(other, _)| Arc::ptr_eq(other, &lane)) {
+        match self.batches.iter_mut().find(|(other, _)| Arc::ptr_eq(other, &lane)) {
             Some((_, batch)) => batch.push(parcel),
-            None => self.heaps.push((lane, vec![parcel])),
+            None => self.batches.push((lane, vec![parcel])),
         }
     }
 }
 
-impl<T: Parcel> Drop for Heaps<T> {
+impl<T: Parcel> Drop for ParcelBatch<T> {
     fn drop(&mut self) {
-        for (lane, batch) in self.heaps.drain(..) {
+        for (lane, batch) in self.batches.drain(..) {
             if batch.len() == 1 {
                 // Going through the lane would save no wake-up for a single parcel.
                 arrive(batch);
@@ -179,11 +179,11 @@ mod tests {
             let (sent, received) = letters(100);
             let sending = std::thread::spawn(move || {
                 // Groups of one, two and more.
-                let mut heaps = Heaps::default();
+                let mut batches = ParcelBatch::default();
                 for (number, letter) in sent.into_iter().enumerate() {
-                    heaps.add(Some(Arc::clone(&own_lane)), letter);
+                    batches.add(Some(Arc::clone(&own_lane)), letter);
                     if number < 10 || number % 7 == 0 {
-                        heaps = Heaps::default();
+                        batches = ParcelBatch::default();
                     }
                 }
             });
@@ -215,9 +215,9 @@ mod tests {
     fn parcels_without_a_lane_arrive_at_once() {
         assert!(lane().is_none(), "no runtime, no lane");
         let (sent, mut received) = letters(3);
-        let mut heaps = Heaps::default();
+        let mut batches = ParcelBatch::default();
         for letter in sent {
-            heaps.add(None, letter);
+            batches.add(None, letter);
         }
         assert!(received.iter_mut().all(|it| it.try_recv().is_ok()));
     }

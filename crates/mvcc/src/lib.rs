@@ -37,7 +37,7 @@
 //!
 //! Every read verifies each record's CRC, and opening the store verifies a digest of all records. Damage
 //! causes [`Error::Corrupt`], never an incomplete result, and [`Store::scrub`] searches for it in advance.
-//! The member can [repair](Store::mend) single records with copies from its peers. Other damage
+//! The member can [repair](Store::repair_records) single records with copies from its peers. Other damage
 //! fails the store ([`Options::on_fault`]), and a [`Replacement`] repairs it.
 //!
 //! # Layers

@@ -111,7 +111,7 @@ pub struct Options {
     /// Called on the first fatal error: a failure of a background thread, or damage that cannot be repaired.
     pub on_fault: Option<OnFault>,
     /// Wraps reads that wait for the disk or for a repair. If it is set, a damaged record does not fail the
-    /// store, and the caller must [repair](crate::Store::mend) it instead.
+    /// store, and the caller must [repair](crate::Store::repair_records) it instead.
     pub on_wait: Option<OnWait>,
     /// Good copies to use in place of the damaged records that a [`Recheck`](crate::Recheck) has found.
     pub patches: Vec<(RevKey, Bytes)>,

@@ -1,7 +1,7 @@
 //! Repairs single records of an open store with copies that the member fetches from its peers.
 //!
 //! ```text
-//!  a read fails twice ─► wanted ─► poll_damage ─► the member asks its peers ─► Store::mend ─► rewrite
+//!  a read fails twice ─► wanted ─► poll_damage ─► the member asks its peers ─► repair_records ─► rewrite
 //!                          └─ the reader waits                └─ none has it ─► Store::give_up
 //! ```
 
@@ -153,7 +153,7 @@ impl Store {
 
     /// Replaces damaged records with the given good copies, matched by checksum, and schedules a rewrite of
     /// their segments.
-    pub fn mend(&self, records: &[(RevKey, Bytes)]) {
+    pub fn repair_records(&self, records: &[(RevKey, Bytes)]) {
         self.write_back().segments().damage.lock().patch(records);
         self.write_back().wake_rewrite_thread();
     }

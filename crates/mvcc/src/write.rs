@@ -114,8 +114,8 @@ impl Writer {
 
     /// Records the Unix time of the command being applied, which dates its revision in a
     /// [backup](crate::Store::changes).
-    pub fn tell_time(&mut self, seconds: i64) {
-        self.store.parts.edits.tell_time(seconds);
+    pub fn set_command_time(&mut self, seconds: i64) {
+        self.store.parts.edits.set_command_time(seconds);
     }
 
     /// Marks the end of the command at log `index`. Its table changes are tagged with the current revision,

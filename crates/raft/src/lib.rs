@@ -69,7 +69,7 @@ mod events;
 pub mod fuzzing;
 mod limits;
 mod log_store;
-pub mod longest_turn;
+pub mod longest_poll;
 mod membership;
 mod node;
 mod options;

@@ -36,7 +36,7 @@ use crate::election::vote_pause::VotePause;
 use crate::error::Error;
 use crate::proposal::commands::Commands;
 use crate::transport::codec::{membership_in, membership_out};
-use crate::wal::{self, EntryPlace, Wal};
+use crate::wal::{self, EntrySource, Wal};
 
 /// Values of `wal::Entry::kind`. They are stored on disk.
 const BLANK: u8 = 0;
@@ -275,7 +275,7 @@ impl LogStore {
 
     async fn entries(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let locations = self.wal.find(range, bytes_max);
-        let on_disk = locations.iter().any(|location| matches!(location, EntryPlace::In(..)));
+        let on_disk = locations.iter().any(|location| matches!(location, EntrySource::In(..)));
         let entries = if on_disk {
             tasks::spawn_blocking(move || wal::load(locations)).await.map_err(io::Error::other)?
         } else {

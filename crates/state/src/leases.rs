@@ -8,8 +8,8 @@
 //! time across a failover.
 
 mod clock;
-pub mod memory;
 mod owners;
+pub mod renewal_times;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use crate::auth::LeaseKeys;
 use crate::error::{Error, Result};
 use crate::limits;
 use clock::LeaseClock;
-use memory::{Memory, Recalled, Reigns};
+use renewal_times::{LeaderTerms, Recalled, RenewalTimes};
 
 /// All leases of the cluster and, while this member is the leader, their deadlines.
 #[derive(Default)]
@@ -46,11 +46,11 @@ pub struct Leases {
 struct LeaseState {
     lessor: Lessor,
     /// When each lease was last renewed, as far as this member has been told.
-    memory: Memory,
+    renewal_times: RenewalTimes,
     /// The highest term whose leader has collected this member's renewal times. Renewals from earlier terms
     /// are rejected, because that leader would not learn of them.
     asked_by: Term,
-    reigns: Reigns,
+    leader_terms: LeaderTerms,
     /// The lease deadlines. Set only while this member is the leader and manages the leases.
     primary: Option<Primary>,
     /// One semaphore per user, which enforces `--max-leases-per-user`.
@@ -63,9 +63,9 @@ impl Default for LeaseState {
     fn default() -> LeaseState {
         LeaseState {
             lessor: Lessor::default(),
-            memory: Memory::new(Instant::now()),
+            renewal_times: RenewalTimes::new(Instant::now()),
             asked_by: Term(0),
-            reigns: Reigns::default(),
+            leader_terms: LeaderTerms::default(),
             primary: None,
             free_permits: HashMap::new(),
             permits: HashMap::new(),
@@ -173,8 +173,8 @@ impl Leases {
         let mut state = self.state.lock();
         state.permits.retain(|id, _| lessor.get(*id).is_some());
         state.lessor = lessor;
-        state.memory = Memory::new(Instant::now());
-        state.reigns.enter(term);
+        state.renewal_times = RenewalTimes::new(Instant::now());
+        state.leader_terms.enter(term);
         self.term.store(term.0, Ordering::Relaxed);
         // Only followers install snapshots, and a new leader computes its own deadlines.
         state.primary = None;
@@ -184,12 +184,12 @@ impl Leases {
     /// Adds a lease. Returns false if the ID is in use.
     pub fn grant(&self, id: i64, ttl: i64) -> bool {
         let mut state = self.state.lock();
-        let LeaseState { lessor, primary, memory, .. } = &mut *state;
+        let LeaseState { lessor, primary, renewal_times, .. } = &mut *state;
         let granted = lessor.grant(id, ttl, 0);
         if granted {
             // Reading the clock while applying is safe here, because no replicated state depends on it.
             let now = Instant::now();
-            memory.renew(id, now);
+            renewal_times.renew(id, now);
             if let Some(primary) = primary {
                 primary.set(id, seconds(ttl), now);
             }
@@ -200,14 +200,14 @@ impl Leases {
     /// Records the term of an entry that is about to be applied, to track which leader preceded which.
     pub fn enter(&self, term: Term) {
         if self.term.swap(term.0, Ordering::Relaxed) != term.0 {
-            self.state.lock().reigns.enter(term);
+            self.state.lock().leader_terms.enter(term);
         }
     }
 
     /// Discards the recorded renewal times after a membership change, because a quorum of the new members may
     /// not know of renewals that a quorum of the old members recorded.
     pub(crate) fn members_changed(&self) {
-        self.state.lock().memory = Memory::new(Instant::now());
+        self.state.lock().renewal_times = RenewalTimes::new(Instant::now());
     }
 
     /// Applies a leader's announcement, made through the log in `term`, of whether a quorum records its
@@ -216,12 +216,12 @@ impl Leases {
         let mut state = self.state.lock();
         match renewals {
             Renewals::Same => {}
-            Renewals::Noted => state.reigns.noted = term,
+            Renewals::Noted => state.leader_terms.noted = term,
             Renewals::NotedAnew => {
-                state.reigns.noted = term;
-                state.memory = Memory::new(Instant::now());
+                state.leader_terms.noted = term;
+                state.renewal_times = RenewalTimes::new(Instant::now());
             }
-            Renewals::Unnoted => state.reigns.noted = Term(0),
+            Renewals::Unnoted => state.leader_terms.noted = Term(0),
         }
     }
 
@@ -232,11 +232,11 @@ impl Leases {
         if term < state.asked_by {
             return false;
         }
-        let LeaseState { lessor, memory, .. } = &mut *state;
+        let LeaseState { lessor, renewal_times, .. } = &mut *state;
         for id in ids {
             // Skip a lease whose grant has not been applied here yet. Applying it records a later time.
             if lessor.get(*id).is_some() {
-                memory.renew(*id, now);
+                renewal_times.renew(*id, now);
             }
         }
         true
@@ -244,15 +244,18 @@ impl Leases {
 
     /// Returns this member's renewal times for the new leader of `term`, and rejects renewals from earlier
     /// terms from then on. Returns `None` if a later leader has already asked.
-    pub fn recall(&self, term: Term, now: Instant) -> Option<(LeaseRecallReply, Reigns)> {
+    pub fn recall(&self, term: Term, now: Instant) -> Option<(LeaseRecallReply, LeaderTerms)> {
         let mut state = self.state.lock();
         if term < state.asked_by {
             return None;
         }
         state.asked_by = term;
-        let reply =
-            LeaseRecallReply { known: true, noted: state.reigns.noted.0, ..state.memory.tell(now) };
-        Some((reply, state.reigns))
+        let reply = LeaseRecallReply {
+            known: true,
+            noted: state.leader_terms.noted.0,
+            ..state.renewal_times.encode(now)
+        };
+        Some((reply, state.leader_terms))
     }
 
     /// Returns this member's term if it manages the leases and has a quorum record each renewal.
@@ -300,7 +303,7 @@ impl Leases {
         let mut state = self.state.lock();
         state.lessor.revoke(id);
         state.permits.remove(&id);
-        state.memory.forget(id);
+        state.renewal_times.forget(id);
         if let Some(primary) = &mut state.primary {
             primary.expiry.remove(id);
             primary.waiting.remove(&id);
@@ -376,7 +379,7 @@ impl Leases {
                 // Also consult the local times, because a lease may have been granted after the recall began.
                 let renewed = recalled
                     .and_then(|recalled| recalled.renewed(id))
-                    .map(|renewed| renewed.max(state.memory.renewed(id)));
+                    .map(|renewed| renewed.max(state.renewal_times.renewed(id)));
                 let left = renewed.map_or(whole, |renewed| (renewed + ttl).max(now + ttl / 3));
                 (whole.min(left) + extend, id)
             })
@@ -402,9 +405,9 @@ impl Leases {
 
     /// Ticks the lease [`clock`], which stops if it is not ticked regularly. Returns how long it had been
     /// stopped, or zero.
-    pub fn wind_clock(&self, now: Instant) -> Duration {
+    pub fn tick_clock(&self, now: Instant) -> Duration {
         let mut state = self.state.lock();
-        let LeaseState { lessor, primary: Some(primary), memory, .. } = &mut *state else {
+        let LeaseState { lessor, primary: Some(primary), renewal_times, .. } = &mut *state else {
             return Duration::ZERO;
         };
         let stall = primary.clock.tick(now);
@@ -415,7 +418,7 @@ impl Leases {
         // expires.
         for (id, lease) in lessor.iter() {
             if lease.keys().next().is_some_and(v2::is_reserved) {
-                let expires = memory.renewed(id) + seconds(lease.granted_ttl());
+                let expires = renewal_times.renewed(id) + seconds(lease.granted_ttl());
                 let left = expires.saturating_duration_since(now);
                 if primary.left(id, now).is_some_and(|longer| longer > left) {
                     primary.set(id, left, now);
@@ -433,7 +436,7 @@ impl Leases {
     /// Renews a lease at the time `now` if this member manages the leases in `term`.
     pub fn renew(&self, id: i64, term: Term, now: Instant) -> Renewal {
         let mut state = self.state.lock();
-        let LeaseState { lessor, primary, memory, .. } = &mut *state;
+        let LeaseState { lessor, primary, renewal_times, .. } = &mut *state;
         let Some(primary) = primary.as_mut().filter(|primary| primary.term == term) else {
             return Renewal::NotPrimary;
         };
@@ -449,7 +452,7 @@ impl Leases {
         }
         let ttl = lease.granted_ttl();
         primary.set(id, seconds(ttl), now);
-        memory.renew(id, now);
+        renewal_times.renew(id, now);
         let to_note = primary.has_notes;
         Renewal::Renewed { ttl, to_note }
     }

@@ -23,7 +23,7 @@ pub const MEMORY_WITHOUT_INDEX: u64 = 128 << 20;
 /// Longest TTL of a lease, in seconds. etcd: `MaxLeaseTTL`.
 pub const LEASE_TTL_MAX_SECONDS: u64 = 9_000_000_000;
 /// The lease clock advances at most this far per tick, so a stalled leader does not expire leases.
-pub const LEASE_CLOCK_RUN: Duration = Duration::from_millis(250);
+pub const LEASE_TICK_MAX: Duration = Duration::from_millis(250);
 /// A leader stall of at least this length is logged, and v2 TTLs are corrected so that it does not extend
 /// them.
 pub const LEASE_STALL_LONG: Duration = Duration::from_secs(1);

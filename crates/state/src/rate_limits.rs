@@ -51,7 +51,7 @@ pub enum Cost {
     /// One request of this many bytes.
     Request(u64),
     /// This many bytes of a response, which count only against the byte rate.
-    Answer(u64),
+    Response(u64),
 }
 
 /// The token buckets of one user or address. `None` means that the rate is unlimited.
@@ -66,7 +66,7 @@ impl Buckets {
     fn charged_by(&mut self, cost: Cost) -> impl Iterator<Item = (&mut TokenBucket, u64)> {
         let (requests, bytes) = match cost {
             Cost::Request(bytes) => (Some(1), bytes),
-            Cost::Answer(bytes) => (None, bytes),
+            Cost::Response(bytes) => (None, bytes),
         };
         let of_requests = self.requests.as_mut().zip(requests);
         of_requests.into_iter().chain(self.bytes.as_mut().zip(Some(bytes)))
@@ -196,7 +196,7 @@ mod tests {
         assert_eq!((delays[10], delays[15]), (Duration::ZERO, SECOND / 2));
 
         let later = now + 60 * SECOND;
-        limits.reserve(&sender, Cost::Answer(4000), later, SECOND);
+        limits.reserve(&sender, Cost::Response(4000), later, SECOND);
         assert_eq!(limits.reserve(&sender, Cost::Request(0), later, SECOND), None);
         assert_eq!(limits.reserve(&sender, Cost::Request(0), later, 5 * SECOND), Some(3 * SECOND));
         assert_eq!(

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::context::LogContext;
 use crate::disk::TimedDisk;
 use crate::error::{Error, Finding, Result};
-use crate::log::{EntryPlace, Location, Log};
+use crate::log::{EntrySource, Location, Log};
 use crate::options::Options;
 use crate::record::{Entry, LogId, Record, Vote};
 use crate::recovery::recover;
@@ -374,7 +374,7 @@ impl Wal {
 
     /// The first half of [`Wal::read`]: finds entries in memory. The second half, [`load`], reads
     /// the rest.
-    pub fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<EntryPlace> {
+    pub fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<EntrySource> {
         self.writer.context.log.lock().find(range, bytes_max)
     }
 
@@ -384,17 +384,17 @@ impl Wal {
 }
 
 /// Reads the entries that were not in memory. Reads neighbours together and checks each record.
-pub fn load(locations: Vec<EntryPlace>) -> Result<Vec<Entry>> {
+pub fn load(locations: Vec<EntrySource>) -> Result<Vec<Entry>> {
     let mut entries = Vec::with_capacity(locations.len());
     let mut piece: Option<Piece> = None;
     let mut left = locations.into_iter().peekable();
     while let Some(next) = left.next() {
         let (id, at, segment) = match next {
-            EntryPlace::Here(entry) => {
+            EntrySource::Here(entry) => {
                 entries.push(entry);
                 continue;
             }
-            EntryPlace::In(id, at, segment) => (id, at, segment),
+            EntrySource::In(id, at, segment) => (id, at, segment),
         };
         let entry = match piece.as_ref().and_then(|piece| piece.get(at)) {
             Some(record) => decode(record, id, at, &segment),
@@ -402,7 +402,7 @@ pub fn load(locations: Vec<EntryPlace>) -> Result<Vec<Entry>> {
                 let fresh = Piece::read(at, &segment)?;
                 let record = fresh.get(at).unwrap_or_default();
                 let entry = decode(record, id, at, &segment);
-                piece = matches!(left.peek(), Some(EntryPlace::In(..))).then_some(fresh);
+                piece = matches!(left.peek(), Some(EntrySource::In(..))).then_some(fresh);
                 entry
             }
         };

@@ -56,7 +56,7 @@ pub use error::{Error, Finding, Result};
 pub use handle::Wal;
 pub use handle::load;
 pub use inspect::{Inspection, examine, exists, inspect};
-pub use log::EntryPlace;
+pub use log::EntrySource;
 pub use options::{Events, Options, StallLimits};
 pub use record::{Entry, LogId, Record, Vote};
 pub use spares::{Surplus, remove_spares};

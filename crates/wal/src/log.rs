@@ -29,7 +29,7 @@ struct Slot {
 
 /// An entry found by [`Log::find`].
 #[derive(Debug)]
-pub enum EntryPlace {
+pub enum EntrySource {
     /// The entry is in memory.
     Here(Entry),
     /// The entry must be read from the segment. Holding the segment keeps its file.
@@ -216,7 +216,7 @@ impl Log {
 
     /// Returns the entries of `range` that are present, from its start, until it has found
     /// `bytes_max` bytes of data. Returns at least one entry if there is any.
-    pub(crate) fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<EntryPlace> {
+    pub(crate) fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<EntrySource> {
         let present = self.range();
         let start = range.start.max(present.start);
         let end = range.end.min(present.end);
@@ -225,13 +225,13 @@ impl Log {
         for index in start..end {
             let slot = &self.slots[(index - self.first) as usize];
             let (length, next) = match (&slot.entry, slot.location) {
-                (Some(entry), _) => (entry.data.len(), EntryPlace::Here(entry.clone())),
+                (Some(entry), _) => (entry.data.len(), EntrySource::Here(entry.clone())),
                 (None, Some(at)) => {
                     let Some(segment) = self.segments.get(&at.segment) else {
                         break;
                     };
                     let id = LogId { term: slot.term, index };
-                    (at.length as usize, EntryPlace::In(id, at, segment.clone()))
+                    (at.length as usize, EntrySource::In(id, at, segment.clone()))
                 }
                 (None, None) => break,
             };
@@ -277,10 +277,10 @@ mod tests {
         Location { segment, offset: 0, length: 10, crc: 0 }
     }
 
-    fn indexes(locations: &[EntryPlace]) -> Vec<u64> {
-        let index = |location: &EntryPlace| match location {
-            EntryPlace::Here(entry) => entry.id.index,
-            EntryPlace::In(id, ..) => id.index,
+    fn indexes(locations: &[EntrySource]) -> Vec<u64> {
+        let index = |location: &EntrySource| match location {
+            EntrySource::Here(entry) => entry.id.index,
+            EntrySource::In(id, ..) => id.index,
         };
         locations.iter().map(index).collect()
     }

@@ -205,7 +205,7 @@ async fn api_servers_move_from_etcd_one_by_one_without_a_failed_request() -> Res
     let (second, while_moving) = under_load(&[&unmoved, &first], "move", async {
         let refused = new.members[0].kvctl(&["follow", "take-over"])?;
         let reason = String::from_utf8(refused.stderr)?;
-        ensure!(reason.contains("move the other clients first"), "{reason}");
+        ensure!(reason.contains("first point the remaining clients at this cluster"), "{reason}");
         ApiServer::start(&new.client_urls()).await
     })?;
     drop(unmoved);

@@ -121,7 +121,7 @@ async fn a_mirror_says_that_its_destination_does_not_answer() -> Result<()> {
     output(&source.members[0], &["put", "k", "v"])?;
     let words = ["make-mirror", &target.members[0].client_url()];
     let mut mirror = start(&source.members[0], source.folder(), "mirror", &words)?;
-    mirror.wait_log("the destination does not answer", LONG).await?;
+    mirror.wait_log("the destination cluster does not respond", LONG).await?;
     target.start_all().await?;
     mirror.wait_log("Connected: no change was missed.", LONG).await?;
     ensure!(output(&target.members[0], &["get", "k"])? == "k\nv\n");
@@ -298,7 +298,7 @@ async fn a_snapshot_is_saved_whole_and_a_damaged_one_is_refused() -> Result<()> 
     ensure!(std::fs::symlink_metadata(&pipe)?.file_type().is_fifo());
     ensure!(folder.path().join("stdout").is_symlink());
     let refused = member.kvctl(&["snapshot", "save", folder.path().to_str().context("UTF-8")?])?;
-    ensure!(String::from_utf8_lossy(&refused.stderr).contains("is a folder: name a file"));
+    ensure!(String::from_utf8_lossy(&refused.stderr).contains("is a folder: specify a file"));
 
     let mut bytes = std::fs::read(path)?;
     let middle = bytes.len() / 2;

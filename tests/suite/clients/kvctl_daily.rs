@@ -92,7 +92,7 @@ $ kvctl revert --to=5 --yes
 reverted 2 keys
 overwrite app/color: "red\nand long" -> green
 restore jobs/1 = x
-Going back to revision 5 deletes 0 keys, overwrites 1 and restores 1.
+Reverting to revision 5 deletes 0 keys, overwrites 1 and restores 1.
 $ kvctl diff --from=5
 0 keys added, 0 removed, 0 changed from revision 5 to 8
 $ kvctl tree
@@ -202,17 +202,17 @@ $ kvctl cp app/color old/
 copied 1 key
 $ kvctl history app
 Error: app: no changes
-The name of the folder ends with a slash: app/
+To select the folder, end its name with a slash: app/
 exit Some(1)
 $ kvctl mv app apps
-Error: app is not there
-The name of the folder ends with a slash: app/
+Error: app does not exist
+To select the folder, end its name with a slash: app/
 exit Some(1)
 $ kvctl mv app/ apps/
 moved 2 keys
 $ kvctl mv apps/ old/
-Error: old/ already exists, or a key was changed meanwhile: nothing was written
---overwrite replaces keys.
+Error: old/ already exists, or another client changed a key: nothing was written
+Use --overwrite to replace existing keys.
 exit Some(1)
 $ kvctl export
 {"key":"apps/color","value":"red"}
@@ -221,7 +221,7 @@ $ kvctl export
 3 keys at revision 6
 $ kvctl edit old/color
 Error: the file is empty: nothing was written
-`kvctl put old/color ''` stores an empty value, `kvctl del old/color` removes the key.
+`kvctl put old/color ''` stores an empty value, and `kvctl del old/color` removes the key.
 exit Some(1)
 "#;
     assert_eq!(without_times(&transcript)?, expected);
@@ -322,7 +322,7 @@ async fn an_import_can_run_again_and_asks_before_it_replaces() -> Result<()> {
     ensure!(shell.run("lease timetolive 7b --keys", "")?.contains("keys([a])"));
     shell.run("put a", "mine")?;
     let refused = shell.run("import", lines)?;
-    ensure!(refused.contains("--overwrite replaces them"), "{refused}");
+    ensure!(refused.contains("use --overwrite to replace them"), "{refused}");
     ensure!(shell.run("get a", "")?.contains("mine"));
     ensure!(shell.run("import --overwrite", lines)?.contains("1 replaced"));
     let wrong = shell.run("import", "{\"key\": \"a\", \"value\": \"1\"}\n{\"key\": 1}\n")?;
@@ -576,7 +576,7 @@ async fn commands_work_on_a_port_without_http() -> Result<()> {
         ("diff --from=10m", "+ app/color = blue"),
         ("diff --from=0s", "from revision 2 to 2"),
         ("top --once", "1 of 1 members answer, leader m0, revision 2, 1 key"),
-        ("follow status", "follows no other one"),
+        ("follow status", "is not following a source cluster"),
     ] {
         let output = shell.run(line, "")?;
         ensure!(output.contains(part), "{output}");

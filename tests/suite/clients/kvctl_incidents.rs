@@ -142,7 +142,7 @@ async fn a_full_store_is_freed_by_each_printed_remedy() -> Result<()> {
     // A busy machine may cause other findings.
     let (_, text) = run(member, fix)?;
     // The alarm may have cleared itself.
-    ensure!(!text.contains("NOSPACE stays"), "{text}");
+    ensure!(!text.contains("NOSPACE was not disarmed"), "{text}");
     all_take_writes(cluster).await
 }
 
@@ -220,7 +220,7 @@ async fn commands_of_runbooks(member: &Member) -> Result<()> {
     ensure!(ids.len() == 3, "{rows}");
     wait::until("the hint", DEADLINE, || async {
         let (_, text) = run(member, "endpoint health --cluster")?;
-        ensure!(text.contains("These members run, but their URLs"), "{text}");
+        ensure!(text.contains("These members are running, but their URLs"), "{text}");
         Ok(())
     })
     .await
@@ -310,7 +310,7 @@ async fn the_doctor_keeps_the_history_and_the_alarm_of_a_store_without_room() ->
     let member = &cluster.members[0];
     ensure!(!run(member, "put b 1")?.0);
     let (is_ok, text) = run(member, "doctor --fix --yes")?;
-    ensure!(!is_ok && text.contains("NOSPACE stays"), "{text}");
+    ensure!(!is_ok && text.contains("NOSPACE was not disarmed"), "{text}");
     ensure!(succeed(member, "get a --rev=2")? == "a\nold\n");
     Ok(())
 }

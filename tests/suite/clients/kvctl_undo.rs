@@ -47,11 +47,11 @@ async fn no_key_loses_its_lease_without_a_word() -> Result<()> {
         "delete app/new = 1\n\
          overwrite app/changed: new -> old\n\
          restore app/deleted = 1\n\
-         leave out app/alive: it has a lease; --with-leases brings it back as it was\n\
-         leave out app/ended: its lease has ended\n\
-         leave out app/lock: it is new and has a lease, which will remove it\n\
-         Going back to revision 5 deletes 1 key, overwrites 1 and restores 1. \
-         It leaves out 3 keys with a lease.\n\
+         leave out app/alive: it has a lease; use --with-leases to restore it\n\
+         leave out app/ended: its lease has expired or was revoked\n\
+         leave out app/lock: it is new, and will be deleted when its lease expires\n\
+         Reverting to revision 5 deletes 1 key, overwrites 1 and restores 1. \
+         It skips 3 keys with a lease.\n\
          Error: nothing was written; add --yes to confirm\n"
     );
     let (_, question) = run(member, "revert app/ --to=1h")?;
@@ -67,7 +67,7 @@ async fn no_key_loses_its_lease_without_a_word() -> Result<()> {
     ensure!(succeed(member, &format!("lease timetolive {alive} --keys"))?.contains("[app/alive]"));
 
     let text = succeed(member, "export app/ended --rev=5 | \"$0\" import")?;
-    ensure!(text.contains("1 key left out, because the lease had ended"), "{text}");
+    ensure!(text.contains("1 key skipped, because the lease had already expired"), "{text}");
     let text = succeed(member, "cp app/changed app/lock --overwrite")?;
     ensure!(text.contains("1 key had a lease, and will no longer expire: app/lock"), "{text}");
     let lines = r#"{"key":"app/alive","value":"2"} {"key":"b/1","value":"2","lease":"7b"}"#;

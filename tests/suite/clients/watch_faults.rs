@@ -289,7 +289,7 @@ async fn a_stream_has_so_many_watchers_and_no_more() -> Result<()> {
         ensure!(refused.created && refused.canceled, "{refused:?}");
         ensure!(refused.watch_id == -1, "{refused:?}");
         ensure!(
-            refused.cancel_reason == "kvd: a stream may have 50 watchers at most",
+            refused.cancel_reason == "kvd: a stream may have at most 50 watchers",
             "{refused:?}"
         );
     }

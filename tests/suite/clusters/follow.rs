@@ -347,7 +347,7 @@ async fn a_read_only_copy_opens_when_the_old_cluster_is_lost() -> Result<()> {
 
     let lost = ["follow", "take-over", "--old-cluster-lost"];
     let refused = String::from_utf8(kvctl(&cluster, &lost)?.stderr)?;
-    ensure!(refused.contains("the source cluster answers"), "{refused}");
+    ensure!(refused.contains("the source cluster is still reachable"), "{refused}");
     old.lease_grant(3600, 9).await?;
     old.put("leased", "1", PutOptions::new().lease(9)).await?;
     let last = revision(&new).await?;

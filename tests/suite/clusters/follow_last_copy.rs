@@ -131,7 +131,7 @@ async fn a_locked_copy_without_a_root_opens_from_its_data_directory() -> Result<
     copy.members[0].kill()?;
     turn_authentication_on(&source).await?;
     copy.restart(0).await?;
-    wait_for(&copy, "kvctl follow status", "no root is known").await?;
+    wait_for(&copy, "kvctl follow status", "this copy has no root user").await?;
     source.members[0].kill()?;
     run(&copy, &format!("! {OPEN} --command-timeout=3s"))?;
     copy.members[0].terminate(DEADLINE).await?;

@@ -140,7 +140,7 @@ async fn no_cluster_is_founded_without_a_member_whose_name_gets_no_answer() -> R
     let mut process = members.run(0, addresses[0])?;
     ensure!(!process.wait_exit(DEADLINE).await?.success());
     let log = process.log();
-    ensure!(log.contains("start again when DNS answers"), "{log}");
+    ensure!(log.contains("start again when DNS responds"), "{log}");
     Ok(())
 }
 

@@ -105,7 +105,7 @@ async fn an_index_that_fills_the_memory_raises_the_alarm_until_it_shrinks() -> R
     // The index is measured at intervals.
     wait::until("a refusal", DEADLINE, || fill(member, 20_000, 0)).await?;
     wait::until("the reason", DEADLINE, || async {
-        ensure!(member.log().contains("the index fills the memory"));
+        ensure!(member.log().contains("the index has reached its memory limit"));
         Ok(())
     })
     .await?;

@@ -117,7 +117,7 @@ async fn a_full_prefix_refuses_only_net_growth() -> Result<()> {
 
     let (root, tenant) = enable_users(member, "tenant", "a/b/")?;
     let hidden = refusal(tenant.run(put("a/b/3", 5)).await)?;
-    ensure!(hidden == "a quota is full, on a prefix that this user may not read");
+    ensure!(hidden == "a quota is full on a prefix that this user may not read");
     ensure!(kvctl(member, "--user=tenant:pw quota list")? == "a/b/  2 of 1 keys (warn only)\n");
     ensure!(tenant.quota_delete("a/b/").await.is_err_and(|it| it.is_permission_denied()));
     ensure!(root.quota_delete("a/").await? && !root.quota_delete("a/").await?);

@@ -179,7 +179,7 @@ async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> 
     let member = &cluster.members[0];
     for (line, error) in [
         ("set --address=10.0.0.0/8 --requests=1", "not an IP address"),
-        ("set --address=10.0.0.7", "give a rate"),
+        ("set --address=10.0.0.7", "specify a rate"),
         ("set --requests=1", "either --user or --address"),
         ("set --user=a --address=10.0.0.7 --requests=1", "either --user or --address"),
         ("set --user=a --bytes=5XB", "give a size"),

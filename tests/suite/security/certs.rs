@@ -56,7 +56,7 @@ async fn three_members_run_with_the_printed_settings_and_renewed_files() -> Resu
         (
             format!("{variables}{put} --endpoints={peer_url}")
                 .replace(&format!("--endpoints={url}"), ""),
-            "refuses this side's certificate",
+            "rejected the client certificate",
         ),
     ] {
         wait::until(cause, Duration::from_secs(30), || async {
@@ -81,10 +81,10 @@ fn names_that_would_replace_a_file_or_pass_for_a_member_are_refused() -> Result<
     let folder = tempfile::tempdir()?;
     succeed(folder.path(), "kvctl certs member m0 m0.example.com")?;
     for (line, cause) in [
-        ("user ca", "cannot name a certificate"),
-        ("user ../x", "cannot name a certificate"),
-        ("user m0", "is of another kind"),
-        ("user kvd-member", "common name of members"),
+        ("user ca", "is not a valid certificate name"),
+        ("user ../x", "is not a valid certificate name"),
+        ("user m0", "cannot share a name"),
+        ("user kvd-member", "common name of member certificates"),
         ("member m1 https://m1:2379", "is not a valid host"),
         ("member m1 m1 --days=0", "--days must be from 1"),
         ("renew m9", "is missing"),

@@ -242,7 +242,7 @@ impl Text {
             let piece = Bytes::from(std::mem::take(&mut text.output.piece));
             Ok((!piece.is_empty()).then_some((piece, (text, transcoder, has_more))))
         });
-        (transcoder.rpcs).lend_pieces(&transcoder.peer, memory, pieces.boxed())
+        (transcoder.rpcs).reclaimable_pieces(&transcoder.peer, memory, pieces.boxed())
     }
 
     /// Returns the text as a body. Its `length` lets a proxy that uses HTTP/1.0 notice a broken connection.

@@ -1,11 +1,11 @@
 //! The findings of `kvctl doctor`, as far as this member and the caller's rights reach.
 
 use http::request::Parts;
+use kvd_api::member_status::PolledMember;
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{
     ListLimitsRequest, Quotas, RateLimits, RelayRequest, Report, ReportRequest,
 };
-use kvd_api::standing::Standing;
 use kvd_base::escape::shell_word;
 use kvd_base::tasks;
 use kvd_health::{ClusterView, Load, MemberView, judge};
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::context::V1;
 
-pub(super) async fn list(v1: &V1, head: &Parts, statuses: &[Standing]) -> Value {
+pub(super) async fn list(v1: &V1, head: &Parts, statuses: &[PolledMember]) -> Value {
     let members: Vec<MemberView> = statuses.iter().map(MemberView::from).collect();
     let mut view =
         ClusterView { has_quorum: has_quorum(&members), members, ..ClusterView::default() };

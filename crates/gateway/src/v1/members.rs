@@ -25,8 +25,8 @@ use std::sync::Arc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::Method;
+use kvd_api::member_status::PolledMember;
 use kvd_api::pb::etcdserverpb::{StatusRequest, StatusResponse};
-use kvd_api::standing::Standing;
 use kvd_base::ids::MemberId;
 use serde_json::{Value, json};
 use tonic::Code;
@@ -71,7 +71,7 @@ fn unavailable(message: String) -> Error {
 async fn report(v1: &V1, request: Request) -> Result<Value> {
     let (head, _) = request.into_parts();
     v1.authorize(&head, STATUS, &StatusRequest {}).await?;
-    let statuses = v1.member.standings().await.map_err(unavailable)?;
+    let statuses = v1.member.member_statuses().await.map_err(unavailable)?;
     let mut body = json!({
         "cluster_id": id(v1.member.cluster_id()),
         "member_id": id(v1.member.id().0),
@@ -91,11 +91,11 @@ fn id(id: u64) -> String {
 }
 
 /// Returns the `Maintenance.Status` responses of the members that answered.
-fn received(statuses: &[Standing]) -> impl Iterator<Item = &StatusResponse> {
+fn received(statuses: &[PolledMember]) -> impl Iterator<Item = &StatusResponse> {
     statuses.iter().filter_map(|it| it.answer.as_ref().ok()?.status.as_ref())
 }
 
-fn list(v1: &V1, statuses: &[Standing]) -> Vec<Value> {
+fn list(v1: &V1, statuses: &[PolledMember]) -> Vec<Value> {
     let committed = received(statuses).map(|status| status.raft_index).max().unwrap_or(0);
     statuses
         .iter()
@@ -134,7 +134,7 @@ impl Alarm<'_> {
 }
 
 /// Lists the alarms that any member reports, each once.
-fn alarms(statuses: &[Standing]) -> Vec<Value> {
+fn alarms(statuses: &[PolledMember]) -> Vec<Value> {
     let alarms: BTreeSet<Alarm<'_>> = received(statuses)
         .flat_map(|status| &status.errors)
         .filter_map(|text| Alarm::parse(text))
@@ -146,7 +146,7 @@ fn alarms(statuses: &[Standing]) -> Vec<Value> {
 }
 
 /// Describes one member. `committed` is the highest index that any member knows to be committed.
-fn describe(member_status: &Standing, committed: u64) -> Value {
+fn describe(member_status: &PolledMember, committed: u64) -> Value {
     let member = &member_status.member;
     let reply = match &member_status.answer {
         Ok(reply) => reply,

@@ -52,7 +52,7 @@ pub trait V2: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<(), String>>;
 
     /// Waits until the long response to a read fits into the rate limits of its client, and charges it.
-    fn throttle_answer(
+    fn throttle_response(
         &self,
         peer: &PeerInfo,
         as_root: bool,
@@ -60,7 +60,7 @@ pub trait V2: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<(), String>>;
 
     /// Charges the bytes of any other response to the rate limits of its client.
-    fn charge_answer(&self, peer: &PeerInfo, as_root: bool, bytes: u64);
+    fn charge_response(&self, peer: &PeerInfo, as_root: bool, bytes: u64);
 
     /// The committed log index and the term.
     fn raft(&self) -> (LogIndex, Term);

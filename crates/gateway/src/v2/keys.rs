@@ -100,7 +100,7 @@ async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysReques
         let body = tokio::select! {
             biased;
             body = Limited::new(body, FORM_BYTES_MAX).collect() => body,
-            error = api.rpcs.recalled(peer, length), if length > SHORT_BYTES => Err(error.message().into()),
+            error = api.rpcs.reclaimed(peer, length), if length > SHORT_BYTES => Err(error.message().into()),
         };
         let body = body.map_err(|error| {
             refuse_form(if error.is::<http_body_util::LengthLimitError>() {
@@ -156,11 +156,11 @@ async fn respond_throttled(
         // Otherwise any number of reads could begin before the first one is charged.
         return api
             .tree
-            .throttle_answer(peer, as_root, bytes)
+            .throttle_response(peer, as_root, bytes)
             .await
             .map_or_else(too_many_requests, |()| response);
     }
-    api.tree.charge_answer(peer, as_root, bytes);
+    api.tree.charge_response(peer, as_root, bytes);
     response
 }
 
@@ -236,7 +236,7 @@ async fn long_reply(
         run_long(&*rpcs, peer, bytes, move || keeping(json::event(&event, no_value), reservation))
             .await?;
     let length = HeaderValue::from(text.len());
-    let pieces = rpcs.lend(peer, text);
+    let pieces = rpcs.reclaimable(peer, text);
     let mut response = with_headers(api, Body::from_stream(pieces), index);
     response.headers_mut().insert(header::CONTENT_LENGTH, length);
     Ok(response)
@@ -249,7 +249,7 @@ fn reserve_now(
     event: &V2Event,
     bytes: u64,
 ) -> Result<Option<Reserved>, Status> {
-    let reservation = rpcs.reserve(peer, Stage::Answering, bytes * COPIES).now_or_never();
+    let reservation = rpcs.reserve(peer, Stage::Responding, bytes * COPIES).now_or_never();
     if reservation.is_none() && event.action == "get" && bytes > LONG_BYTES as u64 {
         return Err(rpcs.refuse());
     }

@@ -97,7 +97,7 @@ impl Lines {
                 return Ok(Some(text));
             }
             let Transcoder { rpcs, peer, .. } = &self.transcoder;
-            self.unsent = Some(rpcs.lend(peer, text));
+            self.unsent = Some(rpcs.reclaimable(peer, text));
             if !before.is_empty() {
                 return Ok(Some(before.into()));
             }

@@ -142,7 +142,7 @@ impl Requests {
         }
         if self.reservation.is_some() && self.step.as_ref().is_none_or(|(end, _)| read >= *end) {
             let Transcoder { rpcs, peer, .. } = &self.transcoder;
-            self.step = Some((read + bytes / UPLOAD_STEPS, rpcs.recalled(peer, bytes)));
+            self.step = Some((read + bytes / UPLOAD_STEPS, rpcs.reclaimed(peer, bytes)));
         }
         let frame = match &mut self.step {
             Some((_, recalled)) => tokio::select! {

@@ -114,7 +114,7 @@ impl Transcoder {
         let mut response = Response::new(if length <= LONG_BYTES {
             Body::from(body)
         } else {
-            Body::from_stream(self.rpcs.lend(&self.peer, body))
+            Body::from_stream(self.rpcs.reclaimable(&self.peer, body))
         });
         response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
         response

@@ -171,6 +171,6 @@ async fn send(
     tokio::select! {
         biased;
         sent = to_client.send(Message::Text(text)) => sent.is_ok(),
-        _ = rpcs.recalled(peer, length), if length > LONG_BYTES => false,
+        _ = rpcs.reclaimed(peer, length), if length > LONG_BYTES => false,
     }
 }

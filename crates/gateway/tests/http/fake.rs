@@ -9,11 +9,11 @@ use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::{WireError, unimplemented, unknown};
+use kvd_api::member_status::{MemberStatus, PolledMember};
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{Member as Record, *};
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::pb::v3electionpb::*;
-use kvd_api::standing::{MemberStatus, Standing};
 use kvd_api::wire::{RangeResponse, WatchResponse};
 use kvd_base::ids::MemberId;
 use kvd_gateway::{Check, HttpCall, Member, Messages, Probe, ProcessStats, Rpcs, Versions};
@@ -168,7 +168,7 @@ impl Member for FakeMember {
         ]
     }
 
-    fn standings(&self) -> BoxFuture<'_, Result<Arc<[Standing]>, String>> {
+    fn member_statuses(&self) -> BoxFuture<'_, Result<Arc<[PolledMember]>, String>> {
         let status = StatusResponse {
             version: "3.7.1".into(),
             leader: 7,
@@ -191,7 +191,7 @@ impl Member for FakeMember {
             }),
             ..leader.clone()
         };
-        let standing = |id, name: &str, is_learner, answer| Standing {
+        let standing = |id, name: &str, is_learner, answer| PolledMember {
             member: Record { id, name: name.into(), is_learner, ..Record::default() },
             answer,
             lacks_vote: is_learner,

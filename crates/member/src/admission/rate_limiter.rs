@@ -44,7 +44,7 @@ impl RateMeter {
         if self.prepaid.load(Ordering::Relaxed) > 0 {
             return Ok(());
         }
-        let cost = Cost::Answer(bytes);
+        let cost = Cost::Response(bytes);
         self.limiter.throttle(&self.sender, cost, self.deadline).await?;
         self.prepaid.store(bytes, Ordering::Relaxed);
         Ok(())
@@ -54,7 +54,7 @@ impl RateMeter {
     /// `too many requests` if a rate limit blocks the client entirely.
     pub async fn wait_until_paid(&self) -> Result<()> {
         let RateMeter { limiter, sender, .. } = self;
-        while !limiter.pay(sender, Cost::Answer(0), RETRY).await {
+        while !limiter.pay(sender, Cost::Response(0), RETRY).await {
             limiter.check_not_shut_out(|| sender.clone())?;
             sleep(RETRY).await;
         }
@@ -112,7 +112,7 @@ impl RateLimiter {
     /// Charges response bytes without waiting. Any excess delays the client's next requests.
     pub fn charge_answer(&self, receiver: &Sender, bytes: u64) {
         let now = Instant::now().into_std();
-        self.limits.reserve(receiver, Cost::Answer(bytes), now, Duration::MAX);
+        self.limits.reserve(receiver, Cost::Response(bytes), now, Duration::MAX);
     }
 
     /// Fails with `too many requests` if a rate limit blocks the sender entirely. Requests that are not

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kvd_api::health::member_name;
+use kvd_api::member_status::PolledMember;
 use kvd_api::pb::kvdcommandpb::SetProtocolLevel;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdpb::UpgradeStatus;
-use kvd_api::standing::Standing;
 use kvd_api::{PROTOCOL_LEVEL, ROLLBACK_LEVEL};
 use kvd_mvcc::Store;
 use kvd_state::apply;
@@ -61,15 +61,15 @@ async fn start_at_newest(member: &MemberContext) {
     }
     let mut level = PROTOCOL_LEVEL;
     while apply::protocol_level(&member.store) < level {
-        let standings = members::ask_all(member, Default::default()).await.unwrap_or_default();
-        let answers = standings.iter().flat_map(|it| &it.answer);
+        let statuses = members::ask_all(member, Default::default()).await.unwrap_or_default();
+        let answers = statuses.iter().flat_map(|it| &it.answer);
         level = answers.map(|it| it.protocol_level).fold(level, u32::min);
         if level < ROLLBACK_LEVEL {
             return;
         }
         if member.raft.is_leader()
-            && !standings.is_empty()
-            && let Err(error) = propose_level(member, &standings, level).await
+            && !statuses.is_empty()
+            && let Err(error) = propose_level(member, &statuses, level).await
         {
             tracing::debug!(%error, "the new cluster is below the newest protocol level; trying again");
         }
@@ -89,9 +89,9 @@ async fn finalize_when_due(member: &MemberContext) {
     sleep(wait).await;
     while !is_finalized(&member.store) {
         if member.raft.is_leader()
-            && let Ok(standings) = members::ask_all(member, Default::default()).await
-            && longest_wait(&standings) == Some(0)
-            && let Err(error) = raise(member, &standings, PROTOCOL_LEVEL).await
+            && let Ok(statuses) = members::ask_all(member, Default::default()).await
+            && longest_wait(&statuses) == Some(0)
+            && let Err(error) = raise(member, &statuses, PROTOCOL_LEVEL).await
         {
             tracing::warn!(%error, "cannot finalize the upgrade; trying again");
         }
@@ -101,9 +101,9 @@ async fn finalize_when_due(member: &MemberContext) {
 
 /// Returns the seconds until all members agree to finalize. Returns `None` if a member is unreachable, runs
 /// an older release, or has automatic finalization disabled.
-fn longest_wait(standings: &[Standing]) -> Option<u64> {
-    supporters(standings, PROTOCOL_LEVEL).ok()?;
-    let mut answers = standings.iter().flat_map(|it| &it.answer);
+fn longest_wait(statuses: &[PolledMember]) -> Option<u64> {
+    supporters(statuses, PROTOCOL_LEVEL).ok()?;
+    let mut answers = statuses.iter().flat_map(|it| &it.answer);
     answers.try_fold(0, |longest, it| Some(it.finalizes_in_seconds?.max(longest)))
 }
 
@@ -120,9 +120,9 @@ pub async fn upgrade_status(member: &MemberContext) -> Result<UpgradeStatus> {
         ..UpgradeStatus::default()
     };
     if !status.finalized {
-        let standings = members::ask_all(member, Default::default()).await?;
-        status.finalizes_in_seconds = longest_wait(&standings);
-        if let Err(obstacle) = supporters(&standings, PROTOCOL_LEVEL) {
+        let statuses = members::ask_all(member, Default::default()).await?;
+        status.finalizes_in_seconds = longest_wait(&statuses);
+        if let Err(obstacle) = supporters(&statuses, PROTOCOL_LEVEL) {
             status.obstacle = obstacle.to_string();
         }
     }
@@ -134,8 +134,8 @@ pub async fn finalize(member: &MemberContext) -> Result<()> {
     member.read_barrier().await?;
     // Loop, because the command has no effect if a member was added after the members were asked.
     while !is_finalized(&member.store) {
-        let standings = members::ask_all(member, Default::default()).await?;
-        raise(member, &standings, PROTOCOL_LEVEL).await?;
+        let statuses = members::ask_all(member, Default::default()).await?;
+        raise(member, &statuses, PROTOCOL_LEVEL).await?;
     }
     Ok(())
 }
@@ -146,13 +146,13 @@ async fn serve_requests(member: Arc<MemberContext>) {
     loop {
         let level = *requests.borrow_and_update();
         if level > apply::protocol_level(&member.store) {
-            let raised = match members::standings(&member).await {
+            let raised = match members::statuses(&member).await {
                 // On a founder, a feature may ask before `start_at_newest` is done. That is no upgrade to
                 // log.
-                Ok(standings) if member.level_requests.is_founder => {
-                    propose_level(&member, &standings, level).await
+                Ok(statuses) if member.level_requests.is_founder => {
+                    propose_level(&member, &statuses, level).await
                 }
-                Ok(standings) => raise(&member, &standings, level).await,
+                Ok(statuses) => raise(&member, &statuses, level).await,
                 Err(error) => Err(error),
             };
             *member.level_requests.obstacle.lock() = raised.err().map(|error| error.to_string());
@@ -162,15 +162,19 @@ async fn serve_requests(member: Arc<MemberContext>) {
     }
 }
 
-async fn propose_level(member: &MemberContext, standings: &[Standing], level: u32) -> Result<()> {
-    let members = supporters(standings, level)?;
+async fn propose_level(
+    member: &MemberContext,
+    statuses: &[PolledMember],
+    level: u32,
+) -> Result<()> {
+    let members = supporters(statuses, level)?;
     member.propose(Request::SetProtocolLevel(SetProtocolLevel { level, members })).await?;
     Ok(())
 }
 
 /// Raises the level of an upgraded cluster, and logs that this rules out a rollback.
-async fn raise(member: &MemberContext, standings: &[Standing], level: u32) -> Result<()> {
-    propose_level(member, standings, level).await?;
+async fn raise(member: &MemberContext, statuses: &[PolledMember], level: u32) -> Result<()> {
+    propose_level(member, statuses, level).await?;
     if apply::protocol_level(&member.store) >= level {
         tracing::info!(
             protocol_level = level,
@@ -182,8 +186,8 @@ async fn raise(member: &MemberContext, standings: &[Standing], level: u32) -> Re
 
 /// Returns the IDs of all members. Fails, naming the member, if one has not confirmed that it supports
 /// `level`.
-fn supporters(standings: &[Standing], level: u32) -> Result<Vec<u64>> {
-    standings
+fn supporters(statuses: &[PolledMember], level: u32) -> Result<Vec<u64>> {
+    statuses
         .iter()
         .map(|status| {
             let name = member_name(&status.member);
@@ -204,15 +208,15 @@ fn supporters(standings: &[Standing], level: u32) -> Result<Vec<u64>> {
 
 #[cfg(test)]
 mod tests {
+    use kvd_api::member_status::MemberStatus;
     use kvd_api::pb::etcdserverpb::Member;
-    use kvd_api::standing::MemberStatus;
 
     use super::*;
 
-    fn status(id: u64, level: Option<u32>) -> Standing {
+    fn status(id: u64, level: Option<u32>) -> PolledMember {
         let answer =
             level.map(|protocol_level| MemberStatus { protocol_level, ..MemberStatus::default() });
-        Standing {
+        PolledMember {
             member: Member { id, name: format!("m{id}"), ..Member::default() },
             answer: answer.ok_or_else(|| "cannot connect".to_owned()),
             lacks_vote: false,

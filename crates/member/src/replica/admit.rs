@@ -5,7 +5,7 @@ use kvd_api::folders::prefix_end;
 use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_state::apply::commands::{self, Scope};
-use kvd_state::apply::{Reply, Work};
+use kvd_state::apply::{Reply, Workload};
 use kvd_state::auth::{Caller, View};
 use kvd_state::error::{Error, Result};
 
@@ -45,7 +45,12 @@ impl MemberContext {
         self.check_reachable()?;
         let is_heavy =
             matches!(request, command::Request::DeleteRange(_) | command::Request::Txn(_))
-                && !commands::is_small(&self.store, &self.leases, &request, &mut Work::new(false));
+                && !commands::is_small(
+                    &self.store,
+                    &self.leases,
+                    &request,
+                    &mut Workload::without_response(),
+                );
         let window = &self.requests.window;
         let (permit, _round_trip) = window
             .enter(client, request.encoded_len(), is_heavy, self.config.request_timeout())

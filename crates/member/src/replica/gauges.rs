@@ -68,8 +68,8 @@ impl MemberContext {
         for (revisions, watchers) in lag.watchers {
             metrics.watch_lagging.with_label_values(&[&revisions.to_string()]).set(watchers);
         }
-        let longest_turn = kvd_raft::longest_turn::get().as_micros();
-        metrics.longest_turn.set(gauge(longest_turn as u64));
+        let longest_poll = kvd_raft::longest_poll::get().as_micros();
+        metrics.longest_poll.set(gauge(longest_poll as u64));
         metrics.client_memory.set(gauge(self.budget.reserved()));
         metrics.setting_unknown_member.reset();
         for name in self.unknown_members() {

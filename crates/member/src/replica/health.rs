@@ -40,7 +40,7 @@ pub trait Reporter: Send + Sync {
     fn collect_metrics(&self) {}
 
     /// Fills in the feature's fields of the status that this member reports to its peers.
-    fn add_standing(&self, _reply: &mut StandingReply) {}
+    fn add_status(&self, _reply: &mut StandingReply) {}
 }
 
 /// The registered [`Reporter`]s, and the recent latencies from which health conditions are derived.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use kvd_api::standing::Standing;
+use kvd_api::member_status::PolledMember;
 use kvd_state::error::Result;
 use tokio::sync::Mutex;
 
@@ -13,7 +13,7 @@ use crate::limits;
 /// cause no more peer requests than one.
 #[derive(Default)]
 pub(crate) struct StatusCache {
-    last: Mutex<Option<(Instant, Arc<[Standing]>)>>,
+    last: Mutex<Option<(Instant, Arc<[PolledMember]>)>>,
 }
 
 impl StatusCache {
@@ -21,18 +21,18 @@ impl StatusCache {
     /// time.
     pub(crate) async fn get(
         &self,
-        fetch: impl Future<Output = Result<Arc<[Standing]>>>,
-    ) -> Result<Arc<[Standing]>> {
+        fetch: impl Future<Output = Result<Arc<[PolledMember]>>>,
+    ) -> Result<Arc<[PolledMember]>> {
         let mut last = self.last.lock().await;
-        if let Some((taken, standings)) = &*last
+        if let Some((taken, statuses)) = &*last
             && taken.elapsed() < limits::MEMBER_STATUS_MAX_AGE
         {
-            return Ok(Arc::clone(standings));
+            return Ok(Arc::clone(statuses));
         }
-        let standings = fetch.await?;
+        let statuses = fetch.await?;
         // Measure the age from the end of the fetch. Otherwise callers that queued behind a request to an
         // unreachable member would each ask it again.
-        *last = Some((Instant::now(), Arc::clone(&standings)));
-        Ok(standings)
+        *last = Some((Instant::now(), Arc::clone(&statuses)));
+        Ok(statuses)
     }
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use kvd_base::tasks;
-use kvd_mvcc::lanes::{Heaps, Lane, OfThread, Parcel};
+use kvd_mvcc::lanes::{Lane, OfThread, Parcel, ParcelBatch};
 use kvd_raft::ProposeFailure;
 use kvd_state::apply::{Answers, Reply};
 use kvd_state::error::{Error, Result};
@@ -123,7 +123,7 @@ impl Waiters {
 
 impl Answers for Waiters {
     fn answer(&self, results: &mut Vec<(u64, Result<Reply>)>) {
-        let mut heaps = Heaps::default();
+        let mut heaps = ParcelBatch::default();
         for (id, result) in results.drain(..) {
             let waiter = self.shard(id).lock().remove(&id);
             if let Some(Waiter { sender, lane }) = waiter {

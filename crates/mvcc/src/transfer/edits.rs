@@ -146,7 +146,7 @@ impl Edits {
     }
 
     /// Records a command's Unix time. It dates the next revision, even if this command changes nothing.
-    pub(crate) fn tell_time(&self, seconds: i64) {
+    pub(crate) fn set_command_time(&self, seconds: i64) {
         if self.is_on {
             // Overwrite instead of keeping the maximum, so that one fast clock does not misdate all later
             // revisions.

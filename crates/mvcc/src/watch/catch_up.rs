@@ -17,7 +17,7 @@ use super::hub::SyncedWatchers;
 use super::outbox::{Delivery, QueuedDelivery, WhenFull};
 use super::watcher::{SyncState, Watcher};
 use crate::error::{Error, Result, catch_panic};
-use crate::lanes::Heaps;
+use crate::lanes::ParcelBatch;
 use crate::parts::StoreParts;
 use crate::revision::{RevKey, Revision};
 
@@ -257,7 +257,7 @@ fn hand_out(
         group.remove(&watcher);
         cancel(parts, &watcher, compacted, behind, state);
     }
-    let mut wakes = Heaps::default();
+    let mut wakes = ParcelBatch::default();
     for (watcher, delivery, bytes) in batch.into_deliveries(slice.end) {
         let is_lost = watcher.next() < compacted;
         if !is_lost && !parts.hub.deliver(&watcher, delivery, bytes, &mut wakes) {

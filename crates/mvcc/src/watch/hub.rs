@@ -14,7 +14,7 @@ use super::event::{Event, record_key};
 use super::group::Group;
 use super::outbox::{Delivery, EventBudget, Outbox, Pushed, QueuedDelivery, WhenFull};
 use super::watcher::{SyncState, Watcher};
-use crate::lanes::Heaps;
+use crate::lanes::ParcelBatch;
 use crate::revision::RevKey;
 
 /// Counts of watchers and waiting events.
@@ -167,7 +167,7 @@ impl Hub {
     /// transaction ended. Watchers that were created since then read the records later.
     pub(crate) fn publish(&self, main: i64, records: Option<Vec<(RevKey, Bytes)>>) {
         // Declared before the lock guard, so that the clients are woken after the lock is released.
-        let mut wakes = Heaps::default();
+        let mut wakes = ParcelBatch::default();
         let mut state = self.state.lock();
         let staged = state.staged.take();
         if state.synced.len() > 0 {
@@ -185,7 +185,7 @@ impl Hub {
         &self,
         state: &mut SyncedWatchers,
         (record, kv): &(RevKey, Bytes),
-        wakes: &mut Heaps<Waker>,
+        wakes: &mut ParcelBatch<Waker>,
     ) {
         let revision = record.revision().main;
         let mut late = Vec::new();
@@ -212,7 +212,7 @@ impl Hub {
         main: i64,
         staged: Option<Staged>,
         records: &[(RevKey, Bytes)],
-        wakes: &mut Heaps<Waker>,
+        wakes: &mut ParcelBatch<Waker>,
     ) {
         let mut batch = Batch::default();
         if let Some(staged) = staged {
@@ -239,7 +239,7 @@ impl Hub {
         watcher: &Watcher,
         delivery: Delivery,
         bytes: usize,
-        wakes: &mut Heaps<Waker>,
+        wakes: &mut ParcelBatch<Waker>,
     ) -> bool {
         let serial = watcher.serial;
         match watcher.outbox.push(QueuedDelivery { serial, delivery }, bytes, WhenFull::Refuse) {

@@ -213,7 +213,7 @@ pub(crate) fn encode_with_prev(
     let view = View::At(event.mod_revision() - 1);
     let previous = match read::range(&parts.index, view, range, &options, &parts.records) {
         Ok(mut result) => result.kvs.pop(),
-        Err(error) if error.is_answer() => None,
+        Err(error) if error.is_request_error() => None,
         Err(error) => return Err(error),
     };
     Ok(event.encoded_with_prev(|| previous))

@@ -17,7 +17,7 @@ use std::task::{Context, Poll};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use kvd_raft::longest_turn;
+use kvd_raft::longest_poll;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::sync::CancellationToken;
 
@@ -199,7 +199,7 @@ impl Future for MigratingConnection {
         }
         match (&mut self.connection, poll_began) {
             (Some(connection), Some(now)) => {
-                longest_turn::measure(now, || connection.as_mut().poll(context))
+                longest_poll::measure(now, || connection.as_mut().poll(context))
             }
             (Some(connection), None) => connection.as_mut().poll(context),
             (None, _) => Poll::Ready(()),

@@ -75,7 +75,7 @@ impl Rejected {
             ip_addresses: Vec::new(),
             dns_names: Vec::new(),
             error: match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-                Some(inner) => kvd_tls::explain(inner),
+                Some(inner) => kvd_tls::explain_accept(inner),
                 None => error.to_string(),
             },
             has_ended,
@@ -152,7 +152,7 @@ impl Live {
             && let Some(verifier) = &self.material().client_verifier
             && let Err(error) = verifier.verify_again(certificates, unix_seconds())
         {
-            return Err(reject(&certificate, kvd_tls::explain(&error)));
+            return Err(reject(&certificate, kvd_tls::explain_accept(&error)));
         }
         if client.check_san
             && let Some(address) = client.from

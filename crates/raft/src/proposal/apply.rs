@@ -23,7 +23,7 @@ use crate::adapter::type_config::{
 use crate::error::{Error, Result};
 use crate::events::Events;
 use crate::log_store::LogStore;
-use crate::longest_turn;
+use crate::longest_poll;
 use crate::membership;
 use crate::proposal::verdicts::Verdicts;
 use crate::snapshot::{Snapshot, SnapshotData};
@@ -193,7 +193,7 @@ impl Applier {
         let result = catch_panic(|| match machine.is_behind() {
             true => let_others_run(|| machine.apply(&batch.entries, position)),
             false if self.serving => {
-                longest_turn::measure(Instant::now(), || machine.apply(&batch.entries, position))
+                longest_poll::measure(Instant::now(), || machine.apply(&batch.entries, position))
             }
             false => machine.apply(&batch.entries, position),
         });
@@ -386,7 +386,7 @@ pub fn let_others_run<T>(call: impl FnOnce() -> T) -> T {
     let flavor = Handle::try_current().map(|handle| handle.runtime_flavor());
     match flavor {
         Ok(RuntimeFlavor::MultiThread) => {
-            longest_turn::interrupt();
+            longest_poll::interrupt();
             tokio::task::block_in_place(call)
         }
         _ => call(),

@@ -26,7 +26,7 @@ use kvd_member::limits;
 use kvd_member::replica::off_thread::{off_thread, read_from_disk, read_off_thread};
 use kvd_member::replica::upstream::Freshness;
 use kvd_mvcc::{RangeOptions, Store, cached_only};
-use kvd_state::apply::{self, Applied, Deferred, Work, commands, v2};
+use kvd_state::apply::{self, Applied, Deferred, Workload, commands, v2};
 use kvd_state::auth::Held;
 use kvd_state::config::Config;
 use kvd_telemetry::traces;
@@ -68,7 +68,8 @@ async fn local_range(call: &Call, mut request: RangeRequest) -> Result<Payload<R
     let member = &call.member;
     hide_v2(&member.config, &mut request);
     member.metrics.mvcc_range.inc();
-    let is_small = request.range_end.is_empty() || Work::new(true).range(&member.store, &request);
+    let is_small =
+        request.range_end.is_empty() || Workload::with_response().range(&member.store, &request);
     if is_small
         && let Some(response) = read_within(call, &request, limits::SHORT_RESPONSE_BYTES).await?
     {
@@ -305,7 +306,7 @@ async fn read_only_txn(
         view.txn(caller, &request, &*member.leases)
     })?;
     let store = &member.store;
-    let (response, deferred) = if Work::new(true).txn(store, &request) {
+    let (response, deferred) = if Workload::with_response().txn(store, &request) {
         let response = read_short(call, &request, apply::read_only_txn).await?;
         (response, Vec::new())
     } else {

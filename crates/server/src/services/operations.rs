@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kvd_api::busiest::{BusiestReport, Counts};
 use kvd_api::pb::kvdpb::{
     CheckFollowRequest, CheckFollowResponse, Report, ReportRequest, TakeOverRequest,
     TakeOverResponse, UpgradeStatus, ViewRequest,
@@ -38,11 +39,11 @@ pub(crate) async fn busiest(call: Call, _: ReportRequest) -> Result<Report> {
 /// bytes.
 pub(crate) fn busiest_names(busiest: &Busiest) -> Report {
     let busiest = busiest.report();
-    report(&json!({
-        "seconds": busiest.covered.as_secs_f64(),
-        "prefixes": loads(&busiest.prefixes, |name| STANDARD.encode(name)),
-        "users": loads(&busiest.users, |name| String::from_utf8_lossy(name).into_owned()),
-        "addresses": loads(&busiest.addresses, |name| String::from_utf8_lossy(name).into_owned()),
+    report(&json!(BusiestReport {
+        seconds: busiest.covered.as_secs_f64(),
+        prefixes: loads(&busiest.prefixes, |name| STANDARD.encode(name)),
+        users: loads(&busiest.users, |name| String::from_utf8_lossy(name).into_owned()),
+        addresses: loads(&busiest.addresses, |name| String::from_utf8_lossy(name).into_owned()),
     }))
 }
 
@@ -130,18 +131,18 @@ fn report(body: &Value) -> Report {
     Report { text: format!("{body}\n") }
 }
 
-fn loads(loads: &[(Vec<u8>, Load)], text: fn(&[u8]) -> String) -> Vec<Value> {
-    let rows = loads.iter().map(|(name, load)| {
-        json!({
-            "name": text(name),
-            "reads": load.reads,
-            "writes": load.writes,
-            "events": load.events,
-            "bytes": load.bytes,
-            "errors": load.errors,
-            "timed": load.timed,
-            "microseconds": load.microseconds,
+fn loads(loads: &[(Vec<u8>, Load)], text: fn(&[u8]) -> String) -> Vec<Counts> {
+    loads
+        .iter()
+        .map(|(name, load)| Counts {
+            name: text(name),
+            reads: load.reads,
+            writes: load.writes,
+            events: load.events,
+            bytes: load.bytes,
+            errors: load.errors,
+            timed: load.timed,
+            microseconds: load.microseconds,
         })
-    });
-    rows.collect()
+        .collect()
 }

@@ -18,7 +18,7 @@ use super::commands::{self, Durations};
 use super::deferred::Reads;
 use super::follow::Following;
 use super::outcome::{Applied, Failure, Outcome, Reply};
-use super::size::Work;
+use super::size::Workload;
 use super::{auth, cluster, fork, protocol};
 use crate::auth::{Auth, Verdict};
 use crate::error::Error;
@@ -75,7 +75,7 @@ pub struct Applier {
     durations: Durations,
     /// The total work in the current call of [`StateMachine::apply`]. Once it grows large, the remaining
     /// commands run off the consensus thread.
-    work: Work,
+    work: Workload,
     /// Results of one call of [`StateMachine::apply`]. Reused to save allocations.
     results: Vec<(u64, Result<Reply, Error>)>,
 }
@@ -91,7 +91,7 @@ impl Applier {
             forced_bump: 0,
             forced_seconds: 0,
             durations,
-            work: Work::new(false),
+            work: Workload::without_response(),
             results: Vec::new(),
         }
     }
@@ -129,7 +129,7 @@ impl Applier {
             Err(Failure::Fault(fault)) => return Err(fault),
         };
         if time > 0 {
-            self.parts.writer.tell_time(time);
+            self.parts.writer.set_command_time(time);
         }
         if time > 0 && self.parts.store.current_revision() > before {
             self.parts.writer.note_time(time);
@@ -155,7 +155,8 @@ impl Applier {
     /// the consensus thread.
     fn plan(&mut self, request: &Request, is_awaited: bool) -> (Reads, bool) {
         let ApplierParts { store, leases, .. } = &self.parts;
-        let mut work = Work::new(is_awaited);
+        let mut work =
+            if is_awaited { Workload::with_response() } else { Workload::without_response() };
         let is_small = commands::is_small(store, leases, request, &mut work);
         let reads = match (is_awaited, is_small) {
             (false, _) => Reads::Never,
@@ -220,7 +221,7 @@ impl StateMachine for Applier {
 
     fn apply(&mut self, entries: &[Committed], position: Position) -> Result<(), Fault> {
         let before = self.parts.store.current_revision();
-        self.work = Work::new(false);
+        self.work = Workload::without_response();
         for entry in entries {
             kvd_mvcc::patiently(|| self.entry(entry))?;
             self.parts.writer.end_entry(entry.index.0);

@@ -7,7 +7,7 @@
 //! | `scope` | the part of the state that it changes: see [`Scope`] |
 //! | `timed` | true if it carries the proposer's time for its revision |
 //! | `cost` | the bytes that it may add to the store. With 0, it is accepted by a full store |
-//! | `small` | true if it takes little [`Work`]. Others are applied off the consensus thread |
+//! | `small` | true if its [`Workload`] is small. Others are applied off the consensus thread |
 //! | `permit` | the caller's permission while authentication is on, checked at admission and at apply |
 //! | `apply` | the change |
 //!
@@ -26,7 +26,7 @@ use kvd_telemetry::metrics::Outcomes;
 use super::applier::ApplierParts;
 use super::deferred::Reads;
 use super::outcome::{Applied, Failure, Outcome};
-use super::size::Work;
+use super::size::Workload;
 use super::{
     auth, backup, cluster, downgrade, follow, kv, lease, protocol, quotas, rate_limit, txn, v2,
 };
@@ -101,7 +101,7 @@ macro_rules! commands {
             $store: &Store,
             $leases: &Leases,
             request: &Request,
-            $work: &mut Work,
+            $work: &mut Workload,
         ) -> bool {
             match request { $(Request::$command($message) => $small,)* }
         }

@@ -62,7 +62,7 @@ pub use range::{
     Pinned, View, has_revision_filters, is_default_order, is_plain, key_after, options_at_store,
     pair_bytes, range, range_within,
 };
-pub use size::Work;
+pub use size::Workload;
 pub use txn::{deferred_txn, is_read_only, is_serializable, likely_reads, read_only_txn};
 
 #[cfg(test)]

@@ -111,6 +111,10 @@ impl From<WireError> for Failure {
 
 impl From<kvd_mvcc::Error> for Failure {
     fn from(error: kvd_mvcc::Error) -> Failure {
-        if error.is_answer() { Failure::Rejected(error.into()) } else { Failure::fault(error) }
+        if error.is_request_error() {
+            Failure::Rejected(error.into())
+        } else {
+            Failure::fault(error)
+        }
     }
 }

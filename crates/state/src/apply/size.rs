@@ -18,7 +18,7 @@ use crate::limits;
 /// returns true while the total is small enough to run inline. It stops scanning the index once the total is
 /// too large.
 #[derive(Clone, Copy, Debug)]
-pub struct Work {
+pub struct Workload {
     /// Whether to include reads that only the response needs, such as ranges and previous values.
     is_awaited: bool,
     /// Number of keys visited in the index, including deleted ones.
@@ -27,9 +27,15 @@ pub struct Work {
     pub bytes: u64,
 }
 
-impl Work {
-    pub fn new(is_awaited: bool) -> Work {
-        Work { is_awaited, keys: 0, bytes: 0 }
+impl Workload {
+    /// Starts an estimate for a request whose caller is waiting, so the reads for its response count.
+    pub fn with_response() -> Workload {
+        Workload { is_awaited: true, keys: 0, bytes: 0 }
+    }
+
+    /// Starts an estimate that leaves out the reads that only a response would need.
+    pub fn without_response() -> Workload {
+        Workload { is_awaited: false, keys: 0, bytes: 0 }
     }
 
     /// Adds to the totals, and returns true if the work is still small enough to run inline.

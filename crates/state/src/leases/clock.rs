@@ -2,7 +2,7 @@
 //!
 //! Clients cannot renew while the process is paused, or while the consensus thread is stuck in a sync. That
 //! thread therefore ticks the clock several times per second, and the clock advances by at most
-//! [`limits::LEASE_CLOCK_RUN`] per tick.
+//! [`limits::LEASE_TICK_MAX`] per tick.
 //!
 //! ```text
 //!   ticks        |  |  |              stall              |  |
@@ -31,10 +31,10 @@ impl LeaseClock {
         self.stops.map_or(now, |stops| stops.min(now)) - self.stalled
     }
 
-    /// Lets the clock run for another [`limits::LEASE_CLOCK_RUN`]. Returns how long it had been stopped, or
+    /// Lets the clock run for another [`limits::LEASE_TICK_MAX`]. Returns how long it had been stopped, or
     /// zero.
     pub(super) fn tick(&mut self, now: Instant) -> Duration {
-        let stopped = self.stops.replace(now + limits::LEASE_CLOCK_RUN);
+        let stopped = self.stops.replace(now + limits::LEASE_TICK_MAX);
         let stall = now.saturating_duration_since(stopped.unwrap_or(now));
         self.stalled += stall;
         stall

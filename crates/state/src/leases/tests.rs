@@ -120,11 +120,11 @@ fn many_leases_do_not_run_out_in_the_same_second_after_an_election() {
 
 /// Collects the renewal times of members at `now`, as a new leader does.
 fn recalled(members: &[&Leases], now: Instant, is_whole: bool) -> Recalled {
-    let memories = members.iter().map(|member| {
-        let (memory, _) = member.recall(Term(4), now).expect("no later leader");
-        Memory::heard(&memory, now)
+    let by_member = members.iter().map(|member| {
+        let (renewal_times, _) = member.recall(Term(4), now).expect("no later leader");
+        RenewalTimes::decode(&renewal_times, now)
     });
-    Recalled { memories: memories.collect(), is_whole }
+    Recalled { by_member: by_member.collect(), is_whole }
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn a_lease_that_is_granted_while_the_notes_are_collected_keeps_its_ttl() {
     let (notes, _) = leases.recall(Term(4), after(start, 8)).expect("no later leader");
     let recalled = Recalled {
         // The member started recording renewals 8 s ago.
-        memories: vec![Memory::heard(&notes, start)],
+        by_member: vec![RenewalTimes::decode(&notes, start)],
         is_whole: true,
     };
     assert!(leases.grant(1, 10));
@@ -188,8 +188,8 @@ fn a_member_without_memory_counts_every_lease_as_renewed_when_it_began() {
 fn declarations_about_renewals_count_for_the_previous_term() {
     let leases = leases(&[]);
     let noted = |leases: &Leases| {
-        let (_, reigns) = leases.recall(Term(9), Instant::now()).expect("no later leader");
-        reigns.follows(reigns.noted)
+        let (_, leader_terms) = leases.recall(Term(9), Instant::now()).expect("no later leader");
+        leader_terms.follows(leader_terms.noted)
     };
     leases.enter(Term(3));
     assert!(!noted(&leases), "nobody has said anything");
@@ -210,13 +210,13 @@ fn a_stall_does_not_count_and_repeated_stalls_do_not_keep_a_lease() {
     let start = Instant::now();
     let leases = leases(&[(1, 2), (2, 2)]);
     leases.promote(Term(3), start, Duration::ZERO, None);
-    leases.wind_clock(start);
+    leases.tick_clock(start);
     // The lease clock advances at most a quarter of a second per tick.
     for stall in 1..=8 {
         let now = after(start, 10 * stall);
         // The renewal may run before the task that ticks the clock.
         assert!(matches!(leases.renew(1, Term(3), now), Renewal::Renewed { .. }));
-        assert_eq!(leases.wind_clock(now), Duration::from_millis(9_750));
+        assert_eq!(leases.tick_clock(now), Duration::from_millis(9_750));
         let expired: &[i64] = if stall == 8 { &[2] } else { &[] };
         assert_eq!(leases.take_expired(now, 10), expired, "stall {stall}");
     }

@@ -366,9 +366,9 @@ metrics! {
     /// The time between two verifications of the backup in seconds. 0 if they are disabled.
     backup_verify_interval: IntGauge = "kvd_backup_verify_interval_seconds";
     /// The time of the last verification of the backup in seconds since 1970. 0 if there was none.
-    backup_proved: IntGauge = "kvd_backup_last_proof_timestamp_seconds";
+    backup_verified_at: IntGauge = "kvd_backup_last_proof_timestamp_seconds";
     /// 1 if the last verification of the backup succeeded, 0 if it failed or there was none.
-    backup_proof_ok: IntGauge = "kvd_backup_last_proof_ok";
+    backup_verify_ok: IntGauge = "kvd_backup_last_proof_ok";
     /// The number of backup uploads and verifications that failed on this member.
     backup_failures: IntCounter = "kvd_backup_failures_total";
     /// The number of bytes that this member has uploaded to the backup.
@@ -420,7 +420,7 @@ metrics! {
         "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", (100.0, 2.0, 14);
 
     /// The CPU time of the longest uninterrupted piece of work on the consensus thread since startup.
-    longest_turn: IntGauge = "kvd_consensus_longest_turn_microseconds";
+    longest_poll: IntGauge = "kvd_consensus_longest_turn_microseconds";
     /// The memory used or reserved by large requests and responses, in bytes.
     client_memory: IntGauge = "kvd_client_memory_bytes";
     /// The member's clock, in milliseconds since 1970.

@@ -119,7 +119,7 @@ async fn connections_and_interruptions_are_events_of_tracing() -> Result<()> {
     cluster.members[0].kill()?;
     timeout(DEADLINE, watch.next_update()).await??;
     let log = String::from_utf8(log.0.lock().expect("no panic before").clone())?;
-    for event in ["connected", "watches are interrupted"] {
+    for event in ["connected", "the watch stream was interrupted"] {
         let has_event = |line: &str| line.contains(event) && line.contains(&address);
         ensure!(log.lines().any(has_event), "no {event:?} in {log}");
     }

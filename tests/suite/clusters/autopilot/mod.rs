@@ -252,7 +252,7 @@ async fn who_stops_for_good_leaves_and_who_restarts_does_not() -> Result<()> {
     wait::until("the reason", DEADLINE, || async {
         let status = set.status(0)?;
         let error = status["desired_error"].as_str().unwrap_or_default();
-        ensure!(error.contains("is not a number of members"), "{status:#}");
+        ensure!(error.contains("is not a valid member count"), "{status:#}");
         Ok(())
     })
     .await?;

@@ -40,7 +40,7 @@ async fn an_owner_waits_for_the_destination_and_restores_only_its_own_history() 
     let mut set = Set::new(3, &flags)?;
     set.show(&[0, 1, 2])?;
     (0..3).try_for_each(|index| set.start(index))?;
-    set.wait_reason(0, "refused", "the backup may have").await?;
+    set.wait_reason(0, "refused", "cannot check whether the backup").await?;
     std::fs::create_dir(destination)?;
     set.members[0].wait_ready(DEADLINE).await?;
     for (key, next_owner) in [("a1", "b"), ("b1", "a"), ("a2", "a")] {

@@ -77,7 +77,7 @@ async fn a_leader_whose_entry_waits_for_a_record_hands_over() -> Result<()> {
     }
     let client = Client::builder([leader.client_url()]).build()?;
     ensure!(client.txn(comparing(500)).await.is_err());
-    until_logged(leader, "an entry waits for a damaged record").await
+    until_logged(leader, "an entry needs a damaged record").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

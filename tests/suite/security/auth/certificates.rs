@@ -192,7 +192,11 @@ async fn kvds_own_calls_know_the_user_of_a_certificate() -> Result<()> {
     root.busiest(report).await?;
     ensure!(root.follow(report).await?.get_ref().text.contains(r#""phase":"none""#));
     let refused = root.take_over(take_over).await;
-    ensure!(refused.is_err_and(|status| status.message() == "this cluster follows no other one"));
+    ensure!(
+        refused.is_err_and(
+            |status| status.message() == "this cluster is not following a source cluster"
+        )
+    );
     Ok(())
 }
 

@@ -86,7 +86,7 @@ fn record(monitor: &Monitor, store: &Store) {
         return;
     }
     // Passing no records still schedules the rewrite of any damaged segment that a scrub has found.
-    store.mend(&[]);
+    store.repair_records(&[]);
     monitor.update(|checks, now| {
         for damage in &findings.problems {
             tracing::error!(
@@ -135,12 +135,12 @@ impl Fetcher {
         loop {
             let wanted = off_thread(store, |store| Ok(store.wanted_records()?)).await?;
             if wanted.is_empty() {
-                store.mend(&[]);
+                store.repair_records(&[]);
                 return Ok(());
             }
             let records = self.fetch(&wanted).await?;
             if !records.is_empty() {
-                store.mend(&records);
+                store.repair_records(&records);
                 last_progress = Instant::now();
             } else if last_progress.elapsed() < PATIENCE {
                 sleep(RETRY).await;

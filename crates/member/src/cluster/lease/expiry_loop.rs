@@ -18,7 +18,7 @@ use kvd_base::ids::Term;
 use kvd_raft::Role;
 use kvd_state::error::Error;
 use kvd_state::leases::Leases;
-use kvd_state::leases::memory::Recalled;
+use kvd_state::leases::renewal_times::Recalled;
 
 use super::renew::{Wait, verify_leadership};
 use super::renewals;
@@ -39,7 +39,7 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
             };
             tokio::select! {
                 () = lead(&member, term) => {}
-                () = wind_clock(&member.leases) => {}
+                () = tick_clock(&member.leases) => {}
                 _ = status.wait_for(|status| status.role != Role::Leader || status.term != term) => {}
             }
             member.leases.demote();
@@ -58,7 +58,7 @@ async fn lead(member: &Arc<MemberContext>, term: Term) {
     let recalled = renewals::recall(member, term).await;
     member.leases.promote(term, Instant::now(), extend, recalled.as_ref());
     // Start the lease clock now, so that a stall before its first tick is detected too.
-    member.leases.wind_clock(Instant::now());
+    member.leases.tick_clock(Instant::now());
     let mut recording = RenewalRecording::of(recalled.as_ref());
     let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_TICK);
     loop {
@@ -71,11 +71,11 @@ async fn lead(member: &Arc<MemberContext>, term: Term) {
 
 /// Advances the lease clock, and never returns. It runs on the consensus thread, so the clock stops whenever
 /// that thread is too stalled to accept renewals.
-async fn wind_clock(leases: &Leases) {
+async fn tick_clock(leases: &Leases) {
     let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_CLOCK_TICK);
     loop {
         ticks.tick().await;
-        let stall = leases.wind_clock(Instant::now());
+        let stall = leases.tick_clock(Instant::now());
         if stall >= limits::LEASE_STALL_LONG {
             tracing::warn!(
                 ?stall,

@@ -27,7 +27,7 @@ use kvd_base::ids::{MemberId, Term};
 use kvd_base::tasks;
 use kvd_raft::Node;
 use kvd_state::error::Result;
-use kvd_state::leases::memory::{Memory, Recalled};
+use kvd_state::leases::renewal_times::{Recalled, RenewalTimes};
 use tokio::sync::oneshot;
 use tonic::{Code, Response, Status};
 
@@ -98,7 +98,7 @@ async fn ask_to_note(member: &Arc<MemberContext>, term: Term, ids: Vec<i64>) -> 
 ///
 /// This member must lead in `term` and have applied an entry of it.
 pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Recalled> {
-    let (memory_here, reigns) = member.leases.recall(term, Instant::now())?;
+    let (memory_here, leader_terms) = member.leases.recall(term, Instant::now())?;
     let index = member.raft.applied_index();
     let request = ask_others(member, |mut client, to| {
         let request =
@@ -112,11 +112,12 @@ pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Re
     let now = Instant::now();
     let mut last_noted = replies.iter().map(|reply| Term(reply.noted));
     Some(Recalled {
-        is_whole: reigns.follows(reigns.noted) || last_noted.any(|term| reigns.follows(term)),
-        memories: replies
+        is_whole: leader_terms.follows(leader_terms.noted)
+            || last_noted.any(|term| leader_terms.follows(term)),
+        by_member: replies
             .iter()
-            .map(|reply| Memory::heard(reply, now))
-            .chain([Memory::heard(&memory_here, now)])
+            .map(|reply| RenewalTimes::decode(reply, now))
+            .chain([RenewalTimes::decode(&memory_here, now)])
             .collect(),
     })
 }

@@ -12,7 +12,7 @@
 //! is listed as one at once, but Raft may count its vote only after it has caught up
 //! (`raft/membership/promoter.rs`).
 //!
-//! [`standings`] asks every member for its status.
+//! [`statuses`] asks every member for its status.
 
 pub mod change;
 mod leader;
@@ -23,4 +23,4 @@ mod status;
 pub use change::change;
 pub use leader::{as_leader, as_leader_if};
 pub use service::from_message;
-pub use status::{ask_all, ask_until, histories, inspect, own_reply, standings};
+pub use status::{ask_all, ask_until, histories, inspect, own_reply, statuses};

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use kvd_api::PROTOCOL_LEVEL;
+use kvd_api::member_status::{MemberStatus, PolledMember};
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_api::pb::kvdpb::{Inspection, Timing};
 use kvd_api::pb::kvdpeerpb::standing_client::StandingClient;
 use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
-use kvd_api::standing::{MemberStatus, Standing};
 use kvd_base::clock::unix_time;
 use kvd_base::ids::MemberId;
 use kvd_base::tasks;
@@ -26,21 +26,21 @@ use crate::replica::context::MemberContext;
 use crate::replica::status::status;
 
 /// Returns the status of all members in ID order, possibly from a short-lived cache. A member that does not
-/// respond within [`limits::STANDING_TIMEOUT`] is listed with the reason. Fails if the store cannot be read.
-pub async fn standings(member: &MemberContext) -> Result<Arc<[Standing]>> {
+/// respond within [`limits::MEMBER_STATUS_TIMEOUT`] is listed with the reason. Fails if the store cannot be read.
+pub async fn statuses(member: &MemberContext) -> Result<Arc<[PolledMember]>> {
     let request = StandingRequest::default();
     member.status_cache.get(ask_all(member, request)).await
 }
 
-/// Like [`standings`], but bypasses the cache.
+/// Like [`statuses`], but bypasses the cache.
 pub fn ask_all(
     member: &MemberContext,
     request: StandingRequest,
-) -> BoxFuture<'_, Result<Arc<[Standing]>>> {
+) -> BoxFuture<'_, Result<Arc<[PolledMember]>>> {
     Box::pin(async move {
         let members = apply::members(&member.store)?;
-        let standings = members.into_iter().map(|record| ask(member, record, request));
-        Ok(tasks::join_all(standings).await.into())
+        let statuses = members.into_iter().map(|record| ask(member, record, request));
+        Ok(tasks::join_all(statuses).await.into())
     })
 }
 
@@ -55,10 +55,10 @@ pub async fn ask_until(
     }
 }
 
-async fn ask(member: &MemberContext, record: Member, request: StandingRequest) -> Standing {
+async fn ask(member: &MemberContext, record: Member, request: StandingRequest) -> PolledMember {
     let began = unix_time();
     let answer = reply_of(member, MemberId(record.id), request).await;
-    Standing {
+    PolledMember {
         lacks_vote: member.status().learners.contains(&MemberId(record.id)),
         member: record,
         answer,
@@ -101,7 +101,7 @@ async fn reply_of(
     }
     let peer = member.node.peer(id).ok_or("not known as a peer")?;
     let mut client = StandingClient::new(peer);
-    match tokio::time::timeout(limits::STANDING_TIMEOUT, client.tell(request)).await {
+    match tokio::time::timeout(limits::MEMBER_STATUS_TIMEOUT, client.tell(request)).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => Err(explain(&status)),
         Err(_) => Err("no answer in time".to_owned()),
@@ -132,7 +132,7 @@ pub fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<Sta
         reply.history = member.metrics_history().to_string();
     }
     for reporter in member.reporters.all() {
-        reporter.add_standing(&mut reply);
+        reporter.add_status(&mut reply);
     }
     if request.with_renewals
         && let Some(upstream) = member.upstream.get()

@@ -11,7 +11,7 @@ use kvd_member::admission::refusal::Overload;
 use kvd_member::limits;
 use kvd_member::replica::off_thread::read_off_thread;
 use kvd_mvcc::{RangeOptions, RangeSize, Store};
-use kvd_state::apply::{self, Deferred, Work};
+use kvd_state::apply::{self, Deferred, Workload};
 use prost::Message;
 use tokio::time::timeout;
 
@@ -110,7 +110,7 @@ pub(crate) fn force(call: &Call, content: u64) -> Reservation {
 
 /// Returns the size of the results of `reads` in bytes, or `None` if they are too large to measure quickly.
 pub(crate) fn short_size(store: &Store, reads: &[RangeRequest]) -> Option<u64> {
-    let mut work = Work::new(true);
+    let mut work = Workload::with_response();
     let is_short = reads.iter().all(|read| work.range(store, read)) || is_one_key(reads);
     is_short.then_some(work.bytes)
 }

@@ -149,5 +149,5 @@ fn a_pinned_view_does_not_move() {
 #[test]
 fn damaged_pairs_are_a_fault() {
     let error = decode(&Bytes::from_static(&[0xff])).expect_err("damaged");
-    assert!(!error.is_answer(), "{error}");
+    assert!(!error.is_request_error(), "{error}");
 }

@@ -114,8 +114,8 @@ pub(super) fn is_listing(metrics: &Metrics) -> bool {
 /// Returns the URL of the backup, or `None` if no member tells one.
 pub(super) async fn backup_url(client: &Client) -> Option<String> {
     let report = client.report(Subject::Backup).await.ok()?;
-    let status: serde_json::Value = serde_json::from_str(&report).ok()?;
-    status["to"].as_str().map(str::to_owned)
+    let status: kvd_api::backup::Report = serde_json::from_str(&report).ok()?;
+    status.enabled.then_some(status.to)
 }
 
 enum Newest<'a> {

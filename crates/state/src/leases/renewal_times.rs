@@ -10,16 +10,16 @@ use crate::limits;
 
 /// When each lease was last renewed, as recorded in one member's memory.
 #[derive(Debug)]
-pub struct Memory {
+pub struct RenewalTimes {
     /// When recording began. A lease without an entry was last renewed before this time.
     since: Instant,
     renewed: HashMap<i64, Instant>,
 }
 
-impl Memory {
+impl RenewalTimes {
     /// Starts recording at `now`, with no known renewals.
-    pub fn new(now: Instant) -> Memory {
-        Memory { since: now, renewed: HashMap::new() }
+    pub fn new(now: Instant) -> RenewalTimes {
+        RenewalTimes { since: now, renewed: HashMap::new() }
     }
 
     pub fn renew(&mut self, id: i64, now: Instant) {
@@ -38,7 +38,7 @@ impl Memory {
 
     /// Encodes the renewal times for a new leader. They are sent as ages in milliseconds, because clocks
     /// differ.
-    pub fn tell(&self, now: Instant) -> LeaseRecallReply {
+    pub fn encode(&self, now: Instant) -> LeaseRecallReply {
         let age = |then: Instant| {
             let age = now.saturating_duration_since(then);
             u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
@@ -53,7 +53,7 @@ impl Memory {
 
     /// Decodes the renewal times that a member sent before `now`. A time from before this machine booted may
     /// not be representable, and is replaced with a later one, which can only extend a lease.
-    pub fn heard(reply: &LeaseRecallReply, now: Instant) -> Memory {
+    pub fn decode(reply: &LeaseRecallReply, now: Instant) -> RenewalTimes {
         let long_ago = Duration::from_secs(limits::LEASE_TTL_MAX_SECONDS);
         let then = |age: u64| {
             let age = Duration::from_millis(age).min(long_ago);
@@ -61,7 +61,7 @@ impl Memory {
         };
         let since = then(reply.age).unwrap_or(now);
         let ages = reply.ids.iter().zip(&reply.ages);
-        Memory {
+        RenewalTimes {
             since,
             renewed: ages.map(|(id, age)| (*id, then(*age).unwrap_or(since))).collect(),
         }
@@ -70,7 +70,7 @@ impl Memory {
 
 /// The terms of the most recent leaders, as seen in the applied log.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Reigns {
+pub struct LeaderTerms {
     /// The term of the last applied entry.
     pub last: Term,
     /// The term of the previous leader that had an entry applied.
@@ -79,7 +79,7 @@ pub struct Reigns {
     pub noted: Term,
 }
 
-impl Reigns {
+impl LeaderTerms {
     /// Records the term of an entry that is being applied. A new term moves `last` to `before`.
     pub fn enter(&mut self, term: Term) {
         if term != self.last {
@@ -97,7 +97,7 @@ impl Reigns {
 /// The lease renewal times that a new leader has collected from a quorum.
 pub struct Recalled {
     /// The renewal times from each member that responded.
-    pub memories: Vec<Memory>,
+    pub by_member: Vec<RenewalTimes>,
     /// True if the previous leader had a quorum record every renewal, so that none can be missing here.
     pub is_whole: bool,
 }
@@ -109,6 +109,6 @@ impl Recalled {
         if !self.is_whole {
             return None;
         }
-        self.memories.iter().map(|memory| memory.renewed(id)).max()
+        self.by_member.iter().map(|renewal_times| renewal_times.renewed(id)).max()
     }
 }

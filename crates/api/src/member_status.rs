@@ -9,7 +9,7 @@ pub use crate::pb::kvdpeerpb::StandingReply as MemberStatus;
 
 /// One member, and the status that it reported when it was asked.
 #[derive(Clone, Debug)]
-pub struct Standing {
+pub struct PolledMember {
     /// The member's record.
     pub member: Member,
     /// The member's status, or the reason why it did not respond.
@@ -20,7 +20,7 @@ pub struct Standing {
     pub asked: Range<Duration>,
 }
 
-impl Standing {
+impl PolledMember {
     /// Returns the part that any user may see.
     pub fn into_inspection(self) -> Inspection {
         let failure = self.answer.as_ref().err().cloned().unwrap_or_default();
