@@ -275,7 +275,7 @@ spec:
             summary: A member's disk hangs.
             runbook_url: http://etcd.kvd.svc:2381/ui/#/runbooks?section=kvddiskhung
             description: >-
-              A write or sync on {{ $labels.instance }} has not returned for {{ $value }} s. The member is not ready, and the cluster tolerates one failure less.
+              A write or sync on {{ $labels.instance }} has not returned for {{ $value }} s. The member is not ready, and the cluster tolerates one fewer failure.
         - alert: kvdDamageFound
           expr: time() - kvd_damage_last_finding_timestamp_seconds{job=~".*etcd.*"} < 86400
           labels:

@@ -26,7 +26,9 @@ use crate::replica::context::MemberContext;
 use crate::replica::status::status;
 
 /// Returns the status of all members in ID order, possibly from a short-lived cache. A member that does not
-/// respond within [`limits::MEMBER_STATUS_TIMEOUT`] is listed with the reason. Fails if the store cannot be read.
+/// respond within [`limits::MEMBER_STATUS_TIMEOUT`] is listed with the reason.
+///
+/// Fails if the store cannot be read.
 pub async fn statuses(member: &MemberContext) -> Result<Arc<[PolledMember]>> {
     let request = StandingRequest::default();
     member.status_cache.get(ask_all(member, request)).await
