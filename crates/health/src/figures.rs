@@ -228,25 +228,37 @@ impl Figures<'_> {
     }
 }
 
+/// The low half of the member ID in the fence that `kvctl mirror go-back` raises while etcd catches up.
+pub const PAUSING_FENCE: u32 = 0xfffe;
+
 /// Returns the bad condition of a cluster that a cutover has fenced, or `None` if no alarm is a fence.
 ///
 /// A fence is an alarm CORRUPT of a member that does not exist. The second half of its ID is a small number.
 pub fn fence(alarms: &[AlarmMember], members: &[Member]) -> Option<Condition> {
-    let is_fenced = alarms.iter().any(|alarm| {
+    let is_fence = |alarm: &&AlarmMember| {
         alarm.alarm() == AlarmType::Corrupt
             && alarm.member_id >> 32 != 0
             && alarm.member_id as u32 <= u16::MAX.into()
             && members.iter().all(|member| member.id != alarm.member_id)
-    });
-    is_fenced.then(|| {
-        Condition::bad(
+    };
+    let mut fences = alarms.iter().filter(is_fence).peekable();
+    fences.peek()?;
+    if fences.all(|alarm| alarm.member_id as u32 == PAUSING_FENCE) {
+        return Some(Condition::bad(
             "alarms",
-            "the CORRUPT alarm was raised to fence this cluster during a cutover: another cluster \
-             has taken over from this one",
-            "Point the clients to that cluster, and stop these members. Leave the alarm in place, or \
-             both clusters will accept writes.",
-        )
-    })
+            "`kvctl mirror go-back` has fenced this cluster with a CORRUPT alarm, but has not finished: \
+             etcd may lack the last writes",
+            "Do not move the clients yet. Start the mirror, and run `kvctl mirror go-back` again. To stay \
+             on kvd instead, make sure that no client uses etcd, and run `kvctl alarm disarm`.",
+        ));
+    }
+    Some(Condition::bad(
+        "alarms",
+        "the CORRUPT alarm was raised to fence this cluster during a cutover: another cluster \
+         has taken over from this one",
+        "Point the clients to that cluster, and stop these members. Leave the alarm in place, or \
+         both clusters will accept writes.",
+    ))
 }
 
 /// Returns a bound that 1 of 100 values of a histogram exceed, or `None` for fewer than [`VALUES_MIN`]

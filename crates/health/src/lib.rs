@@ -19,7 +19,7 @@ mod quotas;
 mod refusals;
 mod view;
 
-pub use figures::{Figures, VALUES_MIN, WATCH_LAG, fence};
+pub use figures::{Figures, PAUSING_FENCE, VALUES_MIN, WATCH_LAG, fence};
 pub use findings::{BACKUP_WAIT, Finding, Judgement, judge};
 pub use flood::operator_caveat;
 pub use load::{Load, LoadRow};

@@ -58,7 +58,8 @@ async fn only_probes_and_the_status_answer_during_the_first_copy() -> Result<()>
     let mut cluster = Cluster::start(1, &[&from, &user, &password, "--enable-v2"]).await?;
     wait_phase(&cluster, "copying").await?;
 
-    let anybody = client(&cluster)?;
+    // The retries must run out before the time does, or the error is a timeout.
+    let anybody = client(&cluster)?.with_timeout(DEADLINE);
     let alarm = AlarmMember { member_id: 1, alarm: AlarmType::Nospace.into() };
     let refusals = tokio::join!(
         async { anybody.set("a", "1").await.err() },

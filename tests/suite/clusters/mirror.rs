@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_base::seed::seed;
+use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_client::{Client, DeleteOptions, GetOptions, Op, PutOptions, Txn, WireError};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::mirror::{self, restore_etcd};
@@ -292,6 +293,39 @@ async fn going_back_leaves_exactly_one_cluster_writable() -> Result<()> {
     drop(renewals);
     succeeds(mirror::start(&kvd, &etcd, &go_back)?).await?;
     expires(&copy, "held").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn an_interrupted_or_outdated_handover_moves_no_client() -> Result<()> {
+    let kvd = Cluster::start(1, &[]).await?;
+    let source = client(&kvd)?;
+    let (mut etcd, mut running) = start_mirrored(&kvd, &[]).await?;
+    let copy = client(&etcd)?;
+    let held = source.lease_grant(TTL, 0).await?.id;
+    let _renewals = source.lease_keep_alive(held);
+    source.put("held", "", PutOptions::new().lease(held)).await?;
+
+    // This is the alarm that a go-back leaves behind if it is killed.
+    let cluster_id = copy.member_list(false).await?.header.unwrap_or_default().cluster_id;
+    let member_id = (cluster_id >> 32 << 32) | 0xfffe;
+    source.alarm_raise(&AlarmMember { member_id, alarm: AlarmType::Corrupt.into() }).await?;
+    let doctor = String::from_utf8(kvd.members[0].kvctl(&["doctor"])?.stdout)?;
+    ensure!(doctor.contains("Do not move the clients yet"), "{doctor}");
+    running.wait_log("kvd rejects writes", SOON).await?;
+    succeeds(mirror::start(&kvd, &etcd, &["go-back"])?).await?;
+
+    running.wait_log("etcd has taken over", SOON).await?;
+    copy.lease_revoke(held).await?;
+    running.wait_log("no longer exist in etcd", SOON).await?;
+    drop(running);
+
+    // An empty etcd with the same names has the same cluster ID.
+    etcd.members[0].kill()?;
+    std::fs::remove_dir_all(etcd.members[0].data_dir())?;
+    etcd.start_all().await?;
+    client(&etcd)?.set("unrelated", "").await?;
+    fails_with(mirror::start(&kvd, &etcd, &["go-back"])?, &["the keys differ"]).await
 }
 
 async fn expires(client: &Client, key: &str) -> Result<()> {

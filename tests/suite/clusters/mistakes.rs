@@ -157,11 +157,15 @@ async fn every_member_shows_why_the_backup_failed() -> Result<()> {
     wait::until("a backup", SOON, || async { printed::at(first, "kvctl backup now") }).await?;
     let moved = folder.path().join("moved");
     std::fs::rename(&backup, &moved)?;
-    printed::at(first, "! kvctl backup now")?;
-    for member in &cluster.members {
-        let text = wait_for(member, "kvctl backup status", "\nfailure").await?;
-        let failure = text.lines().last().context("a line")?;
-        ensure!(failure.contains("No such file or directory"), "{text}");
-    }
-    Ok(())
+    // An upload that was under way can still succeed, and so make up for the first failure.
+    wait::until("the failure on every member", SOON, || async {
+        printed::at(first, "! kvctl backup now")?;
+        for member in &cluster.members {
+            let text = printed::at(member, "kvctl backup status || true")?;
+            let failure = text.lines().find(|line| line.starts_with("failure"));
+            ensure!(failure.context("a failure")?.contains("No such file or directory"), "{text}");
+        }
+        Ok(())
+    })
+    .await
 }

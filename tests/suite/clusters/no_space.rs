@@ -135,9 +135,12 @@ async fn doctor_blames_the_disk_for_as_long_as_it_keeps_the_alarm_active() -> Re
     let member = &cluster.members[0];
     disk.leave_free(20)?;
     wait::until("a refusal", DEADLINE, || fill(member, 1, 1)).await?;
-    let log = member.log();
-    let raised = log.lines().find(|line| line.contains("raising NOSPACE"));
-    let raised: serde_json::Value = serde_json::from_str(raised.context("a log line")?)?;
+    let raised: serde_json::Value = wait::until("a log line", DEADLINE, || async {
+        let log = member.log();
+        let line = log.lines().find(|line| line.contains("raising NOSPACE"));
+        Ok(serde_json::from_str(line.context("none yet")?)?)
+    })
+    .await?;
     // This is more than the reserve, but too little to disarm the alarm.
     let reserve = raised["reserve"].as_u64().context("the reserve")?;
     disk.leave_free((reserve * 9 / 8) >> 20)?;

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use kvd_client::pb::{AlarmMember, AlarmType};
+use kvd_health::PAUSING_FENCE;
 use tokio::time::{Instant, sleep};
 
 use super::leases;
@@ -22,11 +23,12 @@ const INTERVAL_PER_LEASE: Duration = Duration::from_millis(2);
 const MARGIN: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy)]
+#[repr(u32)]
 pub(super) enum Stage {
     /// etcd is catching up. No client has been told to move, so this alarm may be disarmed.
-    Pausing = 1,
+    Pausing = PAUSING_FENCE,
     /// Clients may have moved. No command disarms this alarm.
-    HandedOver = 2,
+    HandedOver,
 }
 
 /// Returns the alarm for a handover to the etcd with `cluster_id`.
@@ -52,8 +54,8 @@ pub(super) async fn guard(kvd: &Side, etcd: &Side, cluster_id: u64, alarm: Alarm
         "etcd has taken over. Leave the mirror running until you have stopped kvd: it keeps kvd fenced, and \
          protects the leases of clients that have not moved.",
     );
-    let guard =
-        Guard { kvd, cluster_id, alarm, since: Instant::now(), held_until: RefCell::new(None) };
+    let held_until = RefCell::new(None);
+    let guard = Guard { kvd, etcd, cluster_id, alarm, since: Instant::now(), held_until };
     let is_held = |id| match &*guard.held_until.borrow() {
         Some(deadlines) => deadlines.get(&id).is_some_and(|end| *end > Instant::now()),
         None => true,
@@ -66,6 +68,7 @@ pub(super) async fn guard(kvd: &Side, etcd: &Side, cluster_id: u64, alarm: Alarm
 
 struct Guard<'s> {
     kvd: &'s Side,
+    etcd: &'s Side,
     /// kvd's ID. Its endpoints may be pointed at etcd, which must not be fenced.
     cluster_id: u64,
     alarm: AlarmMember,
@@ -82,9 +85,7 @@ impl Guard<'_> {
             let report = match self.check(&mut final_revision).await {
                 Ok(report) => report,
                 Err(Stop::Retry(reason)) => {
-                    format!(
-                        "Cannot reach {reason}. If all its members are stopped, stop the mirror."
-                    )
+                    format!("Cannot reach {reason}. Once you have stopped kvd, stop the mirror.")
                 }
                 Err(Stop::Fail(failure)) => return failure,
             };
@@ -131,6 +132,15 @@ impl Guard<'_> {
             let count = renewed.len();
             report +=
                 &format!(" Leases renewed at kvd since the handover: {count}, such as {id:016x}.");
+        }
+        let copied = leases::list(self.etcd, self.etcd.current_member().await?).await?;
+        renewed.retain(|id| !copied.contains(id));
+        if let Some(id) = renewed.iter().min() {
+            let count = renewed.len();
+            report += &format!(
+                " WARNING: {count} of them, such as {id:016x}, no longer exist in etcd. Their holders have \
+                 lost their keys and locks without noticing: stop kvd now."
+            );
         }
         let first = *final_revision.get_or_insert(header.revision) + 1;
         let last = header.revision;

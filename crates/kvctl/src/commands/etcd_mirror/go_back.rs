@@ -268,6 +268,9 @@ impl Handover<'_> {
         let copied = leases::list(etcd, etcd.current_member().await?).await?;
         let missing = originals.difference(&copied).copied();
         leases::for_each(missing, |id| leases::copy(kvd, etcd, id)).await?;
+        // The mirror revokes ended leases with a delay, and not at all after the handover.
+        let ended = copied.difference(&originals).copied();
+        leases::for_each(ended, |id| leases::revoke_if_empty(etcd, id)).await?;
         self.check_alarms().await?;
         if self.auth_revision().await? != tail.auth_revision {
             let reason = "kvd's users or roles have changed since they were compared";
@@ -300,13 +303,27 @@ impl Handover<'_> {
         Ok(())
     }
 
-    /// Returns kvd's last revision after an earlier command has completed the handover.
+    /// Returns kvd's last revision after an earlier command has completed the handover. etcd may have been
+    /// replaced since, so it is checked again, but not compacted: clients may be using it.
     async fn confirm(&self) -> Step<i64> {
-        let last = self.kvd.revision().await?;
-        match self.etcd.revision().await? {
-            revision if revision < last => Err(slipped(last, revision)),
-            _ => Ok(last),
+        let Handover { kvd, etcd, .. } = *self;
+        let last = kvd.revision().await?;
+        let revision = etcd.revision().await?;
+        if revision < last {
+            return Err(slipped(last, revision));
         }
+        self.check_alarms().await?;
+        if history::oldest_revision(etcd, last).await? > last {
+            return Err(fail(
+                format!(
+                    "kvd was handed over at revision {last}, which etcd has compacted, so the two cannot be \
+                     compared"
+                ),
+                "If the clients use this etcd, there is nothing left to do. Otherwise keep kvd's data.",
+            ));
+        }
+        history::compare_samples(kvd, etcd, last).await?;
+        Ok(last)
     }
 }
 

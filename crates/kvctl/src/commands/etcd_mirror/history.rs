@@ -179,10 +179,7 @@ pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comp
         return Ok(Comparison::Compacted(oldest));
     }
     // An unrelated cluster must not lose its history to the compaction below.
-    let (kvd_keys, etcd_keys) = tokio::try_join!(sample(kvd, revision), sample(etcd, revision))?;
-    if kvd_keys != etcd_keys {
-        return Err(diverged(format!("the keys differ at revision {revision}")));
-    }
+    let key_count = compare_samples(kvd, etcd, revision).await?;
     let etcd_oldest = oldest_revision(etcd, oldest).await?;
     if etcd_oldest > oldest_revision(kvd, oldest).await? {
         return Err(fail(
@@ -191,13 +188,13 @@ pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comp
             ),
             &format!(
                 "Turn off etcd's --auto-compaction-retention, run `kvctl compaction {etcd_oldest}` on kvd, \
-                      and restart the mirror."
+                 and restart the mirror."
             ),
         ));
     }
     if oldest > 1 {
         // The hash of an etcd without keys depends on the progress of its compaction.
-        compact(etcd, oldest, etcd_keys.0 == 0).await?;
+        compact(etcd, oldest, key_count == 0).await?;
     }
     // For the compacted revision, servers return an error or an older hash. 0 asks for the current revision.
     let hashed = if oldest == revision { 0 } else { revision };
@@ -216,6 +213,15 @@ pub(super) async fn compare(kvd: &Side, etcd: &Side, revision: i64) -> Step<Comp
     } else {
         Err(diverged(format!("the hashes differ at revision {revision}")))
     }
+}
+
+/// Compares the number of keys at `revision`, and the first few keys. Returns the number.
+pub(super) async fn compare_samples(kvd: &Side, etcd: &Side, revision: i64) -> Step<i64> {
+    let (kvd_keys, etcd_keys) = tokio::try_join!(sample(kvd, revision), sample(etcd, revision))?;
+    if kvd_keys != etcd_keys {
+        return Err(diverged(format!("the keys differ at revision {revision}")));
+    }
+    Ok(kvd_keys.0)
 }
 
 /// Returns the number of keys at `revision`, and the first of them.

@@ -38,7 +38,10 @@ pub(super) async fn mirror(kvd: &Side, etcd: &Side) -> Failure {
     let roster = loop {
         match kvd.roster().await {
             Ok(roster) => break roster,
-            Err(Stop::Retry(reason)) => log.wait(&reason).await,
+            Err(Stop::Retry(reason)) => {
+                log.wait(&format!("{reason}. Until kvd responds, leases in etcd can expire."))
+                    .await;
+            }
             Err(Stop::Fail(failure)) => return failure,
         }
     };
@@ -52,6 +55,7 @@ pub(super) async fn mirror(kvd: &Side, etcd: &Side) -> Failure {
         verify_at: Instant::now(),
         compacted: 1,
         overtaken: 0,
+        is_pausing: false,
         ended_leases: (0, Vec::new()),
     };
     let handover = tokio::select! {
@@ -99,6 +103,8 @@ struct Mirror<'s> {
     compacted: i64,
     /// How often etcd's revision has changed unexpectedly since the last outage.
     overtaken: u32,
+    /// Whether a go-back has fenced kvd, but has not completed the handover.
+    is_pausing: bool,
     /// Leases that only etcd has, and the revision of kvd by which their keys are deleted.
     ended_leases: (i64, Vec<i64>),
 }
@@ -230,8 +236,13 @@ impl Mirror<'_> {
             None => "hashes not compared yet".to_owned(),
         };
         let lag = current - revision;
-        self.log
-            .print(format!("mirroring: revision {revision} of {current}, {lag} behind, {hashes}"));
+        let mut line =
+            format!("mirroring: revision {revision} of {current}, {lag} behind, {hashes}");
+        if self.is_pausing {
+            line += ". kvd rejects writes until `kvctl mirror go-back` has finished: if that command was \
+                     interrupted, run it again";
+        }
+        self.log.print(line);
     }
 
     /// Copies leases and compactions. Returns kvd's revision, or `None` if the state of the clusters must be
@@ -248,11 +259,14 @@ impl Mirror<'_> {
         // Listing alarms writes to kvd's log, so the status is asked first.
         let errors = kvd.client.any_status().await.at(kvd)?.errors;
         let corrupt = AlarmType::Corrupt.as_str_name();
+        self.is_pausing = false;
         if errors.iter().any(|error| error.contains(corrupt)) {
-            let alarm = fence::alarm(etcd.roster().await?.cluster_id, Stage::HandedOver);
-            if fence::is_raised(kvd, &alarm).await? {
+            let cluster_id = etcd.roster().await?.cluster_id;
+            let alarms = kvd.client.alarm_list().await.at(kvd)?.alarms;
+            if alarms.contains(&fence::alarm(cluster_id, Stage::HandedOver)) {
                 return Ok(None);
             }
+            self.is_pausing = alarms.contains(&fence::alarm(cluster_id, Stage::Pausing));
         }
         let missing = originals.difference(&copied).copied();
         leases::for_each(missing, |id| leases::copy(kvd, etcd, id)).await?;

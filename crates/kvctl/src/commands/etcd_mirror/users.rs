@@ -22,7 +22,7 @@ pub(super) enum Passwords {
 /// The settings of a cluster in a comparable form, by a description such as `user "ann"`.
 type Settings = BTreeMap<String, Vec<Vec<u8>>>;
 
-/// Errors: the names of everything that differs.
+/// Fails with the names of everything that differs.
 pub(super) async fn compare(kvd: &Side, etcd: &Side, passwords: Passwords) -> Step {
     if is_empty(kvd).await? && is_empty(etcd).await? {
         return Ok(());
