@@ -167,7 +167,7 @@ impl Page {
         }
         let page = Page::new(id, bytes.into())?;
         if page.header.id != id {
-            let problem = format!("its header has page number {}", page.header.id);
+            let problem = format!("the page header has the wrong page number, {}", page.header.id);
             return Err(Error::corrupt(id, problem));
         }
         Ok(page)
@@ -228,7 +228,7 @@ impl Page {
         };
         let room = (self.bytes.len() - PAGE_HEADER) as u64 / 8 - first.min(1);
         if count > room {
-            return Err(Error::corrupt(self.id, "a freelist longer than its page"));
+            return Err(Error::corrupt(self.id, "the freelist does not fit in its page"));
         }
         Ok((first..first + count)
             .filter_map(|index| u64_at(&self.bytes, PAGE_HEADER + 8 * index as usize))
@@ -281,7 +281,7 @@ impl Cursor<'_> {
             let (_, child) = page.branch(index)?;
             let child = Page::read(self.reader, child)?;
             if child.header.count == 0 {
-                return Err(Error::corrupt(child.id, "an empty page inside a tree"));
+                return Err(Error::corrupt(child.id, "a non-root page of the B-tree is empty"));
             }
             self.descend(child)?;
         }

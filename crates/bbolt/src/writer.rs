@@ -119,7 +119,7 @@ impl Writer {
             Ok(self.take_pages())
         } else {
             Err(Error::Invalid(
-                "the content has changed while the database was being written".to_owned(),
+                "the keys and values changed while the database file was being written".to_owned(),
             ))
         }
     }

@@ -139,8 +139,10 @@ pub(crate) async fn ask<M: Message + Default>(
         HeaderMap::from_iter(token.map(|token| (HeaderName::from_static("token"), token)));
     let messages = one(request.encode_to_vec().into());
     let mut replies = rpcs.call(path, metadata, audit::peer(), messages).await?;
-    let reply =
-        replies.next().await.unwrap_or_else(|| Err(internal("the call ended without a reply")))?;
+    let reply = replies
+        .next()
+        .await
+        .unwrap_or_else(|| Err(internal("the gRPC call ended without a reply")))?;
     M::decode(reply).map_err(|error| internal(error.to_string()))
 }
 

@@ -23,7 +23,7 @@ pub(crate) fn from_headers(headers: &HeaderMap) -> HeaderMap {
             continue;
         };
         if is_reserved(&name) || !is_value(&name, value) {
-            tracing::debug!(%name, "ignored a header that is not valid metadata");
+            tracing::debug!(%name, "ignored an HTTP header that is not valid gRPC metadata");
             continue;
         }
         metadata.append(name, value.clone());

@@ -127,7 +127,7 @@ impl Gateway {
         let message = transcoder.decode(&rpc.input, body.whole().await?).await?;
         let mut replies = self.call(rpc, &parts, call::one(message)).await?;
         let Some(message) = replies.next().await? else {
-            return Err(Error::BadReply("the call ended without a reply".into()));
+            return Err(Error::BadReply("the gRPC call ended without a reply".into()));
         };
         let text = transcoder.encode(&rpc.output, message, ["", ""]).await?;
         let mut response = transcoder.respond(text);

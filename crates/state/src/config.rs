@@ -12,7 +12,7 @@ use kvd_raft::wal::StallLimits;
 
 use crate::limits;
 
-/// When the history is compacted automatically (`--auto-compaction-mode`).
+/// When old revisions are compacted automatically (`--auto-compaction-mode`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
     /// Compact only when a client asks for it.
@@ -55,8 +55,8 @@ pub struct Config {
     pub learners_max: usize,
     /// The running cluster that a member without data joins. `None` if it founds a new one.
     pub join: Option<Join>,
-    /// True if a member whose data is outdated moves it aside at the next start and rejoins the cluster
-    /// unaided.
+    /// Whether a member that finds its data to be an old copy, such as a restored disk image, moves the data
+    /// aside at its next start and rejoins the cluster without an operator.
     pub rejoins_by_itself: bool,
     /// Whether to start a new single-member cluster from the existing data, dropping all other members.
     pub force_new_cluster: bool,
@@ -72,7 +72,7 @@ pub struct Config {
     pub snapshot_count: u64,
     /// Number of entries kept in the log after a snapshot, so that slow followers can catch up.
     pub catchup_entries: u64,
-    /// The quota in bytes. 0 means the default of 2 GiB, and a negative number means no quota.
+    /// The store's size limit in bytes. 0 means the default of 2 GiB, and a negative number means no limit.
     pub quota_backend_bytes: i64,
     /// Whether the member clears its own NOSPACE alarm once it has room again.
     pub disarms_no_space: bool,
@@ -84,8 +84,8 @@ pub struct Config {
     pub memory_limit: u64,
     /// The memory of the container or the machine, in bytes.
     pub memory_available: u64,
-    /// How long the member must have run before it agrees to finalize an upgrade. With `None`, only an
-    /// operator can finalize it.
+    /// How long this member must have run before it agrees to finalize an upgrade automatically, which
+    /// enables the new version's features. With `None`, only an operator can finalize an upgrade.
     pub auto_finalize_after: Option<Duration>,
     pub auto_compaction: AutoCompaction,
     /// Time between two progress notifications of a watcher.
@@ -100,14 +100,14 @@ pub struct Config {
     pub corrupt_check_interval: Option<Duration>,
     /// Interval at which members compare the hashes of their compactions. `None` disables the check.
     pub compact_hash_check_interval: Option<Duration>,
-    /// Interval between scrubs, which reread the stored data to verify its checksums. `None` disables both
-    /// the scrubs and the comparison of state digests between members.
+    /// Interval between scrubs, which reread the stored data to verify its checksums. `None` disables the
+    /// scrubs, and also stops members from comparing hashes of their replicated state.
     pub scrub_interval: Option<Duration>,
     /// The store is defragmented at startup if that would free more than this many bytes. 0 disables this.
     pub bootstrap_defrag_bytes: u64,
     pub auth: crate::auth::Settings,
     pub audit: kvd_telemetry::audit::Settings,
-    /// Limits above which the disk under the write-ahead log counts as stalled.
+    /// How slow the write-ahead log's disk may be before it counts as stalled.
     pub wal_stall: StallLimits,
     /// The file system interface of the write-ahead log. Tests substitute one that injects failures.
     pub wal_disk: Arc<dyn Disk>,
@@ -123,7 +123,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns the quota in bytes. A negative number means no quota.
+    /// Returns the store's size limit in bytes, with the default applied. A negative number means no limit.
     pub fn quota(&self) -> i64 {
         match self.quota_backend_bytes {
             0 => limits::QUOTA_BYTES,

@@ -27,8 +27,9 @@ pub enum Error {
     /// The proposal's outcome is unknown: it may or may not be applied.
     #[error("proposal failed: {0:?}")]
     Proposal(ProposeFailure),
-    /// A snapshot file or backup cannot be written, is damaged, or cannot be restored with these options.
-    /// Maps to gRPC code Internal. Unlike [`Error::Internal`], it counts as a failed backup verification.
+    /// A snapshot file or backup cannot be written, is damaged, or cannot be restored with the given options.
+    /// Clients see gRPC code Internal. Unlike [`Error::Internal`], this error makes a backup verification
+    /// count as failed.
     #[error("{0}")]
     Backup(String),
     /// The continuous backup cannot be written or read.
@@ -41,7 +42,7 @@ pub enum Error {
     #[error("{}: {reason}", WireError::NoSpace)]
     OverQuota {
         prefix: bytes::Bytes,
-        /// Describes which limit was reached, and the current usage.
+        /// Says which limit of the quota was reached, and how much of it is in use.
         reason: String,
     },
     /// A field of the request is invalid, and the text says how to fix it. Maps to gRPC code InvalidArgument.

@@ -36,8 +36,8 @@ use renewal_times::{LeaderTerms, Recalled, RenewalTimes};
 #[derive(Default)]
 pub struct Leases {
     state: Mutex<LeaseState>,
-    /// Held from when lease checkpoints are selected until they are applied, so that a renewal cannot clear a
-    /// checkpoint that is still in flight.
+    /// Held from choosing which remaining TTLs to write to the Raft log (checkpoints) until they are applied.
+    /// A renewal must reset its lease's checkpoint, and this lock keeps it from overtaking one in flight.
     pub checkpoints: tokio::sync::Mutex<()>,
     /// The term of the last applied entry, cached so that a term change can be detected without the lock.
     term: AtomicU64,
@@ -47,15 +47,15 @@ struct LeaseState {
     lessor: Lessor,
     /// When each lease was last renewed, as far as this member has been told.
     renewal_times: RenewalTimes,
-    /// The highest term whose leader has collected this member's renewal times. Renewals from earlier terms
-    /// are rejected, because that leader would not learn of them.
+    /// The term of the latest new leader that has asked this member for its lease renewal times. Renewals
+    /// from earlier terms are rejected, because the new leader would never learn of them.
     asked_by: Term,
     leader_terms: LeaderTerms,
     /// The lease deadlines. Set only while this member is the leader and manages the leases.
     primary: Option<Primary>,
     /// One semaphore per user, which enforces `--max-leases-per-user`.
     free_permits: HashMap<Arc<str>, Arc<Semaphore>>,
-    /// The permit that each lease holds until it is revoked, by lease ID.
+    /// The permit from its user's `--max-leases-per-user` semaphore that each lease holds, by lease ID.
     permits: HashMap<i64, OwnedSemaphorePermit>,
 }
 
@@ -75,9 +75,10 @@ impl Default for LeaseState {
 
 struct Primary {
     term: Term,
-    /// True if a quorum must record each renewal before the client gets its response.
+    /// True if a quorum must record the time of each renewal in memory before the client gets its response.
+    /// This lets the next leader keep each lease's remaining time.
     has_notes: bool,
-    /// The lease deadlines, measured by `clock` rather than by the system's monotonic clock.
+    /// The lease deadlines. They are measured by `clock`, which pauses while the leader is stalled.
     expiry: Expiry,
     clock: LeaseClock,
     /// Renewals of expired leases wait here until the lease is revoked. Dropping the sender wakes
@@ -86,7 +87,7 @@ struct Primary {
 }
 
 impl Primary {
-    /// Sets the lease to expire `left` after `now`.
+    /// Sets the deadline of lease `id` to `now + left`.
     fn set(&mut self, id: i64, left: Duration, now: Instant) {
         let now = self.clock.at(now);
         self.expiry.set(id, now + left, now);
@@ -101,14 +102,14 @@ impl Primary {
 
 /// The result of trying to renew a lease on this member.
 pub enum Renewal {
-    /// This member does not manage the leases in this term.
+    /// This member is not the leader in the given term, or has not yet taken over the lease deadlines.
     NotPrimary,
     Unknown,
     /// The lease has expired and is about to be revoked. The receiver's channel closes when that has
     /// happened.
     Expired(watch::Receiver<()>),
-    /// The lease's remaining time was checkpointed in the log. The caller must clear that checkpoint and
-    /// retry.
+    /// The lease was not renewed, because its remaining TTL is stored in the Raft log (a checkpoint). The
+    /// caller must clear that checkpoint and retry.
     Checkpointed,
     Renewed {
         /// The TTL in seconds.
@@ -121,7 +122,7 @@ pub enum Renewal {
 /// The result of asking this member for a lease's remaining time.
 #[derive(Debug, PartialEq, Eq)]
 pub enum TimeToLive {
-    /// This member does not manage the leases in this term.
+    /// This member is not the leader in the given term, or has not yet taken over the lease deadlines.
     NotPrimary,
     Unknown,
     Known {
@@ -167,7 +168,8 @@ impl Leases {
         let position = store.applied().map(|position| position.bytes);
         let term = match position.map(kvd_raft::read_position) {
             Some(Ok(position)) => position.term,
-            // Raft will report a damaged position. Without a known term, every lease gets its full TTL.
+            // Ignore an undecodable log position here, because Raft reports it. With term 0, the next leader
+            // simply gives every lease its full TTL.
             Some(Err(_)) | None => Term(0),
         };
         let mut state = self.state.lock();
@@ -176,7 +178,7 @@ impl Leases {
         state.renewal_times = RenewalTimes::new(Instant::now());
         state.leader_terms.enter(term);
         self.term.store(term.0, Ordering::Relaxed);
-        // Only followers install snapshots, and a new leader computes its own deadlines.
+        // Drop the lease deadlines. Only a leader needs them, and only followers install snapshots.
         state.primary = None;
         Ok(())
     }
@@ -197,7 +199,8 @@ impl Leases {
         granted
     }
 
-    /// Records the term of an entry that is about to be applied, to track which leader preceded which.
+    /// Records the term of an entry that is about to be applied. A new leader uses the sequence of terms to
+    /// decide whether the renewal times recorded under its predecessor are complete.
     pub fn enter(&self, term: Term) {
         if self.term.swap(term.0, Ordering::Relaxed) != term.0 {
             self.state.lock().leader_terms.enter(term);
@@ -210,8 +213,8 @@ impl Leases {
         self.state.lock().renewal_times = RenewalTimes::new(Instant::now());
     }
 
-    /// Applies a leader's announcement, made through the log in `term`, of whether a quorum records its
-    /// renewals.
+    /// Applies a log entry in which the leader of `term` announces whether it has a quorum record the time of
+    /// every lease renewal. Only if it does can the next leader rely on those times.
     pub fn declare(&self, term: Term, renewals: Renewals) {
         let mut state = self.state.lock();
         match renewals {
@@ -234,7 +237,8 @@ impl Leases {
         }
         let LeaseState { lessor, renewal_times, .. } = &mut *state;
         for id in ids {
-            // Skip a lease whose grant has not been applied here yet. Applying it records a later time.
+            // Skip a lease whose grant this member has not applied yet. That is safe: applying the grant will
+            // record a renewal time later than this one.
             if lessor.get(*id).is_some() {
                 renewal_times.renew(*id, now);
             }
@@ -258,14 +262,15 @@ impl Leases {
         Some((reply, state.leader_terms))
     }
 
-    /// Returns this member's term if it manages the leases and has a quorum record each renewal.
+    /// Returns the current term if this member is the leader and waits for a quorum to record each lease
+    /// renewal. Otherwise returns `None`.
     pub fn noting_term(&self) -> Option<Term> {
         let state = self.state.lock();
         state.primary.as_ref().filter(|primary| primary.has_notes).map(|primary| primary.term)
     }
 
-    /// Sets whether a quorum must record each renewal before it is acknowledged. Does nothing unless this
-    /// member manages the leases in `term`.
+    /// Sets whether a quorum must record each lease renewal before it is acknowledged. Does nothing unless
+    /// this member tracks the lease deadlines as the leader of `term`.
     pub fn set_notes(&self, term: Term, has_notes: bool) {
         let primary = &mut self.state.lock().primary;
         if let Some(primary) = primary.as_mut().filter(|primary| primary.term == term) {
@@ -376,7 +381,8 @@ impl Leases {
             .map(|(id, lease)| {
                 let ttl = seconds(lease.granted_ttl());
                 let whole = now + seconds(lease.ttl_to_grant());
-                // Also consult the local times, because a lease may have been granted after the recall began.
+                // `recalled` holds the renewal times collected from a quorum. Use this member's own time if
+                // it is later, because the lease may have been granted since the collection began.
                 let renewed = recalled
                     .and_then(|recalled| recalled.renewed(id))
                     .map(|renewed| renewed.max(state.renewal_times.renewed(id)));
@@ -403,8 +409,8 @@ impl Leases {
         });
     }
 
-    /// Ticks the lease [`clock`], which stops if it is not ticked regularly. Returns how long it had been
-    /// stopped, or zero.
+    /// Advances the [`clock`] for lease deadlines, which pauses unless this is called regularly, so that a
+    /// stalled leader does not expire leases. Returns how long it had been paused, or zero.
     pub fn tick_clock(&self, now: Instant) -> Duration {
         let mut state = self.state.lock();
         let LeaseState { lessor, primary: Some(primary), renewal_times, .. } = &mut *state else {
@@ -414,8 +420,8 @@ impl Leases {
         if stall < limits::LEASE_STALL_LONG {
             return stall;
         }
-        // A stall must not extend v2 TTLs, because v2 clients were told the wall-clock time at which a node
-        // expires.
+        // The lease clock paused while the leader was stalled, which extended every lease. Undo that for v2
+        // TTLs, because v2 clients were told the wall-clock time at which a node expires.
         for (id, lease) in lessor.iter() {
             if lease.keys().next().is_some_and(v2::is_reserved) {
                 let expires = renewal_times.renewed(id) + seconds(lease.granted_ttl());
@@ -433,7 +439,7 @@ impl Leases {
         self.state.lock().primary = None;
     }
 
-    /// Renews a lease at the time `now` if this member manages the leases in `term`.
+    /// Renews lease `id` as of `now`. Only the leader of `term` can do so.
     pub fn renew(&self, id: i64, term: Term, now: Instant) -> Renewal {
         let mut state = self.state.lock();
         let LeaseState { lessor, primary, renewal_times, .. } = &mut *state;
@@ -457,7 +463,7 @@ impl Leases {
         Renewal::Renewed { ttl, to_note }
     }
 
-    /// Extends a lease so that at least `left` remains at `now`, even if it has already expired.
+    /// Extends a lease so that it expires no earlier than `now + left`, even if it has already expired.
     pub fn prolong(&self, id: i64, left: Duration, now: Instant) {
         if let Some(primary) = &mut self.state.lock().primary
             && primary.left(id, now).is_some_and(|before| before < left)
@@ -467,14 +473,15 @@ impl Leases {
         }
     }
 
-    /// Records that the lease's checkpoint was cleared through the log, so that renewals can proceed.
+    /// Records that the remaining TTL stored for lease `id` has been reset through the Raft log, so that the
+    /// lease can be renewed again.
     pub fn cleared(&self, id: i64) {
         if let Some(primary) = &mut self.state.lock().primary {
             primary.expiry.cleared(id);
         }
     }
 
-    /// Returns the remaining time of a lease at `now` if this member manages the leases in `term`.
+    /// Returns the remaining time of lease `id` as of `now`. Only the leader of `term` knows it.
     pub fn time_to_live(&self, id: i64, term: Term, now: Instant, want_keys: bool) -> TimeToLive {
         let state = self.state.lock();
         let Some(primary) = state.primary.as_ref().filter(|p| p.term == term) else {
@@ -515,7 +522,8 @@ impl Leases {
         left.is_some_and(|left| left.is_zero())
     }
 
-    /// Returns leases whose checkpoint is due at `now`, with their remaining seconds, rounded up.
+    /// Returns up to `limit` leases whose remaining TTL is due to be written to the Raft log, as (lease ID,
+    /// remaining seconds rounded up).
     pub fn take_checkpoints(&self, now: Instant, limit: usize) -> Vec<(i64, i64)> {
         let mut state = self.state.lock();
         let LeaseState { lessor, primary, .. } = &mut *state;

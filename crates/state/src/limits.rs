@@ -24,8 +24,8 @@ pub const MEMORY_WITHOUT_INDEX: u64 = 128 << 20;
 pub const LEASE_TTL_MAX_SECONDS: u64 = 9_000_000_000;
 /// The lease clock advances at most this far per tick, so a stalled leader does not expire leases.
 pub const LEASE_TICK_MAX: Duration = Duration::from_millis(250);
-/// A leader stall of at least this length is logged, and v2 TTLs are corrected so that it does not extend
-/// them.
+/// If the leader stalls for at least this long, it logs the stall. It also corrects v2 TTLs, which unlike
+/// ordinary leases must not be extended by a stall.
 pub const LEASE_STALL_LONG: Duration = Duration::from_secs(1);
 /// Time after which the leader tries again to revoke an expired lease. etcd: 3 s.
 pub const LEASE_EXPIRY_RETRY: Duration = Duration::from_secs(3);
@@ -40,7 +40,7 @@ pub const WATCHERS_PER_STREAM_MAX: usize = 250_000;
 /// Time between the progress notifications of a watcher. etcd:
 /// `--watch-progress-notify-interval`.
 pub const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
-/// A rate-limited client may save up this much time's worth of its rate, and spend it in one burst.
+/// Sets the burst size of rate limits: an idle client may send up to `rate × RATE_BURST` at once.
 pub const RATE_BURST: Duration = Duration::from_secs(1);
 /// Time limit of a request, in addition to two election timeouts. etcd: 5 s.
 pub const REQUEST_TIMEOUT_BASE: Duration = Duration::from_secs(5);

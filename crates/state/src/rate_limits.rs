@@ -73,15 +73,14 @@ impl Buckets {
     }
 }
 
-/// Returns a token bucket for `rate`. Reuses `previous` if the rate is unchanged, so that its usage carries
-/// over.
+/// Returns a token bucket for `rate`. Reuses `previous` if the rate is unchanged, so that it is not refilled.
 fn bucket(previous: Option<TokenBucket>, rate: Option<u64>) -> Option<TokenBucket> {
     let rate = rate?;
     let same = previous.filter(|it| it.rate() == rate);
     Some(same.unwrap_or(TokenBucket::new(rate, RATE_BURST)))
 }
 
-/// The rate limits of all users and addresses, with their current usage on this member.
+/// The rate limits of all users and addresses, with the token buckets that enforce them on this member.
 #[derive(Debug, Default)]
 pub struct RateLimits {
     /// True if any limit exists. While it is false, requests do not need to lock `buckets`.
@@ -109,14 +108,15 @@ pub fn stored(store: &Store) -> Result<Vec<RateLimit>> {
 }
 
 impl RateLimits {
-    /// Loads the stored rate limits, with no usage so far. Fails if one cannot be decoded.
+    /// Loads the stored rate limits, with full token buckets. Fails if one cannot be decoded.
     pub fn restore(store: &Store) -> Result<RateLimits> {
         let limits = RateLimits::default();
         limits.replace(&stored(store)?);
         Ok(limits)
     }
 
-    /// Replaces all limits. The recorded usage is kept only for rates that have not changed.
+    /// Replaces all rate limits. A token bucket keeps its tokens if its rate is unchanged, and is otherwise
+    /// refilled.
     pub fn replace(&self, limits: &[RateLimit]) {
         let mut buckets = self.buckets.lock();
         let previous = std::mem::take(&mut *buckets);

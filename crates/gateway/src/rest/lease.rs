@@ -51,7 +51,8 @@ pub(super) async fn release_replaced(session: &mut Session, key: &Bytes, revisio
         Ok(id) if id == id_for(key, id) => release(session, id).await,
         Ok(_) => {}
         Err(status) => {
-            tracing::debug!(%status, "cannot find the lease of a replaced value; it will expire")
+            tracing::debug!(%status, "cannot find the lease of a replaced value to revoke it; the lease \
+                will expire by itself")
         }
     }
 }

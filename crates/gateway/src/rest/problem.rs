@@ -100,7 +100,7 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
             StatusCode::UNAUTHORIZED,
             "log in with a password (curl -u), a bearer token or a client certificate",
         ),
-        (Some(AuthFailed), _) => (StatusCode::UNAUTHORIZED, "check the name and the password"),
+        (Some(AuthFailed), _) => (StatusCode::UNAUTHORIZED, "check the user name and password"),
         (Some(InvalidAuthToken | RevisionOfAuthStoreIsOld), _) => (
             StatusCode::UNAUTHORIZED,
             "get a new token from /v3/auth/authenticate, or send the password (curl -u)",
@@ -109,7 +109,9 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
             StatusCode::FORBIDDEN,
             "the user needs a role with access to these keys: see `kvctl role grant-permission`",
         ),
-        (Some(FollowsReadOnly), _) => (StatusCode::FORBIDDEN, "write to the source cluster"),
+        (Some(FollowsReadOnly), _) => {
+            (StatusCode::FORBIDDEN, "this cluster is a read-only copy: write to the source cluster")
+        }
         (Some(Compacted), _) => {
             (StatusCode::GONE, "read the current keys, and resume from their revision")
         }
@@ -122,7 +124,9 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
         ),
         (Some(RequestIsTooLarge), _) => TOO_LARGE,
         (Some(TooLargeLeaseTtl), _) => (StatusCode::BAD_REQUEST, "use a shorter ttl"),
-        (Some(AnswerTooLong), _) => (StatusCode::BAD_REQUEST, "add ?limit to read it in pages"),
+        (Some(AnswerTooLong), _) => {
+            (StatusCode::BAD_REQUEST, "add ?limit to read the keys in pages")
+        }
         _ if matches!(error, Error::BodyTooLarge { .. } | Error::MessageTooLarge { .. }) => {
             TOO_LARGE
         }

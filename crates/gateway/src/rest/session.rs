@@ -169,7 +169,7 @@ impl Session {
             call::call(&self.transcoder.rpcs, rpc, &self.head, messages, None).await?;
         match replies.next().await? {
             Some(first) => Ok((first, replies)),
-            None => Err(Error::BadReply("the call ended without a reply".into()).into()),
+            None => Err(Error::BadReply("the gRPC call ended without a reply".into()).into()),
         }
     }
 }

@@ -127,8 +127,9 @@ impl Lines {
             Expected::MoreItems => (Expected::MoreItems, ",", items_after(&text, b'[')),
         };
         self.expected = next;
-        let part = part
-            .ok_or_else(|| Error::BadReply("a piece of a long reply contains no items".into()))?;
+        let part = part.ok_or_else(|| {
+            Error::BadReply("a chunk of a large response is unexpectedly empty".into())
+        })?;
         Ok((before, text.slice_ref(part)))
     }
 }

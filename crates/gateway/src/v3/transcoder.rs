@@ -132,5 +132,7 @@ pub(crate) async fn run_long<T: Send + 'static>(
     // The caller may have given up.
     let work = Box::new(move || drop(sender.send(work())));
     rpcs.run_long(peer, bytes, work).await?;
-    result.await.map_err(|_| internal("the JSON conversion did not finish"))
+    result.await.map_err(|_| {
+        internal("the task that converts between JSON and protobuf ended without a result")
+    })
 }

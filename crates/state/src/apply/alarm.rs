@@ -34,7 +34,7 @@ use prost::Message;
 use super::commands;
 use crate::error::{Error, Result};
 
-/// The active alarms. Only the applier changes them.
+/// The cluster's active alarms, such as NOSPACE and CORRUPT. They change only when a log entry is applied.
 #[derive(Debug, Default)]
 pub struct Alarms {
     /// The kind and member ID of each alarm, sorted in the order in which they are listed to clients.
@@ -119,8 +119,8 @@ impl Alarms {
                 if is_new {
                     writer.table_put(Table::Alarm, alarm.encode_to_vec().into(), Bytes::new());
                 }
-                // Only an alarm with a shortage record clears itself, so a member must not add that record to
-                // an alarm that an operator raised.
+                // A NOSPACE alarm clears itself only if a `Shortage` (the reason for it) is stored with it.
+                // An alarm that an operator raised must stay, so never add a reason to an existing alarm.
                 if is_new || request.shortage.is_none() {
                     set_shortage(writer, &alarm, request.shortage);
                 }

@@ -45,23 +45,23 @@ pub trait Answers: Send + Sync {
 pub struct ApplierParts {
     /// The only writer of the store.
     pub writer: Writer,
-    /// The read side of the same store.
+    /// The read-only handle of the store that `writer` changes.
     pub store: Store,
-    /// The active alarms. Only the applier changes them.
+    /// The cluster's active alarms, such as NOSPACE. They change only when a log entry is applied.
     pub alarms: Arc<Alarms>,
-    /// Tracks the migration from a source cluster, which decides whether client writes are applied here.
+    /// The state of a live migration from another cluster. Client writes are rejected until its cutover.
     pub following: Arc<Following>,
-    /// The leases. Only the applier adds and removes them.
+    /// The in-memory leases, which applied commands grant and revoke.
     pub leases: Arc<Leases>,
-    /// Users and roles. Only the applier changes them.
+    /// The in-memory users, roles and login tokens. Applied commands update them.
     pub auth: Arc<Auth>,
-    /// The rate limits. Only the applier changes them.
+    /// The per-client rate limits, which applied commands set and delete.
     pub rate_limits: Arc<RateLimits>,
     /// Delivers each command's result to the caller that is waiting for it.
     pub answers: Arc<dyn Answers>,
     /// Called with the last applied log index, once readers can see everything up to it.
     pub on_applied: Arc<dyn Fn(LogIndex) + Send + Sync>,
-    /// Only written to: the result of a command never depends on a metric.
+    /// Updated as commands are applied. A command must never read them, because they differ between members.
     pub metrics: Arc<Metrics>,
 }
 
@@ -70,11 +70,11 @@ pub struct Applier {
     pub(super) parts: ApplierParts,
     /// How much `--force-new-cluster` raises the revision (`--force-bump-revision`).
     forced_bump: u64,
-    /// The Unix time, in seconds, that is recorded for the raised revision.
+    /// The Unix time, in seconds, to record as the creation time of the revision that `forced_bump` creates.
     forced_seconds: i64,
     durations: Durations,
-    /// The total work in the current call of [`StateMachine::apply`]. Once it grows large, the remaining
-    /// commands run off the consensus thread.
+    /// The keys and bytes touched so far in the current call of [`StateMachine::apply`]. Once they grow
+    /// large, the remaining commands run off the Raft thread, so that they do not delay heartbeats.
     work: Workload,
     /// Results of one call of [`StateMachine::apply`]. Reused to save allocations.
     results: Vec<(u64, Result<Reply, Error>)>,
@@ -151,8 +151,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Decides when the command performs the reads for its response, and whether it is quick enough to run on
-    /// the consensus thread.
+    /// Estimates the size of a command. Returns when to read the data for its response (now, later or never),
+    /// and true if the command is quick enough to run on the Raft thread.
     fn plan(&mut self, request: &Request, is_awaited: bool) -> (Reads, bool) {
         let ApplierParts { store, leases, .. } = &self.parts;
         let mut work =
@@ -282,8 +282,8 @@ impl StateMachine for Applier {
         writer
             .switch_to(*loaded.downcast().expect("a result of the loader"))
             .map_err(|error| Fault::with_source("installing a snapshot failed", error))?;
-        // Reload users and roles first, because serializable reads see the new data immediately and must be
-        // checked against the new permissions. Leases come later, because reloading them scans all keys.
+        // Reload users and roles first: serializable reads already see the snapshot's data, so they must be
+        // checked against its permissions. Leases are reloaded later, because that scans all keys.
         auth.reload(store)
             .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
         following

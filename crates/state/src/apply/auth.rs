@@ -26,7 +26,7 @@ use crate::leases::Leases;
 /// etcd's error text for a password hash that cannot be decoded.
 const BAD_HASH: &str = "auth: authentication failed, password was given for no password user";
 
-/// Checks that the caller has permission for a request at this position in the log.
+/// Checks the caller's permission while a request is applied, using the users and roles of that moment.
 ///
 /// Commands that a member proposes on its own behalf have no caller and pass. Requests that touch keys or
 /// users require a caller. Fails with the errors of [`View`].
@@ -70,8 +70,8 @@ pub(super) fn replace(
     auth.reload(store).map_err(Failure::fault)
 }
 
-/// A change to users or roles in progress. It edits the tables and a copy of the view, and requests see the
-/// copy only once it is published.
+/// A change to users or roles in progress. It edits the stored records and a private copy of the in-memory
+/// users and roles. Requests see that copy only once the change is complete.
 struct Change<'a> {
     writer: &'a mut Writer,
     auth: &'a Auth,
@@ -243,8 +243,8 @@ fn hashed(text: &str) -> Result<Bytes, Failure> {
     Ok(hash.into())
 }
 
-/// Grants a role to a user, unless the user already has it. Both must exist, except for the role `root`,
-/// which needs no record.
+/// Grants a role to a user, unless the user already has it. The user and the role must exist, except that the
+/// role `root` can be granted without being created.
 pub(super) fn user_grant_role(
     writer: &mut Writer,
     auth: &Auth,

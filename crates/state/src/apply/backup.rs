@@ -14,12 +14,14 @@ use super::outcome::{Applied, Failure, Outcome};
 use crate::error::{Error, Result};
 
 const KEY: &[u8] = b"backup";
-/// Key prefix in [`Table::Meta`] for the store's ancestors: the backup histories that its data came from. The
-/// value is a [`Fork`] after `--force-new-cluster`, or the flags that selected the restore point.
+/// Key prefix in [`Table::Meta`] that records which backups this store's data came from. The rest of the key
+/// names a backup history (one cluster's series of backups). The value is the restore flags that were used,
+/// or a [`Fork`] if `--force-new-cluster` split the store from that history.
 pub(crate) const RESTORED_FROM: &[u8] = b"restoredFrom/";
 
-/// Returns the names of the backup histories that this store's data came from, oldest first. A history that
-/// was left through `--force-new-cluster` comes with the point at which the store forked from it.
+/// Returns the names of the backup histories (each one cluster's series of backups) that this store's data
+/// came from, oldest first. The [`Fork`] is set if `--force-new-cluster`, rather than a restore, split the
+/// store from that history.
 pub fn ancestors(store: &Store) -> Vec<(String, Option<Fork>)> {
     store
         .table_scan(Table::Meta)
@@ -40,9 +42,10 @@ pub fn backup(store: &Store) -> Result<BackupState> {
         .map_err(|error| Error::Internal(format!("the stored backup state is damaged: {error}")))
 }
 
-/// Stores a new backup state, unless another member has stored one since this one was proposed.
+/// Stores how far the continuous backup has progressed. Ignores `next` unless its sequence number is above
+/// the stored one, which means that another member's update came first.
 pub(super) fn set(writer: &mut Writer, store: &Store, next: &BackupState) -> Outcome<Applied> {
-    // Any higher number is accepted, because a member that ran an older version has missed some states.
+    // Allow gaps in the sequence numbers, because a member that ran an older kvd has skipped some updates.
     let is_next = next.number > backup(store).map_err(Failure::fault)?.number;
     if is_next {
         let record = next.encode_to_vec().into();
@@ -52,17 +55,17 @@ pub(super) fn set(writer: &mut Writer, store: &Store, next: &BackupState) -> Out
     Ok(Applied::BackupNoted { is_next })
 }
 
-/// Makes the next upload start a new backup history after `--force-new-cluster`, because the expelled members
-/// may keep writing to the old one. Records the old history as an ancestor whose writes this store shares up
-/// to `revision`. Returns false if the cluster has no backup history.
+/// Makes the next upload start a new backup history (a separate series of backups) after
+/// `--force-new-cluster`, because the expelled members may keep uploading to the old one. Records that this
+/// store matches the old history up to `revision`. Returns false if the cluster has no backup.
 pub(super) fn leave_history(writer: &mut Writer, store: &Store, revision: i64) -> Result<bool> {
     let mut state = backup(store)?;
     if state.history.is_empty() {
         return Ok(false);
     }
     let ancestor = [RESTORED_FROM, state.history.as_bytes()].concat();
-    // Keep the first fork point if the cluster is forced twice before an upload: the revisions in between are
-    // not part of the old history.
+    // If `--force-new-cluster` is used twice before an upload, keep the revision recorded the first time:
+    // later revisions are not in the old backup.
     if store.table_get(Table::Meta, &ancestor).is_none() {
         let fork = Fork { revision, noted_index: state.index };
         writer.table_put(Table::Meta, ancestor.into(), fork.to_string().into());

@@ -21,7 +21,7 @@ use prost::Message;
 use super::outcome::Applied;
 use crate::error::{Error, Result};
 
-/// The storage version that an etcd with the same content would report.
+/// The etcd storage schema version that kvd reports until the cluster version has been set.
 pub const STORAGE_VERSION: &str = "3.7.0";
 
 const CLUSTER_VERSION: &[u8] = b"clusterVersion";
@@ -115,7 +115,7 @@ pub(super) fn publish(
         None => tracing::warn!(
             member_id = format!("{:x}", request.member_id),
             name = request.name,
-            "ignoring the name published by a member that is not in this cluster"
+            "ignoring the name and client URLs of a member that is not in this cluster"
         ),
     }
     Ok(Applied::Published)

@@ -40,10 +40,11 @@ pub enum Scope {
     /// Keys or leases, through etcd's API. During a migration the request can be forwarded to the source
     /// cluster.
     Data,
-    /// Keys or leases, in a way that cannot be forwarded to another cluster, such as a lease expiry.
+    /// Keys or leases, through a command that a migration cannot forward to its source cluster, such as a
+    /// lease expiry.
     LocalData,
     Users,
-    /// The cluster's own bookkeeping. Such commands are applied even during an alarm or a migration.
+    /// Cluster metadata rather than keys or leases. Alarms and migrations never block such commands.
     Cluster,
 }
 
@@ -66,8 +67,8 @@ pub struct Row {
     pub is_timed: bool,
 }
 
-/// Generates lookup functions from the command table. The table's first line names the variables that its
-/// expressions may use.
+/// Takes a table with one row per kind of Raft command, and generates one function per rule: `row`, `cost`,
+/// `is_small`, `permit` and `apply`. The leading `|...|` list names the variables that the rows may use.
 macro_rules! commands {
     (
         |$message:ident, $view:ident, $caller:ident, $writer:ident, $store:ident, $leases:ident,
@@ -90,13 +91,14 @@ macro_rules! commands {
         }
 
         /// Estimates how many bytes a command may add to the store, for the space quota.
-        #[allow(unused_variables, reason = "each row uses other values")]
+        #[allow(unused_variables, reason = "not every command uses every parameter")]
         pub fn cost(request: &Request) -> u64 {
             match request { $(Request::$command($message) => $cost,)* }
         }
 
-        /// Adds the command's estimated work to `work`. Returns true if it is small enough to run inline.
-        #[allow(unused_variables, reason = "each row uses other values")]
+        /// Adds the keys and bytes that the command touches to `work`. Returns true if they are few enough to
+        /// handle without moving to another thread.
+        #[allow(unused_variables, reason = "not every command uses every parameter")]
         pub fn is_small(
             $store: &Store,
             $leases: &Leases,
@@ -107,7 +109,7 @@ macro_rules! commands {
         }
 
         /// Checks that the caller has permission for a command. The member's own commands have no caller.
-        #[allow(unused_variables, reason = "each row uses other values")]
+        #[allow(unused_variables, reason = "not every command uses every parameter")]
         pub fn permit(
             $view: &View,
             $leases: &impl LeaseKeys,
@@ -118,7 +120,7 @@ macro_rules! commands {
         }
 
         /// Applies a command that has passed the alarm, permission and migration checks.
-        #[allow(unused_variables, reason = "each row uses other values")]
+        #[allow(unused_variables, reason = "not every command uses every parameter")]
         pub(super) fn apply(
             $state: &mut ApplierParts,
             request: Request,
@@ -203,12 +205,14 @@ commands! {
         name: "ClusterVersionSet", level: 0, scope: Cluster, timed: false,
         cost: 0, small: true, permit: Ok(()),
         apply: match &message.backup {
-            // The message also carries the version, for older members that ignore the backup field.
+            // Backup progress is sent in a `SetClusterVersion` command. Older members ignore the `backup`
+            // field and just set the cluster version, which the command also carries.
             Some(next) => backup::set(writer, store, next),
             None => Ok(cluster::set_version(writer, message.version)),
         },
     }
-    // Level 0, because this command raises the level. Its proposer asks every member for support instead.
+    // This command raises the cluster's protocol level, so it cannot require a level itself. Instead, its
+    // proposer first asks every member whether it supports the new level.
     SetProtocolLevel {
         name: "ProtocolLevelSet", level: 0, scope: Cluster, timed: false,
         cost: 0, small: true, permit: Ok(()),
@@ -283,7 +287,7 @@ commands! {
 
     V2 {
         name: "V2", level: 0, scope: LocalData, timed: true,
-        // Never small, because changing a directory may affect every node below it.
+        // `small` is false because one change to a v2 directory may affect every node below it.
         cost: quota::v2_cost(message), small: false, permit: view.admin(caller),
         apply: v2::apply_counted(writer, leases, &state.metrics, message),
     }

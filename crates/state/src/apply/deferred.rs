@@ -19,7 +19,7 @@ pub(super) enum Reads {
     Never,
     /// The reads are small, and run while the command is applied.
     Now,
-    /// The reads may be large, so the service runs them after the command has been applied.
+    /// The reads may be large, so the RPC handler runs them afterwards, without blocking other commands.
     Later,
 }
 
@@ -30,12 +30,12 @@ pub struct Deferred {
     pub op: usize,
     /// Selects the key-value pairs to read.
     pub request: RangeRequest,
-    /// Keeps the state that the operation saw readable until the read has run.
+    /// A view of the store as the operation saw it, kept readable until the read has run.
     pub pin: Pin,
 }
 
 impl Deferred {
-    /// Postpones `request`, pinning the state that `txn` sees at this moment.
+    /// Postpones the read `request` for operation number `op`. It will later see what `txn` sees now.
     pub(super) fn new(txn: &WriteTxn<'_>, op: usize, request: RangeRequest) -> Outcome<Deferred> {
         let pin = txn.pin(request.revision)?;
         let request = without_v2(&request);
@@ -75,8 +75,8 @@ pub(super) fn read_of(request: &Request) -> Option<RangeRequest> {
     }
 }
 
-/// Narrows a range so that it excludes the keys of the v2 API. Transactions ignore the flag that makes those
-/// keys visible, because members with different flags must compute the same result.
+/// Narrows a range so that it excludes the keys in which the v2 API stores its data. Transactions do this
+/// even if `v2_keys_visible` is set, because members with different settings must compute the same result.
 pub(super) fn without_v2(request: &RangeRequest) -> RangeRequest {
     let mut request = request.clone();
     v2::hide(&request.key, &mut request.range_end);

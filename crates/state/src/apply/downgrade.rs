@@ -23,13 +23,13 @@ const KEY: &[u8] = b"downgrade";
 /// An operator's request to prepare the cluster for an older version, in etcd's JSON format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Downgrade {
-    /// The target version as `major.minor.0`. Empty if there is no job.
+    /// The version to downgrade to, as `major.minor.0`. Empty if no downgrade is in progress.
     #[serde(rename = "target-version")]
     pub target_version: String,
     pub enabled: bool,
 }
 
-/// Returns the stored downgrade job, or a disabled one if none was ever started.
+/// Returns the stored downgrade request, or one that is disabled if no downgrade was ever started.
 ///
 /// Fails with [`Error::Internal`] if the stored job cannot be decoded.
 pub fn downgrade(store: &Store) -> Result<Downgrade> {
@@ -37,7 +37,7 @@ pub fn downgrade(store: &Store) -> Result<Downgrade> {
         return Ok(Downgrade::default());
     };
     serde_json::from_slice(&stored)
-        .map_err(|error| Error::Internal(format!("the stored downgrade is damaged: {error}")))
+        .map_err(|error| Error::Internal(format!("the stored downgrade state is damaged: {error}")))
 }
 
 /// Starts or cancels a downgrade job, and sets the cluster version to match.

@@ -47,7 +47,8 @@ use crate::leases::Leases;
 use crate::limits;
 
 const KEY: &[u8] = b"follow";
-/// Maximum number of copied revisions queued for [`Following::take_arrivals`]. The oldest are dropped first.
+/// Maximum number of summaries of copied revisions that wait for [`Following::take_arrivals`]. When the queue
+/// is full, the oldest are dropped.
 const ARRIVALS_MAX: usize = 1 << 16;
 /// [`key_prefix`] truncates its result to this many bytes.
 const PREFIX_BYTES_MAX: usize = 128;
@@ -56,15 +57,15 @@ const PREFIX_BYTES_MAX: usize = 128;
 /// clients that still write to the source directly.
 pub struct Arrival {
     pub revision: i64,
-    /// The [folder](key_prefix) of the first key that the revision changed.
+    /// The first key that the revision changed, [cut after its last slash](key_prefix).
     pub prefix: String,
-    /// The revision's first key, if the revision looks like a lease expiry: it only deleted keys of one
-    /// lease.
+    /// The first deleted key, if this revision only deleted keys of one lease. Such a revision may be a lease
+    /// expiry rather than a client's write.
     pub leased_key: Option<Bytes>,
 }
 
-/// Returns the key up to its last slash, or the whole key if it is in no folder. Reports show this to help an
-/// operator identify the client that wrote the key.
+/// Returns `key` up to its last slash, such as `/app/` for `/app/x`, or all of it if it has no slash after
+/// the first byte. Migration reports show this to help an operator identify the client that wrote the key.
 pub fn key_prefix(key: &[u8]) -> String {
     let slash = key.iter().rposition(|byte| *byte == b'/');
     let end = slash.filter(|at| *at > 0).map_or(key.len(), |at| at + 1);
@@ -83,14 +84,14 @@ pub fn has_followed(store: &Store) -> Result<bool> {
     Ok(stored_state(store)?.phase() != Phase::None)
 }
 
-/// Returns true if there is a gap in the revisions after `revision`, because a cutover skipped ahead when the
-/// source cluster was lost.
+/// Returns true if the revision numbers have a gap after `revision`. A migration creates such a gap when it
+/// cuts over after losing its source cluster.
 pub fn has_skipped_after(store: &Store, revision: i64) -> Result<bool> {
     let state = stored_state(store)?;
     Ok(state.skipped_revisions > 0 && revision < state.revision)
 }
 
-/// Returns true if `store` is a copy of a source cluster that still owns the data and manages the leases.
+/// Returns true if `store` is being migrated from a source cluster and the cutover has not happened yet.
 pub(crate) fn is_copy(store: &Store) -> Result<bool> {
     let phase = stored_state(store)?.phase();
     Ok(!matches!(phase, Phase::None | Phase::Open))
@@ -116,13 +117,13 @@ pub fn stored_leases(store: &Store) -> Vec<LeaseRecord> {
 /// Which cluster accepts client writes: this one, or the source cluster of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// This cluster, permanently.
+    /// This cluster: there was no migration, or its cutover can no longer be undone.
     Here,
-    /// This cluster, but nothing has changed since the cutover, so the cutover can still be undone.
+    /// This cluster, after a cutover that can still be undone because nothing has been written since.
     HereUnchanged,
     /// The source cluster, to which this cluster forwards writes.
     Source {
-        /// False while this cluster's copy is incomplete.
+        /// False until the initial copy of the source cluster's keys is complete.
         has_copy: bool,
     },
 }
@@ -136,19 +137,19 @@ impl Owner {
 /// The state of a migration from a source cluster. Only the applier changes it.
 pub struct Following {
     state: watch::Sender<FollowState>,
-    /// False if this cluster permanently owns its data, which lets requests skip all migration checks.
+    /// False if there is no migration, or if its cutover is final. Requests then skip all migration checks.
     needs_checks: Arc<AtomicBool>,
     /// True if this member was started with `--follow`. Flags differ between members, so the result of a
     /// command must not depend on this.
     is_wanted: bool,
-    /// Recently copied revisions. They are local to this member, so the result of a command must not depend
-    /// on them.
+    /// Summaries of the revisions recently copied from the source cluster. They are not replicated, so the
+    /// result of a command must not depend on them.
     arrivals: Mutex<VecDeque<Arrival>>,
 }
 
 impl Following {
-    /// Reads the migration state from `store`. `is_wanted` means that the member was started with `--follow`,
-    /// so it treats the source cluster as the owner even before the copy has begun.
+    /// Reads the migration state from `store`. Set `is_wanted` if the member was started with `--follow`: it
+    /// then assumes that the source cluster handles writes even before copying has begun.
     ///
     /// Fails with [`Error::Internal`] if it cannot be decoded.
     pub fn restore(store: &Store, is_wanted: bool) -> Result<Following> {
@@ -192,8 +193,8 @@ impl Following {
         self.state.borrow().phase()
     }
 
-    /// Returns a shared flag that is false while the owner is [`Owner::Here`], as a cheap check for every
-    /// request.
+    /// Returns a shared flag that is true while a migration is running or its cutover can still be undone.
+    /// Requests read it as a cheap test of whether they may have to be forwarded to the source cluster.
     pub fn may_be_upstream(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.needs_checks)
     }
@@ -213,14 +214,15 @@ impl Following {
         }
     }
 
-    /// Waits until the cluster that owns the data satisfies `is_reached`.
+    /// Waits until `is_reached` returns true for the current `Owner`, the cluster that accepts client writes.
     pub async fn wait_for_owner(&self, is_reached: impl Fn(Owner) -> bool) {
         let mut states = self.state.subscribe();
         // This cannot fail, because `self` keeps the sender alive.
         drop(states.wait_for(|state| is_reached(self.owner_in(state))).await);
     }
 
-    /// Returns true unless keys or leases of the source cluster are still missing. A backup waits for this.
+    /// Returns false while a migration has yet to copy some keys or leases from its source cluster. Backups
+    /// wait until this is true.
     pub fn is_complete(&self) -> bool {
         self.is_complete_in(&self.state.borrow())
     }
@@ -232,28 +234,28 @@ impl Following {
         }
     }
 
-    /// Waits until [`Following::is_complete`] returns `is_complete`.
+    /// Waits until the data copied by a migration is complete, or with `is_complete` false, incomplete.
     pub async fn wait_for_complete(&self, is_complete: bool) {
         let mut states = self.state.subscribe();
         // This cannot fail, because `self` keeps the sender alive.
         drop(states.wait_for(|state| self.is_complete_in(state) == is_complete).await);
     }
 
-    /// Returns true from the start of a migration until its cutover, while copied data is accepted. Unlike
-    /// [`Following::owner`], this depends on no flag, so commands may use it.
+    /// Returns true from the start of a migration until its cutover. Unlike [`Following::owner`], this
+    /// ignores the member's `--follow` flag, so it is the same on all members and safe to use while applying.
     fn accepts_copies(&self) -> bool {
         !matches!(self.phase(), Phase::None | Phase::Open)
     }
 
-    /// Drains the revisions that were copied since the last call, and returns them with the store's revision
-    /// at that moment.
+    /// Takes the summaries of all revisions copied from the source cluster since the last call. Also returns
+    /// the store's current revision, read under the same lock.
     pub fn take_arrivals(&self, store: &Store) -> (VecDeque<Arrival>, i64) {
         let mut arrivals = self.arrivals.lock();
         (std::mem::take(&mut arrivals), store.current_revision())
     }
 
-    /// Rejects a client write while the source cluster owns the data. After the cutover, records that a write
-    /// has happened.
+    /// Rejects a client write during a migration, until the cutover. The first write after the cutover is
+    /// recorded, because the cutover can then no longer be undone.
     pub(super) fn admit(
         &self,
         writer: &mut Writer,
@@ -304,8 +306,9 @@ impl Following {
                 match (state.phase(), next.phase()) {
                     (Phase::Copying, _) => writer.end_copy(),
                     (phase, Phase::Open) => {
-                        // Opening without a fence means that the source cluster is lost and could not list
-                        // its leases, so use the copied ones.
+                        // A normal cutover first blocks writes on the source cluster (`Fencing`) and lists
+                        // its leases. In any other phase the source is lost, so add the leases copied
+                        // earlier.
                         let listed = match phase {
                             Phase::Fencing => follow.leases,
                             _ => [follow.leases, stored_leases(store)].concat(),
@@ -335,9 +338,9 @@ impl Following {
         Ok(Applied::Followed { accepted })
     }
 
-    /// Updates the migration state without changing its phase. Before the cutover, this records that the copy
-    /// has diverged from the source. Afterwards, it records writes that got past the fence on the source, or
-    /// finishes the migration.
+    /// Records a fact about the migration without changing its phase. Before the cutover, that is that the
+    /// copied data differs from the source cluster's. After it, either that the source accepted writes
+    /// although it was blocked, or that the migration is finished.
     pub(super) fn amend(&self, writer: &mut Writer, amendment: AmendFollowState) -> Applied {
         let mut state = self.state();
         let accepted = if amendment.finish || amendment.slipped_revision > 0 {
@@ -388,7 +391,8 @@ impl Following {
         let state = self.state();
         let revision = store.current_revision();
         let is_allowed = match (state.phase(), next.phase()) {
-            // The copy needs an empty store, because it keeps the source cluster's revisions.
+            // Copying can start only on an empty store, because copied keys keep their original revision
+            // numbers.
             (Phase::None, Phase::Copying) => revision == 1,
             (Phase::Copying | Phase::Lifting, Phase::Following)
             | (Phase::Following, Phase::Copying | Phase::Fencing)
@@ -399,8 +403,8 @@ impl Following {
             (Phase::Open, Phase::Lifting) => !state.changed,
             _ => false,
         };
-        // A copy that has diverged from its source may open only if the source is lost, never through a
-        // fence.
+        // If the copied data differs from the source cluster's, forbid the normal cutover, which goes through
+        // `Fencing`. Only the cutover for a lost source cluster remains possible.
         let has_fence = state.phase() == Phase::Fencing && next.phase() == Phase::Open
             || next.phase() == Phase::Fencing;
         let is_allowed = is_allowed && (state.divergence.is_empty() || !has_fence);
@@ -424,7 +428,8 @@ impl Following {
             writer.copy_gap(&records, copy.compacted)?;
             return Ok(true);
         }
-        // Lock before writing, so that `take_arrivals` never sees a revision whose arrival is not queued yet.
+        // Lock the queue before writing to the store. Otherwise `take_arrivals` could return a store revision
+        // whose summary is not in the queue yet.
         let mut arrivals = (!is_partial).then(|| self.arrivals.lock());
         let expired = writer.copy(&records, is_partial)?;
         if let Some(mut arrivals) = arrivals.take() {
@@ -461,8 +466,8 @@ fn note_arrivals(arrivals: &mut VecDeque<Arrival>, records: &[(RevKey, Bytes)], 
     arrivals.drain(..surplus);
 }
 
-/// Returns true if a migration step touches few keys. A phase change never counts as small, because a cutover
-/// visits every key that has a lease.
+/// Returns true if a migration step only copies a few keys, and is therefore quick to apply. A phase change
+/// never qualifies, because a cutover visits every key that has a lease.
 pub(super) fn is_small(follow: &Follow) -> bool {
     matches!(&follow.step, Some(Step::Copy(copy)) if copy.records.len() <= limits::INLINE_RANGE_KEYS)
 }
@@ -493,7 +498,8 @@ fn take_leases(
     leases.change(&changes);
 }
 
-/// Stops managing the leases when a cutover is undone. Their records stay, as copies of the source's leases.
+/// Removes the leases from memory when a migration's cutover is undone, so that they cannot expire on this
+/// cluster. Their stored records stay, as copies of the source cluster's leases.
 fn release_leases(writer: &mut Writer, store: &Store, leases: &Leases) {
     for mut record in stored_leases(store) {
         leases.revoke(record.id);

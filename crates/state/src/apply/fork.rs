@@ -9,8 +9,9 @@ use super::applier::ApplierParts;
 use super::{backup, follow};
 use crate::error::{Result, StartError};
 
-/// Detaches the store from its backup history, and raises the revision by `bump`, recording the Unix time
-/// `seconds` for it. Returns false if there was nothing to change.
+/// Updates the store for `--force-new-cluster`: makes future backups start a new series, and raises the
+/// revision by `bump`. `seconds` is the Unix time to record for the new revision. Returns false if there was
+/// nothing to change.
 ///
 /// Fails if the revision would become too large, or on a storage error.
 pub(super) fn fork(
@@ -21,7 +22,8 @@ pub(super) fn fork(
 ) -> Result<bool> {
     let ApplierParts { writer, store, following, on_applied, .. } = parts;
     let is_copy = follow::is_copy(store)?;
-    // A standby has no writes of its own: it fetches any missing revisions from its source cluster again.
+    // `shared_revision` is the last revision known to match the old backup. A standby only copies its source
+    // cluster, so all of its revisions match, including future ones.
     let shared_revision = if is_copy { i64::MAX } else { store.current_revision() };
     if bump > 0 && is_copy {
         tracing::warn!(
@@ -39,12 +41,16 @@ pub(super) fn fork(
                     "--force-bump-revision={bump} is too large: use 1000000000"
                 ))
             })?;
-        // As in a restore, a record with an empty key marks the new revision.
+        // Write a placeholder record with an empty key to move the store to the new revision, as a restore
+        // does.
         let marker = Revision::new(revision, 0).key();
         writer.copy_gap(&[(marker, Bytes::new())], revision)?;
         writer.note_time(seconds);
         following.note_change(writer);
-        tracing::info!(revision, "raised the revision, and marked it compacted");
+        tracing::info!(
+            revision,
+            "--force-bump-revision raised the revision; all earlier revisions count as compacted"
+        );
     }
     if !backup::leave_history(writer, store, shared_revision)? && bump == 0 {
         return Ok(false);

@@ -66,8 +66,8 @@ pub(super) fn keeps_value_or_lease(request: &PutRequest) -> bool {
     request.ignore_value || request.ignore_lease
 }
 
-/// Reads the key-value pair that the put replaces. Skips the read and returns `None` unless the put returns
-/// that pair or keeps part of it.
+/// Reads the key-value pair that the put overwrites. Returns `None` without reading unless the put sets
+/// `prev_kv`, `ignore_value` or `ignore_lease`.
 pub(super) fn previous(txn: &WriteTxn<'_>, request: &PutRequest) -> Outcome<Option<KeyValue>> {
     if request.prev_kv || keeps_value_or_lease(request) {
         Ok(txn.get(&request.key)?)
@@ -123,7 +123,8 @@ pub(super) fn delete_range(
     Ok(with_deferred(Applied::DeleteRange(response), deferred))
 }
 
-/// Deletes a range of keys as part of `txn`. Also passes the transaction's pending lease changes to `leases`.
+/// Deletes a range of keys as part of `txn`. Also updates `leases` with the keys that `txn` has attached or
+/// detached so far.
 pub(super) fn delete_range_in(
     txn: &mut WriteTxn<'_>,
     leases: &Leases,
@@ -144,8 +145,8 @@ pub(super) fn delete_range_in(
     })
 }
 
-/// Returns the revision for the header of an operation: the transaction's own if it has changed
-/// anything, else the current one.
+/// Returns the revision for an operation's response header: the new revision if `txn` has written anything so
+/// far, or else the store's current revision.
 pub(super) fn revision_in(txn: &WriteTxn<'_>) -> i64 {
     if txn.changed() { txn.main() } else { txn.main() - 1 }
 }

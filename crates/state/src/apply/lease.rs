@@ -44,7 +44,7 @@ pub(super) fn grant(
     Ok(Applied::LeaseGranted { id, ttl })
 }
 
-/// Revokes a lease for a v3 client. A lease that implements a v2 TTL is reported as not found.
+/// Revokes a lease for a v3 client. Leases that kvd uses internally for v2 TTLs are reported as not found.
 pub(super) fn revoke(writer: &mut Writer, leases: &Leases, id: i64) -> Outcome<Applied> {
     if leases.is_v2(id) {
         Err(WireError::RequestedLeaseNotFound.into())
@@ -61,7 +61,7 @@ fn end(writer: &mut Writer, leases: &Leases, id: i64) -> Outcome<Applied> {
     let Some(mut keys) = leases.take_keys(id) else {
         return Err(WireError::RequestedLeaseNotFound.into());
     };
-    // Keys of the v2 tree sort after all others.
+    // Collect the keys that store v2 API nodes. They sort after all ordinary keys.
     let mut v2_keys = Vec::new();
     while keys.last().is_some_and(|key| v2::is_reserved(key)) {
         v2_keys.extend(keys.pop_last());

@@ -12,8 +12,8 @@ use crate::error::Error;
 /// What the caller of a successful command receives.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reply {
-    /// The revision right after the command, for the header of the response. A service must not ask
-    /// the store for it, because later commands may have been applied by then.
+    /// The store's revision right after this command, for the response header. Do not read it from the store
+    /// instead, because later commands may have been applied by then.
     pub revision: i64,
     pub applied: Applied,
 }
@@ -27,8 +27,8 @@ pub enum Applied {
     /// A range was deleted. It may have had no keys.
     DeleteRange(DeleteRangeResponse),
     Txn(TxnResponse),
-    /// The result of a deletion or transaction whose response is incomplete until the postponed reads have
-    /// run.
+    /// A deletion or transaction was applied, but its response still lacks key-value pairs. The caller must
+    /// run the listed reads to fill them in.
     Unread(Box<Applied>, Vec<Deferred>),
     /// A compaction was scheduled. Reads below its revision fail at once, and space is freed later.
     Compacted {
@@ -56,9 +56,9 @@ pub enum Applied {
     Published,
     /// The cluster version or the protocol level was set.
     ClusterVersionSet,
-    /// An update of the continuous backup's state was processed.
+    /// A report of how far the continuous backup has progressed was applied.
     BackupNoted {
-        /// False if the update was ignored, because another member had updated the state first.
+        /// True if the backup progress was stored. False if another member had stored newer progress first.
         is_next: bool,
     },
     /// A downgrade job was started or cancelled.
@@ -68,7 +68,7 @@ pub enum Applied {
         /// False if the step was outdated and had no effect.
         accepted: bool,
     },
-    /// Another batch of keys was counted in preparation for a prefix quota.
+    /// A batch of keys under a prefix was counted, to measure the prefix's size before it gets a quota.
     PrefixCounted,
     /// A quota or a rate limit was set or deleted.
     LimitChanged {
@@ -82,7 +82,7 @@ pub enum Applied {
 /// The reason why a command failed.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// The command was rejected. Every member reaches the same verdict, and the caller receives the error.
+    /// The command was rejected. Every member rejects it in the same way, and the caller receives the error.
     Rejected(Error),
     /// Something went wrong on this member alone, so it must stop rather than diverge from the others.
     Fault(Fault),

@@ -39,8 +39,8 @@ pub fn check_supported(store: &Store) -> Result<()> {
     }
 }
 
-/// Raises the protocol level, unless the cluster has gained a member whose support the proposer did not
-/// check.
+/// Raises the cluster's protocol level, which enables newer commands. Does nothing if a member has joined
+/// since the proposer checked that every member supports that level.
 pub(super) fn set(
     writer: &mut Writer,
     store: &Store,

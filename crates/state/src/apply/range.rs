@@ -37,7 +37,7 @@ impl View for WriteTxn<'_> {
     }
 }
 
-/// Ignores the revision in `options`, because the pin was created for that revision.
+/// Ignores the revision in `options`, because a `Pin` always reads the revision that it was created for.
 impl View for Pin {
     fn range(&self, key: &[u8], range_end: &[u8], options: &RangeOptions) -> Result<RangeResult> {
         Pin::range(self, key, range_end, options)
@@ -88,14 +88,14 @@ pub fn range(view: &(impl View + ?Sized), request: &RangeRequest) -> Result<Rang
     range_within(view, request, RangeOptions::default())
 }
 
-/// Like [`range`], but applies the `count_max` and `bytes_max` of `bounds`, and can therefore also fail with
-/// [`Error::TooLong`].
+/// Like [`range`], but fails with [`Error::TooLong`] if the result exceeds `bounds.bytes_max`. Also stops
+/// counting keys beyond the limit at `bounds.count_max`. The other fields of `bounds` are ignored.
 pub fn range_within(
     view: &(impl View + ?Sized),
     request: &RangeRequest,
     bounds: RangeOptions,
 ) -> Result<RangeResponse> {
-    // Sorting by value needs the values, so they are removed at the end.
+    // A keys-only request that sorts by value must still read the values, and strip them after sorting.
     let strips_values = request.keys_only && request.sort_target == SortTarget::Value as i32;
     let options = RangeOptions {
         keys_only: request.keys_only && !strips_values,
@@ -171,8 +171,8 @@ fn limit_at_store(request: &RangeRequest) -> usize {
     usize::try_from(request.limit).unwrap_or(usize::MAX).saturating_add(1)
 }
 
-/// Estimates how many bytes `request` reads from a range of the given `size`, omitting values it does not
-/// need.
+/// Estimates how many bytes `request` reads from a key range whose totals are `size`. Values are left out if
+/// the request does not need them.
 pub fn pair_bytes(request: &RangeRequest, size: RangeSize) -> u64 {
     /// Upper bound on the encoded size of a key-value pair's revisions, version and lease ID.
     const NUMBERS: u64 = 48;
@@ -183,7 +183,7 @@ pub fn pair_bytes(request: &RangeRequest, size: RangeSize) -> u64 {
     }
 }
 
-/// Returns the smallest key after that of an encoded key-value pair, where the next page of a range starts.
+/// Returns the smallest key that sorts after the key of the pair `encoded`. Used to start the next page.
 pub fn key_after(encoded: &Bytes) -> Result<Bytes> {
     let mut key = BytesMut::from(&decode(encoded)?.key[..]);
     key.put_u8(0);

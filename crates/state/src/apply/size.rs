@@ -14,9 +14,9 @@ use super::range::{options_at_store, pair_bytes};
 use crate::leases::Leases;
 use crate::limits;
 
-/// A running estimate of the keys and bytes that a request touches. Each method adds one operation and
-/// returns true while the total is small enough to run inline. It stops scanning the index once the total is
-/// too large.
+/// A running estimate of the keys and bytes that a request touches, used to decide whether it must move to
+/// another thread. Each method adds one operation, and returns true if the total is still small enough to
+/// stay on the current thread. Methods stop scanning the key index once the total is too large.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
     /// Whether to include reads that only the response needs, such as ranges and previous values.
@@ -28,7 +28,7 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Starts an estimate for a request whose caller is waiting, so the reads for its response count.
+    /// Starts an empty estimate that includes the reads needed to build the response, such as `prev_kv`.
     pub fn with_response() -> Workload {
         Workload { is_awaited: true, keys: 0, bytes: 0 }
     }
@@ -38,7 +38,7 @@ impl Workload {
         Workload { is_awaited: false, keys: 0, bytes: 0 }
     }
 
-    /// Adds to the totals, and returns true if the work is still small enough to run inline.
+    /// Adds to the totals. Returns true if the request is still small enough to stay on the current thread.
     pub(super) fn add(&mut self, keys: usize, bytes: u64) -> bool {
         self.keys += keys;
         self.bytes += bytes;
@@ -49,20 +49,22 @@ impl Workload {
         self.keys <= limits::INLINE_RANGE_KEYS && self.bytes <= limits::INLINE_RANGE_BYTES as u64
     }
 
-    /// Returns true if the work fits on the consensus thread even in the worst case, where every key changes
-    /// and every watcher receives every event.
+    /// Returns true if the work is quick enough for the Raft thread, where it delays heartbeats. Assumes the
+    /// worst case: every key changes, and every watcher receives every event.
     pub(super) fn is_brief(&self, store: &Store) -> bool {
         self.keys == 0
             || (self.is_small() && self.keys * store.synced_watchers() <= limits::INLINE_DELIVERIES)
     }
 
-    /// Adds the work of a range request, and returns true if the total is still small.
+    /// Adds the keys and bytes that a range request reads. Returns true if the total is still small enough to
+    /// stay on the current thread.
     pub fn range(&mut self, store: &Store, request: &RangeRequest) -> bool {
         let options = options_at_store(request);
         let left = limits::INLINE_RANGE_KEYS.saturating_sub(self.keys);
         let weight = store.weigh(&request.key, &request.range_end, &options, left);
         weight.is_some_and(|it| {
-            // At a past revision, even a keys-only request may read whole records to get their leases.
+            // For a past revision, count whole records even if `keys_only` is set: the store may have to read
+            // them to find each key's lease.
             let read = if request.revision > 0 { it.size.bytes } else { 0 };
             self.add(it.visited.max(1), pair_bytes(request, it.size).max(read))
         })
@@ -94,8 +96,8 @@ impl Workload {
         self.keys(store, &delete.key, &delete.range_end, reads_values)
     }
 
-    /// Adds the work of a transaction's comparisons and of both branches. Returns true if the total is still
-    /// small.
+    /// Adds the keys and bytes touched by a transaction's comparisons and by both branches. Returns true if
+    /// the total is still small enough to stay on the current thread.
     pub fn txn(&mut self, store: &Store, txn: &TxnRequest) -> bool {
         let is_small = txn.compare.iter().all(|compare| {
             let reads_values =

@@ -43,7 +43,8 @@ use super::v2;
 use crate::leases::Leases;
 use crate::limits;
 
-/// How often a read-only transaction is attempted if compactions keep removing the revision that it reads.
+/// Maximum number of attempts at a read-only transaction. It is retried when a concurrent compaction removes
+/// the revision that it was reading.
 const PINS_MAX: usize = 8;
 
 /// Returns true if the transaction only reads and so needs no log entry.
@@ -75,7 +76,8 @@ pub fn read_only_txn(store: &Store, request: &TxnRequest) -> Result<TxnResponse,
         let pinned = Pinned::new(store);
         let read = |request: &RangeRequest| range(&pinned, &without_v2(request));
         match read_at(&pinned, pinned.revision(), store, request, read) {
-            // Retry only if the revision chosen here was compacted, not one that the client asked for.
+            // Retry if the revision that this function pinned was compacted meanwhile. If the client asked
+            // for a compacted revision, return the error.
             Err(Error::Compacted { requested, .. })
                 if requested == pinned.revision() && pins < PINS_MAX =>
             {
@@ -86,7 +88,8 @@ pub fn read_only_txn(store: &Store, request: &TxnRequest) -> Result<TxnResponse,
     }
 }
 
-/// Like [`read_only_txn`], but leaves the ranges in the response empty and returns them as postponed reads.
+/// Like [`read_only_txn`], but only evaluates the comparisons. The range results in the response are left
+/// empty, and the caller must run the returned reads to fill them in.
 pub fn deferred_txn(
     store: &Store,
     request: &TxnRequest,
@@ -184,14 +187,14 @@ pub(super) fn txn(
     Ok(with_deferred(Applied::Txn(response), run.deferred))
 }
 
-/// Whether each transaction's comparisons succeeded, in depth-first order. Checking and running the
-/// transaction both consume the results in that order.
+/// The comparison outcome (true for the success branch) of a transaction and of each transaction nested in
+/// it, in depth-first order. They are computed once, and then used to validate and to execute it.
 type Choices<'a> = slice::Iter<'a, bool>;
 
 fn next(choices: &mut Choices<'_>) -> Outcome<bool> {
     match choices.next() {
         Some(choice) => Ok(*choice),
-        None => Err(Failure::broken("a transaction ran out of choices")),
+        None => Err(Failure::broken("a transaction has no recorded comparison result")),
     }
 }
 
@@ -206,7 +209,7 @@ fn choose(view: &Store, request: &TxnRequest, choices: &mut Vec<bool>) -> Result
     Ok(())
 }
 
-/// Walks the chosen branches before anything is written, looking for an operation that would fail.
+/// Validates the operations that a transaction will execute, before anything is written.
 struct Check<'a> {
     store: &'a Store,
     revision: i64,
@@ -381,7 +384,7 @@ fn compare_holds(view: &(impl View + ?Sized), compare: &Compare) -> Result<bool,
         // Read a range in pages, to limit memory use.
         limit: if compare.range_end.is_empty() { 0 } else { limits::INLINE_RANGE_KEYS },
         count_max: 1,
-        // The index has revisions and versions. Values and leases must be fetched.
+        // The in-memory key index holds revisions and versions, so only other targets need the stored record.
         keys_only: !matches!(target, Some(CompareTarget::Value | CompareTarget::Lease)),
         ..RangeOptions::default()
     };

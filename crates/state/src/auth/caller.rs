@@ -20,7 +20,7 @@ pub struct Caller {
     pub user: Arc<str>,
     /// Permission checks reject the caller as outdated once users or roles have changed after this revision.
     pub revision: u64,
-    /// The caller's token, if it was issued by the source cluster of a migration.
+    /// The token that the client sent, if it was issued by the cluster being migrated from. Otherwise `None`.
     pub adopted_token: Option<Arc<str>>,
 }
 
@@ -30,8 +30,8 @@ impl Caller {
         Caller { user, revision, adopted_token: None }
     }
 
-    /// Creates a caller that never becomes outdated, such as one identified by a certificate. Each check uses
-    /// the permissions that the user has at that moment.
+    /// Creates a caller that stays valid when users or roles change, such as one identified by a client
+    /// certificate. Each check uses the permissions that the user has at that moment.
     pub fn lasting(user: Arc<str>) -> Caller {
         Caller::new(user, u64::MAX)
     }

@@ -50,8 +50,8 @@ impl PermittedRead {
     }
 }
 
-/// The caller of a stream, identified when the stream began. The token may expire later and
-/// permissions may change, but the user and the password must stay the same.
+/// The user who opened a long-lived stream, such as a watch, kept so that permissions can be rechecked. The
+/// stream outlives the user's token, but fails its checks once the user is deleted or changes password.
 #[derive(Clone, Debug)]
 pub struct Held {
     user: Option<HeldUser>,

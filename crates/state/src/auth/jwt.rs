@@ -82,7 +82,7 @@ impl Jwt {
         Ok(token)
     }
 
-    /// Returns the caller of a token, or `None` if the token is not valid.
+    /// Verifies a token and returns the user that it identifies, or `None` if the token is not valid.
     pub fn caller(&self, token: &str) -> Option<Caller> {
         let digest = digest_of(token)?;
         let cached = self.cached.lock().get(&digest).cloned();
@@ -128,7 +128,7 @@ impl Jwt {
     }
 }
 
-/// Returns `None` if the claim is not a number, and `Some(None)` if it is absent.
+/// Reads the timestamp claim `name`. Returns `Some(None)` if it is absent, and `None` if it is not a number.
 fn read_time(claims: &Value, name: &str) -> Option<Option<f64>> {
     match claims.get(name) {
         None => Some(None),

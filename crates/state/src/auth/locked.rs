@@ -14,11 +14,12 @@ use super::store::ENABLED;
 use super::view::{ROOT_ROLE, View};
 
 /// The name of the role in which a locked standby keeps its last known users. The key of each permission in
-/// that role is an encoded user.
+/// A standby cluster that cannot fetch its source cluster's users locks all clients out by emptying its user
+/// table. It saves the users in a role with this name, each encoded as the key of one permission.
 const HOLDER: &str = "\0locked users";
 
-/// Decodes the users that a locked standby keeps in the role `holder`. Returns `None` if one cannot be
-/// decoded, or if none has the role `root`.
+/// Decodes the users that a standby saved in the role `holder` when it locked its clients out. Returns `None`
+/// if one cannot be decoded, or if none has the role `root`.
 fn held_users(holder: &Role) -> Option<Vec<User>> {
     let users: Vec<User> = holder
         .key_permission
@@ -36,8 +37,8 @@ impl View {
         self.is_enabled() && self.users().next().is_none()
     }
 
-    /// Returns the auth records that lock all clients out of a standby: no users, and an extra role that
-    /// preserves the current users for later.
+    /// Returns users and roles that make a standby reject all clients: the user list is empty, and the
+    /// current users are saved inside an extra role so that they can be restored.
     pub fn locked(&self) -> FollowUsers {
         let users = self.users().map(|user| Permission {
             key: user.record().encode_to_vec().into(),
@@ -48,8 +49,8 @@ impl View {
         records
     }
 
-    /// Returns the auth records that restore a locked standby's last known users. Returns `None` if the view
-    /// is not locked, or if none of those users has the role `root`.
+    /// Reverses `locked`: returns the users and roles that a standby had before it locked its clients out.
+    /// Returns `None` if it is not locked, or if none of those users has the role `root`.
     pub fn unlocked(&self) -> Option<FollowUsers> {
         let holder = self.role(HOLDER)?;
         if !self.is_locked() {
@@ -58,8 +59,8 @@ impl View {
         Some(self.records_with(held_users(holder)?))
     }
 
-    /// Returns a view with only the last known administrators of a locked standby, who may still log in.
-    /// Returns `None` in the same cases as [`View::unlocked`].
+    /// Returns only the administrators that a standby had before it locked its clients out. They may still
+    /// log in. Returns `None` in the same cases as [`View::unlocked`].
     pub(super) fn last_admins(&self) -> Option<View> {
         let mut users = self.unlocked()?.users;
         users.retain(|user| user.roles.iter().any(|role| role == ROOT_ROLE));
@@ -77,8 +78,8 @@ impl View {
     }
 }
 
-/// If `entries` come from a locked standby, moves its last known users back into the user table. Returns
-/// false if the tables remain locked, because none of those users has the role `root`.
+/// If `entries` come from a standby that had locked its clients out by emptying its user table, puts the
+/// saved users back. Returns false if that is impossible, because none of them has the role `root`.
 pub fn unlock_tables(entries: &mut Vec<(Table, Bytes, Bytes)>) -> bool {
     let is_enabled = entries.contains(&(Table::Auth, ENABLED.into(), Bytes::from_static(&[1])));
     if !is_enabled || entries.iter().any(|(table, ..)| *table == Table::AuthUsers) {

@@ -17,7 +17,7 @@ pub fn decode(hashed: &str) -> Option<Vec<u8>> {
 }
 
 /// Like [`hash`], but with a salt chosen by the caller so that all members store the same hash. This is for
-/// plaintext passwords found in a log, such as that of etcd 3.4.
+/// plaintext passwords in an imported Raft log, such as that of etcd 3.4.
 pub fn hash_salted(password: &str, salt: [u8; 16]) -> Result<String> {
     formatted(bcrypt::hash_with_salt(password, COST, salt))
 }

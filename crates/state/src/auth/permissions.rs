@@ -48,7 +48,7 @@ impl Permissions {
         Permissions { read: Spans::merge(read), write: Spans::merge(write) }
     }
 
-    /// Returns true if `access` to all keys of a request is permitted.
+    /// Returns true if `access` is permitted for every key in the range from `key` to `range_end`.
     pub fn allow(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
         match access {
             Access::Read => &self.read,

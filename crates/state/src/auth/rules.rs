@@ -10,7 +10,8 @@ use super::view::{Verdict, View};
 /// The permission that an RPC needs while auth is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// Needs no permission and ignores credentials. Works even on a standby that does not know its users yet.
+    /// Needs no permission and ignores credentials. Unlike `Open`, it works even on a standby cluster that
+    /// has not yet copied the users of its source cluster.
     Public,
     /// Needs no permission, and ignores credentials.
     Open,
@@ -22,10 +23,11 @@ pub enum Rule {
     Messages,
     /// Requires a user with the role `root`.
     Admin,
-    /// Like `Admin`, but open to everyone while a standby does not know its users yet.
+    /// Requires the role `root`, except on a standby cluster that has not yet copied the users of its source
+    /// cluster. There, anyone may call.
     AdminIfKnown,
-    /// Like `Admin`, but a standby that has locked its clients out still accepts its last known
-    /// administrators.
+    /// Requires the role `root`. Unlike `Admin`, it also works on a standby cluster that rejects clients
+    /// because it cannot fetch current users: the last known administrators are accepted.
     LastAdmin,
 }
 

@@ -28,7 +28,7 @@ use crate::error::{Error, Result, StartError};
 /// A JWT signing method, as named by `sign-method` in `--auth-token`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Algorithm {
-    /// HMAC.
+    /// HMAC with a shared secret: `HS256`, `HS384` or `HS512`.
     Hs(Hash),
     /// RSA with PKCS#1 v1.5.
     Rs(Hash),
@@ -298,7 +298,7 @@ fn public_key(file: &KeyFile) -> Result<Vec<u8>> {
         return Ok(certificate.public_key().subject_public_key.data.to_vec());
     }
     if RSAPublicKey::from_der(&der).is_ok() {
-        // The verifier accepts PKCS#1 directly.
+        // Assume that this is a PKCS#1 key, which the signature verifier accepts without conversion.
         return Ok(der);
     }
     Err(file.refused("no usable public key"))

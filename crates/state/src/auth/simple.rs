@@ -25,7 +25,7 @@ use crate::error::{Error, Result};
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 /// Number of random letters in a token.
 const SECRET_LETTERS: usize = 16;
-/// Number of shards, so that requests on different cores seldom wait for each other.
+/// Number of separately locked parts of the token table, so that concurrent requests seldom contend.
 const SHARDS: usize = 16;
 
 /// The stored hash of a token's secret.
@@ -36,7 +36,7 @@ struct Token {
     expires_at: Instant,
 }
 
-/// The tokens that this member knows.
+/// Maps each simple token (a random string issued at login) to its user, in this member's memory.
 pub struct SimpleTokens {
     lifetime: Duration,
     shards: [Mutex<HashMap<Digest, Token>>; SHARDS],

@@ -67,7 +67,7 @@ enum Tokens {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unidentified {
     Invalid,
-    /// The token claims to come from the log entry at this index, which this member has not applied yet.
+    /// The token contains this Raft log index, which this member has not applied yet. It may become valid.
     NotApplied(LogIndex),
 }
 
@@ -75,10 +75,11 @@ pub enum Unidentified {
 pub struct Auth {
     enabled: AtomicBool,
     view: ArcSwap<View>,
-    /// Counts the views published so far. Subscribers wake whenever users or roles change.
+    /// Incremented whenever users or roles change, which wakes the subscribers.
     changes: watch::Sender<u64>,
     tokens: Tokens,
-    /// Tokens that were issued by the source cluster of a migration. Unset until the first one is adopted.
+    /// Tokens issued by the cluster being migrated from, which this cluster also accepts. Created on first
+    /// use.
     adopted: OnceLock<SimpleTokens>,
     token_lifetime: Duration,
     by_certificate: bool,
@@ -163,7 +164,7 @@ impl Auth {
         view.last_admins().map_or(view, Arc::new)
     }
 
-    /// Returns a counter that increases whenever a new view of the users and roles is published.
+    /// Returns a counter that increases whenever users or roles change.
     pub fn generation(&self) -> u64 {
         *self.changes.borrow()
     }
@@ -198,7 +199,8 @@ impl Auth {
             Tokens::None => Err(Unidentified::Invalid),
             Tokens::Jwt(jwt) => jwt.caller(token).map(Some).ok_or(Unidentified::Invalid),
             Tokens::Simple(tokens) => {
-                // The revision is read first, so a change in between makes the caller outdated.
+                // Read the auth revision before looking up the token. If users change in between, the caller
+                // then carries the older revision, and permission checks reject it.
                 let revision = self.view().revision();
                 let token = SentToken::parse(token).ok_or(Unidentified::Invalid)?;
                 match tokens.user(&token.digest, Instant::now()) {
@@ -223,7 +225,7 @@ impl Auth {
         })
     }
 
-    /// Returns true if the common name of a certificate counts as a user.
+    /// Returns true if a client certificate's common name is accepted as a user name (`--client-cert-auth`).
     pub fn by_certificate(&self) -> bool {
         self.by_certificate
     }
@@ -246,8 +248,8 @@ impl Auth {
         }
     }
 
-    /// Adds a simple token. It expires by this member's clock, and nothing replicated depends on
-    /// that.
+    /// Registers a simple token for `user`, given the hash of its secret. Expiry uses this member's clock,
+    /// which is safe because no replicated state depends on it.
     pub(crate) fn assign_token(&self, digest: Digest, user: &str) {
         if let Tokens::Simple(tokens) = &self.tokens {
             tokens.assign(digest, user, Instant::now());

@@ -98,8 +98,8 @@ impl View {
         self.users.get(name).map(|user| &**user)
     }
 
-    /// Like [`View::user`], but returns the `Arc`. Any change to the user or their roles creates a new one,
-    /// so comparing pointers detects changes.
+    /// Like [`View::user`], but returns the `Arc`. Any change to the user or their roles allocates a new
+    /// `Arc`, so callers can detect changes by comparing pointers.
     pub(super) fn shared_user(&self, name: &str) -> Option<&Arc<User>> {
         self.users.get(name)
     }
@@ -123,7 +123,7 @@ impl View {
         self.users.values().map(|user| &**user)
     }
 
-    // The applier calls these setters on a private copy, and then publishes that copy as a whole.
+    // These setters are called only on a private copy of the `View`, which then replaces the shared one.
 
     pub(crate) fn set_enabled(&mut self, enabled: bool) {
         self.enabled = enabled;
@@ -340,8 +340,8 @@ impl View {
         }
     }
 
-    /// Looks up the caller's user. Fails if there is none, or if users or roles changed after they were
-    /// identified.
+    /// Looks up the user record of `caller`. Fails if there is no caller or no such user, or if users or
+    /// roles have changed since the caller was identified.
     fn known(&self, caller: Option<&Caller>) -> Result<&User, WireError> {
         let caller = caller.ok_or(WireError::UserNameIsEmpty)?;
         self.fresh(Some(caller))?;

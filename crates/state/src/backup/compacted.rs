@@ -13,8 +13,8 @@ use kvd_mvcc::RevKey;
 #[derive(Default)]
 pub(super) struct CompactedRecords {
     is_removed: Vec<bool>,
-    /// The position of each live key's latest record, by a 128-bit hash of the key. This is a tree because
-    /// resizing a hash table could allocate more at once than the memory limit allows.
+    /// Maps a 128-bit hash of each live key to the index of its latest record in `is_removed`. This is a
+    /// B-tree because resizing a hash table could allocate more at once than the memory limit allows.
     latest: BTreeMap<[u64; 2], usize>,
     hashers: [RandomState; 2],
     /// Overwritten or deleted puts, as (revision that replaced the put, its position in `is_removed`).
@@ -24,7 +24,8 @@ pub(super) struct CompactedRecords {
 }
 
 impl CompactedRecords {
-    /// Adds the next record, which changes `key`.
+    /// Registers the backup's next put or deletion. `record` is its revision, and `key` is the key it
+    /// changed.
     pub(super) fn add(&mut self, record: RevKey, key: &[u8]) {
         let number = self.is_removed.len();
         let revision = record.revision().main;

@@ -21,8 +21,8 @@ use crate::error::{Error, Result};
 /// The TTL in seconds for a lease that a restored key refers to, but whose record is not in the backup.
 const UNKNOWN_TTL: i64 = 10;
 
-/// Restores the `target` point of `history` into the data directory that `restore` describes. Blocks, using
-/// `runtime` for requests to the destination. The result contains the backup's non-key tables, such as leases
+/// Restores the continuous backup `history`, as of `target`, into the data directory that `restore`
+/// describes. Blocks, using `runtime` to download. The result contains the restored metadata, such as leases
 /// and users.
 ///
 /// Fails with the errors of [`History::restore`] and [`Restore::run_from`].
@@ -35,8 +35,9 @@ pub fn restore(
     restore_chosen(history, target, restore, runtime, "", 0)
 }
 
-/// Like [`restore`], but records `choice`, the flags that selected the restore point, in the new store. If
-/// the revision is bumped, the bump starts from `highest` when that is above the restored revision.
+/// Like [`restore`], with two additions. `choice`, the command-line flags that selected the restore point, is
+/// recorded in the new store. A requested revision bump counts from `highest`, if that is above the restored
+/// revision.
 pub fn restore_chosen(
     history: &History,
     target: Target,
@@ -88,14 +89,15 @@ fn cause(error: &Error) -> Option<&kvd_backup::Error> {
 pub struct Point {
     history: String,
     choice: String,
-    /// The first pass over the backup, which only finds compacted records. `pages` is the second pass.
+    /// Reads the backup a first time, only to find out which records were compacted and can be skipped.
+    /// `pages` then reads it again for the data.
     preview: Pages,
     pages: Pages,
     /// Called for each page, so that a running member can abort the read when it is short of memory.
     check_memory: Box<dyn Fn() -> Result<()>>,
     runtime: Handle,
     revision: i64,
-    /// Accumulates the non-key tables and the position reached as the pages are read.
+    /// Collects the metadata, such as leases and users, and tracks progress while the backup is read.
     pub replay: Replay,
     /// Number of leases that had to be recreated, because restored keys refer to them but the backup had no
     /// record of them at this point.
@@ -103,8 +105,7 @@ pub struct Point {
 }
 
 impl Point {
-    /// Prepares to read the backup segments listed in `plan`, using `runtime` for requests to the
-    /// destination.
+    /// Prepares to read the backup files listed in `plan`. `runtime` runs the downloads.
     pub fn new(repository: &Repository, history: &str, plan: &Plan, runtime: Handle) -> Point {
         Point {
             history: history.to_owned(),
@@ -154,16 +155,18 @@ impl Point {
         Ok(records)
     }
 
-    /// Computes the `HashKV` that a store restored from this point would have, without writing anything.
-    /// Returns `None` if the result is not comparable with `own`, the member's hash, because the two are
-    /// compacted at different revisions.
+    /// Computes the `HashKV` that a store restored from this point would have, without writing anything, so
+    /// that it can be compared with the running member's hash, `own`. Returns `None` if the backup and the
+    /// member are compacted at different revisions.
     ///
-    /// Of the records up to the compacted revision, the hash includes each key's latest put if `own.has_keys`
-    /// is set, and otherwise those that survived the compaction. Either way, it omits a key that was deleted
-    /// and put again within the revision that decides this.
+    /// Records above the compacted revision are always hashed. Of the others, the hash covers the latest put
+    /// of each key if `own.has_keys` is set, or else the puts that survived the compaction. It skips a key
+    /// that was deleted and put again within the cutoff revision: the restored revision in the first case,
+    /// and the compacted revision in the second.
     pub fn hash(&mut self, own: HashKv) -> Result<Option<u32>> {
         let compacted = own.compact_revision;
-        // Without a compaction every record is hashed, so skip the first pass and its memory per key.
+        // If nothing was ever compacted, every record is hashed. Skip the search for compacted records then,
+        // because it reads the whole backup and needs memory for every key.
         let mut records =
             if compacted > 0 { self.find_compacted()? } else { CompactedRecords::default() };
         let deciding = if own.has_keys {
@@ -215,7 +218,7 @@ impl Point {
                 let kind = alarm.alarm().as_str_name();
                 let member = alarm.member_id;
                 format!(
-                    "the backup has the alarm {kind} of member {member:x}, which is not restored"
+                    "the backup records a {kind} alarm of member {member:x}; alarms are not restored"
                 )
             });
         tables.into_iter().chain(leases).chain(alarms).collect()
@@ -227,7 +230,7 @@ impl Point {
         for ((table, key), value) in &self.replay.tables {
             let table = Table::from_number(*table).ok_or_else(|| {
                 Error::Backup(format!(
-                    "the backup contains table {table}, which this release does not know"
+                    "the backup contains table {table}, which this release does not know: use a newer release"
                 ))
             })?;
             let is_restored = match table {

@@ -23,21 +23,22 @@ use kvd_mvcc::Table;
 use crate::apply::RESTORED_FROM;
 use crate::error::{Result, StartError};
 
-/// What is known about one backup history, for deciding which history to restore.
+/// Describes one backup history, for choosing which to restore. A history is one cluster's series of backups;
+/// a restore or `--force-new-cluster` starts a new one.
 #[derive(Debug)]
 pub struct Summary {
     destination: Location,
-    /// The history's name, which is also its folder in the destination.
+    /// The name of this series of backups, which is also its folder in the backup storage.
     pub name: String,
-    /// The `--backup-owner` of the cluster that wrote this history.
+    /// The `--backup-owner` label of the cluster that wrote these backups, if it had one.
     pub owner: Option<String>,
-    /// When the oldest segment was uploaded, in Unix seconds by the destination's clock. `last_written` is
-    /// the same for the newest segment.
+    /// When the oldest backup file was uploaded, in Unix seconds by the backup storage's clock.
+    /// `last_written` is the same for the newest file.
     first_written: i64,
     last_written: i64,
-    /// The highest revision that was uploaded to this history.
+    /// The highest store revision that these backups contain.
     pub revision: i64,
-    /// True if the destination lists all objects of at least one full backup.
+    /// True if at least one full backup is complete, meaning that the backup storage lists all of its files.
     pub has_full: bool,
     ancestors: HashMap<String, Bytes>,
     /// Set to the reason if no full backup can be read, in which case `ancestors` is unknown.
@@ -45,8 +46,9 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Returns true if this history may hold writes that follow on from the history `other` after the time
-    /// `since`.
+    /// Returns true if this backup history may hold newer writes than the history named `other`. It must
+    /// contain keys, and either have begun after the Unix time `since`, or descend from `other` and have been
+    /// written to since then.
     pub fn may_continue(&self, other: &str, since: i64) -> bool {
         let is_successor = self.ancestors.contains_key(other) && self.last_written >= since;
         self.revision > 1 && (is_successor || self.first_written > since)
@@ -58,8 +60,8 @@ impl Summary {
 
     fn replaces(&self, old: &Summary) -> bool {
         let is_successor = match self.fork_from(old) {
-            // The fork lacks some of `old`'s revisions, so it replaces `old` only if a later restore chose
-            // it.
+            // `--force-new-cluster` split `self` from `old` without `old`'s last revisions. `self` then
+            // supersedes `old` only if an operator has since chosen it in a restore.
             Some(fork) if fork.revision < old.revision => {
                 self.ancestors.iter().any(|(name, flags)| {
                     old.unreadable.is_none()
@@ -79,8 +81,8 @@ impl Summary {
             && (other.owner.is_none() || other.owner == self.owner)
     }
 
-    /// Reads the summary of the history `name`, leaving `owner` unset. Fails if the destination is
-    /// unreachable.
+    /// Reads the summary of the backup history (one cluster's series of backups) called `name`, leaving
+    /// `owner` unset. Fails if the backup storage is unreachable.
     pub async fn read(
         destination: &Location,
         repository: &Repository,
@@ -95,7 +97,7 @@ impl Summary {
                 Ok(tables) => break tables,
                 Err(error) => {
                     let unusable = error.segment().ok_or_else(|| error.clone())?;
-                    tracing::warn!(history = name, %error, "a full backup cannot be read");
+                    tracing::warn!(history = name, %error, "skipping a full backup that cannot be read");
                     planner = planner.without([unusable.id]);
                     cause = error.to_string();
                 }
@@ -125,7 +127,7 @@ impl fmt::Display for Summary {
         let name = &self.name;
         let revision = self.revision;
         let written = time(self.last_written);
-        write!(f, "{name}, up to revision {revision} of {written}")?;
+        write!(f, "{name}, up to revision {revision}, last written {written}")?;
         match self.ancestors.iter().max() {
             Some((source, flags)) if Fork::parse(flags).is_some() => {
                 write!(f, ", forced from {source}")
@@ -136,8 +138,8 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Returns the backup histories that a store's data came from, as recorded in its tables. Each comes with the
-/// restore flags or the fork point.
+/// Returns the names of the backup histories that a store's data came from. Each maps to the restore flags
+/// that were used, or to the point at which `--force-new-cluster` split the store from that history.
 pub fn ancestors(tables: &Tables) -> HashMap<String, Bytes> {
     tables
         .iter()
@@ -149,7 +151,8 @@ pub fn ancestors(tables: &Tables) -> HashMap<String, Bytes> {
         .collect()
 }
 
-/// Reads the summaries of all histories in a destination. Fails if the destination is unreachable.
+/// Summarizes every backup history (one cluster's series of backups) at `destination`. Fails if it is
+/// unreachable.
 pub async fn summaries(destination: &Location, repository: &Repository) -> Result<Vec<Summary>> {
     let mut summaries = Vec::new();
     let names = repository.histories().await?;
@@ -163,23 +166,25 @@ pub async fn summaries(destination: &Location, repository: &Repository) -> Resul
     Ok(summaries)
 }
 
-/// Returns the candidates for a restore: the histories that contain keys and that no later history has
-/// superseded. A history that was still written to after a restore remains a candidate.
+/// Returns the backup histories that are candidates for a restore: they contain keys, and no later history
+/// has replaced them. A history is not replaced if its cluster kept uploading after the later one began.
 pub fn current(histories: &[Summary]) -> impl Iterator<Item = &Summary> {
     histories
         .iter()
         .filter(|old| old.revision > 1 && !histories.iter().any(|new| new.replaces(old)))
 }
 
-/// Returns the name of the [`current`] history, or `None` unless there is exactly one.
+/// Returns the name of the only backup history that is [a candidate for a restore](current), or `None` if
+/// there are none or several.
 pub fn newest(histories: &[Summary]) -> Option<&str> {
     let mut current = current(histories);
     let only = current.next()?;
     current.next().is_none().then_some(&only.name)
 }
 
-/// Returns the history that was forked by `--force-new-cluster` from all other histories in the destination
-/// and has superseded them. Returns `None` if there is no such history, or only one history.
+/// Returns the name of the backup history that replaces all others at `destination`, because its cluster
+/// split from each of them through `--force-new-cluster`. Returns `None` if there is no such history, or if
+/// there are no others.
 ///
 /// Fails if the destination is unreachable.
 pub fn forced_successor<'a>(
@@ -199,31 +204,32 @@ pub fn forced_successor<'a>(
     })
 }
 
-/// Chooses which of `own`, the histories of one `--backup-owner`, to restore. Returns `None` if none has
-/// data.
+/// Chooses which backup history to restore among `own`, which all have the same `--backup-owner`. Returns
+/// `None` if none has data.
 ///
 /// Fails if several contain keys and none has superseded the others.
 pub fn choose_own(own: &[Summary]) -> Result<Option<&str>> {
     if own.iter().all(|history| history.revision <= 1) {
-        // A history without keys may have users.
+        // No backup contains keys, but it may contain users and roles, so restore the last complete one.
         return Ok(own.iter().rfind(|it| it.has_full).map(|it| &*it.name));
     }
     newest(own).map(Some).ok_or_else(|| {
         let unreadable = own.iter().rev().find_map(|it| it.unreadable.as_ref());
-        let cause = unreadable.map_or_else(String::new, |it| format!("a history cannot be read ({it}), and "));
+        let cause = unreadable.map_or_else(String::new, |it| format!("a backup history cannot be read ({it}), and "));
         StartError::Config(format!(
-            "{cause}this --backup-owner has several histories. Choose one with --restore-from and --restore-history, \
+            "{cause}this --backup-owner has several histories (separate series of backups). Choose the one \
+             to restore with --restore-from and --restore-history, \
              or with deploy/k8s/restore-cluster.sh: {}",
             Vec::from_iter(own.iter().map(Summary::to_string)).join("; ")
         )).into()
     })
 }
 
-/// Fails if an unreadable history began after the `chosen` one ended. It may have been restored with the same
-/// flags, `choice`, and repeating that restore would discard its writes. Flags that name the time at which it
-/// began are accepted, and the error suggests them.
+/// Refuses to restore the backup history `chosen` if a newer history exists but cannot be read. The newer one
+/// may come from an earlier restore with the same flags (`choice`), and restoring again would discard its
+/// writes. The operator can confirm with the `--restore-at` value that the error suggests.
 pub fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> Result<()> {
-    // The restore itself reports a chosen history that cannot be read.
+    // If the chosen backup is itself unreadable, pass this check: the restore will report that error.
     let older =
         histories.iter().find(|history| history.name == chosen && history.unreadable.is_none());
     let Some(older) = older else {
@@ -250,8 +256,9 @@ pub fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> R
     )).into())
 }
 
-/// Fails if the restore flags in `choice` have already produced one of `histories`, because restoring with
-/// them again would discard that history's writes. The error suggests the flags for the newest state.
+/// Detects restore flags that were left in place after a recovery. Fails if the flags in `choice` already
+/// produced one of `histories`, because restoring again would discard the writes made since. The error
+/// suggests flags that restore the newest data.
 pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Result<()> {
     let written = histories
         .iter()
@@ -271,7 +278,11 @@ pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Res
         successors.max_by_key(|history| history.last_written)
     else {
         if let Some(newer) = histories.iter().rfind(continues) {
-            tracing::warn!(chosen, newer = newer.name, "a newer history continues the chosen one");
+            tracing::warn!(
+                chosen,
+                newer = newer.name,
+                "a newer backup continues the one chosen for the restore, and may contain later writes"
+            );
         }
         return Ok(());
     };
@@ -281,7 +292,8 @@ pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Res
         "another ".to_owned()
     };
     Err(StartError::Config(format!(
-        "these flags have restored a cluster before, which then reached revision {revision} at {}. For that \
+        "these --restore flags were already used once, and the restored cluster went on to revision \
+         {revision} at {}. To restore that newer \
          state, replace all --restore flags with `--restore-from={destination} --restore-history={name}`. \
          To discard its changes, choose the older state with {flags}--restore-at or --restore-revision",
         time(*last_written)

@@ -18,20 +18,22 @@ use crate::apply;
 use crate::config::Config;
 use crate::error::{Error, Result, StartError};
 
-/// Time limit for listing the backup.
+/// Time limit for listing the backup's files at startup, to check whether it is newer than the local data.
 const BACKUP_WAIT: Duration = Duration::from_secs(10);
 
 fn path(config: &Config) -> PathBuf {
     config.member_dir().join("copied")
 }
 
-/// Returns true if a start from copied files has been [accepted](accept) but has not [finished](finish) yet.
+/// Returns true if the member has [begun](accept) to start from a data directory that was copied while in
+/// use, and has not [finished](finish) that start.
 pub fn is_pending(config: &Config) -> bool {
     path(config).exists()
 }
 
-/// Fails with [`StartError::Unrepairable`] if the backup contains writes after `last_index`, which starting
-/// from the copied files would lose. Only warns if the backup cannot be read.
+/// Checks whether it is safe to start from a data directory that was copied while in use. Fails with
+/// [`StartError::Unrepairable`] if the continuous backup has writes after the copy's last log entry,
+/// `last_index`. Only warns if the backup cannot be read.
 pub async fn check_backup(
     config: &Config,
     store: &Store,
@@ -66,7 +68,8 @@ pub async fn check_backup(
     )).into())
 }
 
-/// Durably records the decision to start from the copied files, accepting that some writes may be lost.
+/// Durably records that the member is starting from a data directory that was copied while in use, and warns
+/// that writes may be lost.
 pub fn accept(config: &Config) -> Result<()> {
     tracing::warn!(
         "the files of this member were most likely copied while it ran: it starts as with \
@@ -76,7 +79,7 @@ pub fn accept(config: &Config) -> Result<()> {
     identity::write_durably(&path(config), b"")
 }
 
-/// Removes the marker that [`accept`] wrote, once the member has started from the copied files.
+/// Removes the `member/copied` file that [`accept`] wrote. Call this once the member has started.
 pub fn finish(config: &Config) -> Result<()> {
     let path = path(config);
     match std::fs::remove_file(&path) {

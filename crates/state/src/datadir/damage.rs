@@ -25,11 +25,11 @@ pub enum DamageKind {
     /// The store has failed an integrity check.
     #[default]
     Store,
-    /// The store differs from that of the majority.
+    /// The store's contents differ from those on a majority of the members.
     Minority,
     /// The write-ahead log has failed an integrity check.
     Log,
-    /// A small file, such as `identity`, is unreadable or differs from its copy in `member/spare`.
+    /// `member/identity` or a similar file is unreadable, or differs from its backup copy in `member/spare`.
     File,
 }
 
@@ -50,7 +50,8 @@ pub struct Damage {
     pub kind: DamageKind,
     /// A description of the failed check. It may contain user and role names.
     pub detail: String,
-    /// The last index that was purged from the log, or 0 if unknown. A replacement store must include it.
+    /// The last index purged from the Raft log, or 0 if unknown. A store that replaces the damaged one must
+    /// have applied at least this index, because the log cannot replay it.
     pub purged_index: u64,
     /// True if a read or a checksum failed. Such a fault can be transient, so a second check may pass.
     #[serde(default)]
@@ -91,9 +92,9 @@ impl fmt::Display for Damage {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Marker {
     pub damage: Damage,
-    /// Number of replacement stores written since the damage was found.
+    /// How many times a repair has written a new store since the damage was found.
     pub repairs: u32,
-    /// True if the latest replacement store is in place and has not failed any check.
+    /// True if a repair has replaced the damaged store, and the new store has not failed any check.
     pub is_replaced: bool,
 }
 
@@ -128,10 +129,11 @@ pub struct Checks {
     pub repairs: u64,
     /// When the member last replaced its damaged store.
     pub last_repair: Option<i64>,
-    /// Number of starts after damage since this member's data last matched that of the other members.
+    /// How many times the member has restarted after damage without a later comparison confirming that its
+    /// data matches the other members'.
     #[serde(default)]
     pub unconfirmed_repairs: u32,
-    /// When the member last started from [files that were copied while it ran](super::copied).
+    /// When the member last started from [a data directory that was copied while in use](super::copied).
     pub started_from_copy: Option<i64>,
 }
 
@@ -153,7 +155,7 @@ impl Checks {
         let mut checks = Checks::load(config);
         change(&mut checks, unix_seconds());
         if let Err(error) = sealed::save(&Checks::path(config), &checks) {
-            tracing::warn!(%error, "cannot record the result of a check");
+            tracing::warn!(%error, "cannot save the result of an integrity check in member/checks");
         }
         checks
     }
@@ -162,9 +164,9 @@ impl Checks {
 /// When the member found the damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// During startup, so the next start will find it again.
+    /// The damage was found during startup, so the next start would run into it again.
     AtStart,
-    /// While serving, so the member may be able to restart and serve until it reads the same data again.
+    /// The damage was found while serving. A restart may succeed, until the damaged data is read again.
     WhileServing,
 }
 
@@ -180,7 +182,8 @@ pub fn record(
 ) -> Result<()> {
     tracing::error!(%damage, "found damage: this member stops serving");
     if damage.kind == DamageKind::Log {
-        // No marker is needed: the next start finds the damage when it opens the log, and counts it then.
+        // Damage to the write-ahead log needs no `member/damaged` file: the next start finds it again when it
+        // opens the log, and records it then.
         return Ok(());
     }
     count_finding(config, damage.kind);
@@ -239,17 +242,17 @@ pub fn count_finding(config: &Config, kind: DamageKind) {
     });
 }
 
-/// Rewrites any small file, such as `identity`, that differs from its [spare copy](spare).
+/// Repairs `member/identity` and `member/origin` if they differ from [their backup copies](spare).
 pub fn restore_files(config: &Config) -> Result<()> {
     if let Some(path) = spare::unreadable(&config.member_dir()) {
-        // Keep the file until the member has started: the read error may be transient, and a repair needs the
-        // peer URLs in it.
+        // Only warn for now: `member/spare` is rewritten after the member has started. The read error may be
+        // transient, and repairing the store needs the peer URLs in that file.
         tracing::warn!(path = %path.display(), "replacing a damaged file");
         count_finding(config, DamageKind::File);
     }
     for (path, text) in spare::damaged_files(&config.member_dir()) {
         identity::write_durably(&path, text.as_bytes())?;
-        tracing::warn!(path = %path.display(), "repaired a damaged file from its copy");
+        tracing::warn!(path = %path.display(), "repaired a damaged file from its copy in member/spare");
         count_finding(config, DamageKind::File);
     }
     Ok(())
@@ -260,14 +263,15 @@ pub fn unrepaired(member_dir: &Path) -> Option<Damage> {
     Marker::load(member_dir).filter(|marker| !marker.is_replaced).map(|marker| marker.damage)
 }
 
-/// Returns true if the member knows others that may have a copy of its store.
+/// Returns true if this member has an on-disk store and knows of peers from which it could fetch a new one.
 pub fn can_be_repaired(config: &Config) -> bool {
     config.store.engine != EngineKind::Memory
         && identity::path(config).exists()
         && !spare::peers(config).is_empty()
 }
 
-/// Removes the damage marker after a successful start, and counts the repair if the store was replaced.
+/// Removes the `member/damaged` file after a successful start. If the store was replaced, also counts the
+/// repair in `member/checks`.
 pub fn record_start(config: &Config) -> Result<()> {
     let Some(marker) = Marker::load(&config.member_dir()) else {
         return Ok(());

@@ -32,12 +32,12 @@ pub fn prepare(config: &Config) -> Result<()> {
     if database.exists() {
         tracing::warn!(
             path = %database.display(),
-            "kvd does not use this file, and serves its own data. To restore it and discard all writes since \
-             it was saved, {}",
+            "kvd ignores this snapshot file, and serves its own data. To restore the snapshot and discard \
+             all writes since it was saved, {}",
             remedies::stray_snapshot(config)
         );
     }
-    // Do not create the log's directory: if it is missing, its disk may not be mounted.
+    // Do not create the write-ahead log's directory here: if it is missing, its disk may not be mounted.
     create(&[&config.data_dir, &member_dir])
 }
 

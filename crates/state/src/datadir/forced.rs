@@ -32,8 +32,8 @@ fn path(config: &Config) -> PathBuf {
     config.member_dir().join("forced")
 }
 
-/// Ignores `force_new_cluster` if it already took effect at an earlier start. If the flag is not set, removes
-/// the record of that, so that the flag works again next time.
+/// Makes `--force-new-cluster` act only once: clears the setting if the file `member/forced` shows that an
+/// earlier start used it. A start without the flag deletes that file, so that the flag can be used again.
 pub fn resolve(config: &mut Config) -> Result<()> {
     let path = path(config);
     let failed = |source| Error::Io { path: path.clone(), source };
@@ -81,7 +81,8 @@ pub(super) fn is_pending(config: &Config) -> bool {
 pub fn record(config: &Config) -> Result<()> {
     if config.force_new_cluster {
         identity::write_durably(&path(config), b"")?;
-        // Remove `armed`, so that losing `forced` cannot make the flag act again on a healthy cluster.
+        // `member/armed` means that the flag may act. Remove it, so that the flag cannot act again on a
+        // healthy cluster if `member/forced`, which records its use, is lost.
         let path = armed_path(config);
         return match fs::remove_file(&path) {
             Err(source) if source.kind() != ErrorKind::NotFound => Err(Error::Io { path, source }),
@@ -93,19 +94,20 @@ pub fn record(config: &Config) -> Result<()> {
         && !armed_path(config).exists()
         && let Err(error) = identity::write_durably(&armed_path(config), b"")
     {
-        tracing::warn!(%error, "cannot record that this start had no --force-new-cluster");
+        tracing::warn!(%error, "cannot write member/armed: a later --force-new-cluster may be ignored \
+            while the cluster has a quorum");
     }
     Ok(())
 }
 
-/// Ignores `force_new_cluster` if version 0.1.0, which kept no record, may already have acted on it, and
-/// enough of `members` are reachable to form a quorum with this one.
+/// Handles data from kvd 0.1.0, which did not record whether `--force-new-cluster` had already been used.
+/// Ignores the flag if enough of `members` are reachable to form a quorum with this member.
 pub async fn resolve_unrecorded(config: &mut Config, members: &[Member]) -> Result<()> {
     let voters = members.iter().filter(|member| !member.is_learner);
     let (this, others): (Vec<&Member>, Vec<&Member>) = voters
         .partition(|member| member.peer_ur_ls.iter().any(|url| config.peer_urls.contains(url)));
-    // If no voter has this member's URLs, the data was copied to another address and must form its own
-    // cluster.
+    // An empty `this` means that no voter has this member's peer URLs. The data was then copied to another
+    // address, so `--force-new-cluster` must take effect.
     if !config.force_new_cluster || armed_path(config).exists() || this.is_empty() {
         return Ok(());
     }

@@ -33,10 +33,10 @@ use crate::error::{Error, Result, StartError};
 
 const HEADER: &str = "kvd-identity 1";
 
-/// Content of the file `removed` after a removal from the cluster.
+/// The text of the `member/removed` file, which stops a removed member from starting again.
 const REMOVED: &str = "This member has been permanently removed from its cluster.\n";
 
-/// How the file `removed` begins if the member was excluded because its data had gone back in time.
+/// The text at the start of `member/removed` if the member was excluded for having lost acknowledged writes.
 const OUTDATED: &str = "the data of this member is an older copy, or its disk lost what was synced";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,14 +50,15 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Returns true if the cluster was created with `token`, ignoring the `#` suffix that auto mode appends.
+    /// Returns true if the cluster was created with the `--initial-cluster-token` value `token`. Ignores the
+    /// `#` suffix that automatic cluster formation adds to the stored token.
     pub fn has_token(&self, token: &str) -> bool {
         let rest = self.token.strip_prefix(token);
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('#'))
     }
 }
 
-/// A starting member's identity, and the founding members if this start creates the cluster.
+/// A starting member's member and cluster IDs, and the initial members if this start creates the cluster.
 #[derive(Debug)]
 pub struct Resolved {
     pub identity: Identity,
@@ -88,8 +89,8 @@ pub fn random() -> std::io::Result<[u8; 16]> {
     Ok(bytes)
 }
 
-/// Derives the cluster token for auto mode by appending a hash of the founders' names, URLs and disk nonces.
-/// Two clusters with the same names and URLs thus get different IDs.
+/// Returns the cluster token for automatic cluster formation: `token` plus a hash of each initial member's
+/// name, URLs and random disk ID. Two clusters with the same names and URLs thus get different IDs.
 pub fn founders_token(token: &str, founders: &[Founder]) -> String {
     let mut hash = Sha1::new();
     for founder in founders {
@@ -129,14 +130,14 @@ pub fn path(config: &Config) -> PathBuf {
     config.member_dir().join("identity")
 }
 
-/// Reads the identity of the member in `data_dir`. Returns `None` if there is no member.
+/// Reads the member and cluster IDs from `member/identity`. Returns `None` if `data_dir` has no such file.
 ///
 /// Fails with [`StartError::Identity`] if the file is damaged, or on an I/O error.
 pub fn load(data_dir: &Path) -> Result<Option<Identity>> {
     read(&data_dir.join("member").join("identity"))
 }
 
-/// Reads the stored identity. Computes and stores it if the data directory is new.
+/// Reads the member and cluster IDs from `member/identity`, or computes and writes them at the first start.
 ///
 /// `is_blank` means that the store has never applied an entry. The first start may then have crashed before
 /// it wrote the log, so the founding members are returned again. Raft ignores them if the log is not empty.
@@ -150,7 +151,8 @@ pub fn resolve(config: &Config, is_blank: bool) -> Result<Resolved> {
         // An earlier start may have crashed before it synced the directory.
         sync_parent(&path)?;
         if config.token_is_explicit && !identity.has_token(&config.initial_cluster_token) {
-            // As in etcd, only a first start uses the flag.
+            // As in etcd, `--initial-cluster-token` matters only at the first start, so a mismatch is no
+            // error.
             tracing::warn!(
                 started_with = identity.token,
                 given = config.initial_cluster_token,
@@ -183,7 +185,7 @@ pub fn is_removed(data_dir: &Path) -> bool {
     data_dir.join("member").join("removed").exists()
 }
 
-/// Returns the path of the file that marks the data as unusable.
+/// Returns the path of `member/removed`, the file that stops a member from starting with this data.
 fn removed_path(config: &Config) -> PathBuf {
     config.member_dir().join("removed")
 }
@@ -193,8 +195,8 @@ pub fn mark_removed(config: &Config) -> Result<()> {
     mark_unusable(config, REMOVED)
 }
 
-/// Marks the data directory as unusable for the reason `why`. Later starts refuse to use it, or in auto mode
-/// move it aside, as they do after a removal.
+/// Writes `why` to `member/removed`, as after a removal from the cluster. Later starts then refuse this data,
+/// or move it aside if the member is set to rejoin automatically.
 pub fn mark_unusable(config: &Config, why: &str) -> Result<()> {
     write_durably(&removed_path(config), why.as_bytes())
 }
@@ -224,7 +226,7 @@ pub fn outdated(config: &Config, member_id: MemberId, lost: &str) -> String {
 fn refuse_removed(config: &Config) -> Result<()> {
     let path = removed_path(config);
     if config.force_new_cluster && path.exists() {
-        // The member is about to found a cluster of its own.
+        // `--force-new-cluster` creates a new cluster, so the removal from the old one no longer matters.
         return fs::remove_file(&path).map_err(|source| Error::Io { path, source });
     }
     let what = match fs::read_to_string(&path) {
@@ -277,7 +279,7 @@ fn sorted(urls: &[String]) -> Vec<String> {
     urls
 }
 
-/// Returns the identity of the member `name` of a new cluster.
+/// Returns the member and cluster IDs for the member called `name` in a new cluster made of `members`.
 ///
 /// Fails with [`StartError::Config`] if the cluster has no such member.
 pub(crate) fn of_name(members: &[Member], name: &str, token: &str) -> Result<Identity> {

@@ -24,21 +24,21 @@ use crate::config::Config;
 use crate::datadir::identity::{self, Identity};
 use crate::error::{Error, Result, StartError};
 
-/// The log's default directory, relative to `member/`.
+/// The write-ahead log's default directory, relative to `member/`.
 const DEFAULT_DIR: &str = "wal";
-/// The file in `member/` that records where the last start kept the log.
+/// The file in `member/` that records which directory held the write-ahead log at the last start.
 const RECORD: &str = "wal-dir";
 
 /// The file in `member/` that holds a second copy of the Raft vote, in case the log is lost.
 pub const VOTE_COPY: &str = "vote-copy";
 
-/// Returns true if an earlier start created a log, even if that log has since been moved or lost.
+/// Returns true if an earlier start created a write-ahead log, even if it has since been moved or lost.
 pub fn has_begun(config: &Config) -> bool {
     record_path(config).exists()
 }
 
-/// Checks that the write-ahead log is where the configuration says. `applied` is the last entry in the store.
-/// A member that `has_peers` may start after its log was deleted, because they can resend the entries.
+/// Checks that the write-ahead log is in the configured directory. `applied` is the last index applied to the
+/// store. If `has_peers` is set, a deleted log is tolerated, because the peers can resend the entries.
 ///
 /// Fails with [`StartError::Identity`] if the member has run before and its log is missing, or is older than
 /// the store or than the log that the last start used.
@@ -65,7 +65,8 @@ pub fn check(config: &Config, applied: Option<LogIndex>, has_peers: bool) -> Res
         // The first start was interrupted before it created the log.
         return Ok(());
     }
-    // If any of the log's files exists, its disk must be mounted.
+    // Tell a deleted log from an unmounted disk. The disk must be mounted if the log belongs inside the data
+    // directory, or if its lock file or vote file is still there.
     let is_mounted = (config.wal_dir.is_none() && !here.is_symlink())
         || ["LOCK", wal::VOTE_FILE].iter().any(|name| here.join(name).exists());
     let is_in_place = recorded.as_ref().is_some_and(|dir| is_same(dir, &here));
@@ -75,7 +76,11 @@ pub fn check(config: &Config, applied: Option<LogIndex>, has_peers: bool) -> Res
     }
     let hint = match (&elsewhere, &recorded) {
         (Some(dir), _) => {
-            format!("This member has a log in {}: {}", dir.display(), advice_for(dir, config))
+            format!(
+                "This member has a write-ahead log in {}: {}",
+                dir.display(),
+                advice_for(dir, config)
+            )
         }
         (None, Some(dir)) if !is_same(dir, &here) => {
             format!("The last start used the log in {}, which is missing as well", dir.display())
@@ -124,7 +129,8 @@ pub fn record(member_dir: &Path, wal_dir: Option<&Path>) -> Result<()> {
     identity::write_durably(&path, &line)
 }
 
-/// Fails if the log in the configured directory is an outdated copy. The last start used the log in `before`.
+/// Checks a write-ahead log whose directory has changed since the last start, which used `before`. Fails if
+/// the log in the new directory is an outdated copy.
 fn check_moved(
     config: &Config,
     identity: &Identity,
@@ -132,7 +138,7 @@ fn check_moved(
     applied: Option<LogIndex>,
 ) -> Result<()> {
     let here = config.wal_path();
-    // If the log is unreadable, opening it will report the damage.
+    // Skip this check if the write-ahead log is unreadable: opening it later will report the damage.
     let Some(end_here) = read_log_end(identity, &here) else {
         return Ok(());
     };
@@ -176,9 +182,12 @@ fn read_log_end(identity: &Identity, dir: &Path) -> Option<(Term, LogIndex)> {
 /// Returns advice for the operator on how to start with the log in `dir`.
 fn advice_for(dir: &Path, config: &Config) -> String {
     if is_same(dir, &config.member_dir().join(DEFAULT_DIR)) {
-        "start without --wal-dir, or move that directory here".to_owned()
+        "start without --wal-dir, or move that log to the configured directory".to_owned()
     } else {
-        format!("start with --wal-dir={}, or move that directory here", dir.display())
+        format!(
+            "start with --wal-dir={}, or move that log to the configured directory",
+            dir.display()
+        )
     }
 }
 

@@ -21,12 +21,13 @@ use crate::config::Config;
 use crate::error::{Error, Result, StartError};
 
 const FILE: &str = "origin";
-/// The origin hash of a founding member that started empty, rather than from a restore.
+/// The value in `member/origin` for a member that started empty. A restored member stores a hash of its data.
 const EMPTY: u64 = 0;
 
-/// Returns the hash of the data that this member started from, or `None` if it is unknown. Computes and
-/// records it at the first start of an empty member, or of one restored by an older kvutl. `founders` is set
-/// if this start creates the cluster.
+/// Returns a hash of the data that this member first started with, or `None` if it is unknown. Members
+/// compare it to detect that they were restored from different data. If `member/origin` lacks it, it is
+/// computed and saved for a new, empty member and for one restored by an older kvutl. `founders` is set if
+/// this start creates the cluster.
 pub async fn resolve(
     config: &Config,
     store: &Store,
@@ -55,7 +56,8 @@ pub async fn resolve(
     write(&member_dir, origin).map(|()| Some(origin))
 }
 
-/// Hashes a freshly restored store, and saves the result in `member/origin`.
+/// Hashes a freshly restored store into `member/origin`, so that members can check that they were all
+/// restored from the same data.
 pub(super) fn record(member_dir: &Path, engine: EngineKind) -> Result<()> {
     let options = Options { engine, ..Options::default() };
     let (store, _) = kvd_mvcc::open(&member_dir.join("store"), options)?;
@@ -83,8 +85,8 @@ fn hash(store: &Store) -> Result<u64> {
         Table::RateLimits,
     ] {
         for (key, value) in store.table_scan(table) {
-            // Hash only the keys of these tables, because etcd's members differ in remaining TTLs and
-            // password salts.
+            // For leases and users, hash only the keys. Snapshots from different members of one etcd cluster
+            // can differ in remaining TTLs and password salts.
             let is_same_everywhere = !matches!(table, Table::Lease | Table::AuthUsers);
             let value = if is_same_everywhere { &value[..] } else { &[] };
             for bytes in [&[table as u8], &key[..], value] {
@@ -96,7 +98,8 @@ fn hash(store: &Store) -> Result<u64> {
     Ok(first_8_bytes(&hash.finalize()))
 }
 
-/// Reads the hash in `member/origin`, or returns `None` if the file does not exist. Fails if it is damaged.
+/// Reads the hash of the member's initial data from `member/origin`. Returns `None` if the file does not
+/// exist, and fails if it is damaged.
 pub fn read(member_dir: &Path) -> Result<Option<u64>> {
     let path = member_dir.join(FILE);
     match kvd_base::directory::read_text(&path) {

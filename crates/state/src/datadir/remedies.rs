@@ -8,19 +8,19 @@ use kvd_base::escape::shell_word;
 
 use crate::config::Config;
 
-/// The members of the cluster that a restore creates.
+/// Which members to list in the `kvutl` restore command that an error message suggests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Members {
     Single,
-    /// The members in `--initial-cluster`, or only this member if that list lacks it.
+    /// All members in `--initial-cluster`. If this member is not among them, only this member.
     InitialCluster,
 }
 
-/// The circumstances that decide which remedies apply to a damaged store.
+/// The facts that decide which recovery options an error message offers for a damaged store.
 #[derive(Clone, Copy)]
 pub struct Situation {
     pub members: Members,
-    /// True if the log reaches back to the first entry.
+    /// True if the Raft log still has every entry, so that the store can be rebuilt from it.
     pub has_whole_log: bool,
     /// True if the member may be able to start despite the damage.
     pub may_start: bool,
@@ -71,8 +71,8 @@ fn directory_flags(config: &Config) -> String {
     flags.join(" ")
 }
 
-/// Returns the advice to save a snapshot before discarding a removed member's data. The member cannot tell
-/// whether an operator removed it, or `--force-new-cluster` did, which may have left writes only here.
+/// Returns text that advises saving a snapshot before deleting a removed member's data. If the removal came
+/// from `--force-new-cluster` on another member, this data may be the only copy of some writes.
 pub fn save_removed(config: &Config) -> String {
     format!(
         "If another member was started with --force-new-cluster, this data may hold the only copy of some \
@@ -93,7 +93,7 @@ pub fn ways_out(config: &Config, situation: Situation) -> String {
         ));
     }
     if situation.may_start {
-        // This works because neither the put nor the compaction reads the damaged record.
+        // The advice below works because neither a put nor a compaction reads the damaged record.
         ways.push(
             "If this error names a key and the member starts again, you need no restore: overwrite that \
              key with `kvctl put KEY VALUE` and run `kvctl compaction now`, before any client reads it. \
@@ -108,12 +108,14 @@ pub fn ways_out(config: &Config, situation: Situation) -> String {
         restore_flags(config, situation.members)
     ));
     ways.push(format!(
-        "To discard the damaged keys, first create that FILE with `kvutl snapshot save --skip-damaged {} \
-         FILE`",
+        "To discard the damaged keys, first create the snapshot FILE with `kvutl snapshot save \
+         --skip-damaged {} FILE`",
         directory_flags(config)
     ));
     if !is_alone {
-        ways.push("Restore the same data for each other member, with its own flags".to_owned());
+        ways.push(
+            "Restore the same data on every other member, using its own name and URLs".to_owned(),
+        );
     }
     ways.join(". ")
 }
@@ -121,8 +123,8 @@ pub fn ways_out(config: &Config, situation: Situation) -> String {
 /// Returns advice on restoring a snapshot file that was placed directly in the data directory.
 pub(super) fn stray_snapshot(config: &Config) -> String {
     format!(
-        "move it to FILE, move the data directory away, and run `kvutl snapshot restore FILE {}` for each \
-         stopped member, with its own flags",
+        "move the snapshot to another path (FILE), move the data directory away, and run \
+         `kvutl snapshot restore FILE {}` for each stopped member, using its own name and URLs",
         restore_flags(config, Members::InitialCluster)
     )
 }

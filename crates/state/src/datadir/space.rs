@@ -37,21 +37,23 @@ use parking_lot::Mutex;
 
 use crate::limits::WAL_SEGMENT_BYTES;
 
-/// Upper limits on the reserved space, for the store's disk and for a separate log disk.
+/// The most disk space that is kept free for deletions and compactions on the store's disk. The next constant
+/// is the same for a separate write-ahead log disk.
 const STORE_RESERVE_MAX: u64 = 256 << 20;
 const LOG_RESERVE_MAX: u64 = 64 << 20;
-/// On a small disk, the reserve is the disk's size divided by this.
+/// The space kept free on the store's disk is `min(disk size / STORE_DIVISOR, STORE_RESERVE_MAX)`.
 const STORE_DIVISOR: u64 = 4;
 const LOG_DIVISOR: u64 = 16;
 
-/// The reserve file takes `min(RESERVE_FILE_MAX, disk size / RESERVE_FILE_DIVISOR)` bytes. A start needs that
-/// room to rewrite what the store had not flushed, up to
-/// [`Options::flush_bytes`](kvd_mvcc::Options::flush_bytes).
+/// Maximum size of `member/reserve`, a placeholder file that is deleted to let a member start on a full disk.
+/// A start needs that room to rewrite unflushed data, up to
+/// [`Options::flush_bytes`](kvd_mvcc::Options::flush_bytes). On a small disk, the file takes
+/// `disk size / RESERVE_FILE_DIVISOR` bytes.
 const RESERVE_FILE_MAX: u64 = 64 << 20;
 const RESERVE_FILE_DIVISOR: u64 = 8;
 
-/// Space counts as short at least this far above the reserve: enough for one more log file, and for the
-/// writes that arrive before the log is purged.
+/// The Raft log stops keeping entries for lagging members at least this many bytes before the disk counts as
+/// full. That leaves room for one more log file, and for writes that arrive before the log is purged.
 const SHORT_MARGIN_MIN: u64 = WAL_SEGMENT_BYTES + WAL_SEGMENT_BYTES / 4;
 
 /// How long a file system may take to free the blocks of a deleted file.
@@ -60,30 +62,31 @@ const FREEING: Duration = Duration::from_millis(250);
 /// Monitors the free space on the disks that hold the member's store and log.
 #[derive(Debug)]
 pub struct Space {
-    /// The store is on the first disk, and the log on the last.
+    /// One disk if the store and the write-ahead log share it. Otherwise the store's disk, then the log's.
     disks: Vec<Disk>,
     wal_dir: PathBuf,
-    /// The removable log files that currently count as free space, and when a smaller amount was first
-    /// measured.
+    /// The size of the write-ahead log files that could be deleted, which counts as free space. The time is
+    /// when that size was first seen to drop: the old size is kept briefly, until the disk frees the blocks.
     surplus: Mutex<(Surplus, Option<Instant>)>,
     /// A preallocated file that is deleted to make room for starting on a full disk.
     reserve_file: PathBuf,
-    /// Set while a disk has less than twice its reserve free. The log then keeps only the files that it
-    /// needs.
+    /// True while a disk's free space is below twice the amount reserved for deletions and compactions. The
+    /// write-ahead log then deletes all files that it does not need.
     tight: Arc<AtomicBool>,
-    /// Set while a disk is close to its reserve. The log then stops keeping entries for lagging members.
+    /// True while a disk is about to become too full for puts. The Raft log then stops keeping entries for
+    /// lagging members.
     short: Arc<AtomicBool>,
     /// Tracks the writes and syncs in progress, to detect a stalled disk.
     pub disk_watch: DiskWatch,
     /// Bytes that may be written before the free space has to be measured again.
     credit: AtomicU64,
-    /// Total size of the temporary copies that currently exist. See [`PassingCopy`].
+    /// Total size in bytes of the temporary copies of the store, made for backups. See [`PassingCopy`].
     temporary_bytes: Arc<AtomicU64>,
 }
 
-/// Accounts for a temporary copy of the store until it is dropped. The copy counts as free space, so that a
-/// backup does not block writes, but only up to half of the reserve, because a disk that really fills up
-/// stops the member.
+/// A guard that makes a temporary copy of the store count as free disk space, so that taking a backup does
+/// not raise NOSPACE. At most half of the disk's reserved space is discounted in this way, because a disk
+/// that really fills up stops the member.
 #[derive(Debug)]
 pub struct PassingCopy {
     temporary_bytes: Arc<AtomicU64>,
@@ -134,8 +137,8 @@ fn device(path: &Path) -> Option<u64> {
 }
 
 impl Space {
-    /// Finds the disks of the store in `member_dir` and the log in `wal_dir`, which may be one
-    /// disk. If one is nearly full, removes the reserve file and warns.
+    /// Finds the disks that hold `member_dir` and `wal_dir`, which may be the same. If one is nearly full,
+    /// logs a warning and deletes the placeholder file `member/reserve` to make room.
     pub fn new(member_dir: &Path, wal_dir: &Path) -> Space {
         let mut disks = vec![Disk {
             path: member_dir.to_owned(),
@@ -160,7 +163,8 @@ impl Space {
             credit: AtomicU64::new(0),
             temporary_bytes: Arc::default(),
         };
-        // Ignore the log's removable files, because startup needs room before the log can delete them.
+        // Do not count deletable write-ahead log files as free space here: startup needs room before they are
+        // deleted.
         if let Some(room) = space.measure_with(0, Surplus::default) {
             space.release(wal_dir);
             tracing::warn!(
@@ -174,21 +178,23 @@ impl Space {
         space
     }
 
-    /// Counts a temporary copy of `bytes` as free space until the returned guard is dropped.
+    /// Registers a temporary copy of the store that takes `bytes` on disk. It counts as free space until the
+    /// returned guard is dropped, so that it does not raise NOSPACE.
     pub fn copying(&self, bytes: u64) -> PassingCopy {
         self.temporary_bytes.fetch_add(bytes, Ordering::Relaxed);
         PassingCopy { temporary_bytes: Arc::clone(&self.temporary_bytes), bytes }
     }
 
-    /// Returns the measurement of the store's disk if a copy of `bytes` would leave less than twice the
-    /// reserve.
+    /// Checks whether the store's disk has room for a temporary copy of size `bytes`. Returns the disk's free
+    /// space if it does not: twice the space reserved for deletions and compactions must remain.
     pub fn lacks_for_copy(&self, bytes: u64) -> Option<Room> {
         let room = self.disks.first()?.room().ok()?;
         let needed = room.reserve.saturating_mul(2).saturating_add(bytes);
         (room.free < needed).then_some(room)
     }
 
-    /// Returns true if writing `bytes` more would leave less than 1.25 × reserve free on the store's disk.
+    /// Returns true if writing `bytes` more would leave the store's disk nearly full: below 1.25 times the
+    /// space reserved for deletions and compactions.
     pub fn is_near_reserve(&self, bytes: u64) -> bool {
         self.disks[0]
             .room()
@@ -196,8 +202,8 @@ impl Space {
     }
 
     /// Returns a function that decides whether a text log, such as the audit log, may grow by a number of
-    /// bytes. If the file shares a disk with the member's data, 1.5 × reserve must stay free, so that logging
-    /// stops before client writes do.
+    /// bytes. On a disk shared with the member's data, it requires 1.5 times the free space that puts
+    /// require, so that logging stops before client writes do.
     pub fn room_for_logs(&self) -> impl Fn(&File, u64) -> bool + Send + use<> {
         let disks = self.disks.clone();
         let temporary_bytes = Arc::clone(&self.temporary_bytes);
@@ -211,18 +217,21 @@ impl Space {
         }
     }
 
-    /// Returns the flag that tells the write-ahead log to keep only the files that it needs.
+    /// Returns a shared flag that is true while disk space is getting low. The write-ahead log then deletes
+    /// all files that it does not need.
     pub fn is_tight(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.tight)
     }
 
-    /// Returns the flag that tells the log to keep nothing for members that are far behind.
+    /// Returns a shared flag that is true while a disk is almost full. The Raft log then stops keeping
+    /// entries for lagging members.
     pub fn is_short(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.short)
     }
 
-    /// Returns the measurement of a disk that has no room for `cost` more bytes, if there is one. Most calls
-    /// do not touch the disks. `waiting` returns the number of bytes that were accepted but not written yet.
+    /// Checks whether the disks have room for a write of `cost` bytes. Returns `None` if they do, or else the
+    /// free space of the full disk. Most calls use a cached result. `waiting` returns the number of bytes
+    /// that were accepted but not written yet.
     pub fn lacks(&self, cost: u64, waiting: impl FnOnce() -> u64) -> Option<Room> {
         match self
             .credit
@@ -233,26 +242,30 @@ impl Space {
         }
     }
 
-    /// Makes room for starting on a full disk, by removing the reserve file and the log's spare files.
+    /// Makes room for starting on a full disk. Deletes the placeholder file `member/reserve`, and the unused
+    /// files that the write-ahead log keeps for reuse.
     fn release(&self, wal_dir: &Path) {
         if let Err(error) = kvd_raft::wal::remove_spares(wal_dir) {
-            tracing::warn!(%error, "the spare files of the log cannot be removed");
+            tracing::warn!(%error, "cannot delete unused write-ahead log files to free disk space");
         }
         if let Err(error) = fs::remove_file(&self.reserve_file)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, file = %self.reserve_file.display(), "the reserve file cannot be removed");
+            tracing::warn!(%error, file = %self.reserve_file.display(), "cannot delete the disk space \
+                reserve file");
         }
     }
 
-    /// Creates the reserve file, unless space is tight. Also enlarges the smaller file of an earlier release.
+    /// Preallocates `member/reserve`, a placeholder file that is deleted to let the member start on a full
+    /// disk. Enlarges an existing file that is too small. Does nothing if disk space is already low.
     pub fn hold(&self) {
         if self.tight.load(Ordering::Relaxed) {
             return;
         }
         // Not worth a warning, because some file systems cannot preallocate space.
         if let Err(error) = self.make_reserve() {
-            tracing::debug!(%error, file = %self.reserve_file.display(), "the reserve file cannot be created");
+            tracing::debug!(%error, file = %self.reserve_file.display(), "cannot create the file that reserves \
+                disk space for starting on a full disk");
         }
     }
 
@@ -269,7 +282,8 @@ impl Space {
         Ok(rustix::fs::fallocate(&file, flags, 0, bytes)?)
     }
 
-    /// Returns true if a disk has less than `percent` of its reserve left.
+    /// Returns true if a disk's free space is below `percent`% of the amount reserved for deletions and
+    /// compactions.
     ///
     /// Fails if a disk cannot be measured.
     pub fn has_less_than(&self, percent: u64) -> io::Result<bool> {
@@ -279,23 +293,23 @@ impl Space {
         })
     }
 
-    /// Returns true if a disk has less than its reserve left.
+    /// Returns true if a disk's free space is below the amount reserved for deletions and compactions.
     ///
     /// Fails if a disk cannot be measured.
     pub fn is_nearly_full(&self) -> io::Result<bool> {
         self.has_less_than(100)
     }
 
-    /// Measures the disks and updates the space flags, counting `waiting` unwritten bytes as used. Returns a
-    /// disk that has less than its reserve free, if any.
+    /// Measures the free space and updates the `tight` and `short` flags. `waiting` is the number of bytes
+    /// accepted but not written yet, which count as used. Returns a disk that is too full for puts, if any.
     pub fn measure(&self, waiting: u64) -> Option<Room> {
         self.measure_with(waiting, || self.log_surplus())
     }
 
-    /// Returns the size of the log files that could be removed. Files that were just deleted still count for
-    /// [`FREEING`], because their blocks may not be free yet.
+    /// Returns the size of the write-ahead log files that could be deleted. Files that were just deleted
+    /// still count for the duration [`FREEING`], because the file system may not have freed their blocks yet.
     fn log_surplus(&self) -> Surplus {
-        // The log itself reports a directory that cannot be read.
+        // Ignore a read error here: the write-ahead log reports it when it uses the directory.
         let current = Surplus::of(&self.wal_dir).unwrap_or_default();
         let (surplus, shrunk_at) = &mut *self.surplus.lock();
         let has_shrunk =
@@ -315,9 +329,10 @@ impl Space {
         for (index, disk) in self.disks.iter().enumerate() {
             let room = match disk.room() {
                 Ok(room) => room,
-                // If the disk is really failing, the next write will report it.
+                // Skip a disk that cannot be measured. If it is really failing, the next write will report
+                // that.
                 Err(error) => {
-                    tracing::debug!(%error, disk = %disk.path.display(), "the free space is unknown");
+                    tracing::debug!(%error, disk = %disk.path.display(), "cannot measure the free disk space");
                     continue;
                 }
             };
@@ -326,7 +341,8 @@ impl Space {
             let left = room.free.saturating_add(temporary_bytes).saturating_sub(waiting);
             tight |= left < 2 * room.reserve;
             short |= left < room.reserve + SHORT_MARGIN_MIN.max(room.reserve / 2);
-            // Divide by 8 for write amplification: data goes to the log, the store and copies of its pages.
+            // Allow writes of only 1/8 of the usable space before measuring again, because each byte is
+            // written several times: to the Raft log, to the store, and to copies of the store's pages.
             credit = credit.min(left.saturating_sub(room.reserve) / 8);
             let mut usable = room.free.saturating_add(temporary_bytes);
             if tight && index + 1 == self.disks.len() {

@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::error::Result;
 
 const IDENTITY: &str = "identity";
-/// The files of which a spare copy is kept. Their contents never change.
+/// The files in `member/` that are backed up in `member/spare`. Their contents never change.
 const COPIED: [&str; 2] = [IDENTITY, "origin"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,8 @@ fn path(member_dir: &Path) -> PathBuf {
     member_dir.join("spare")
 }
 
-/// Saves `peers` and copies of the small files in `member/spare`, unless that file is already up to date.
+/// Writes `member/spare`, which holds what a member needs to repair itself: the URLs of its `peers`, and
+/// copies of `member/identity` and `member/origin`. Does nothing if the file is up to date.
 pub fn update(member_dir: &Path, peers: Vec<Peer>) -> Result<()> {
     let before: Option<Spare> = sealed::load(&path(member_dir));
     let files = COPIED
@@ -56,7 +57,7 @@ pub fn unreadable(member_dir: &Path) -> Option<PathBuf> {
     Some(path(member_dir)).filter(|path| path.exists() && sealed::load::<Spare>(path).is_none())
 }
 
-/// Returns the path and correct contents of each file that differs from its spare copy.
+/// Returns the path and correct contents of each file that differs from its backup copy in `member/spare`.
 pub fn damaged_files(member_dir: &Path) -> Vec<(PathBuf, String)> {
     let spare: Spare = sealed::load(&path(member_dir)).unwrap_or_default();
     // Check twice, because a read error may be transient.
@@ -71,8 +72,8 @@ pub fn damaged_files(member_dir: &Path) -> Vec<(PathBuf, String)> {
 fn is_damaged(member_dir: &Path, (name, text): &(String, String)) -> bool {
     match fs::read(member_dir.join(name)) {
         Ok(bytes) => bytes != text.as_bytes(),
-        // A missing file may be deliberate: an operator may remove `origin`, or `identity` along with the
-        // store.
+        // A missing file counts as damage only if it is `identity` and the store still exists. An operator
+        // may deliberately remove `origin`, or `identity` together with the store.
         Err(_) => name == IDENTITY && member_dir.join("store").exists(),
     }
 }
@@ -84,7 +85,8 @@ pub fn peers(config: &Config) -> Vec<Peer> {
         return Vec::new();
     }
     let mut peers = spare.unwrap_or_default().peers;
-    // Add the peers from the flags and the identity, because `member/spare` may be missing or out of date.
+    // The peer list in `member/spare` may be missing or out of date, so add the URLs from `--initial-cluster`
+    // and `member/identity`.
     let identity = identity::load(&config.data_dir).ok().flatten();
     let joined = identity.into_iter().flat_map(|identity| identity.peers);
     let others = config.initial_cluster.iter().filter(|(name, _)| **name != config.name);

@@ -36,8 +36,8 @@ impl RenewalTimes {
         self.renewed.get(&id).copied().unwrap_or(self.since)
     }
 
-    /// Encodes the renewal times for a new leader. They are sent as ages in milliseconds, because clocks
-    /// differ.
+    /// Encodes the renewal times for a new leader. Each is sent as milliseconds before `now`, because the
+    /// members' clocks differ.
     pub fn encode(&self, now: Instant) -> LeaseRecallReply {
         let age = |then: Instant| {
             let age = now.saturating_duration_since(then);
@@ -73,7 +73,7 @@ impl RenewalTimes {
 pub struct LeaderTerms {
     /// The term of the last applied entry.
     pub last: Term,
-    /// The term of the previous leader that had an entry applied.
+    /// The term of the leader before the one in `last`, counting only leaders that had an entry applied.
     pub before: Term,
     /// The last term whose leader announced that a quorum records its lease renewals, or 0 if there is none.
     pub noted: Term,
@@ -87,8 +87,9 @@ impl LeaderTerms {
         }
     }
 
-    /// Returns true if no other leader came between the leader of the term `noted` and this member, which
-    /// leads in the last term. The two terms can be equal, if this leader lost its quorum for a while.
+    /// Returns true if `noted` is the term of the current leader or of its direct predecessor, so that no
+    /// other leader can have renewed leases in between. It is the current term if this leader lost its quorum
+    /// for a while.
     pub fn follows(&self, noted: Term) -> bool {
         noted != Term(0) && (noted == self.before || noted == self.last)
     }
@@ -98,7 +99,7 @@ impl LeaderTerms {
 pub struct Recalled {
     /// The renewal times from each member that responded.
     pub by_member: Vec<RenewalTimes>,
-    /// True if the previous leader had a quorum record every renewal, so that none can be missing here.
+    /// True if these times cover every renewal, because the previous leader had a quorum record each one.
     pub is_whole: bool,
 }
 

@@ -26,7 +26,8 @@ type Span = (Vec<u8>, Vec<u8>);
 fn span(delete: &DeleteRangeRequest) -> Option<Span> {
     let end = match &delete.range_end[..] {
         [] => [&delete.key[..], &[0]].concat(),
-        // An open-ended range can stop at the v2 keys, which no quota covers.
+        // A `range_end` of `\0` means no upper bound. Stop where the v2 API's keys begin: no quota covers
+        // them.
         [0] => v2::PREFIX.to_vec(),
         end => end.to_vec(),
     };
@@ -37,12 +38,12 @@ fn span(delete: &DeleteRangeRequest) -> Option<Span> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Put<'a> {
     pub(super) key: &'a [u8],
-    /// `None` if the key does not exist.
+    /// The size of the key and its old value in bytes, or `None` if the put creates the key.
     pub(super) size_before: Option<u64>,
     pub(super) size: u64,
 }
 
-/// The predicted effect of a transaction on the usage of one prefix.
+/// Predicts how many keys and bytes one prefix will hold after a transaction, for checking its quota.
 #[derive(Debug)]
 pub(super) struct Forecast<'a> {
     pub(super) before: Usage,
@@ -52,7 +53,8 @@ pub(super) struct Forecast<'a> {
     pub(super) puts: Vec<Put<'a>>,
 }
 
-/// Predicts the usage after `writes` for each metered prefix that receives at least one put.
+/// Predicts the key count and size after `writes` for each prefix whose size is tracked for a quota. Omits
+/// prefixes that receive no put.
 pub(super) fn forecast<'a>(
     writer: &Writer,
     store: &Store,
@@ -101,7 +103,8 @@ pub(super) fn forecast<'a>(
     forecasts
 }
 
-/// Returns the keys that are put and not deleted afterwards, and the deleted ranges without overlaps.
+/// Reduces a transaction's `writes` to their net effect. Returns the keys that are put and not deleted
+/// afterwards, and the deleted ranges, merged so that they do not overlap.
 fn net_writes<'a>(writes: &[Write<'a>]) -> (BTreeSet<&'a [u8]>, Vec<Span>) {
     let mut surviving = BTreeSet::<&[u8]>::new();
     let mut deleted = Vec::new();

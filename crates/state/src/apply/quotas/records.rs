@@ -9,16 +9,17 @@ use prost::Message;
 use crate::apply::outcome::Applied;
 use crate::error::{Error, Result};
 
-/// How many slices, of a few thousand keys each, one `CountPrefix` command counts.
+/// How many counting steps one `CountPrefix` command runs. Each step measures a few thousand keys under a
+/// prefix that is about to get a quota.
 const SLICES: usize = 4;
 
-/// Returns all quotas with their usage, in order of prefix.
+/// Returns all prefix quotas in order of prefix, each with the number of keys and bytes currently stored.
 ///
 /// Fails with [`Error::Internal`] if one cannot be decoded.
 pub fn quotas(store: &Store) -> Result<Vec<QuotaUsage>> {
     let mut quotas = Vec::new();
     for (prefix, record) in store.table_scan(Table::Quotas) {
-        // The usage is missing only if the quota was deleted after the scan.
+        // The store tracks the size of every prefix with a quota, so `None` means the quota was just deleted.
         if let Some(Usage { keys, bytes, history_bytes }) = store.usage(&prefix) {
             let quota = decode(record)?.quota;
             quotas.push(QuotaUsage { quota, bytes, keys, history_bytes, warning: String::new() });
@@ -41,7 +42,8 @@ fn decode(record: Bytes) -> Result<QuotaRecord> {
         .map_err(|error| Error::Internal(format!("a stored quota is damaged: {error}")))
 }
 
-/// Counts the next batch of keys under a prefix, so that setting its quota later does not stall writes.
+/// Measures the next batch of keys under a prefix. Measuring in batches before a quota is set avoids one long
+/// scan that would stall writes.
 pub(in crate::apply) fn count(writer: &mut Writer, prefix: &[u8]) -> Applied {
     for _ in 0..SLICES {
         writer.count_prefix(prefix);
@@ -49,7 +51,8 @@ pub(in crate::apply) fn count(writer: &mut Writer, prefix: &[u8]) -> Applied {
     Applied::PrefixCounted
 }
 
-/// Sets or replaces a quota, after counting any keys that are still uncounted. Resets the quota's overdraft.
+/// Sets or replaces a prefix quota, after measuring any keys that `count` has not reached. Forgets how far
+/// small puts have exceeded the previous quota's history limit.
 pub(in crate::apply) fn set(writer: &mut Writer, store: &Store, quota: Quota) -> Applied {
     let prefix = Bytes::copy_from_slice(&quota.prefix);
     let existed = store.table_get(Table::Quotas, &prefix).is_some();
@@ -59,7 +62,7 @@ pub(in crate::apply) fn set(writer: &mut Writer, store: &Store, quota: Quota) ->
     Applied::LimitChanged { existed }
 }
 
-/// Deletes a quota, and stops tracking any other prefix that was counted but never given a quota.
+/// Deletes the quota of `prefix`, and stops tracking the size of every prefix that has no quota.
 pub(in crate::apply) fn delete(writer: &mut Writer, store: &Store, prefix: &[u8]) -> Applied {
     let existed = store.table_get(Table::Quotas, prefix).is_some();
     if existed {

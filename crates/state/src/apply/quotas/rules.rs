@@ -25,9 +25,11 @@ use super::records;
 use crate::apply::outcome::{Failure, Outcome};
 use crate::error::Error;
 
-/// Small puts may exceed a history limit by a tenth of that limit, or by this many bytes if that is more.
+/// A quota can limit the size of a prefix's revision history. So that leader election keeps working, small
+/// puts may exceed that limit by `max(limit / 10, ALLOWANCE_MIN)` bytes.
 const ALLOWANCE_MIN: u64 = 512 << 10;
-/// Largest put, in bytes of key and value, that may still be accepted above a history limit.
+/// Largest put, in bytes of key and value, that may be accepted although the prefix's revision history has
+/// reached its quota.
 const SMALL_PUT: u64 = 4 << 10;
 /// Estimated size of an encoded key-value pair in bytes, excluding the key and value themselves.
 const PAIR_OVERHEAD: u64 = 24;
@@ -35,7 +37,8 @@ const PAIR_OVERHEAD: u64 = 24;
 static WARNING_LIMIT: LogLimit = LogLimit::one_a_minute();
 
 /// Checks a transaction's writes against the prefix quotas, and fails with [`Error::OverQuota`] if one would
-/// be exceeded. On success the caller must perform the writes, because they may already have been charged.
+/// be exceeded. On success the caller must perform the writes, because this may already have recorded them
+/// against a quota.
 pub(in crate::apply) fn admit(
     writer: &mut Writer,
     store: &Store,
@@ -80,8 +83,8 @@ pub(in crate::apply) fn admit(
     Ok(())
 }
 
-/// Checks the limits on the number and total size of live keys. A write that does not increase the usage
-/// always passes, and one that adds no key may exceed the size limit by 10%.
+/// Checks a quota's limits on the number and total size of current keys. A write that does not increase them
+/// always passes. A write that creates no key may exceed the size limit by 10%.
 fn check_live(quota: &Quota, forecast: &Forecast<'_>) -> Result<(), Level> {
     let before = forecast.before;
     let has_new_key = forecast.puts.iter().any(|put| put.size_before.is_none());
@@ -99,8 +102,8 @@ fn check_live(quota: &Quota, forecast: &Forecast<'_>) -> Result<(), Level> {
     Ok(())
 }
 
-/// Checks the limit on the size of a prefix's history. Small puts to existing keys may exceed it within an
-/// allowance, in which case this returns the updated record of how much has been used.
+/// Checks a quota's limit on the size of a prefix's revision history. Small puts to existing keys may exceed
+/// the limit slightly. In that case, returns the updated total of such excess bytes, for the caller to store.
 fn check_history(
     writer: &Writer,
     store: &Store,

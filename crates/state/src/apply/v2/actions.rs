@@ -87,8 +87,8 @@ pub(in crate::apply) fn expire(txn: &mut WriteTxn<'_>, key: &Bytes) -> Outcome<(
     Ok(())
 }
 
-/// Passes the transaction's lease changes to `leases`, and returns the leases that v2 nodes were detached
-/// from. The caller must remove those leases, because each belongs to exactly one node.
+/// Updates `leases` with the keys that `txn` attached or detached. Returns the IDs of the leases that v2
+/// nodes no longer use. The caller must remove those leases, because each served only one node's TTL.
 pub(in crate::apply) fn detach(txn: &WriteTxn<'_>, leases: &Leases) -> Vec<i64> {
     leases.change(txn.lease_changes());
     txn.lease_changes()

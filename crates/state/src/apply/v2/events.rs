@@ -12,11 +12,11 @@ use crate::apply::range::decode;
 /// Number of past events that v2 watches can read, the same as in etcd.
 const EVENTS_MAX: u16 = 1_000;
 
-/// Appends an event to the v2 history, overwriting the oldest one if the ring buffer is full.
+/// Stores an event for v2 watches to read. Only the last `EVENTS_MAX` are kept, so this may overwrite one.
 pub(super) fn record(txn: &mut WriteTxn<'_>, event: &V2Event) -> Result<()> {
     let head = keys::head_key();
     let written = txn.head(&head).map_or(0, |head| head.version);
-    // The remainder is below 1,000, so it fits.
+    // The remainder is below `EVENTS_MAX`, so the conversion to `u16` cannot fail.
     let slot = u16::try_from(written.rem_euclid(i64::from(EVENTS_MAX))).unwrap_or(0);
     txn.put(keys::event_key(slot), event.encode_to_vec().into(), 0)?;
     txn.put(head, Bytes::new(), 0)?;
@@ -31,7 +31,7 @@ pub fn ring() -> (Bytes, Bytes) {
 /// The result of looking up past v2 events from a given index.
 #[derive(Debug)]
 pub enum History {
-    /// The index and storage key of each event, oldest first.
+    /// All requested events are available. Lists the v2 index and store key of each, oldest first.
     Kept(Vec<(i64, Bytes)>),
     /// Some of the requested events have been overwritten. The oldest remaining event has this index.
     Cleared(i64),
@@ -62,7 +62,7 @@ pub fn history(store: &Store, revision: i64, since: i64) -> Result<History> {
 /// Decodes the v2 event stored in a key-value pair. Fails with [`Error::Corrupt`] if the value is invalid.
 pub fn decode_event(pair: &KeyValue) -> Result<V2Event> {
     V2Event::decode(pair.value.clone()).map_err(|error| Error::Corrupt {
-        place: "a stored event of the v2 tree".to_owned(),
+        place: "a stored v2 API event".to_owned(),
         problem: error.to_string(),
     })
 }

@@ -73,7 +73,7 @@ fn key_at(depth: usize, path: &[u8]) -> Bytes {
     let mut key = BytesMut::with_capacity(PREFIX.len() + 5 + path.len());
     key.put_slice(PREFIX);
     key.put_u8(b'n');
-    // A path has far fewer than 2^32 elements.
+    // A path has far fewer than 2^32 components, so the fallback is never used.
     key.put_u32(u32::try_from(depth).unwrap_or(u32::MAX));
     key.put_slice(path);
     key.freeze()
@@ -86,8 +86,8 @@ pub(super) fn node_path(key: &Bytes) -> Option<Bytes> {
     (is_node && key.len() >= start).then(|| key.slice(start..))
 }
 
-/// Returns the range of the keys that are `levels` levels below a directory. Its children are one
-/// level below.
+/// Returns the range of store keys for the v2 nodes exactly `levels` below `directory`. With 1, those are its
+/// children.
 pub(super) fn below(directory: &[u8], levels: usize) -> (Bytes, Bytes) {
     let level = depth(directory) + levels;
     let first = [directory, b"/"].concat();
@@ -96,7 +96,7 @@ pub(super) fn below(directory: &[u8], levels: usize) -> (Bytes, Bytes) {
     (key_at(level, &first), key_at(level, &end))
 }
 
-/// Returns the store key for one slot of the ring buffer of v2 events.
+/// Returns the store key for a position in the ring buffer that holds the most recent v2 events.
 pub(super) fn event_key(slot: u16) -> Bytes {
     let mut key = BytesMut::with_capacity(PREFIX.len() + 3);
     key.put_slice(PREFIX);

@@ -10,7 +10,7 @@ use prost::Message;
 use super::keys;
 use crate::apply::range::{View, decode};
 
-/// The reason why an operation on the tree failed.
+/// Why an operation on the v2 API's directory tree failed.
 #[derive(Debug)]
 pub enum Refusal {
     /// A v2 API error for the client. Every member produces the same one.
@@ -55,13 +55,13 @@ fn stored(encoded: &Bytes) -> Result<V2Node, Error> {
     let pair = decode(encoded)?;
     let mut node =
         V2Node::decode(pair.value.clone()).map_err(|error| damaged(error.to_string()))?;
-    node.key =
-        keys::node_path(&pair.key).ok_or_else(|| damaged("its key holds no path".to_owned()))?;
+    node.key = keys::node_path(&pair.key)
+        .ok_or_else(|| damaged("its store key contains no v2 path".to_owned()))?;
     Ok(node)
 }
 
 fn damaged(problem: String) -> Error {
-    Error::Corrupt { place: "a stored node of the v2 tree".to_owned(), problem }
+    Error::Corrupt { place: "a stored v2 API key or directory".to_owned(), problem }
 }
 
 /// Returns the node at a normalized path.
@@ -98,7 +98,7 @@ pub fn existed(store: &Store, path: &Bytes, revision: i64) -> Result<bool, Error
     Ok(result.count > 0)
 }
 
-/// Returns true if a directory has no nodes, not even hidden ones.
+/// Returns true if a v2 directory has no children, counting hidden ones (names that start with `_`).
 pub(super) fn is_empty(view: &(impl View + ?Sized), directory: &[u8]) -> Result<bool, Error> {
     let (key, range_end) = keys::below(directory, 1);
     let options =
@@ -148,7 +148,7 @@ fn children(
             break;
         }
     }
-    // Adds each node to its parent, from the lowest level up.
+    // Build the directory tree bottom-up: attach each level's nodes to their parents, deepest level first.
     let mut lower = BTreeMap::new();
     while let Some(mut level) = levels.pop() {
         for (path, node) in lower {

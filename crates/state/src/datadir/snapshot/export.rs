@@ -43,13 +43,14 @@ impl Export {
     pub fn plan(mut content: Content, is_wanted: impl Fn() -> bool) -> Result<Export> {
         if is_partial_copy(content.tables()) {
             return Err(Error::Backup(
-                "this member has copied only a part of the cluster in --follow: let it finish, or use a \
-                 backup"
+                "cannot take a snapshot while this member is still copying the source cluster (--follow): \
+                 let it finish, or use a backup"
                     .to_owned(),
             ));
         }
         let mut tables = content.tables().to_vec();
-        // If a locked standby knows no root user, export it locked and let the restore deal with that.
+        // A standby that has locked its clients out keeps its users hidden, so put them back. If that fails
+        // for lack of a root user, export the tables anyway: the restore turns authentication off.
         unlock_tables(&mut tables);
         let mut planner = Planner::default();
         let mut buckets = Vec::new();
@@ -160,7 +161,9 @@ fn pairs(bucket: &str, content: &Content, tables: &Entries) -> Result<Pairs> {
         "members" => members(&table(Table::Members))?,
         "members_removed" => removed(&table(Table::MembersRemoved))?,
         "meta" => meta(content, table(Table::Meta))?,
-        other => return Err(Error::Internal(format!("etcd has no bucket {other}"))),
+        other => {
+            return Err(Error::Internal(format!("an etcd snapshot has no bucket named {other}")));
+        }
     };
     pairs.sort();
     Ok(pairs)
@@ -222,5 +225,5 @@ fn storage_version(content: &Content) -> Bytes {
 }
 
 fn unwritable(error: serde_json::Error) -> Error {
-    Error::Internal(format!("a member cannot be written as JSON: {error}"))
+    Error::Internal(format!("a member record cannot be encoded as JSON: {error}"))
 }

@@ -37,7 +37,7 @@ const TABLES: [(&str, Table); 7] = [
     ("kvdRateLimits", Table::RateLimits),
     ("lease", Table::Lease),
 ];
-/// The protocol level that a store with quotas or rate limits needs.
+/// The lowest cluster protocol level (kvd's feature version) that supports prefix quotas and rate limits.
 const LIMITS_LEVEL: u32 = 3;
 
 /// Entries of the store's small tables, such as leases and users, as (table, key, value).
@@ -92,8 +92,8 @@ impl Restore {
         self.run_and(|_, _| Ok(()))
     }
 
-    /// Like [`Restore::run`], but calls `finish` with the store's directory and its position in the new log,
-    /// before the directory becomes usable by a member.
+    /// Like [`Restore::run`], but lets `finish` modify the restored store before a member can use it.
+    /// `finish` receives the store's directory and the Raft log position that the store is at.
     pub fn run_and(&self, finish: impl FnOnce(&Path, &Position) -> Result<()>) -> Result<()> {
         self.run_from(finish, || {
             let file = SnapshotFile::open(&self.snapshot)?;
@@ -135,7 +135,8 @@ impl Restore {
             let dirs = [&self.data_dir.join("member"), wal_dir];
             for dir in dirs.into_iter().filter(|dir| dir.exists()) {
                 if let Err(error) = fs::remove_dir_all(dir) {
-                    tracing::error!(%error, dir = %dir.display(), "incomplete data could not be removed: remove this directory");
+                    tracing::error!(%error, dir = %dir.display(), "cannot clean up after the failed restore: \
+                        remove this directory");
                 }
             }
         }
@@ -180,14 +181,14 @@ impl Restore {
 /// Builds a new store from a [`Source`], without the log and the other files of a data directory.
 #[derive(Clone, Copy, Debug)]
 pub struct Import {
-    /// See [`Restore::bump_revision`].
+    /// How much to raise the revision. See [`Restore::bump_revision`].
     pub bump_revision: u64,
     pub engine: EngineKind,
 }
 
 impl Import {
-    /// Fills the new store in `dir` with the keys, leases, alarms and users in `source` and with
-    /// `entries`. `position` is the log position of this content.
+    /// Creates a store in `dir` from the keys, leases, alarms and users in `source`, plus the extra table
+    /// rows in `entries`. The store records `position` as its last applied Raft log entry.
     ///
     /// Fails with [`Error::Backup`], which names the damaged part of `source`.
     pub fn run(
@@ -214,7 +215,7 @@ impl Import {
                 .and_then(|bump| newest.max(scheduled.unwrap_or(0)).checked_add(bump))
                 .ok_or_else(|| {
                     Error::Backup(format!(
-                        "the revision cannot be raised by {}",
+                        "the revision cannot be raised by {}: the result would be too large",
                         self.bump_revision
                     ))
                 })?;
@@ -230,16 +231,16 @@ impl Import {
             }
         }
         if entries.iter().any(|(table, ..)| matches!(table, Table::Quotas | Table::RateLimits)) {
-            // Keep older versions out: they would ignore the limits, and apply writes that other members
-            // reject.
+            // Require a protocol level that older kvd versions refuse to start with. They would ignore the
+            // quotas and rate limits, and apply writes that other members reject.
             entries.push(level_entry(LIMITS_LEVEL));
         }
         Ok(builder.finish(&entries, position)?)
     }
 }
 
-/// Returns the entry that records the current time for a bumped revision. Returns `None` if the store has no
-/// timestamps, or if its latest one is not in the past.
+/// Returns a table row that records the current time as the creation time of `revision`. Returns `None` if
+/// `entries` has no revision timestamps, or if the latest one is not in the past.
 fn time_entry(entries: &Entries, revision: i64) -> Option<(Table, Bytes, Bytes)> {
     let now = unix_seconds().to_be_bytes();
     let (.., last) =
@@ -270,8 +271,8 @@ impl Source for Reader {
 }
 
 impl Copied {
-    /// If this `Meta` table entry records a scheduled or finished compaction, stores its revision and returns
-    /// true.
+    /// If `key` is the metadata key for the scheduled or the finished compaction, saves the revision from
+    /// `value` in `self` and returns true. Returns false for any other key.
     pub fn take(&mut self, key: &[u8], value: &[u8]) -> Result<bool> {
         let slot = match key {
             _ if key == SCHEDULED.as_bytes() => &mut self.scheduled,
