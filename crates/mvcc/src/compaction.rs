@@ -59,8 +59,8 @@ impl Store {
         Some(Error::Abandoned { work })
     }
 
-    /// Returns true if a compaction has ever kept a key that was deleted and put again within the compacted
-    /// revision. Compactions in etcd, and in kvd up to 0.2.0, lose such a key.
+    /// Returns true if a compaction has ever kept a key that one transaction deleted and put again at exactly
+    /// the compaction's revision. etcd, and kvd up to 0.2.0, have a bug that loses such a key.
     pub fn has_kept_replaced_key(&self) -> bool {
         self.table_get(Table::Meta, REPLACED).is_some()
     }
@@ -219,8 +219,8 @@ fn hash_recent(
     Some(checksum)
 }
 
-/// Returns the first part of the compaction's `HashKV`: the checksum of the live records below `end`, which
-/// must all be written to the segments. Returns `None` if the job was interrupted.
+/// Returns the checksum of the uncompacted records below the revision `end`, which starts the compaction's
+/// `HashKV`. They must already be in the segment files. Returns `None` if the compaction was interrupted.
 fn hash_older(parts: &StoreParts, end: Revision, pacer: &mut Pacer<'_>) -> Option<Checksum> {
     let segments = parts.records.write_back.segments();
     let mut checksum = Checksum::of_bucket();
@@ -235,8 +235,8 @@ fn hash_older(parts: &StoreParts, end: Revision, pacer: &mut Pacer<'_>) -> Optio
     Some(checksum)
 }
 
-/// Marks `garbage` as dead, and the compaction at `revision` as finished. Returns the number of records, or
-/// `None` if the job was interrupted.
+/// Marks the obsolete records in `garbage` as deleted, and the compaction at `revision` as finished. Returns
+/// the number of records, or `None` if the compaction was interrupted.
 fn remove(
     parts: &StoreParts,
     mut garbage: Garbage,
@@ -280,8 +280,8 @@ fn compact_index(parts: &StoreParts, revision: i64, pacer: &mut Pacer<'_>) -> Op
     parts.index.compact(revision, || pacer.rest())
 }
 
-/// Waits until no snapshot or hash is reading the records, and returns the guard under which one batch may be
-/// removed. Returns `None` if the job was interrupted.
+/// Waits until no snapshot or hash is reading the store. Returns a lock guard that allows the compaction to
+/// remove one batch of records, or `None` if the compaction was interrupted.
 fn wait_for_batch(parts: &StoreParts) -> Option<MutexGuard<'_, ()>> {
     loop {
         let in_batch = parts.records.begin_batch();
@@ -305,9 +305,9 @@ fn wait_for_backup(parts: &StoreParts, revision: i64) -> bool {
     true
 }
 
-/// Returns true if the backup may need the records up to `revision`. If the backup has already missed
-/// records, a current reader of the store may be the full backup that starts its next chain. The compaction
-/// would have to wait for that reader anyway.
+/// Returns true if a compaction at `revision` should wait for the continuous backup. That includes the case
+/// where the backup has already missed revisions and something is reading the whole store: that reader may be
+/// a new full backup, and it blocks the compaction anyway.
 fn may_be_needed(parts: &StoreParts, revision: i64) -> bool {
     parts.edits.has_gap() && parts.records.compaction_held() || parts.edits.needs(revision)
 }
@@ -330,8 +330,8 @@ fn set_meta_revision(parts: &StoreParts, name: &'static [u8], revision: Option<i
     });
 }
 
-/// Records in memory that the compaction has finished. Returns the matching table change, which the caller
-/// writes with the last batch.
+/// Marks the compaction at `revision` as finished in memory. Returns the metadata change that the caller must
+/// write with the last removals to make that durable.
 fn finish(parts: &StoreParts, revision: i64) -> TableChange {
     let key = Bytes::from_static(FINISHED);
     let value = encode_revision(revision);

@@ -71,8 +71,8 @@ pub enum Error {
     /// The directory or snapshot was written by a newer release.
     #[error(
         "{place} has format {found}, but this release supports formats up to {supported}: use the \
-         release that wrote it. If no newer release has, it is damaged: move it aside, and a \
-         member that has peers will restore its data from them"
+         release that wrote it. If no newer release ever wrote to it, it is damaged: move it \
+         aside, and a member that has peers will restore its data from them"
     )]
     NewerFormat {
         place: String,
@@ -80,8 +80,8 @@ pub enum Error {
         /// The newest format that this release reads.
         supported: u32,
     },
-    /// The directory was created with another engine.
-    #[error("the store was created with engine {found}, not {wanted}")]
+    /// The data directory was created with a different storage engine than the configured one.
+    #[error("the store was created with engine {found}, not {wanted}: open it with {found}")]
     WrongEngine { found: String, wanted: String },
     /// An earlier fatal error has stopped all writes to the store.
     #[error("the store stopped writing after a fatal error: {message}")]
@@ -96,7 +96,7 @@ pub enum Error {
     Superseded,
     /// A compaction or segment rewrite found that it would lose a record, and stopped without removing
     /// anything.
-    #[error("a {work} was abandoned, because it would have lost a record")]
+    #[error("a {work} was abandoned, because it would have lost a record; nothing was removed")]
     Abandoned { work: &'static str },
     #[error("the store is closed")]
     Closed,

@@ -35,7 +35,7 @@ pub(crate) use loader::IndexLoader;
 pub use walk::RevisionFilter;
 use walk::Walk;
 
-/// Maximum number of keys visited while the lock is held: about 100 µs.
+/// Maximum number of keys that a scan visits before it releases the index lock. That takes about 100 µs.
 const SLICE: usize = if cfg!(test) { 64 } else { 4096 };
 
 /// A range of keys, in etcd's notation.
@@ -102,7 +102,7 @@ pub(crate) struct VisitLimits {
 /// The totals that a scan of a key range returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Visited {
-    /// Number of keys in the range. The limit does not affect it.
+    /// Number of keys in the range, including those beyond the limit on returned keys.
     pub(crate) count: i64,
     /// The store's current revision when the scan began.
     pub(crate) current: i64,
@@ -118,7 +118,8 @@ pub(crate) struct Index {
     // lock.
     current: AtomicI64,
     compacted: AtomicI64,
-    /// Number of times that a snapshot has replaced the index. Written under the lock.
+    /// Number of times that installing a Raft snapshot has replaced the index. Written only while `state` is
+    /// locked.
     installs: AtomicU64,
     /// The revisions that compactions must leave readable.
     pub(crate) holds: Arc<Holds>,
@@ -152,8 +153,9 @@ impl Index {
         self.state.read().compacted
     }
 
-    /// Returns the sum of the hashes of all existing keys, including unpublished changes. It is part of the
-    /// [logical digest](crate::integrity::logical_digest).
+    /// Returns the sum of the hashes of all existing keys, including changes that readers cannot see yet.
+    /// Members compare it to detect inconsistent data; see [logical
+    /// digest](crate::integrity::logical_digest).
     pub(crate) fn digest(&self) -> u64 {
         self.state.read().digest
     }
@@ -169,7 +171,7 @@ impl Index {
         self.state.write()
     }
 
-    /// Publishes the changes that were made under [`Self::lock`], and releases the lock.
+    /// Makes the changes made under [`Self::lock`] visible to readers, and releases the lock.
     pub(crate) fn unlock(&self, guard: RwLockWriteGuard<'_, IndexContent>) {
         let previous = self.current();
         let current = guard.current;
@@ -279,8 +281,8 @@ impl Index {
         }
     }
 
-    /// Visits the keys that exist in `range` now, including changes above the current revision.
-    /// Only the writer may call this, because the index must not change at the same time.
+    /// Calls `each` with the key, state and lease of the keys in `range`, including the open transaction's
+    /// changes. Only the writer may call this, because the index must not change during the call.
     pub(crate) fn visit_latest(
         &self,
         range: KeyRange<'_>,
@@ -328,9 +330,8 @@ impl Index {
         })
     }
 
-    /// Adds a put that stays invisible until it is published. `revision` must be newer than all others.
-    /// `length` computes the size of the encoded key-value pair from the key's previous state, which is also
-    /// returned.
+    /// Adds a put, which readers see only after `publish`, and returns the key's previous state. `revision`
+    /// must be the newest. `length` computes the size of the encoded key-value pair from the previous state.
     pub(crate) fn put(
         &self,
         key: &[u8],
@@ -382,7 +383,7 @@ impl Index {
     pub(crate) fn publish(&self, revision: i64) {
         let mut state = self.state.write();
         let current = state.current;
-        assert!(revision > current, "revision {revision} is published after {current}");
+        assert!(revision > current, "new revision {revision} must be above the current {current}");
         state.current = revision;
         self.current.store(revision, Ordering::Release);
     }

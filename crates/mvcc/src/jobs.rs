@@ -16,11 +16,11 @@ use crate::storage::ledger::Entries;
 pub(crate) const SCHEDULED: &[u8] = b"scheduledCompactRev";
 /// Key in [`Table::Meta`]: the revision that the last finished compaction reached.
 pub(crate) const FINISHED: &[u8] = b"finishedCompactRev";
-/// Key in [`Table::Meta`] that exists while a compaction waits for the backup and has removed no records. Its
-/// value is the compaction's revision.
+/// Key in [`Table::Meta`] that exists while a compaction waits for the continuous backup to upload the
+/// revisions that it will remove. Its value is the compaction's revision.
 pub(crate) const WAITING: &[u8] = b"waitingCompactRev";
-/// Key in [`Table::Meta`] whose value is the last compacted revision that both deleted a key and put it
-/// again.
+/// Key in [`Table::Meta`]: the revision of the last compaction that kept a key which one transaction deleted
+/// and put again at exactly that revision.
 pub(crate) const REPLACED: &[u8] = b"replacedCompactRev";
 
 /// How often a blocked compaction checks whether readers or the backup still block it.
@@ -30,8 +30,8 @@ pub(crate) const HOLD_POLL: Duration = Duration::from_millis(10);
 pub(crate) struct Job {
     pub(crate) revision: i64,
     pub(crate) previous: i64,
-    /// True if the previous compaction had finished when this one was requested. Only then is the hash that
-    /// this compaction computes complete.
+    /// True if the previous compaction had finished when this one was requested. Otherwise the `HashKV` value
+    /// that this compaction computes is incomplete.
     pub(crate) previous_finished: bool,
 }
 
@@ -115,8 +115,7 @@ impl Queue {
         }
     }
 
-    /// Like [`wait`](Queue::wait), but polls `is_held` and returns early if it reports that compaction is
-    /// blocked.
+    /// Like [`wait`](Queue::wait), but polls `is_held` and stops waiting once it returns true.
     pub(crate) fn wait_unless(&self, revision: i64, mut is_held: impl FnMut() -> bool) {
         let _waiter = self.add_waiter();
         let mut state = self.state.lock();

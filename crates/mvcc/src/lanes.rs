@@ -26,21 +26,21 @@ impl Parcel for Waker {
     }
 }
 
-/// The content of a thread-local that caches the thread's lane, with the ID of the runtime that runs it.
-/// Declare one for each type of parcel, initially `None`.
+/// The type of a thread-local that caches the thread's `Lane` and the ID of its Tokio runtime. Declare one
+/// for each notification type, initially `None`.
 pub type OfThread<T> = RefCell<Option<(Id, Arc<Lane<T>>)>>;
 
 /// Delivers notifications to the tasks of one thread, with a single cross-thread wake-up for each batch.
 #[derive(Debug)]
 pub struct Lane<T> {
-    /// The undelivered parcels, or `None` once the thread's runtime has shut down.
+    /// The undelivered notifications, or `None` once the thread's runtime has shut down.
     waiting: Mutex<Option<Vec<T>>>,
     wake: Notify,
 }
 
 impl<T: Parcel> Lane<T> {
-    /// Returns this thread's lane, creating it on first use. Returns `None` unless the thread runs a
-    /// single-threaded Tokio runtime.
+    /// Returns this thread's notification queue, creating it on first use. Returns `None` unless the thread
+    /// runs a single-threaded Tokio runtime.
     pub fn of_this_thread(lane: &'static LocalKey<OfThread<T>>) -> Option<Arc<Lane<T>>> {
         let runtime = Handle::try_current().ok()?;
         if runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
@@ -90,7 +90,8 @@ fn arrive<T: Parcel>(batch: Vec<T>) {
     batch.into_iter().for_each(Parcel::arrive);
 }
 
-/// Closes the lane and delivers its remaining parcels when the runtime drops the lane's task.
+/// A guard that closes a thread's notification queue and delivers what is left in it. It is dropped when the
+/// thread's runtime shuts down.
 struct End<T: Parcel>(Arc<Lane<T>>);
 
 impl<T: Parcel> Drop for End<T> {
@@ -113,7 +114,8 @@ impl<T: Parcel> Default for ParcelBatch<T> {
 }
 
 impl<T: Parcel> ParcelBatch<T> {
-    /// Adds a notification for a task on `lane`'s thread. Without a lane, it is delivered at once.
+    /// Adds a notification for a task on the thread that `lane` serves. If `lane` is `None`, delivers it at
+    /// once.
     pub fn add(&mut self, lane: Option<Arc<Lane<T>>>, parcel: T) {
         let Some(lane) = lane else {
             return parcel.arrive();
@@ -129,7 +131,7 @@ impl<T: Parcel> Drop for ParcelBatch<T> {
     fn drop(&mut self) {
         for (lane, batch) in self.batches.drain(..) {
             if batch.len() == 1 {
-                // Going through the lane would save no wake-up for a single parcel.
+                // Deliver a single notification directly, because batching it would save no wake-up.
                 arrive(batch);
             } else {
                 lane.deliver(batch);

@@ -38,7 +38,7 @@ pub enum Listing {
 pub struct LongRange {
     records: Records,
     revisions: Vec<Revision>,
-    /// The encoded size of each key-value pair, in bytes. 0 marks a position that has no pair.
+    /// The encoded size of each key-value pair, in bytes, or 0 if there is no pair at that index.
     pub lengths: Vec<u32>,
     /// Number of keys in the range, whatever the limit.
     pub count: i64,
@@ -49,8 +49,8 @@ pub struct LongRange {
 }
 
 impl LongRange {
-    /// Passes each encoded key-value pair in `positions` to `each` with its position, in any order. May block
-    /// on the disk.
+    /// Reads the key-value pairs whose indexes in this list are in `positions`, and calls `each` with each
+    /// index and encoded pair, in any order. May block on the disk.
     ///
     /// Fails with [`Error::Engine`] if a pair was compacted after the [`Hold`] was dropped, or on a storage
     /// error.
@@ -113,12 +113,13 @@ pub(crate) fn measure(
     Ok(size)
 }
 
-/// Lists, for each of the `events`, the key-value pair that it replaced. The length is 0 if there was none,
-/// or if a compaction may be removing it.
+/// Lists the previous key-value pair (`prev_kv`) of each event, without reading it. An event's length is 0 if
+/// there was no previous pair, or if a compaction may be removing it.
 pub(crate) fn previous(parts: &StoreParts, events: &[Arc<Event>]) -> LongRange {
     let revision = events.first().map_or(0, |event| event.mod_revision() - 1);
     let hold = parts.index.holds.hold(revision);
-    // An installed snapshot may have lowered the compacted revision.
+    // Pairs replaced after `floor` are safe from compaction. Use the lower of the two values, because
+    // installing a snapshot may have lowered the compacted revision.
     let floor = parts.index.holds.floor().min(parts.index.compacted());
     let (revisions, lengths) = events
         .iter()

@@ -21,9 +21,9 @@ use crate::transfer::edits::Edits;
 use crate::watch::{self, Hub};
 use crate::write::Writer;
 
-/// Opens the store in `dir`, and restores the key index and the small tables. Creates the directory with mode
-/// 0700 if it does not exist, and converts an older format. Verifies only the values in the open segment;
-/// [`Store::scrub`] verifies the rest. A compaction that a crash interrupted continues in the background.
+/// Opens or creates (with mode 0700) the store in `dir`, converting an older format and resuming any
+/// interrupted compaction. Verifies only the values in the segment file that is being appended to;
+/// [`Store::scrub`] verifies the rest.
 ///
 /// Fails with [`Locked`](crate::Error::Locked) if another process has the store open, or if its files are
 /// unreadable or damaged.

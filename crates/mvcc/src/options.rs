@@ -10,7 +10,8 @@ use bytes::Bytes;
 use crate::error::Error;
 use crate::revision::RevKey;
 
-/// The embedded database that stores the small tables and the list of segment files.
+/// The embedded database that stores metadata, such as leases and users. Keys and values are stored in
+/// separate segment files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EngineKind {
     Sled,
@@ -44,7 +45,7 @@ impl FromStr for EngineKind {
     }
 }
 
-/// Called by the flush thread with the log index up to which the log may be purged, and the flush's duration.
+/// Called after each flush with the index up to which the Raft log may be purged, and the flush's duration.
 pub type OnFlush = Arc<dyn Fn(u64, Duration) + Send + Sync>;
 /// Called with the fatal error that stops all writes, on the thread that hit it. It must not use the store.
 pub type OnFault = Arc<dyn Fn(&Error) + Send + Sync>;
@@ -54,7 +55,7 @@ pub type OnFault = Arc<dyn Fn(&Error) + Send + Sync>;
 pub enum CompactionStep {
     /// The old revisions were removed from the in-memory index, which took this long.
     Index(Duration),
-    /// One batch of records was marked as dead, which took this long.
+    /// One batch of obsolete revisions was marked as deleted, which took this long.
     Batch(Duration),
     Finished {
         /// The total time, including pauses.
@@ -66,7 +67,7 @@ pub enum CompactionStep {
 /// The compaction thread calls it after each step.
 pub type OnCompaction = Arc<dyn Fn(CompactionStep) + Send + Sync>;
 
-/// Runs a blocking function. The member supplies it so that it can move other tasks off the thread first.
+/// A hook that runs a blocking call. An async caller can use it to move other tasks off the thread first.
 pub type OnWait = fn(&mut dyn FnMut());
 
 /// Whether opening a store may change its files.
@@ -88,7 +89,7 @@ pub struct Options {
     pub cache_bytes: usize,
     /// Maximum size of the engine's own page cache, in bytes.
     pub engine_cache_bytes: usize,
-    /// Size at which a segment of a small store is full, in bytes. Larger stores have larger segments.
+    /// The minimum size, in bytes, at which a segment file is full. The size grows with the store.
     pub segment_bytes_min: u64,
     /// The delay between a commit and its flush to disk. A slow stream of small changes extends it up to
     /// tenfold.
@@ -103,15 +104,16 @@ pub struct Options {
     pub compaction_batch_limit: usize,
     /// The pause between two batches of a compaction.
     pub compaction_sleep: Duration,
-    /// True if a continuous backup runs. The store then keeps table changes for it, and compactions wait for
-    /// it.
+    /// True if continuous backup is configured. The store then keeps metadata changes until they are
+    /// uploaded, and compactions wait for the upload.
     pub is_backed_up: bool,
     pub on_flush: Option<OnFlush>,
     pub on_compaction: Option<OnCompaction>,
     /// Called on the first fatal error: a failure of a background thread, or damage that cannot be repaired.
     pub on_fault: Option<OnFault>,
-    /// Wraps reads that wait for the disk or for a repair. If it is set, a damaged record does not fail the
-    /// store, and the caller must [repair](crate::Store::repair_records) it instead.
+    /// A hook around reads that block on the disk or on a repair. Setting it also enables repairs: a damaged
+    /// record then does not fail the store, and the caller must [supply a good
+    /// copy](crate::Store::repair_records).
     pub on_wait: Option<OnWait>,
     /// Good copies to use in place of the damaged records that a [`Recheck`](crate::Recheck) has found.
     pub patches: Vec<(RevKey, Bytes)>,
@@ -159,6 +161,6 @@ impl fmt::Debug for Options {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     pub index: u64,
-    /// Opaque data that the caller stores with the index.
+    /// Opaque caller data that is stored with the Raft log index.
     pub bytes: Bytes,
 }

@@ -25,7 +25,8 @@ use crate::revision::Revision;
 pub(crate) struct Holds {
     /// For each revision in use, the number of readers that hold it.
     counts: Mutex<BTreeMap<i64, usize>>,
-    /// The revision of the last compaction that has begun removing. Written only while `counts` is locked.
+    /// The revision of the last compaction that has begun to remove data. Written only while `counts` is
+    /// locked.
     floor: AtomicI64,
 }
 
@@ -53,7 +54,8 @@ impl Holds {
         is_free
     }
 
-    /// Returns the revision of the last compaction that has begun removing. A hold below it protects nothing.
+    /// Returns the revision of the last compaction that has begun to remove data. Older revisions can no
+    /// longer be protected from removal.
     pub(crate) fn floor(&self) -> i64 {
         self.floor.load(Ordering::Relaxed)
     }

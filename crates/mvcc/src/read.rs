@@ -65,7 +65,7 @@ pub struct RangeResult {
     pub revision: i64,
 }
 
-/// Where a range read gets its records: the store, or a transaction with its own uncommitted changes.
+/// A source of stored key-value pairs by revision: the store, or a transaction that adds its own changes.
 pub(crate) trait Fetch {
     /// Returns the records of `revisions`, in the same order, with `None` for a compacted one.
     fn all(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>>;
@@ -173,7 +173,7 @@ pub(crate) fn retry_if_compacted<T>(mut read: impl FnMut() -> Result<Attempt<T>>
         }
     }
     let place = missing.map_or_else(String::new, |revision| format!("the record of {revision}"));
-    Err(Error::corrupt(place, "it is in the index but missing from the segments"))
+    Err(Error::corrupt(place, "the record is in the key index but missing from the data files"))
 }
 
 /// The result of one read attempt. `Err` holds the revision of a record that was compacted during the read.

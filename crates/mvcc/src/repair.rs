@@ -21,8 +21,8 @@ use crate::storage::pipeline::WriteBack;
 use crate::storage::segments::Segments;
 use crate::store::Store;
 
-/// Ordinary reads wait for a repair until this long after the damage was found. Later reads fail at once,
-/// because they would block threads that other requests need.
+/// How long after a record is found damaged a client read may wait for a good copy from a peer. After that,
+/// such reads fail at once, so that they do not block threads that other requests need.
 const SHARED_READ_WAIT: Duration = Duration::from_millis(250);
 /// A read inside [`patiently`] fails the store after waiting this long for a repair. The repair task gives up
 /// much sooner, unless it is stuck.
@@ -46,7 +46,8 @@ pub fn patiently<T>(work: impl FnOnce() -> T) -> T {
 /// The damage found and repaired in the segments since the last [`Store::take_findings`].
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// The first problem in each newly damaged segment. After a salvage, the records that were omitted.
+    /// A message for the first problem in each newly damaged segment file. If the store was opened with
+    /// `Access::Salvage`, these describe the damaged records that were omitted instead.
     pub problems: Vec<String>,
     /// Number of damaged segments that have been rewritten.
     pub repairs: u64,
@@ -115,8 +116,8 @@ impl Store {
         &self.parts().records.write_back
     }
 
-    /// Is ready while there are unreported findings or records that need repair. Wakes only the task that
-    /// polled last.
+    /// Returns `Ready` while there is unreported damage, or a damaged record needs a good copy. Wakes only
+    /// the task that polled last.
     pub fn poll_damage(&self, context: &Context<'_>) -> Poll<()> {
         *self.write_back().repair_task.lock() = Some(context.waker().clone());
         let segments = self.write_back().segments();
@@ -158,8 +159,8 @@ impl Store {
         self.write_back().wake_rewrite_thread();
     }
 
-    /// Stops waiting for a repair: if any record is still damaged, the store fails. Flushes first, so that a
-    /// salvage finds all changes on disk. Blocks.
+    /// Gives up repairing damaged records: if any is still damaged, the store fails. Flushes first, so that
+    /// offline recovery finds all changes on disk. Blocks.
     ///
     /// Returns [`Error::Corrupt`] with the damaged keys, or the error of the [`flush`](Store::flush).
     pub fn give_up(&self) -> Result<()> {

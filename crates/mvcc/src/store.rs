@@ -54,8 +54,8 @@ impl Store {
         self.parts().index.compacted()
     }
 
-    /// The position of the last [`Writer::commit`](crate::Writer::commit). After opening, it is that of the
-    /// durable state. Returns `None` for a new store.
+    /// The Raft log position of the last [`Writer::commit`](crate::Writer::commit), or that of the data on
+    /// disk right after opening. Returns `None` for a new store.
     pub fn applied(&self) -> Option<Position> {
         self.parts().ledger.applied()
     }
@@ -77,8 +77,8 @@ impl Store {
         read::range(&parts.index, view, range, options, &parts.records)
     }
 
-    /// Reads a range of any length. A [`Listing`] of more than `whole_bytes` is not kept in memory;
-    /// the caller reads it piece by piece. Call it from a thread that may block.
+    /// Reads a range of any length. If it is larger than `options.whole_bytes`, the [`Listing`] contains no
+    /// values, and the caller reads them piece by piece. Call it from a thread that may block.
     ///
     /// Fails like [`range`](Store::range).
     pub fn list(&self, key: &[u8], range_end: &[u8], options: &ListOptions) -> Result<Listing> {
@@ -141,13 +141,12 @@ impl Store {
         listing::measure(&self.parts().index, view, range, options)
     }
 
-    /// Returns the value of `key` in a small table, including the writer's latest changes.
+    /// Returns the value of `key` in a metadata table, including uncommitted changes.
     pub fn table_get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
         self.parts().ledger.get(table, key)
     }
 
-    /// Returns all entries of a small table in byte order of key, including the writer's latest
-    /// changes.
+    /// Returns all entries of a metadata table in key order, including uncommitted changes.
     pub fn table_scan(&self, table: Table) -> Vec<(Bytes, Bytes)> {
         self.parts().ledger.scan(table)
     }
@@ -217,8 +216,8 @@ impl Store {
         let mut checksum = Checksum::of_bucket();
         let last = Revision::new(revision, i64::MAX);
         parts.records.each_summary(last, |record| {
-            // At or below the compacted revision, only the records in `keep` count, and it lists no
-            // tombstones.
+            // At or below the compacted revision, hash only the puts that the compaction keeps, which `keep`
+            // lists.
             let at = record.key.revision();
             if at.main > compacted || keep.seek(at) {
                 checksum = checksum.and_record(record);
@@ -238,7 +237,8 @@ impl Store {
         self.parts().hashes.all()
     }
 
-    /// Returns the CRC-32C of everything stored: all records, then all small tables. Reads no values.
+    /// Returns a CRC-32C of all revisions and metadata tables. It combines stored checksums, so it reads no
+    /// values.
     pub fn hash(&self) -> Result<u32> {
         let parts = self.parts();
         let _hold = parts.records.compaction_hold();
@@ -282,7 +282,7 @@ impl Store {
         self.parts().records.size_in_use()
     }
 
-    /// The log index up to which the log may be purged. It lags one flush behind, so that the log can still
+    /// The index up to which the Raft log may be purged. It lags one flush behind, so that the Raft log can
     /// replay the last flush if that turns out to be damaged. It is 0 before the second flush.
     pub fn purgeable_index(&self) -> Arc<AtomicU64> {
         self.parts().records.purgeable_index()
@@ -364,9 +364,10 @@ impl Store {
         parts.index.current() > revision || parts.edits.has_after(index)
     }
 
-    /// Returns the known `(revision, Unix time in seconds)` entries after `revision`, in ascending order.
+    /// Returns when the revisions after `revision` were written, as ascending `(revision, Unix seconds)`
+    /// pairs.
     pub fn times_after(&self, revision: i64) -> Vec<(i64, i64)> {
-        // After a restart only the tables know the times of older revisions.
+        // The backup's in-memory timestamps are lost at a restart, so start with those stored in the tables.
         let mut times = self.revision_times();
         times.retain(|(noted, _)| *noted > revision);
         times.extend(self.parts().edits.times_after(revision));

@@ -20,7 +20,7 @@ use crate::backend::schema::Table;
 use crate::store::Store;
 use crate::write::Writer;
 
-/// The resolution, in seconds, of revision times that are older than [`EXACT`].
+/// Timestamps of revisions older than [`EXACT`] are thinned out to one per this many seconds.
 pub const STEP: i64 = 10;
 /// Revision times younger than this many seconds keep a resolution of one second.
 const EXACT: i64 = 24 * HOUR;
@@ -55,7 +55,8 @@ impl Writer {
         }
     }
 
-    /// Keeps only the first entry of each [`STEP`] among those older than the Unix time `before`.
+    /// Thins out the revision timestamps older than the Unix time `before`, keeping the first in every
+    /// [`STEP`] seconds.
     fn thin_times(&mut self, before: i64) {
         for pair in self.store().revision_times().windows(2) {
             let (_, earlier) = pair[0];
@@ -78,7 +79,7 @@ impl Writer {
 }
 
 impl Store {
-    /// Returns the recorded `(revision, Unix time in seconds)` entries. Both numbers ascend.
+    /// Returns when revisions were written, as ascending `(revision, Unix time in seconds)` pairs.
     pub fn revision_times(&self) -> Vec<(i64, i64)> {
         self.table_scan(Table::Meta).iter().filter_map(decode).collect()
     }

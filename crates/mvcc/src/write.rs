@@ -70,7 +70,7 @@ impl Writer {
         }
     }
 
-    /// Sets `key` in a small table. Readers see the change at once, and it becomes durable with the flush
+    /// Sets `key` in a metadata table. Readers see the change at once, and it becomes durable with the flush
     /// after the next commit.
     pub fn table_put(&mut self, table: Table, key: Bytes, value: Bytes) {
         self.open_unit();
@@ -125,9 +125,9 @@ impl Writer {
         parts.edits.end_command(index, parts.index.current());
     }
 
-    /// Closes the flush unit, which contains all changes since the last call and ends at `position` in the
-    /// log. A crash keeps all of those changes or none. They are not yet durable on return, because the flush
-    /// thread writes them later; see [`crate::Store::flush`].
+    /// Groups all changes since the last call into one atomic batch that ends at the Raft log `position`. A
+    /// crash keeps all of them or none. They become durable later, in the background; see
+    /// [`crate::Store::flush`].
     pub fn commit(&mut self, position: Position) {
         let parts = &self.store.parts;
         parts.edits.end_command(position.index, parts.index.current());
@@ -201,7 +201,8 @@ impl Writer {
 pub struct WriteTxn<'a> {
     writer: &'a mut Writer,
     main: i64,
-    /// Number of changes that a large deletion has already passed to the store.
+    /// Number of this transaction's changes that were moved out of `records` early, to limit the memory that
+    /// a large deletion uses.
     staged: usize,
     /// The changes that have not been passed to the store, in order of their `sub` revisions.
     records: Vec<(RevKey, Bytes)>,
@@ -257,7 +258,10 @@ impl WriteTxn<'_> {
         let revision = key_state.modified;
         let Some(record) = self.fetch(revision)? else {
             let place = format!("the record of {revision}");
-            return Err(Error::corrupt(place, "it is in the index but missing from the segments"));
+            return Err(Error::corrupt(
+                place,
+                "the record is in the key index but missing from the data files",
+            ));
         };
         KeyValue::decode(record)
             .map(Some)
@@ -365,7 +369,8 @@ impl WriteTxn<'_> {
         }
     }
 
-    /// Returns the record at `revision` if this transaction wrote it and has not yet passed it to the store.
+    /// Returns the record that this transaction wrote at `revision`, if it is still in the transaction's
+    /// buffer.
     fn unstaged(&self, revision: Revision) -> Option<Bytes> {
         if revision.main != self.main {
             return None;

@@ -19,7 +19,7 @@ const PLACE: &str = "the engine's files";
 
 /// Wraps a [`Backend`] to turn its panics and out-of-order scans into errors.
 pub(super) struct Guarded {
-    /// `None` only while this is dropped.
+    /// The wrapped storage engine. It is an `Option` only so that `drop` can take it.
     engine: Option<Box<dyn Backend>>,
     /// The location and description of the first damage that the engine reported.
     damage: OnceLock<(String, String)>,
@@ -102,7 +102,7 @@ impl Drop for Guarded {
         if self.damage.get().is_some() {
             mem::forget(engine);
         } else if catch_unwind(AssertUnwindSafe(|| drop(engine))).is_err() {
-            tracing::error!("the engine panicked while closing");
+            tracing::error!("the storage engine panicked while closing");
         }
     }
 }

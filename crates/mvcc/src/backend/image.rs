@@ -14,12 +14,13 @@ use crate::error::{Error, Result};
 use crate::options::{EngineKind, Options};
 use crate::storage::directory::{create_dir, engine_files, io_at};
 
-/// A copy of an engine's files, by relative path. They contain no records, so they fit into memory.
+/// An in-memory copy of the redb or sled files, by relative path. They are small, because keys and values are
+/// stored in separate segment files.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Image(Vec<(PathBuf, Vec<u8>)>);
 
 impl Image {
-    /// Reads the engine's files in the directory of a generation.
+    /// Reads the redb or sled files in the store's data directory `dir` into memory.
     pub(crate) fn read(dir: &Path) -> Result<Image> {
         let mut files = Vec::new();
         let mut paths = engine_files(dir)?;

@@ -43,8 +43,8 @@ pub trait Backend: Send + Sync {
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// Passes the values of `keys` to `each`, with the position of their key. The keys must ascend.
-    /// Omits missing ones. Engines can read neighbours together.
+    /// Looks up `keys`, which must be sorted, and calls `each` with the index and the value of every key that
+    /// exists. An engine can override this to read adjacent keys together.
     fn get_each(&self, keys: &[Bytes], each: &mut dyn FnMut(usize, &[u8])) -> Result<()> {
         for (position, key) in keys.iter().enumerate() {
             if let Some(value) = self.get(key)? {
@@ -193,7 +193,7 @@ pub(crate) fn each_page(
     }
 }
 
-/// Returns the first key after `key`.
+/// Returns the smallest possible key that sorts after `key`.
 pub(crate) fn key_after(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }

@@ -25,8 +25,7 @@ use crate::error::{Error, Result};
 use pieces::{REST, join_pieces};
 
 pub(super) const FILE: &str = "data.redb";
-/// Size of a nearly empty file after some commits: page tables, the saved state of the allocator,
-/// and the pages of the previous commit, twice. Measured sizes were 53 to 114 KB.
+/// Bytes that a nearly empty redb file uses for redb's own bookkeeping. Measured sizes were 53 to 114 KB.
 const OVERHEAD: u64 = 128 << 10;
 const PAIRS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("kvd");
 

@@ -40,8 +40,8 @@ const TABLE: u8 = b'T';
 /// Size in bytes of the fixed-length fields of an encoded [`DurablePosition`].
 const POSITION_LEN: usize = 40;
 
-/// The replicated state besides the keys. These tables are small enough to stay in memory, and their changes
-/// are flushed to disk together with the records.
+/// The tables of replicated state other than user keys, such as leases, members and users. They are small
+/// enough to stay in memory, and are flushed to disk atomically with the key changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Table {
@@ -86,7 +86,7 @@ impl Table {
     }
 }
 
-/// Returns the engine's key of a segment's entry in the manifest.
+/// Returns the database key under which the metadata of the segment file `id` is stored.
 pub(crate) fn segment_key(id: u64) -> Bytes {
     prefixed(&[SEGMENT], &id.to_be_bytes())
 }
@@ -96,7 +96,8 @@ pub(crate) fn decode_segment_key(key: &[u8]) -> Option<u64> {
     key.strip_prefix(&[SEGMENT])?.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// Returns true if `key` is the engine key of a record. Only formats 1 and 2 have such keys.
+/// Returns true if this database key stores a revision of a user key. Only storage formats 1 and 2 have such
+/// keys; format 3 uses segment files instead.
 pub(crate) fn is_record(key: &[u8]) -> bool {
     key.first() == Some(&RECORD)
 }
@@ -108,7 +109,7 @@ fn decode_record_key(key: &[u8]) -> Result<RevKey> {
     }
 }
 
-/// Returns the engine's key of a table's entry.
+/// Returns the database key under which the entry `key` of `table` is stored.
 pub(crate) fn table_key(table: Table, key: &[u8]) -> Bytes {
     prefixed(&[TABLE, table as u8], key)
 }
@@ -136,19 +137,19 @@ pub(crate) fn decode_table_key(key: &Bytes) -> Result<(Table, Bytes)> {
     Ok((table, key.slice(2..)))
 }
 
-/// The log position up to which the store is durable, with digests to verify its content at that position.
+/// The last Raft log entry whose changes are durable, with checksums of the store's content at that entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DurablePosition {
     pub(crate) position: Position,
-    /// The newest revision with a record.
+    /// The revision of the newest durable put or deletion.
     pub(crate) revision: Revision,
-    /// The digest of the records up to that revision.
+    /// The count, size and summed CRCs of the stored puts and deletions, for detecting lost ones.
     pub(crate) records: Digest,
-    /// The digest of the entries of the tables and the manifest.
+    /// The count, size and summed CRCs of the table entries and segment metadata, for detecting lost ones.
     pub(crate) entries: Digest,
 }
 
-/// Adds the durable position and its digests to `batch`.
+/// Adds the writes that store `durable`, a Raft log position with content checksums, to `batch`.
 pub(crate) fn put_position(batch: &mut Batch, durable: &DurablePosition) {
     let position = seal(POSITION, &encode_position(durable));
     let mut digests = position[..CRC].to_vec();
@@ -160,8 +161,8 @@ pub(crate) fn put_position(batch: &mut Batch, durable: &DurablePosition) {
     batch.put(POSITION, position);
 }
 
-/// Completes the digests of `durable` from the value stored under [`DIGEST`]. Returns false, and changes
-/// nothing, if that value was written for another position.
+/// Fills in the content checksums of `durable` from `value`, which was stored under [`DIGEST`]. Returns
+/// false, and changes nothing, if `value` was written for another Raft log position.
 pub(crate) fn decode_digests(value: &[u8], durable: &mut DurablePosition) -> bool {
     let tag = checksum(POSITION, &encode_position(durable)).to_be_bytes();
     let Some(mut numbers) = value.strip_prefix(&tag).filter(|numbers| numbers.len() >= 32) else {
@@ -173,8 +174,8 @@ pub(crate) fn decode_digests(value: &[u8], durable: &mut DurablePosition) -> boo
     true
 }
 
-/// Returns the digest of one engine entry, using the CRC stored with it. The size excludes the CRC and the
-/// key's first byte.
+/// Returns one database entry's contribution to a `Digest`. `sealed` is the value with its CRC prefix. The
+/// counted size excludes the CRC and the key's first byte.
 pub(crate) fn digest(key: &[u8], sealed: &[u8]) -> Digest {
     let crc = sealed.first_chunk().copied().map_or(0, u32::from_be_bytes);
     Digest {
@@ -209,7 +210,7 @@ fn encode_position(durable: &DurablePosition) -> Bytes {
     value.freeze()
 }
 
-/// Decodes the durable position. Its digests are incomplete until [`decode_digests`] has been called.
+/// Decodes a stored Raft log position. Call [`decode_digests`] next to fill in its remaining checksums.
 pub(crate) fn decode_position(value: &Bytes) -> Result<DurablePosition> {
     let corrupt =
         || Error::corrupt("the durable position", format!("only {} bytes long", value.len()));
@@ -258,7 +259,7 @@ fn checksum(key: &[u8], value: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), value)
 }
 
-/// Decodes and checks a record of format 1 or 2.
+/// Decodes a put or deletion stored in the old format 1 or 2, and verifies its CRC.
 pub(crate) fn open_record(key: &Bytes, sealed: &Bytes) -> Result<(RevKey, Bytes)> {
     Ok((decode_record_key(key)?, unseal(key, sealed)?))
 }

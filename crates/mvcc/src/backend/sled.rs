@@ -42,7 +42,7 @@ const RECYCLE_MIN: u64 = 32 << 20;
 const RECYCLE_MAX: u64 = 512 << 20;
 /// Bytes of memory that sled needs for an entry besides its key and value.
 const PAIR_OVERHEAD: usize = 64;
-/// Maximum number of handles for readers.
+/// Maximum number of sled handles that are kept for concurrent reads.
 const READERS_MAX: usize = 8;
 /// A fast zstd level, which finds matches but does not compress literals. Level 1 needs twice the CPU time.
 const ZSTD_LEVEL: i32 = -5;
@@ -106,7 +106,8 @@ impl Sled {
             .map_err(|source| Error::io(path, source))
     }
 
-    /// Adds an empty log if sled's metadata has a snapshot but no log after it.
+    /// Works around data loss in sled by adding an empty metadata log if none follows sled's metadata
+    /// snapshot.
     ///
     /// When sled opens such a directory, it writes the same snapshot again and then removes it as
     /// the old one. The next open finds nothing. A power cut or a kill between an open and the
@@ -157,7 +158,10 @@ impl Sled {
     /// Calls sled and converts its error or panic.
     fn guarded<T>(&self, action: &'static str, call: impl FnOnce() -> io::Result<T>) -> Result<T> {
         if self.failed.load(Ordering::Acquire) {
-            return Err(failed(action, &io::Error::other("unusable after an earlier failure")));
+            return Err(failed(
+                action,
+                &io::Error::other("the database is unusable after an earlier failure"),
+            ));
         }
         match catch_unwind(AssertUnwindSafe(call)) {
             Ok(Ok(value)) => Ok(value),

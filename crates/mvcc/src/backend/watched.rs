@@ -23,7 +23,8 @@ use crate::error::{Error, Result};
 const POLL: Duration = Duration::from_millis(250);
 /// A call that uses more CPU time than this is considered to be in an endless loop.
 const CPU_MAX: Duration = Duration::from_secs(4);
-/// A call gets one extra second of CPU time per this many bytes of files, because it may have to reopen them.
+/// A database call may use one more second of CPU time per this many bytes of database files before it is
+/// considered stuck, because it may have to reopen them.
 const BYTES_PER_SECOND: u64 = 32 << 20;
 /// Unit of the CPU times in `/proc`.
 const TICK: Duration = Duration::from_millis(10);
@@ -199,5 +200,5 @@ impl Backend for Watched {
 }
 
 fn endless() -> Error {
-    Error::corrupt("the engine's files", "the engine is stuck in an endless loop")
+    Error::corrupt("the engine's files", "the storage engine is stuck in an endless loop")
 }

@@ -9,20 +9,21 @@ use crate::index::key_tree::CountLimits;
 use crate::listing::Weight;
 use crate::revision::Revision;
 
-/// Number of keys that counting a range normally visits: those at its two edges, if the middle is unchanged.
+/// Estimated number of keys that counting a range examines one by one. Usually only the keys at both ends are
+/// examined, because the tree has cached counts for the rest.
 const EDGE_KEYS: usize = 64;
 
-/// A point in the store's history. It remembers whether a snapshot has replaced the index since.
+/// Identifies a past state of the index, so that it can be read repeatedly.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HistoryPoint {
-    /// The first change that the state at this point does not include.
+    /// The state includes all changes before this revision.
     pub(crate) before: Revision,
     installs: u64,
 }
 
 impl Index {
     /// Returns the state of `key` at revision `at`, or `None` if it did not exist. Does not check whether
-    /// `at` is compacted, so the caller must have taken a hold before compaction began.
+    /// `at` is compacted, so the caller must already protect that revision with a `Hold`.
     pub(crate) fn get(&self, key: &[u8], at: i64) -> Option<KeyState> {
         self.state.read().keys.get(key)?.get(at)
     }
@@ -64,7 +65,7 @@ impl Index {
         Some(weight)
     }
 
-    /// Returns the point just before the change `before`.
+    /// Returns a handle to the state that includes all changes before the revision `before`.
     ///
     /// Fails if revision `before.main - 1` is compacted or does not exist yet.
     pub(crate) fn point(&self, before: Revision) -> Result<HistoryPoint> {
@@ -74,7 +75,8 @@ impl Index {
         Ok(HistoryPoint { before, installs })
     }
 
-    /// Like [`visit`](Index::visit), but reads a state that the caller holds, even if it has been compacted.
+    /// Like [`visit`](Index::visit), but reads the state at a `HistoryPoint`, even below the compacted
+    /// revision. The caller must protect that revision with a `Hold`.
     ///
     /// Fails with [`Error::Engine`] if a snapshot that lacks this state has been installed.
     pub(crate) fn visit_pinned(

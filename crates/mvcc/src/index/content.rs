@@ -15,8 +15,8 @@ pub(crate) struct IndexContent {
     pub(super) compacted: i64,
     pub(super) digest: u64,
     pub(super) meters: Meters,
-    /// Records that no key refers to, because the revisions that followed them were compacted before the
-    /// store was loaded or copied. The next compaction removes them.
+    /// Stored records that are obsolete but belong to no key's history in the index. They arise when the
+    /// store is loaded or copied from partly compacted data. The next compaction removes them.
     pub(super) orphans: Vec<RecordId>,
 }
 
@@ -65,7 +65,7 @@ impl IndexContent {
         self.current = revision.main;
     }
 
-    /// Removes and returns the unreferenced records up to revision `at`.
+    /// Removes and returns the obsolete records up to revision `at` that belong to no key's history.
     pub(super) fn take_orphans(&mut self, at: i64) -> Vec<RecordId> {
         let mut due = std::mem::take(&mut self.orphans);
         self.orphans = due.extract_if(.., |it| it.revision().main > at).collect();
@@ -116,7 +116,7 @@ impl IndexContent {
         previous
     }
 
-    /// Updates the logical digest and the usage of quota prefixes after a change of `key`.
+    /// Updates the sum of key hashes and the per-prefix quota counters after `key` has changed.
     pub(super) fn note(&mut self, key: &[u8], before: Previous, after: Previous) {
         self.digest = self.digest.wrapping_add(key_change(key, before, after));
         if !self.meters.is_empty() {
@@ -164,8 +164,8 @@ impl IndexContent {
         last
     }
 
-    /// Counts the keys of `range` after `resume` that exist at revision `at`. Returns also the key to
-    /// resume after if a limit has ended the count.
+    /// Counts the keys of `range` after the key `resume` that exist at revision `at`. If `limits` stops the
+    /// count early, also returns the key to resume after.
     pub(super) fn count(
         &self,
         range: KeyRange<'_>,

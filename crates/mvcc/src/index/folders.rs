@@ -6,11 +6,12 @@ use crate::error::{Error, Result};
 use crate::index::{Index, KeyRange};
 use crate::store::Store;
 
-/// Number of attempts if the revision being counted is compacted during the count.
+/// How often a count is attempted in total if compactions keep removing the revision that it reads.
 const ATTEMPTS: usize = 4;
 
 impl Store {
-    /// Counts keys per folder. A folder whose keys are all deleted is still listed until they are compacted.
+    /// Counts keys per folder, which is a common key prefix. A folder whose keys are all deleted is listed
+    /// until they are compacted.
     ///
     /// Fails if the revision is compacted or in the future.
     pub fn folders(&self, query: &FolderQuery) -> Result<Folders> {

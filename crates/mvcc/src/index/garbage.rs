@@ -14,7 +14,7 @@ use super::key_tree::{CountLimits, Key};
 use super::{Index, SLICE};
 use crate::revision::RevKey;
 
-/// Number of records that are sorted at once.
+/// A compaction sorts the records that it will remove in batches of this size, and merges the batches.
 const RUN_RECORDS: usize = 8 * SLICE;
 
 #[derive(Debug, Default)]
@@ -31,7 +31,8 @@ pub(crate) struct Compacted {
 /// The records that a compaction removes. Iterates over them in revision order.
 #[derive(Debug, Default)]
 pub(crate) struct Garbage {
-    /// Sorted runs to merge. Each is its oldest record, followed by the rest with the newest first.
+    /// Sorted batches that the iterator merges. Each tuple is a batch's oldest record and its other records,
+    /// newest first.
     runs: BinaryHeap<Reverse<(RecordId, Vec<RecordId>)>>,
 }
 
@@ -79,8 +80,8 @@ impl Compacted {
 }
 
 impl Index {
-    /// Removes the revisions that are not visible at `at` or later. `at` must already be the compacted
-    /// revision. Calls `stop` between slices, without the lock, and returns `None` if it returns true.
+    /// Removes the revisions that no read at `at` or later can see. `at` must already be the compacted
+    /// revision. Periodically releases the lock and calls `stop`; if that returns true, returns `None`.
     pub(crate) fn compact(&self, at: i64, mut stop: impl FnMut() -> bool) -> Option<Compacted> {
         let mut compacted = Compacted::default();
         let mut removed = self.state.write().take_orphans(at);

@@ -68,7 +68,7 @@ fn head_bytes(number: u64) -> u64 {
     }
 }
 
-/// The revisions of one key, in 32 bytes.
+/// The revision history of one key. Common short histories fit into its 32 bytes without an allocation.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyIndex(Form);
 
@@ -79,13 +79,12 @@ enum Form {
     Two(Box<TwoPuts>, Liveness),
     /// Only a tombstone: the puts before it have been compacted.
     Tombstone(Change),
-    /// Anything else, including numbers that are too large to pack.
+    /// The general form, for any other history, and for numbers that are too large for the compact forms.
     Many(Box<History>),
 }
 
 impl KeyIndex {
-    /// Creates a key with the single revision `key_state`. The key may be new, or `key_state` is its oldest
-    /// remaining revision.
+    /// Creates a history whose only put is `key_state`: a new key's first put, or the oldest uncompacted one.
     pub(crate) fn new(key_state: KeyState, lease: i64) -> Self {
         let changes = Changes {
             puts: &[Change::new(key_state.modified, key_state.length)],
@@ -167,9 +166,8 @@ impl KeyIndex {
         self.unpack().put(Change::new(revision, length), lease);
     }
 
-    /// Adds a put from a stored record, which must be the key's newest. If its version shows that the puts
-    /// just before it were compacted, it replaces the key's history, and the older records are added to
-    /// `orphans`.
+    /// Adds a put while the store is loaded. It must be the key's newest. If its version skips ahead, the
+    /// puts in between were compacted, so the older history is obsolete and its records move to `orphans`.
     pub(crate) fn restore(&mut self, key_state: KeyState, lease: i64, orphans: &mut Vec<RecordId>) {
         let (created, version) = match self.latest() {
             Some((latest, _)) => (latest.created, latest.version + 1),
@@ -183,8 +181,8 @@ impl KeyIndex {
         }
     }
 
-    /// Adds a tombstone from a record, like [`tombstone`](KeyIndex::tombstone). If the key does not exist,
-    /// the record is added to `orphans`.
+    /// Like [`tombstone`](KeyIndex::tombstone), while the store is loaded. If the key does not exist, the
+    /// tombstone is added to `orphans`, the records that the next compaction removes.
     pub(crate) fn restore_tombstone(
         &mut self,
         revision: Revision,
@@ -192,7 +190,10 @@ impl KeyIndex {
     ) -> Option<(KeyState, i64)> {
         let previous = self.tombstone(revision);
         if previous.is_none() {
-            tracing::warn!(%revision, "found a tombstone for a key that does not exist");
+            tracing::warn!(
+                %revision,
+                "found a tombstone for a key that does not exist; the next compaction removes it"
+            );
             orphans.push(Change::new(revision, 0).record(true));
         }
         previous
@@ -260,7 +261,8 @@ impl KeyIndex {
         self.read(|changes| changes.stable_since())
     }
 
-    /// Returns the lowest revision at which a compaction must visit the key, or `i64::MAX` if none must.
+    /// Returns the lowest revision at which a compaction may remove part of this key's history, or `i64::MAX`
+    /// if there is nothing to remove.
     #[inline]
     pub(crate) fn compaction_due(&self) -> i64 {
         match &self.0 {

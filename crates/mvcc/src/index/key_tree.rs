@@ -50,7 +50,7 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// Counts an entry that is new or has changed. The caller updates `changed`.
+    /// Adds a new or changed key to these totals. The caller must update the `changed` field itself.
     fn add(&mut self, entry: &KeyIndex) {
         self.live += i64::from(entry.exists());
         self.compaction_due = self.compaction_due.min(entry.compaction_due());
@@ -73,8 +73,8 @@ enum Node {
 
 #[derive(Debug)]
 struct Child {
-    /// A lower bound for the child's keys. It does not hold for a node's first child, where searches ignore
-    /// it.
+    /// The separator key: no key in this child is smaller. Searches ignore it for a node's first child, where
+    /// it may be wrong.
     first: Key,
     tally: Tally,
     node: Node,
@@ -106,7 +106,7 @@ impl Vacancy<'_> {
 pub(crate) struct CountLimits {
     /// Number of keys after which counting may stop.
     pub(crate) counted: i64,
-    /// Maximum number of keys to examine one by one. Nodes that are counted from their tally are free.
+    /// Maximum number of keys to examine one by one. Subtrees with a usable cached count do not add to it.
     pub(crate) visited: usize,
 }
 
@@ -152,8 +152,8 @@ impl KeyTree {
         }
     }
 
-    /// Passes the entry of `key` to `change`, which may add a change at `revision`, and then updates the
-    /// tallies. `revision` must be the newest in the tree.
+    /// Calls `change` with the entry of `key`, or with the place to insert it, and then updates the cached
+    /// subtree totals. `revision` is that of the change, and must be the newest in the tree.
     pub(crate) fn change<T>(
         &mut self,
         key: &[u8],
@@ -188,9 +188,8 @@ impl KeyTree {
         (count.counted, count.last)
     }
 
-    /// Calls `compact` for each entry after the key `after` that has garbage at revision `at`, and removes
-    /// the entry if it returns false. Stops after examining about `max` entries, and then returns the key to
-    /// resume after.
+    /// Calls `compact` for each key after `after` that has obsolete revisions at `at`, and removes the key if
+    /// the call returns false. Stops after about `max` keys, and then returns the key to resume after.
     pub(crate) fn compact(
         &mut self,
         at: i64,
@@ -214,7 +213,7 @@ impl KeyTree {
 #[derive(Default)]
 pub(crate) struct TreeLoader {
     leaf: Vec<(Key, KeyIndex)>,
-    /// The children of the last node of each inner level, from the bottom up.
+    /// For each inner level of the tree, from the bottom up, the children of the node that is being filled.
     levels: Vec<Vec<Child>>,
 }
 
@@ -345,7 +344,7 @@ impl Node {
         result
     }
 
-    /// Returns false if `each` stopped the visit by returning false.
+    /// Calls `each` for this subtree's keys in `span`, in order. Returns false if `each` stopped the visit.
     fn visit(
         &self,
         span: Span<'_>,
@@ -363,8 +362,8 @@ impl Node {
         }
     }
 
-    /// Subtracts the examined entries from `left`. When that reaches 0, stops and returns the key to resume
-    /// after.
+    /// Compacts the keys in this subtree. `left` is the number of keys that may still be examined; when it
+    /// reaches 0, returns the key to resume after.
     fn compact(
         &mut self,
         at: i64,
@@ -514,7 +513,7 @@ fn within<'e>(entries: &'e [(Key, KeyIndex)], (start, end): Span<'_>) -> &'e [(K
     &entries[from..to]
 }
 
-/// Returns the children with keys in `span`, each with its part of the span.
+/// Returns the children that overlap the key range, each with the bounds that apply within that child.
 fn parts<'c>(
     children: &'c [Child],
     (start, end): Span<'c>,

@@ -13,7 +13,7 @@ use super::{Index, IndexContent, KeyRange, Previous, SLICE};
 use crate::index::key_tree::Key;
 use crate::index::usage::Usage;
 
-/// The usage counters of the prefixes that have a quota, by prefix.
+/// The counters of keys and bytes under each key prefix that has a quota.
 #[derive(Debug, Default)]
 pub(super) struct Meters(BTreeMap<Bytes, Meter>);
 
@@ -25,7 +25,7 @@ struct Meter {
     counted: Counted,
 }
 
-/// How far the initial count of a prefix has progressed.
+/// Progress of the initial scan that counts the existing keys under a quota's prefix.
 #[derive(Debug, Default)]
 enum Counted {
     #[default]
@@ -43,7 +43,7 @@ impl Meter {
         }
     }
 
-    /// Returns `None` until the initial count of the prefix has finished.
+    /// Returns the keys and bytes under the prefix, or `None` until its existing keys have all been counted.
     fn usage(&self) -> Option<Usage> {
         matches!(self.counted, Counted::All).then_some(self.usage)
     }
@@ -72,7 +72,8 @@ impl Meters {
         self.0.is_empty()
     }
 
-    /// Applies a change of `key` to every meter whose prefix matches and that has already counted the key.
+    /// Updates the counters of every quota prefix of `key` after the key has changed. Skips a prefix whose
+    /// initial scan has not reached the key, because that scan will count it.
     pub(super) fn note(&mut self, key: &[u8], before: Previous, after: Previous) {
         let mut rest = key;
         while let Some((prefix, _)) = self.longest_prefix(rest) {
@@ -87,7 +88,8 @@ impl Meters {
         }
     }
 
-    /// Subtracts the revisions up to `revision` from each prefix's history size.
+    /// After a compaction, subtracts the sizes of the puts up to `revision` from each prefix's
+    /// `history_bytes`.
     pub(super) fn compact(&mut self, revision: i64) {
         for meter in self.0.values_mut() {
             let kept = meter.history.split_off(&revision.saturating_add(1));
@@ -96,7 +98,7 @@ impl Meters {
         }
     }
 
-    /// Returns the longest non-empty prefix of `key` that has a meter, with that meter.
+    /// Returns the longest non-empty prefix of `key` that has quota counters, with those counters.
     fn longest_prefix(&self, mut key: &[u8]) -> Option<(&Bytes, &Meter)> {
         while !key.is_empty() {
             let up_to_key = (Bound::Unbounded, Bound::Included(key));
@@ -112,8 +114,8 @@ impl Meters {
 }
 
 impl IndexContent {
-    /// Counts the next slice of the keys under `prefix`, creating its meter if needed. Returns true once all
-    /// are counted.
+    /// Adds the next batch of keys under `prefix` to its quota counters, creating them if needed. Returns
+    /// true once all keys are counted.
     pub(crate) fn count_prefix(&mut self, prefix: &[u8]) -> bool {
         let mut meter = self.meters.0.remove(prefix).unwrap_or_default();
         if meter.usage().is_none() {
@@ -141,12 +143,12 @@ impl IndexContent {
 }
 
 impl Index {
-    /// Advances the initial count of `prefix` by one slice. Returns true once it is complete.
+    /// Adds the next batch of keys under `prefix` to its quota counters. Returns true once all are counted.
     pub(crate) fn count_prefix(&self, prefix: &[u8]) -> bool {
         self.state.write().count_prefix(prefix)
     }
 
-    /// Stops tracking the usage of each prefix for which `keep` returns false.
+    /// Drops the quota counters of each prefix for which `keep` returns false.
     pub(crate) fn retain_meters(&self, keep: impl Fn(&Bytes) -> bool) {
         self.state.write().meters.0.retain(|prefix, _| keep(prefix));
     }
@@ -155,12 +157,13 @@ impl Index {
         !self.state.read().meters.is_empty()
     }
 
-    /// Returns the usage of `prefix`, or `None` if it has no meter or the initial count is unfinished.
+    /// Returns the keys and bytes under `prefix`, or `None` if it is not tracked or not fully counted yet.
     pub(crate) fn usage(&self, prefix: &[u8]) -> Option<Usage> {
         self.state.read().meters.0.get(prefix)?.usage()
     }
 
-    /// Returns the usage of each fully counted quota prefix that `key` starts with, longest prefix first.
+    /// Returns the keys and bytes under each quota prefix of `key`, longest prefix first. Omits prefixes that
+    /// are not fully counted yet.
     pub(crate) fn usages_over(&self, mut key: &[u8]) -> Vec<(Bytes, Usage)> {
         let state = self.state.read();
         let mut usages = Vec::new();

@@ -11,7 +11,7 @@ use crate::revision::RevKey;
 use crate::storage::ledger::Entries;
 use crate::storage::segments::Segments;
 
-/// Builds the index of all records. [`resume`] completes it.
+/// Builds the key index from the segment files. Call [`resume`] next to restore the compaction state.
 pub(crate) fn build_index(segments: &Segments) -> Result<IndexContent> {
     let mut loader = IndexLoader::default();
     segments.each_key(|change| {

@@ -24,17 +24,18 @@ pub struct Usage {
 }
 
 impl Store {
-    /// Returns true if the store keeps the usage of any prefix.
+    /// Returns true if the store counts the keys and bytes under any prefix, as it does for quotas.
     pub fn is_metered(&self) -> bool {
         self.parts().index.has_meters()
     }
 
-    /// Returns the usage of `prefix`, or `None` until [`Writer::count_prefix`] has finished counting it.
+    /// Returns the keys and bytes under `prefix`, or `None` until [`Writer::count_prefix`] has counted them.
     pub fn usage(&self, prefix: &[u8]) -> Option<Usage> {
         self.parts().index.usage(prefix)
     }
 
-    /// Returns the usage of each fully counted quota prefix that `key` starts with, longest prefix first.
+    /// Returns the keys and bytes under each quota prefix of `key`, longest prefix first. Omits prefixes that
+    /// are not fully counted yet.
     pub fn usages_over(&self, key: &[u8]) -> Vec<(Bytes, Usage)> {
         self.parts().index.usages_over(key)
     }
@@ -47,7 +48,7 @@ impl Writer {
         self.parts().index.count_prefix(prefix)
     }
 
-    /// Stops keeping the usage of the prefixes that are not in [`Table::Quotas`].
+    /// Stops counting keys and bytes for the prefixes that no longer have a quota in [`Table::Quotas`].
     pub fn drop_unused_meters(&mut self) {
         let parts = self.parts();
         let prefixes: BTreeSet<Bytes> =

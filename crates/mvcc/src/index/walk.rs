@@ -28,9 +28,9 @@ fn is_within(revision: i64, (min, max): (i64, i64)) -> bool {
 /// A scan of a key range that can be resumed after the index lock was released.
 pub(super) struct Walk<'a> {
     range: KeyRange<'a>,
-    /// The first change that the scanned state does not include.
+    /// The scan sees all changes before this revision.
     before: Revision,
-    /// `limit` keys are passed to the caller. Counting may stop after `counted` keys.
+    /// Maximum number of keys passed to the caller. Further keys are only counted, up to about `counted`.
     limit: i64,
     counted: i64,
     count: i64,
@@ -67,8 +67,8 @@ impl<'a> Walk<'a> {
         let mut count = self.count;
         let passes =
             |it: KeyState| (range.filter).is_none_or(|by| by.passes(it.created, it.modified.main));
-        // The tree's cached counts apply only to whole revisions, so a state within a transaction is counted
-        // key by key.
+        // The tree's cached key counts are valid only between transactions. If the scan reads a state in the
+        // middle of one (`sub > 0`), it must count key by key.
         self.resume = if count < limit || before.sub > 0 {
             state.slice_at(range, resume, Some(at), slice, |key, entry| {
                 let key_state = match before.sub {

@@ -9,10 +9,11 @@ use std::sync::LazyLock;
 /// The polynomial of CRC-32C, without x^32.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 const ONE: u32 = 1 << 31;
-/// A length is split into six digits of this many bits, each with its own lookup table.
+/// To skip `n` bytes in a CRC, `n` is split into six digits of this many bits, each with a lookup table.
 const DIGIT_BITS: u32 = 11;
 
-/// `POWERS[i][digit]` is x^(8n) for the length `n = digit << (i * DIGIT_BITS)`.
+/// Precomputed factors that advance a CRC past `n` bytes: `POWERS[i][digit]` is x^(8n) modulo the CRC
+/// polynomial, where `n = digit << (i * DIGIT_BITS)`.
 static POWERS: LazyLock<Vec<Vec<u32>>> = LazyLock::new(|| {
     let mut unit = ONE >> 8;
     let mut positions = Vec::new();

@@ -13,15 +13,15 @@ use crate::integrity::local_digest::Digest;
 use crate::revision::RevKey;
 use crate::storage::ledger::Entries;
 
-/// Receives the records of an engine in order, page by page.
+/// A callback that receives the records of an old-format database in revision order, a batch at a time.
 pub(crate) type RecordSink<'a> = &'a mut dyn FnMut(Vec<(RevKey, Bytes)>) -> Result<()>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Stored {
-    /// `None` for a new store.
+    /// The last durable Raft log position with its content checksums, or `None` for a new store.
     pub(crate) durable: Option<DurablePosition>,
     pub(crate) tables: Entries,
-    /// The manifest entry of each segment, by segment ID.
+    /// The encoded metadata (length and compacted records) of each segment file, by segment ID.
     pub(crate) manifest: Vec<(u64, Bytes)>,
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn read_engine(engine: &dyn Backend) -> Result<Stored> {
     verifier.finish()
 }
 
-/// Returns the intact entries of a damaged engine, as far as a scan gets.
+/// Returns the intact entries of a damaged database, up to the point where scanning it fails.
 pub(crate) fn read_remains(engine: &dyn Backend) -> Stored {
     let mut verifier =
         Verifier { stored: Stored::default(), has_digests: false, entries: Digest::default() };
@@ -52,13 +52,13 @@ pub(crate) fn read_remains(engine: &dyn Backend) -> Stored {
         Ok(())
     });
     if let Err(error) = result {
-        tracing::debug!(%error, "cannot scan further; skipping the remaining entries");
+        tracing::debug!(%error, "cannot scan the damaged database further; skipping the rest");
     }
     verifier.stored
 }
 
-/// Reads and verifies all entries of an engine in format 1 or 2. Passes the records up to the durable
-/// position to `sink`. `is_clean` is true if the store was shut down cleanly.
+/// Reads and verifies a database in the old format 1 or 2. Passes the records that belong to its last durable
+/// commit, or to earlier ones, to `sink`. `is_clean` is true if the store was shut down cleanly.
 ///
 /// Fails with [`Error::Corrupt`] at the first damage, or with the error of `sink`.
 pub(crate) fn read_former(
@@ -88,7 +88,7 @@ pub(crate) fn read_former(
         sink(records)
     })?;
     match &mut verifier.stored.durable {
-        // Only a crash during the very first flush leaves records without a position.
+        // Records without a stored Raft log position are valid only after a crash during the first flush.
         None if is_clean && has_unfinished => return Err(wrong_position()),
         None => {}
         Some(durable) => {
@@ -101,8 +101,8 @@ pub(crate) fn read_former(
     verifier.finish()
 }
 
-/// Returns the durable position, and whether its digests are complete. An older release stored only the
-/// number and size of the records.
+/// Returns the stored Raft log position, and whether all its content checksums are present. Some are missing
+/// if an older release wrote it.
 pub(crate) fn read_position(engine: &dyn Backend) -> Result<Option<(DurablePosition, bool)>> {
     let current = read_unsealed(engine, schema::POSITION)?;
     let former = read_unsealed(engine, schema::FORMER_POSITION)?;
@@ -131,16 +131,16 @@ fn check_lookups(engine: &dyn Backend, pairs: &[(Bytes, Bytes)]) -> Result<()> {
         None => Ok(()),
         Some(position) => Err(Error::corrupt(
             schema::describe(&keys[position]),
-            "it is found by a scan but not by a lookup",
+            "the entry is found by a scan but not by a lookup of its key",
         )),
     }
 }
 
-/// Verifies an engine's entries one by one. It must be given every entry that is not a record.
+/// Verifies and collects the database's table entries and metadata. The caller must pass it all of them.
 struct Verifier {
     stored: Stored,
     has_digests: bool,
-    /// The digest of the entries so far.
+    /// The count, size and summed CRCs of the entries added so far.
     entries: Digest,
 }
 
@@ -183,7 +183,8 @@ impl Verifier {
         }
     }
 
-    /// Fails unless the entries added so far match the digest that was stored with the position.
+    /// Returns the collected entries. Fails if their count, size or CRCs differ from the last commit's
+    /// totals.
     fn finish(self) -> Result<Stored> {
         match &self.stored.durable {
             None if self.entries.count > 0 => return Err(wrong_position()),
@@ -196,7 +197,7 @@ impl Verifier {
     }
 }
 
-/// Returns the error for an engine that has lost the last position written to it.
+/// Returns the corruption error for a database that has lost the Raft log position of its last commit.
 pub(crate) fn wrong_position() -> Error {
     Error::corrupt("the durable position", "missing or outdated")
 }

@@ -58,7 +58,8 @@ impl Checksum {
 
     /// Returns the checksum of these records followed by `record`.
     pub(crate) fn and_record(self, record: Summary) -> Checksum {
-        // The record's CRC also covers a constant prefix. CRCs are linear, so this XOR cancels it.
+        // The record's stored CRC also covers a constant prefix that `HashKV` must not include. CRCs are
+        // linear, so this XOR cancels the prefix.
         let crc = self.crc ^ schema::record_prefix_crc();
         Checksum { crc, ..self }.and(Checksum { crc: record.crc, bytes: record.digest().bytes })
     }

@@ -25,11 +25,11 @@ pub struct Inspection {
     pub is_clean: bool,
     /// The log position up to which the store is durable, or `None` for a new store.
     pub position: Option<Position>,
-    /// The newest revision with a record.
+    /// The revision of the newest durable put or deletion.
     pub revision: Revision,
-    /// Number of records up to that position.
+    /// Number of stored puts and deletions.
     pub records: u64,
-    /// Total size of their keys and values.
+    /// Total size of the stored puts and deletions, in bytes.
     pub bytes: u64,
     /// One message for each problem found, including its location.
     pub problems: Vec<String>,
@@ -76,7 +76,7 @@ fn lock_store(dir: &Path) -> Result<(Directory, Condition, Options)> {
     Ok((directory, condition, options))
 }
 
-/// Opens the files of a locked store, without an index. Converts an older format.
+/// Opens the files of a locked store without building the key index. Converts an older storage format.
 fn open_files(
     directory: &mut Directory,
     condition: Condition,
@@ -105,8 +105,8 @@ fn check(generation: Generation, problems: &mut Vec<String>) -> Result<Option<Du
 /// Checks a failed store's files again, to see if the damage persists or can be repaired. Changes nothing.
 #[derive(Default)]
 pub struct Recheck {
-    /// A copy of engine files that were found damaged. Identical files are not opened again, because each
-    /// attempt may leak memory and threads.
+    /// A copy of the database files from the last check that found them damaged. If they have not changed,
+    /// they are not opened again, because each attempt may leak memory and threads.
     damaged_engine: Option<Image>,
 }
 
@@ -125,7 +125,7 @@ impl Recheck {
         if self.damaged_engine.as_ref() == Some(&image) {
             return Err(Error::corrupt(
                 "the engine's files",
-                "they are unchanged since they were found damaged",
+                "the files are unchanged since they were found damaged",
             ));
         }
         let opened =

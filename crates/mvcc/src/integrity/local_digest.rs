@@ -11,7 +11,7 @@ use crate::backend::schema;
 use crate::error::{Error, Result};
 use crate::revision::RevKey;
 
-/// What is known about a record without reading it from disk.
+/// The revision, checksum and length of a stored put or deletion. They are in memory, unlike its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Summary {
     /// The record's revision, and whether it is a tombstone.
@@ -31,7 +31,7 @@ impl Summary {
         }
     }
 
-    /// Returns the digest of this record alone.
+    /// Returns a `Digest` (count, size and summed CRCs) of only this record.
     pub(crate) fn digest(&self) -> Digest {
         Digest {
             count: 1,
@@ -41,7 +41,7 @@ impl Summary {
     }
 }
 
-/// An order-independent digest of a set of records or engine entries.
+/// The count, total size and summed CRCs of a set of stored items, used to detect lost or altered ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Digest {
     pub(crate) count: u64,

@@ -23,10 +23,10 @@ use crate::revision::Revision;
 use crate::store::Store;
 use crate::write::Writer;
 
-/// Number of recent log entries whose digests are kept, so that a peer can ask for one of them.
+/// Number of recent Raft log entries for which state hashes are kept, so that members can compare them.
 const DIGESTS_MAX: usize = 4096;
 
-/// The digest of the replicated state after a log entry.
+/// Hashes of the replicated state after a Raft log entry. Members compare them to detect inconsistent data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogicalDigest {
     pub revision: i64,
@@ -34,13 +34,14 @@ pub struct LogicalDigest {
     pub compacted: i64,
     /// The sum of the hashes of all existing keys.
     pub keys: u64,
-    /// The sum of the hashes of the small tables' entries.
+    /// The sum of the hashes of the entries in the metadata tables, such as leases and users.
     pub tables: u64,
     /// The sum of the CRCs of the records above the compacted revision.
     pub history: u64,
 }
 
-/// The digests after the most recent log entries, by log index. `history` is left out and computed on demand.
+/// The state hashes after recent Raft log entries, by log index. Their `history` field is not stored, but
+/// computed on demand.
 #[derive(Debug, Default)]
 pub(crate) struct RecentDigests(Mutex<VecDeque<(u64, LogicalDigest)>>);
 
@@ -57,7 +58,7 @@ impl RecentDigests {
 }
 
 impl StoreParts {
-    /// Remembers the digest of the current state as the digest after log entry `index`.
+    /// Saves the hashes of the current state under the Raft log `index`, for later comparison with peers.
     pub(crate) fn remember_digest(&self, index: u64) {
         let digest = LogicalDigest {
             revision: self.index.current(),
@@ -75,16 +76,15 @@ impl StoreParts {
 }
 
 impl Writer {
-    /// Marks log entry `index` as fully applied, and remembers its digest for [`Store::logical_digest`].
+    /// Marks Raft log entry `index` as applied, and saves the state's hashes for [`Store::logical_digest`].
     pub fn end_entry(&mut self, index: u64) {
         self.parts().remember_digest(index);
     }
 }
 
 impl Store {
-    /// Returns the digest of the state after log entry `index`, or `None` if the entry is not recent or a
-    /// compaction has followed it. Sums the checksums of many records, so call it from a thread that may
-    /// block.
+    /// Returns the hashes of the state after Raft log entry `index`, or `None` if the entry is too old or a
+    /// compaction has followed it. This can be slow, so call it from a thread that may block.
     pub fn logical_digest(&self, index: u64) -> Result<Option<LogicalDigest>> {
         let parts = self.parts();
         let Some(mark) = parts.recent_digests.get(index) else {
@@ -119,8 +119,8 @@ pub(crate) fn key_change(
 /// Returns what a table entry contributes to [`LogicalDigest::tables`].
 pub(crate) fn entry_hash(table: Table, key: &[u8], value: &[u8]) -> u64 {
     let value = match table {
-        // Excluded: these hold compaction progress, revision times, and state that older releases store
-        // differently.
+        // These tables are not hashed, because healthy members may differ in them: they contain compaction
+        // progress, revision timestamps, and state that older releases store differently.
         Table::Meta | Table::Cluster => return 0,
         // Hash only the keys: members migrated from etcd differ in remaining lease TTLs and password salts.
         Table::Lease | Table::AuthUsers | Table::Members => &[],

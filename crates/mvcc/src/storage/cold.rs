@@ -15,7 +15,7 @@ thread_local! {
     static IS_CACHED_ONLY: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Restores the thread's previous mode, also after a panic.
+/// A guard that restores the thread's previous `cached_only` setting when dropped, even after a panic.
 struct RestoreMode(bool);
 
 impl Drop for RestoreMode {

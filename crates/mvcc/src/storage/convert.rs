@@ -28,8 +28,8 @@ use crate::storage::ledger::Entries;
 
 /// How often a conversion logs its progress.
 const PROGRESS: Duration = Duration::from_secs(5);
-/// Estimated bytes that a record needs in a segment besides its content, including a typical key in the
-/// footer.
+/// Estimated bytes that a segment file needs per record besides its content: a header and an index entry with
+/// a typical key.
 const RECORD_OVERHEAD: u64 = 64;
 /// Bytes of disk space to allow for a new engine's files.
 const ENGINE_BYTES: u64 = 2 << 20;
@@ -53,7 +53,8 @@ pub(crate) fn open_current(
     Generation::open(&directory.generation_dir(), engine, options)
 }
 
-/// Copies the store into a new generation in the current format, switches to it, and returns its engine.
+/// Copies the store into a new set of files in the current format, switches to them, and returns their
+/// database.
 fn convert(
     directory: &mut Directory,
     condition: Condition,
@@ -75,22 +76,23 @@ fn convert(
     let engine = copy(&*old, condition, &files, options, total).or_else(|error| {
         directory.remove_others()?;
         match &error {
-            // Long keys need more space than was estimated, because the footers repeat them.
+            // The space estimate can be too low for long keys, because each segment file's index repeats
+            // them.
             Error::Io { source, .. } if source.kind() == ErrorKind::StorageFull => {
                 check_room(&directory.generation_dir(), needed + bytes).and(Err(error))
             }
             _ => Err(error),
         }
     })?;
-    // A store that was never flushed has nothing to lose, and would look damaged if marked with the new
-    // format.
+    // Keep the old format number if the store was never flushed. It has no data to lose, and with the new
+    // number it would look damaged.
     if durable.is_some() {
         directory.raise_format(options.engine)?;
     }
     directory.switch()?;
-    // The old content is never read again, so this error does no harm.
+    // The old database is never read again, so a failure to close it is harmless.
     if let Err(error) = old.close() {
-        tracing::warn!(%error, "cannot close the old engine after the conversion");
+        tracing::warn!(%error, "cannot close the old-format database; no data is affected");
     }
     drop(old);
     directory.remove_others()?;

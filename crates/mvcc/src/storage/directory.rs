@@ -35,7 +35,7 @@ const FORMAT: u32 = 3;
 const FORMAT_NAME: &str = "kvd-mvcc";
 /// The prefix of the checksum line, which is the last line of the `FORMAT` file.
 const CHECKSUM: &str = "crc32c ";
-/// Name of the folder of the segments in a generation.
+/// Name of the subdirectory for the segment files, which contain the keys and values.
 pub(crate) const SEGMENTS: &str = "segments";
 /// Folder name of the store copy that is being built to replace a damaged store.
 const REPLACEMENT: &str = "new";
@@ -56,7 +56,7 @@ pub(crate) struct Directory {
 /// The state of the directory when it was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Condition {
-    /// There was no store. The current generation is empty.
+    /// There was no store, so an empty one was created.
     Fresh,
     /// The store had been closed properly.
     Clean,
@@ -86,8 +86,8 @@ impl Directory {
         if !directory.path("db").is_dir() {
             return Err(directory.damaged("db", "missing"));
         }
-        // If a process died while switching generations, the new file names may be only in the page cache.
-        // They must be on disk before the other generation is removed.
+        // If a process died while switching to a new set of store files, their names may be only in the page
+        // cache. Sync them before the old set is removed.
         sync_dir(&directory.path("db"))?;
         sync_dir(&directory.root)?;
         if engine == EngineKind::Memory {
@@ -128,8 +128,8 @@ impl Directory {
         })
     }
 
-    /// Opens `root` for reading, even if `FORMAT` or `CURRENT` is damaged. If `CURRENT` names no existing
-    /// generation, uses the oldest one, because a later one may be unfinished.
+    /// Opens a damaged store for reading. If the `CURRENT` file does not point to an existing `db/<n>`
+    /// directory, uses the oldest one, because a newer one may be incomplete.
     pub(crate) fn open_remains(root: &Path) -> Result<Self> {
         let mut directory = Directory::lock_shared(root)?;
         if let Ok(Some(text)) = read(&directory.path("FORMAT"))
@@ -176,8 +176,8 @@ impl Directory {
         })
     }
 
-    /// Checks that `FORMAT` and `CURRENT` are intact, so that a restart would find the current generation.
-    /// After a mismatch, rereads them from the disk once before it fails with [`Error::Corrupt`].
+    /// Checks that the `FORMAT` and `CURRENT` files are intact, so that a restart would find the store's
+    /// data. After a mismatch, rereads them from the disk once before it fails with [`Error::Corrupt`].
     pub(crate) fn check(&self, engine: EngineKind) -> Result<()> {
         match self.check_once(engine) {
             Err(Error::Corrupt { .. }) => {
@@ -205,19 +205,19 @@ impl Directory {
         self.path("db").join(REPLACEMENT)
     }
 
-    /// Creates an empty directory for the replacement, discarding the files of any earlier attempt.
+    /// Creates an empty directory for a copy that will replace a damaged store. Discards any earlier attempt.
     pub(crate) fn begin_replacement(&self) -> Result<()> {
         self.discard_replacement()?;
         create_dir(&self.replacement_dir())
     }
 
-    /// Removes the unfinished replacement, if there is one.
+    /// Removes an unfinished copy that was meant to replace a damaged store, if there is one.
     pub(crate) fn discard_replacement(&self) -> Result<()> {
         remove_dir(&self.replacement_dir())
     }
 
-    /// Makes the replacement the only generation, even if `FORMAT` and `CURRENT` are damaged. The
-    /// replacement's engine must be closed.
+    /// Switches to the copy that was built to replace a damaged store, and removes the old files. Works even
+    /// if `FORMAT` and `CURRENT` are damaged. The copy's database must be closed.
     pub(crate) fn finish_replacement(&mut self, engine: EngineKind) -> Result<()> {
         self.generation = self.generations()?.into_iter().max().unwrap_or(0);
         let next = self.dir_of(self.generation + 1);
@@ -229,7 +229,7 @@ impl Directory {
         self.remove_others()
     }
 
-    /// The directory of the current generation.
+    /// The directory `db/<n>` with the store files that are in use.
     pub(crate) fn generation_dir(&self) -> PathBuf {
         self.dir_of(self.generation)
     }
@@ -269,7 +269,7 @@ impl Directory {
         Ok(dir)
     }
 
-    /// Durably makes the next generation the current one. Its files must already be synced.
+    /// Durably switches to the files in the directory from `next_generation`. They must already be synced.
     pub(crate) fn switch(&mut self) -> Result<()> {
         sync_dir(&self.dir_of(self.generation + 1))?;
         sync_dir(&self.path("db"))?;
@@ -278,7 +278,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Deletes every copy of the store's files except the current generation.
+    /// Deletes every set of store files except the one in use.
     pub(crate) fn remove_others(&self) -> Result<()> {
         let db = self.path("db");
         for entry in fs::read_dir(&db).map_err(io_at(&db))? {
@@ -333,9 +333,8 @@ impl Directory {
         // checksum.
         match text.split_once(CHECKSUM) {
             Some((content, _)) if text != with_checksum(content) => {
-                let claim = checked
-                    .err()
-                    .map(|it| format!("; if the content is correct anyway, then {it}"));
+                let claim =
+                    checked.err().map(|it| format!("; if only the checksum is damaged, then {it}"));
                 let problem = format!("wrong checksum{}", claim.unwrap_or_default());
                 Err(self.damaged("FORMAT", &problem))
             }
@@ -354,7 +353,9 @@ impl Directory {
             .nth(1)
             .and_then(|line| line.strip_prefix("engine "))
             .filter(|name| name.parse::<EngineKind>().is_ok())
-            .ok_or_else(|| self.damaged("FORMAT", "the engine is missing or unknown"))?;
+            .ok_or_else(|| {
+                self.damaged("FORMAT", "the storage engine name is missing or unknown")
+            })?;
         if name != engine.to_string() {
             return Err(Error::WrongEngine { found: name.to_owned(), wanted: engine.to_string() });
         }
@@ -424,10 +425,12 @@ pub fn engine_of(root: &Path) -> Result<Option<EngineKind>> {
         .find_map(|line| line.strip_prefix("engine "))
         .and_then(|engine| engine.parse().ok());
     let place = path.display().to_string();
-    engine.map(Some).ok_or_else(|| Error::corrupt(place, "the engine is missing or unknown"))
+    engine
+        .map(Some)
+        .ok_or_else(|| Error::corrupt(place, "the storage engine name is missing or unknown"))
 }
 
-/// Returns the engine's files and folders in the directory of a generation, or none if that is missing.
+/// Returns the paths in `dir` that belong to redb or sled, or nothing if `dir` is missing.
 pub(crate) fn engine_files(dir: &Path) -> Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

@@ -27,7 +27,8 @@ const CHUNK: ChunkLimit = ChunkLimit { changes: 4000, bytes: 1 << 20 };
 /// The flush thread starts writing without being asked once this many changes, or bytes, are waiting.
 const WRITE_CHANGES: usize = 1000;
 const WRITE_BYTES: usize = 1 << 20;
-/// While only a few small changes arrive, a commit is delayed by at most this many flush intervals.
+/// While only a few small changes arrive, syncing them to disk is delayed by at most this many flush
+/// intervals. The delay reduces wear on flash storage.
 const TRICKLE_INTERVALS: u32 = 10;
 
 enum Task {
@@ -39,8 +40,8 @@ enum Task {
 }
 
 impl WriteBack {
-    /// Runs `change` on the queue of unwritten changes, and wakes the flush thread if that gave it work.
-    /// `change` returns true if it closed a flush unit.
+    /// Runs `change` on the queue of unwritten changes, and wakes the flush thread if it has new work.
+    /// `change` returns true if it completed a group of changes, which makes that group ready to write.
     pub(crate) fn change_and_wake(&self, change: impl FnOnce(&mut Tail) -> bool) {
         let wake = {
             let mut tail = self.tail.write();
@@ -182,7 +183,8 @@ impl WriteBack {
         }
     }
 
-    /// Writes all closed flush units, and commits in between whenever enough bytes have accumulated.
+    /// Writes all changes that the writer has committed, and makes them durable whenever enough bytes
+    /// accumulate.
     fn write_closed(&self) -> Result<()> {
         let count = self.tail.read().closed_count();
         while self.tail.read().written_count() < count {
@@ -193,7 +195,8 @@ impl WriteBack {
         Ok(())
     }
 
-    /// Writes the next chunk of changes to the segments. Returns true if a commit is due.
+    /// Writes the next chunk of changes to the segment files. Returns true if it is time to make them
+    /// durable.
     fn write_chunk(&self) -> Result<bool> {
         let mut generation = self.lock_generation()?;
         let Some(chunk) = self.tail.read().chunk(CHUNK) else {
@@ -219,7 +222,8 @@ impl WriteBack {
         Ok(is_due)
     }
 
-    /// Makes everything written so far durable. Does nothing while a flush unit is only partly written.
+    /// Makes everything written so far durable. Does nothing while an atomic group of changes is partly
+    /// written.
     fn commit(&self) -> Result<()> {
         let mut generation = self.lock_generation()?;
         if self.tail.read().has_written_part() {
@@ -250,8 +254,8 @@ fn is_due(tail: &Tail) -> bool {
     tail.closed_changes() >= WRITE_CHANGES || tail.closed_bytes() >= WRITE_BYTES
 }
 
-/// Returns when to commit the changes that have been waiting since `first`. `last` is the time of the newest
-/// change if they are few and small, in which case each one postpones the commit, up to a limit.
+/// Returns when to sync the changes that have waited since `first`. If they are few and small, `last` is the
+/// time of the newest one, and each new change postpones the sync up to a limit.
 fn flush_deadline(first: Instant, last: Option<Instant>, interval: Duration) -> Instant {
     (last.unwrap_or(first) + interval).min(first + interval * TRICKLE_INTERVALS)
 }

@@ -39,22 +39,23 @@ const ENTRY_OVERHEAD: u64 = 16;
 pub(crate) struct Generation {
     pub(crate) engine: Arc<dyn Backend>,
     pub(crate) segments: Arc<Segments>,
-    /// The position of the last durable commit, or `None` for a new store.
+    /// The Raft log position and content checksums of the last durable commit, or `None` for a new store.
     pub(crate) committed: Option<DurablePosition>,
-    /// The log position and the newest revision of the last completely written flush unit.
+    /// The Raft log position and revision up to which changes are completely written, but maybe not yet
+    /// durable.
     written: Option<(Position, Revision)>,
     /// The engine keys that the next commit sets, or removes if the value is `None`.
     pending: BTreeMap<Bytes, Option<Bytes>>,
     /// Number of bytes written since the last commit.
     pub(crate) uncommitted_bytes: usize,
-    /// True if the last write completed a flush unit that has not been committed.
+    /// True if there are writes to make durable, and they end with a complete atomic group of changes.
     can_commit: bool,
     /// True until the data that the previous process wrote after its last commit has been removed.
     pub(crate) needs_recovery: bool,
     engine_kind: EngineKind,
 }
 
-/// Opens the engine in a generation's directory, or an in-memory copy of it for read-only access.
+/// Opens the redb or sled database in `dir`. For read-only access, opens an in-memory copy of it.
 pub(crate) fn open_engine(dir: &Path, options: &Options) -> Result<Arc<dyn Backend>> {
     if options.access != Access::Write {
         return Image::read(dir)?.open(options).map(Arc::from);
@@ -79,9 +80,9 @@ impl Generation {
         Ok(Generation::new(engine, segments, None, options))
     }
 
-    /// Opens the generation in `dir` without changing it, and returns it with its tables. Verifies everything
-    /// except the records of sealed segments. Damaged records in the open segment are [marked for
-    /// repair](Segments::wanted), and their keys are unreliable.
+    /// Opens the store files in `dir` without changing them, and also returns the metadata tables. Verifies
+    /// everything except the values in full segment files. Damaged records in the unfinished segment file are
+    /// [marked for repair](Segments::wanted), and their keys are unreliable.
     ///
     /// Fails with [`Error::Corrupt`](crate::Error::Corrupt) on any other damage.
     pub(crate) fn open(
@@ -94,7 +95,8 @@ impl Generation {
         let written = stored.durable.as_ref().map(|durable| durable.records);
         let place = || "the records".to_owned();
         if let Err(error) = segments.digest().expect(written.unwrap_or_default(), place) {
-            // A damaged record header would explain the mismatch, so report that instead if there is one.
+            // A damaged record header would explain why the checksums differ, so prefer that more precise
+            // error.
             match segments.ensure_intact() {
                 Err(_) if options.access == Access::Salvage => {}
                 whole => return whole.and(Err(error)),
@@ -124,11 +126,13 @@ impl Generation {
         }
     }
 
-    /// Removes what the previous process wrote after its last commit. The log replays those changes.
+    /// Removes what the previous process wrote after its last commit. Those changes are replayed from the
+    /// Raft log.
     fn recover(&self) -> Result<()> {
         let unnamed = self.segments.recover()?;
         if !unnamed.is_empty() {
-            // If the previous process had a failed sync, the manifest may be only in the page cache.
+            // If a sync failed in the previous process, the list of segment files may be only in the page
+            // cache.
             self.engine.flush()?;
         }
         self.remove_files(&unnamed)
@@ -171,8 +175,8 @@ impl Generation {
         self.commit().map(drop)
     }
 
-    /// Makes everything written so far durable. Returns false if there is nothing to commit, or if a flush
-    /// unit is only partly written. After an error, the caller must write nothing more.
+    /// Makes everything written so far durable. Returns false if there is nothing to commit, or if an atomic
+    /// group of changes is partly written. After an error, the caller must write nothing more.
     pub(crate) fn commit(&mut self) -> Result<bool> {
         let (true, Some((position, revision))) = (self.can_commit, self.written.clone()) else {
             return Ok(false);
@@ -195,13 +199,13 @@ impl Generation {
         Ok(true)
     }
 
-    /// Returns the pending changes as a batch, and the digest of the engine's entries after it.
+    /// Returns the pending changes as a batch, and the checksum totals that the database will have after it.
     fn take_pending(&mut self) -> Result<(Batch, Digest)> {
         let mut digest = self.committed.as_ref().map(|it| it.entries).unwrap_or_default();
         let keys: Vec<Bytes> = self.pending.keys().cloned().collect();
         let mut batch = Batch::default();
-        // The old entries are not verified here. A damaged one makes the digest wrong, which the next check
-        // detects.
+        // The old values are not verified here. A damaged one makes the checksum totals wrong, which the next
+        // integrity check detects.
         self.engine.get_each(&keys, &mut |index, sealed| {
             digest -= schema::digest(&keys[index], sealed);
         })?;
@@ -217,11 +221,11 @@ impl Generation {
         Ok((batch, digest))
     }
 
-    /// Deletes the files of segments that the committed manifest no longer lists.
+    /// Deletes the given segment files, which the last commit has removed from the list of segments.
     fn remove_files(&self, ids: &[u64]) -> Result<()> {
         if !ids.is_empty() {
             // If its last flush is damaged, redb falls back to the one before. Flush again, so that neither
-            // lists the files.
+            // flush refers to the segment files that are about to be deleted.
             self.engine.flush()?;
         }
         self.segments.remove_files(ids)
@@ -232,8 +236,8 @@ impl Generation {
         self.committed.as_ref().map_or(0, |it| it.position.index)
     }
 
-    /// Returns the engine's size on disk without its fixed overhead. The overhead is not charged to the
-    /// quota, because users choose their quota for etcd, whose overhead is only a few pages.
+    /// Returns the database's size on disk, as counted towards the storage quota. Its fixed overhead is
+    /// excluded, because quotas are chosen for etcd, whose overhead is only a few pages.
     pub(crate) fn engine_bytes(&self) -> Result<u64> {
         let bytes = self.engine.size()?.saturating_sub(self.engine.overhead());
         if self.engine_kind == EngineKind::Sled {

@@ -13,10 +13,10 @@ use crate::backend::schema::Table;
 use crate::integrity::logical_digest::entry_hash;
 use crate::options::Position;
 
-/// Entries of the small tables, as `(table, key, value)`.
+/// Entries of the metadata tables (leases, users and so on), as `(table, key, value)`.
 pub(crate) type Entries = Vec<(Table, Bytes, Bytes)>;
 
-/// The in-memory copy of the small tables, with the log position of the last commit.
+/// The metadata tables (leases, users and so on) in memory, with the Raft log position of the last commit.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     state: Mutex<LedgerContent>,
@@ -29,13 +29,12 @@ struct LedgerContent {
     tables: BTreeMap<Table, BTreeMap<Bytes, Bytes>>,
     applied: Option<Position>,
     open: bool,
-    /// The sum of the hashes of the tables' entries, for the [logical
-    /// digest](crate::integrity::logical_digest).
+    /// The sum of the hashes of all table entries. Members compare it to detect inconsistent data.
     digest: u64,
 }
 
 impl LedgerContent {
-    /// Sets a value, or removes it if `value` is `None`, and updates the digest.
+    /// Sets a value, or removes it if `value` is `None`, and updates the sum of the entries' hashes.
     fn change(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
         let hash = |value: &Bytes| entry_hash(table, &key, value);
         self.digest = self.digest.wrapping_add(value.as_ref().map_or(0, hash));
@@ -92,7 +91,7 @@ impl Ledger {
         self.state.lock().digest
     }
 
-    /// Returns the position of the last commit.
+    /// Returns the last Raft log entry whose changes were committed to the store, or `None` for a new store.
     pub(crate) fn applied(&self) -> Option<Position> {
         self.state.lock().applied.clone()
     }
@@ -113,14 +112,14 @@ impl Ledger {
         }
     }
 
-    /// Waits until there are no uncommitted changes. Returns all tables, the position of the last commit, and
-    /// the result of `and`, which runs before the writer can make another change.
+    /// Waits until there are no uncommitted changes, and then calls the closure `and` before the writer can
+    /// make another. Returns all tables, the Raft log position of the last commit, and the closure's result.
     pub(crate) fn committed<T>(&self, and: impl FnOnce() -> T) -> (Entries, Option<Position>, T) {
         self.committed_unless(and, |_| false)
     }
 
-    /// Like [`committed`](Ledger::committed), but returns no tables if `skip` returns true for the result of
-    /// `and`.
+    /// Like [`committed`](Ledger::committed), but omits the tables if `skip` returns true for the value that
+    /// the closure `and` produced.
     pub(crate) fn committed_unless<T>(
         &self,
         and: impl FnOnce() -> T,

@@ -16,7 +16,8 @@ use crate::error::{Error, Result};
 /// Files are evicted in aligned pieces of this size. The kernel evicts only whole folios, and none is larger.
 const PIECE_BYTES: u64 = 2 << 20;
 
-/// Called between the steps of a scrub. It may sleep to slow the scrub down, or return false to cancel it.
+/// Called between the steps of an integrity check. It may sleep to slow the check, or return false to cancel
+/// it.
 pub type Pause<'a> = &'a mut dyn FnMut() -> bool;
 
 /// Reads all files below `path` from the disk into the page cache. Skips files that disappear, because
@@ -57,7 +58,7 @@ fn read_file(path: &Path, pause: Pause<'_>) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Evicts `length` bytes at `offset` from the page cache, rounded outwards to whole pieces.
+/// Evicts `length` bytes at `offset` from the page cache, extended to multiples of `PIECE_BYTES`.
 pub(crate) fn evict(file: &File, offset: u64, length: u64) -> io::Result<()> {
     let start = offset - offset % PIECE_BYTES;
     let length = (offset + length).next_multiple_of(PIECE_BYTES) - start;

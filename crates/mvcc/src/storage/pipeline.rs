@@ -32,14 +32,15 @@ pub(crate) struct WriteBack {
     pub(crate) options: Options,
     /// `None` once closed.
     pub(crate) directory: Mutex<Option<Directory>>,
-    /// The current generation's segments, so that readers need not lock `generation`.
+    /// The segment files in use. `generation` has them too, but readers use this field to avoid that lock.
     segments: RwLock<Arc<Segments>>,
     pub(crate) tail: RwLock<Tail>,
     pub(crate) cache: Cache,
     pub(crate) replaced: Mutex<Replaced>,
-    /// Locked while a thread writes or commits. Installing a snapshot replaces its content.
+    /// The store's open files. Locked while a thread writes to them. Installing a snapshot replaces them.
     pub(crate) generation: Mutex<Generation>,
-    /// Must not be locked while `tail` is locked.
+    /// Requests to the flush thread, and its progress. To avoid deadlock, never lock it while `tail` is
+    /// locked.
     pub(crate) control: Mutex<Control>,
     /// Wakes the flush thread when there are changes to write.
     pub(crate) wake: Condvar,
@@ -51,18 +52,20 @@ pub(crate) struct WriteBack {
     pub(crate) failed: AtomicBool,
     pub(crate) purgeable: Arc<AtomicU64>,
     pub(crate) engine_bytes: AtomicU64,
-    /// The part of `engine_bytes` that is in use, and its peak since the engine was last shrunk.
+    /// The part of `engine_bytes` that contains live entries. The next field is its peak since the database
+    /// files were last shrunk.
     pub(crate) entry_bytes: AtomicU64,
     pub(crate) entry_bytes_peak: AtomicU64,
     segment_bytes: AtomicU64,
     pub(crate) live_bytes: AtomicU64,
     pub(crate) tombstone_bytes: AtomicU64,
-    /// The store's size limit in bytes. Dead records are reclaimed sooner as the store approaches it.
+    /// The store's size limit in bytes. The space of compacted revisions is reclaimed sooner near this limit.
     pub(crate) quota: AtomicU64,
     /// Number of bytes that the next commit may need on the disk.
     pub(crate) flush_room: AtomicU64,
     pub(crate) holds: AtomicUsize,
-    /// Held by a compaction during each batch, so that a new reader can wait for the batch to finish.
+    /// Locked while a compaction removes a batch of records, so that a starting snapshot or hash can wait for
+    /// it.
     pub(crate) batch_gate: Mutex<()>,
     /// Number of times that a snapshot has replaced the content.
     pub(crate) installs: AtomicU64,
@@ -91,15 +94,17 @@ impl Drop for RebuildGuard {
     }
 }
 
-/// Requests to the flush thread, and its progress. Flush units are counted from the opening of the store.
+/// Requests to the flush thread, and its progress. Both are measured in `Writer::commit` batches ("flush
+/// units") since the store was opened.
 #[derive(Debug, Default)]
 pub(crate) struct Control {
-    /// Callers are waiting until this many flush units are written, and until `flush_wanted` are durable.
+    /// Callers are waiting until this many committed batches are written. `flush_wanted` is the same for
+    /// durability.
     pub(crate) write_wanted: u64,
     pub(crate) flush_wanted: u64,
-    /// Number of flush units that have become durable since the store was opened.
+    /// Number of committed batches that have become durable since the store was opened.
     pub(crate) durable_count: u64,
-    /// True if the rewrite thread has work.
+    /// True if the thread that reclaims disk space by rewriting segment files has work.
     pub(crate) is_rewrite_wanted: bool,
     pub(crate) closing: bool,
     /// True once the flush thread has exited.
@@ -115,8 +120,8 @@ impl Control {
     }
 }
 
-/// Revisions whose values were overwritten or deleted. They are rarely read again, so they are evicted from
-/// the value cache, but one write batch late, because watchers may still ask for the previous value.
+/// Revisions whose values were overwritten or deleted, and should be evicted from the value cache. Eviction
+/// lags one write batch behind, because watchers may still ask for the previous value.
 #[derive(Debug, Default)]
 pub(crate) struct Replaced {
     recent: Vec<Revision>,
@@ -153,7 +158,7 @@ impl WriteBack {
         let write_back = WriteBack {
             engine_bytes: AtomicU64::new(0),
             entry_bytes: AtomicU64::new(0),
-            // The previous process may have had many more entries, so estimate the peak from the size of the
+            // The real peak before the restart is unknown, so estimate it from the size of the database
             // files.
             entry_bytes_peak: AtomicU64::new(generation.engine_bytes()? / 2),
             segment_bytes: AtomicU64::new(0),
@@ -234,8 +239,8 @@ impl WriteBack {
             return;
         }
         tracing::error!(%error, "the store has failed and accepts no more writes");
-        // Call this first, so that the member learns of the cause before it sees the errors that follow from
-        // it.
+        // Call `on_fault` first, so that it receives the root cause before other threads report follow-up
+        // errors.
         if let Some(on_fault) = &self.options.on_fault {
             on_fault(error);
         }

@@ -40,14 +40,15 @@ const LOOKUP_BATCH: usize = 4096;
 /// Size in bytes of each shared buffer that short records are copied into.
 const COPIES_BYTES: usize = 64 * 1024;
 
-/// All records of a store. Clones share them. Dropping the last clone closes them.
+/// The stored puts and deletions of all revisions, in memory or on disk. Clones share them, and dropping the
+/// last clone closes the files.
 #[derive(Clone)]
 pub(crate) struct Records {
     pub(crate) write_back: Arc<WriteBack>,
     _closer: Arc<Closer>,
 }
 
-/// The log position and the small tables that were found on disk.
+/// The Raft log position and the metadata tables that were found on disk.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
     /// The log position of the content, or `None` for a new store.
@@ -63,7 +64,7 @@ pub struct Prepared {
     files: NextFiles,
 }
 
-/// The directory of the next generation. Dropping this removes it, unless `dir` was taken.
+/// The directory in which a received snapshot is written. Dropping this removes it, unless `dir` was taken.
 struct NextFiles {
     dir: Option<PathBuf>,
     _rebuild: RebuildGuard,
@@ -201,7 +202,8 @@ impl Records {
         Ok(())
     }
 
-    /// Adds changes to the open flush unit. They are readable on return, and are written to disk later.
+    /// Adds changes that the next `commit` will include. They are readable on return, and are written to disk
+    /// later.
     ///
     /// Blocks while more than [`Options::unflushed_bytes_max`] committed bytes are unwritten. If the store
     /// has failed, it does not block, and the changes never reach the disk.
@@ -210,9 +212,9 @@ impl Records {
         self.write_back.tail.write().stage(records, tables);
     }
 
-    /// [Stages](Records::stage) part of a flush unit that may not fit into memory. The records are written
-    /// before the unit is closed, but become durable only with it. Until then, a [flush](Records::flush) may
-    /// block.
+    /// Like [`stage`](Records::stage), for a transaction that may not fit into memory. The records are
+    /// written early, but become durable only after the next `commit`. Until then, a [flush](Records::flush)
+    /// may block.
     pub(crate) fn stage_part(&self, records: Vec<(RevKey, Bytes)>) {
         self.write_back.wait_for_room();
         self.write_back.change_and_wake(|tail| {
@@ -222,8 +224,8 @@ impl Records {
         });
     }
 
-    /// Closes the open flush unit. Everything since the last commit becomes durable together with `position`,
-    /// or not at all.
+    /// Ends an atomic group of changes: everything staged since the last commit will become durable together
+    /// with the Raft log `position`, or not at all.
     pub(crate) fn commit(&self, position: Position) {
         self.write_back.change_and_wake(|tail| {
             tail.commit(position);
@@ -343,9 +345,9 @@ impl Records {
         Ok(())
     }
 
-    /// Returns the first records with `from <= revision <= to`, in order: at most `limit`, and about as many
-    /// bytes as [`Page::USUAL`] at most. Only an empty page means that there are no more. Does not change the
-    /// cache. Records that are being compacted may or may not be included.
+    /// Returns the first records with `from <= revision <= to`, in order, limited to `limit` records and
+    /// about the size of [`Page::USUAL`]. Only an empty result means that there are no more. Does not change
+    /// the cache. Records that are being compacted may be missing.
     pub(crate) fn scan_page(
         &self,
         from: Revision,
@@ -375,8 +377,8 @@ impl Records {
         self.page((from, to), page.pairs, stored, |(key, pair)| (Summary::of(key, &pair), pair))
     }
 
-    /// Returns the summaries of the first records with `from <= revision <= to`, in order. Only an empty
-    /// page means that there are no more. Reads no file.
+    /// Returns the revision, checksum and length of the first records with `from <= revision <= to`, in
+    /// order. Only an empty result means that there are no more. Reads no file.
     pub(crate) fn summaries(&self, from: Revision, to: Revision) -> Vec<Summary> {
         let stored =
             |it: &Segments, from| Ok::<_, Infallible>(it.summaries(from, to, LOOKUP_BATCH));
@@ -385,7 +387,7 @@ impl Records {
         summaries
     }
 
-    /// Passes the summaries of all records up to the revision `to` to `each`, in order.
+    /// Calls `each` with the revision, checksum and length of every record up to the revision `to`, in order.
     pub(crate) fn each_summary(&self, to: Revision, mut each: impl FnMut(Summary)) {
         let mut next = Some(Revision::default());
         while let Some(from) = next {
@@ -395,8 +397,9 @@ impl Records {
         }
     }
 
-    /// Returns the first records with `from <= revision <= to`: those that `stored` finds in the segments, or
-    /// else up to `limit` from the tail, each converted by `recent`.
+    /// Returns the first records with `from <= revision <= to`. Calls `stored` to read them from the segment
+    /// files. If it finds none, takes up to `limit` unwritten records from memory and converts them with
+    /// `recent`.
     fn page<T, E>(
         &self,
         (mut from, to): (Revision, Revision),
@@ -435,7 +438,7 @@ impl Records {
         crcs.map(u64::from).fold(stored, u64::wrapping_add)
     }
 
-    /// Blocks until everything appended before, up to the last position, would survive a power cut.
+    /// Blocks until all committed changes would survive a power cut.
     ///
     /// Fails if the store fails or closes first.
     pub(crate) fn flush(&self) -> Result<()> {
@@ -468,8 +471,8 @@ impl Records {
         self.write_back.live_bytes.load(Ordering::Relaxed) + entries + self.waiting_bytes()
     }
 
-    /// The log index up to which the log may be purged: that of the flush before the last one, or 0
-    /// if there is none.
+    /// The index up to which the Raft log may be purged: that of the flush before the last one, or 0 if there
+    /// is none. The lag lets the Raft log replay the last flush if it turns out to be damaged.
     pub(crate) fn purgeable_index(&self) -> Arc<AtomicU64> {
         self.write_back.purgeable.clone()
     }
@@ -479,8 +482,8 @@ impl Records {
         self.write_back.control.lock().failure.clone()
     }
 
-    /// Writes and flushes the closed flush units, closes the engine, marks the directory as properly closed
-    /// and unlocks it. Further calls do nothing.
+    /// Flushes all committed changes, closes the database, marks the shutdown as clean and unlocks the
+    /// directory. Further calls do nothing.
     pub(crate) fn close(&self) {
         self.write_back.close();
     }
@@ -492,8 +495,8 @@ impl Records {
         HoldGuard(self.write_back.clone())
     }
 
-    /// Begins a compaction batch, which lasts until the guard is dropped. Returns `None` while a reader
-    /// blocks compaction.
+    /// Allows a compaction to remove one batch of records while it holds the returned guard. Returns `None`
+    /// while a snapshot, backup or hash is reading the records.
     pub(crate) fn begin_batch(&self) -> Option<MutexGuard<'_, ()>> {
         let batch = self.write_back.batch_gate.lock();
         if self.compaction_held() { None } else { Some(batch) }
@@ -504,8 +507,8 @@ impl Records {
         self.write_back.holds.load(Ordering::Acquire) > 0
     }
 
-    /// Reads a snapshot into the next generation, as the content of `position`. The content is
-    /// checked and on disk on return, but not in use. Cancels a rewrite in progress.
+    /// Writes a snapshot to a new set of store files, as the state at the Raft log `position`. On return the
+    /// files are verified and durable, but not yet in use. Cancels a running segment rewrite.
     ///
     /// Fails if the snapshot is damaged or in a newer format, or on an I/O error.
     pub(crate) fn prepare_install(
@@ -543,9 +546,9 @@ impl Records {
             write_back.replaced(&generation)?;
             old
         };
-        // The old content is never read again, so this error does no harm.
+        // The old database is never read again, so a failure to close it is harmless.
         if let Err(error) = old.engine.close() {
-            tracing::warn!(%error, "cannot close the replaced engine");
+            tracing::warn!(%error, "cannot close the replaced database; no data is affected");
         }
         drop(old);
         directory.remove_others()?;

@@ -25,7 +25,7 @@ use crate::storage::pipeline::WriteBack;
 use crate::storage::records::Records;
 use crate::storage::segments::{SegmentSize, Segments};
 
-/// Limits on how much is copied and synced in one step. A long sync would delay the log's syncs.
+/// Limits on how much a segment rewrite copies and syncs in one step. A long sync would delay Raft log syncs.
 const STEP: Page = Page { pairs: 8192, bytes: 1 << 20 };
 /// Time until a rewrite is tried again after it has failed.
 const RETRY: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ enum Pace {
 }
 
 impl Records {
-    /// Rewrites all segments that have dead records now.
+    /// Rewrites every segment file that contains compacted records, to reclaim their space immediately.
     ///
     /// Fails with [`Error::NoRoom`] or [`Error::Io`] if a copy cannot be written, which leaves the store
     /// usable, and with [`Error::Superseded`] if a snapshot is about to be installed. Also fails if the store
@@ -72,7 +72,7 @@ impl Records {
 }
 
 impl WriteBack {
-    /// Wakes the rewrite thread if it has work.
+    /// Wakes the background thread that reclaims disk space, if there is work for it.
     pub(crate) fn request_rewrite(&self) -> Result<()> {
         if self.segment_due(&self.segments())?.is_some() || self.is_shrink_due()? {
             self.wake_rewrite_thread();
@@ -85,9 +85,9 @@ impl WriteBack {
         self.wake_rewriter.notify_all();
     }
 
-    /// Returns true if the engine's files should be shrunk: the store is over half full, and many entries,
-    /// such as leases, have been deleted. Shrinking blocks commits, so an emptier store keeps the space for
-    /// reuse.
+    /// Returns true if the database files should be shrunk: many entries, such as leases, have been deleted,
+    /// and the store uses over half of its capacity. Below that, the space is kept for reuse, because
+    /// shrinking blocks commits.
     fn is_shrink_due(&self) -> Result<bool> {
         let peak = self.entry_bytes_peak.load(Ordering::Relaxed);
         let freed = peak.saturating_sub(self.entry_bytes.load(Ordering::Relaxed));
@@ -108,8 +108,8 @@ impl WriteBack {
         self.update_sizes(&generation)
     }
 
-    /// Returns the index of the segment to rewrite next, if any. A damaged segment whose records are all
-    /// repaired comes first.
+    /// Returns the index of the segment file to rewrite next, if any. A damaged file has priority once good
+    /// copies of all its damaged records are available.
     fn segment_due(&self, segments: &Segments) -> Result<Option<usize>> {
         let sizes = segments.sizes();
         let damaged = {
@@ -144,7 +144,7 @@ impl WriteBack {
                 Err(error @ Error::Failed { .. }) => return self.fail(&error),
                 Err(Error::Superseded) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "cannot reclaim the space of compacted records")
+                    tracing::warn!(%error, "cannot reclaim the space of compacted records; retrying")
                 }
             }
             self.pause(RETRY);
@@ -167,12 +167,12 @@ impl WriteBack {
         self.wake_rewriter.wait_while_for(&mut control, |control| !control.is_stopping(), time);
     }
 
-    /// Rewrites at most one segment. The commit that completes it requests the next rewrite.
+    /// Rewrites at most one segment file. If more are due, the commit of this rewrite requests the next one.
     fn rewrite_next(self: &Arc<Self>) -> Result<()> {
         let _rebuild = self.try_rebuild_guard().ok_or(Error::Superseded)?;
         if self.generation.lock().needs_recovery {
-            // The first write after a restart would delete the copy as a crash leftover. Wait for that write,
-            // whose commit requests the rewrite again.
+            // Do not rewrite before the first write after a restart, because its crash recovery would delete
+            // the new file. The commit of that write requests the rewrite again.
             return Ok(());
         }
         let segments = self.segments();
@@ -183,7 +183,8 @@ impl WriteBack {
         }
     }
 
-    /// Rewrites the segment `number` with its small neighbours. The caller must have the rebuild guard.
+    /// Copies the uncompacted records of the segment at index `number`, and of its small neighbours, to a new
+    /// file that replaces them. The caller must hold the `RebuildGuard`.
     fn rewrite(&self, segments: &Segments, number: usize, pace: Pace) -> Result<()> {
         let sizes = segments.sizes();
         let free = segments.free_bytes()?;
@@ -259,8 +260,8 @@ impl WriteBack {
     }
 }
 
-/// Returns the free disk space required to rewrite these segments. It is twice their live bytes, to allow for
-/// the footer and to leave space for the log.
+/// Returns the free disk space required to rewrite these segment files: twice the size of their uncompacted
+/// records, which leaves space for the new file's index and for the Raft log.
 fn room(sizes: &[SegmentSize]) -> u64 {
     2 * sizes.iter().map(|it| it.live_bytes).sum::<u64>()
 }

@@ -52,24 +52,25 @@ use segment::{Segment, Slot};
 const PARTS: u64 = 64;
 /// Size at which a segment of a large store is full. A rewrite needs about as much free disk space.
 pub const SEGMENT_BYTES_MAX: u64 = 64 << 20;
-/// A segment is also full at this many records, or at `KEY_BYTES_MAX` bytes of keys, because its keys stay in
-/// memory until it is sealed.
+/// Maximum number of records in a segment file. `KEY_BYTES_MAX` likewise limits their keys, because the keys
+/// stay in memory until the file is full.
 pub(crate) const RECORDS_MAX: u64 = 32_768;
 const KEY_BYTES_MAX: usize = 16 << 20;
 /// Appended records are buffered, and written to the file whenever this many bytes have accumulated.
 const WRITE_BYTES: usize = 256 << 10;
-/// An append syncs the file after this many bytes. It is small because a log sync has to wait behind all the
-/// bytes that this sync sends to the disk.
+/// Appends sync the segment file after this many bytes. It is small because a Raft log sync has to wait for
+/// all the bytes that this sync sends to the disk.
 const SYNC_BYTES: usize = 512 << 10;
 
-/// All segments of a generation. One thread appends, one rewrites, and any number read.
+/// The append-only files that store all puts and deletions in revision order. One thread appends, one
+/// rewrites files to reclaim space, and any number read.
 pub(crate) struct Segments {
     folder: Arc<Folder>,
     bytes_min: u64,
-    /// Must not be locked while `list` is locked.
+    /// The state of the appending thread. To avoid deadlock, never lock it while `list` is locked.
     appender: Mutex<Appender>,
     list: RwLock<List>,
-    /// No other lock may be taken while this one is held.
+    /// The damaged records and files found so far. No other lock may be taken while this one is held.
     pub(crate) damage: Mutex<Damage>,
 }
 
@@ -83,17 +84,18 @@ struct Appender {
 
 #[derive(Default)]
 struct List {
-    /// In revision order. No segment is empty, and all but the last are sealed.
+    /// In revision order. No segment is empty, and only the last can still be appended to.
     segments: Vec<Segment>,
     /// IDs of the segments that rewrites have replaced since the last [`Segments::take_changes`].
     replaced: Vec<u64>,
 }
 
-/// The segment entries that the next commit must write to the manifest or remove from it.
+/// Changes that the next commit must make to the manifest, which is the durable list of segment files.
 pub(crate) struct ManifestChanges {
-    /// New entries, by the ID of their segment.
+    /// The new encoded metadata of each changed segment file, by segment ID.
     pub(crate) entries: Vec<(u64, Bytes)>,
-    /// IDs of replaced segments. Their entries must be removed first, and then their files.
+    /// IDs of the segments that rewrites have replaced. Remove them from the durable list before deleting
+    /// their files.
     pub(crate) replaced: Vec<u64>,
 }
 
@@ -103,7 +105,7 @@ impl Segments {
         Ok(Segments::empty(Arc::new(folder), options.segment_bytes_min))
     }
 
-    /// Opens the segments that `manifest` names. Changes nothing.
+    /// Opens the segment files in `dir` without changing them. `manifest` lists each file's ID and metadata.
     ///
     /// Fails with [`Error::Corrupt`] if a file is missing, or so damaged that its record boundaries are lost.
     pub(crate) fn open(dir: &Path, manifest: &[(u64, Bytes)], options: &Options) -> Result<Self> {
@@ -127,7 +129,8 @@ impl Segments {
         }
         let opened = Segments::empty(Arc::new(folder), options.segment_bytes_min);
         if !options.patches.is_empty() {
-            // The member supplied copies for this damage, so do not report it again.
+            // The caller already knows of this damage, because it supplied good copies. Do not report it
+            // again.
             damage.findings.clear();
             let patched = options.patches.iter().filter_map(|(key, _)| find(&segments, key));
             damage.segments.extend(patched.map(|(number, _)| segments[number].file.id));
@@ -148,8 +151,8 @@ impl Segments {
         }
     }
 
-    /// Truncates what a crash left after the last committed record. Returns the IDs of the files that the
-    /// manifest does not list.
+    /// Truncates what a crash left after the last committed record. Returns the IDs of leftover files that
+    /// are not in the committed list of segments.
     pub(crate) fn recover(&self) -> Result<Vec<u64>> {
         let list = self.list.read();
         if let Some(open) = list.open() {
@@ -213,8 +216,7 @@ impl Segments {
         Ok(count)
     }
 
-    /// Writes records to the file of the segment `added` until it is full, and adds them to its slots and to
-    /// `keys`.
+    /// Writes records to the segment's file until it is full, and indexes them in the segment and in `keys`.
     fn write_records(
         &self,
         added: &mut Segment,
@@ -255,7 +257,8 @@ impl Segments {
         (self.bytes() / PARTS).max(self.bytes_min).clamp(1, SEGMENT_BYTES_MAX)
     }
 
-    /// Writes the footer of the open segment, if there is one, and syncs its file.
+    /// Finishes the segment file that is being appended to, if any: writes its index as a footer, and syncs
+    /// it.
     ///
     /// Fails on an I/O error, after which the caller must write nothing more.
     pub(crate) fn seal(&self) -> Result<()> {
@@ -298,7 +301,7 @@ impl Segments {
         Ok(())
     }
 
-    /// Marks compacted records as dead. Skips those that are already dead or missing.
+    /// Marks these compacted records as deleted. Skips those that are already marked or missing.
     pub(crate) fn remove(&self, keys: &[RevKey]) {
         if keys.is_empty() {
             return;
@@ -311,7 +314,7 @@ impl Segments {
         }
     }
 
-    /// Returns the changes of the manifest since the last call.
+    /// Returns the changes to the list of segment files, and to their metadata, since the last call.
     pub(crate) fn take_changes(&self) -> ManifestChanges {
         let mut list = self.list.write();
         debug_assert!(are_in_order(&list.segments), "the manifest must be valid at the next open");
@@ -325,7 +328,8 @@ impl Segments {
         }
     }
 
-    /// Deletes the files of the given segments, which no durable manifest may list.
+    /// Deletes the files of the given segments. They must already be durably removed from the list of
+    /// segments.
     pub(crate) fn remove_files(&self, ids: &[u64]) -> Result<()> {
         ids.iter().try_for_each(|id| self.folder.remove(*id))
     }
@@ -340,7 +344,7 @@ impl Segments {
         self.list.read().segments.iter().map(Segment::file_bytes).sum()
     }
 
-    /// Estimates the size that the files would have without dead records.
+    /// Estimates the size that the files would have without their compacted records.
     pub(crate) fn live_bytes(&self) -> u64 {
         self.list.read().segments.iter().map(Segment::live_file_bytes).sum()
     }
@@ -371,8 +375,8 @@ impl Segments {
         Segments::empty(self.folder.clone(), SEGMENT_BYTES_MAX)
     }
 
-    /// Replaces the adjacent segments `ids` with `copy`, which must be sealed and synced. Returns false and
-    /// keeps the originals if the copy's live records differ from theirs.
+    /// Replaces the adjacent segments with the given IDs by their rewritten `copy`, which must be finished
+    /// and synced. Returns false and keeps the originals if their uncompacted records differ from the copy's.
     pub(crate) fn replace(&self, ids: &[u64], copy: &Segments) -> bool {
         let copies = &mut copy.list.write().segments;
         debug_assert!(!copies.iter().any(Segment::is_open), "a copy is sealed");
@@ -424,7 +428,8 @@ impl List {
         self.segments.last().filter(|segment| segment.is_open())
     }
 
-    /// Adds the records of a new segment, or of a continuation of the open one.
+    /// Adds newly written records. `added` is either a new segment, or more records for the last segment's
+    /// file.
     fn extend(&mut self, added: Segment) {
         match self.segments.last_mut() {
             Some(open) if open.is_open() => open.extend(added),
@@ -433,13 +438,13 @@ impl List {
     }
 }
 
-/// Returns true if the revisions ascend, and only the last segment is open.
+/// Returns true if the segments are in revision order, and all but the last are finished.
 fn are_in_order(segments: &[Segment]) -> bool {
     segments.is_sorted_by(|left, right| !left.is_open() && left.last() < right.first)
 }
 
-/// Returns the segment index and slot index of the first record at or after `revision`. The slot index may be
-/// one past the segment's last slot.
+/// Returns the segment index, and the record index within that segment, of the first record at or after
+/// `revision`. The record index may be one past the segment's end.
 fn seek(segments: &[Segment], revision: Revision) -> (usize, usize) {
     let after = segments.partition_point(|segment| segment.first <= revision);
     match after.checked_sub(1) {
@@ -448,7 +453,8 @@ fn seek(segments: &[Segment], revision: Revision) -> (usize, usize) {
     }
 }
 
-/// Returns the segment index and slot index of a record, or `None` if it is dead or missing.
+/// Returns a record's segment index and its index within that segment, or `None` if it is compacted or
+/// missing.
 fn find(segments: &[Segment], key: &RevKey) -> Option<(usize, usize)> {
     let (number, slot_index) = seek(segments, key.revision());
     let slot: &Slot = segments.get(number)?.slots.get(slot_index)?;

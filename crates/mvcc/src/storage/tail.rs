@@ -37,18 +37,20 @@ pub(crate) struct TableChange {
     pub(crate) value: Option<Bytes>,
 }
 
-/// A flush unit that is waiting to be written. Its records are kept in [`Tail::records`].
+/// A group of changes that must become durable atomically, and is waiting to be written. Its records are kept
+/// in [`Tail::records`].
 #[derive(Debug, Default)]
 struct Pending {
     records: usize,
     bytes: usize,
     deletes: Vec<RevKey>,
     tables: Vec<TableChange>,
-    /// `None` for a compaction's deletions between the writer's units, which do not advance the log position.
+    /// The last Raft log entry that these changes include, or `None` if they do not advance the log position,
+    /// like a background compaction's deletions.
     position: Option<Position>,
-    /// The newest revision at the end of the flush unit.
+    /// The newest revision after these changes.
     revision: Revision,
-    /// True if this is only part of a flush unit, so that no commit may follow it.
+    /// True if these changes are only part of an atomic group, so they must not be made durable on their own.
     is_part: bool,
 }
 
@@ -64,14 +66,15 @@ pub(crate) struct Tail {
     records: VecDeque<(RevKey, Bytes)>,
     closed: VecDeque<Pending>,
     open: Pending,
-    /// True if some of the open flush unit has already been queued or written.
+    /// True if some uncommitted changes were queued for writing early, to free their memory.
     is_split: bool,
-    /// True if the last write ended in the middle of a flush unit.
+    /// True if the last write ended in the middle of an atomic group of changes.
     has_written_part: bool,
-    /// Number of flush units closed since the store was opened, and how many of them are written.
+    /// Number of committed batches since the store was opened. `written_count` is how many of them are
+    /// written.
     closed_count: u64,
     written_count: u64,
-    /// Size in bytes of the closed flush units that are not yet written.
+    /// Size in bytes of the committed changes that are not yet written.
     closed_bytes: usize,
     closed_changes: usize,
     last_commit: Option<Instant>,
@@ -100,7 +103,8 @@ pub(crate) struct ChunkLimit {
 }
 
 impl Chunk {
-    /// Returns true if the chunk completes a flush unit, so that a commit may follow it.
+    /// Returns true if the chunk ends with a complete atomic group of changes, so that it can be made
+    /// durable.
     pub(crate) fn ends_unit(&self) -> bool {
         self.units > 0 && !self.ends_with_part
     }
@@ -112,7 +116,7 @@ impl Tail {
         Tail { revision: durable.revision, ..Tail::default() }
     }
 
-    /// Adds changes of the writer to the open flush unit. [`commit`](Tail::commit) closes it.
+    /// Adds changes to the batch that the next [`commit`](Tail::commit) will queue for writing.
     ///
     /// Panics if a revision is not above all earlier ones, which would be a bug in the writer.
     pub(crate) fn stage(&mut self, records: Vec<(RevKey, Bytes)>, tables: Vec<TableChange>) {
@@ -126,7 +130,8 @@ impl Tail {
         self.stage_tables(tables);
     }
 
-    /// Closes the open flush unit at `position`, and queues it for the flush thread.
+    /// Queues the changes since the last commit for the flush thread, as one atomic batch that ends at the
+    /// Raft log `position`.
     pub(crate) fn commit(&mut self, position: Position) {
         self.open.position = Some(position);
         self.last_commit = Some(Instant::now());
@@ -144,8 +149,8 @@ impl Tail {
         self.stage_tables(tables);
     }
 
-    /// Returns the time of the writer's last commit if the waiting changes are few and small and free no disk
-    /// space. Their flush may then be delayed.
+    /// Returns the time of the last commit if flushing may be delayed, and otherwise `None`. It may be
+    /// delayed if the waiting changes are few and small, and writing them would free no disk space.
     pub(crate) fn trickle(&self) -> Option<Instant> {
         const UNITS_MAX: usize = 200;
         const BYTES_MAX: usize = 256 << 10;
@@ -158,8 +163,8 @@ impl Tail {
     }
 
     /// Adds a compaction's changes, and returns true if that queued work for the flush thread. Record
-    /// deletions are queued at once. Table changes join the open flush unit, if there is one, to keep their
-    /// order with the writer's.
+    /// deletions are queued at once. Table changes join the writer's uncommitted changes, if there are any,
+    /// to preserve their order.
     pub(crate) fn append(&mut self, aside: CompactionChanges) -> bool {
         let mut unit = Pending { deletes: aside.deletes, ..Pending::default() };
         if self.open.is_empty() && !self.is_split {
@@ -175,7 +180,8 @@ impl Tail {
         has_changes
     }
 
-    /// Queues an empty flush unit ahead of the open one, to force a commit.
+    /// Queues an empty batch ahead of any uncommitted changes, to force the flush thread to make a durable
+    /// commit.
     pub(crate) fn close_empty(&mut self) {
         self.enqueue(Pending::default());
     }
@@ -199,7 +205,8 @@ impl Tail {
         self.closed.push_back(unit);
     }
 
-    /// Returns the encoded key-value pair of `key`, if it is in the tail.
+    /// Returns the encoded key-value pair stored under the revision `key`, if it is still waiting to be
+    /// written.
     pub(crate) fn get(&self, key: &RevKey) -> Option<Bytes> {
         let at = self.records.binary_search_by(|(other, _)| other.cmp(key)).ok()?;
         Some(self.records[at].1.clone())
@@ -251,9 +258,9 @@ impl Tail {
         (chunk.changes > 0 || chunk.units > 0).then_some(chunk)
     }
 
-    /// Fills `chunk` with the first records of `unit`, which is the oldest flush unit and too large for one
-    /// chunk. Returns false, leaving `chunk` empty, if all the records fit; the caller then adds the whole
-    /// unit.
+    /// Fills `chunk` with the first records of `unit`, the oldest queued batch, to write a large batch in
+    /// parts. If all its records fit, returns false and leaves `chunk` empty, and the caller adds the whole
+    /// batch.
     fn part_of_unit(&self, unit: &Pending, limit: ChunkLimit, chunk: &mut Chunk) -> bool {
         for (key, value) in self.records.range(..unit.records) {
             if chunk.changes >= limit.changes || chunk.bytes >= limit.bytes {
@@ -297,22 +304,23 @@ impl Tail {
         self.closed_changes
     }
 
-    /// Size of the whole tail in bytes.
+    /// Size in bytes of all unwritten changes, committed or not.
     pub(crate) fn bytes(&self) -> usize {
         self.closed_bytes + self.open.bytes
     }
 
-    /// Number of flush units queued for writing since the store was opened.
+    /// Number of committed batches queued for writing since the store was opened.
     pub(crate) fn closed_count(&self) -> u64 {
         self.closed_count
     }
 
-    /// Number of flush units written to the segments since the store was opened.
+    /// Number of committed batches written to the segment files since the store was opened.
     pub(crate) fn written_count(&self) -> u64 {
         self.written_count
     }
 
-    /// Returns true if a flush unit is only partly written, so that no commit is possible yet.
+    /// Returns true if an atomic group of changes is only partly written, so that it cannot be made durable
+    /// yet.
     pub(crate) fn has_written_part(&self) -> bool {
         self.has_written_part
     }

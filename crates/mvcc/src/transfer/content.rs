@@ -32,21 +32,22 @@ pub struct Content {
     /// The revision of the next record, or `None` after the last.
     next: Option<Revision>,
     size_hint: u64,
-    /// How many snapshots had been installed when the tables were read. A change means that the records are
-    /// gone.
+    /// The number of installed Raft snapshots when this reader was created. If the store's number changes, a
+    /// snapshot has replaced the records that this reader needs.
     installs: u64,
     _hold: HoldGuard,
 }
 
 impl Content {
-    /// Returns how many snapshots have been installed, for [`new`](Content::new). The caller must read this
-    /// before it reads the tables.
+    /// Returns how many Raft snapshots have been installed. Read it before the tables and pass it to
+    /// [`new`](Content::new), so that the reader can detect that a snapshot has replaced the data.
     pub(crate) fn installs(records: &Records) -> u64 {
         records.write_back.installs.load(Ordering::Acquire)
     }
 
-    /// Creates the content at `position`: these tables, and all records up to `revision`. The
-    /// caller must take `hold` before it reads them, so that no record is removed.
+    /// Creates a reader for `tables` and all records up to `revision`, as of the Raft log `position`. The
+    /// caller must acquire `hold` before it reads the tables, so that compaction removes no record in
+    /// between.
     pub(crate) fn new(
         records: Records,
         hold: HoldGuard,
@@ -55,7 +56,7 @@ impl Content {
         revision: i64,
         position: Position,
     ) -> Result<Self> {
-        // Apply the record deletions that were queued before the hold, so that none takes effect during the
+        // Apply the deletions that a compaction has already queued, so that no record disappears during the
         // read.
         records.write_back.write_out()?;
         let size_hint = records.size_in_use();
@@ -82,7 +83,7 @@ impl Content {
         &self.position
     }
 
-    /// The store's revision at that position.
+    /// The store's revision when this reader was created.
     pub fn revision(&self) -> i64 {
         self.revision.main
     }
@@ -92,7 +93,7 @@ impl Content {
         self.revision
     }
 
-    /// All entries of the small tables, ordered by table and key.
+    /// All entries of the metadata tables (leases, users and so on), ordered by table and key.
     pub fn tables(&self) -> &[(Table, Bytes, Bytes)] {
         &self.tables
     }

@@ -37,12 +37,13 @@ impl Writer {
         if are_newer && records.is_sorted_by(|(a, _), (b, _)| a < b) {
             Ok(())
         } else {
-            Err(Error::corrupt("copied records", "they are out of order"))
+            Err(Error::corrupt("copied records", "the revisions are out of order"))
         }
     }
 
-    /// Skips ahead to `compacted`, the source's compacted revision, by adding the records that the source
-    /// still has up to it. Readers see all of them at once. A watcher that would miss events is cancelled.
+    /// Catches up with a source store that has compacted revisions which this copy lacks. `records` are those
+    /// that the source still has up to its compacted revision. Readers see all of them at once, and a watcher
+    /// that would miss events is cancelled.
     ///
     /// Fails like [`Writer::copy`].
     pub fn copy_gap(&mut self, records: &[(RevKey, Bytes)], compacted: i64) -> Result<()> {
@@ -105,8 +106,8 @@ impl Writer {
         self.compact(revision)
     }
 
-    /// Resumes watchers after a partial copy. A watcher that has missed compacted events is cancelled, and a
-    /// backup that has missed them starts again with a full backup.
+    /// Resumes watch events after `copy` was called with `is_partial`. A watcher that has missed compacted
+    /// events is cancelled, and a backup that has missed them starts again with a full backup.
     pub fn end_copy(&mut self) {
         let parts = self.parts();
         parts.edits.begin_removal(parts.index.compacted());

@@ -26,7 +26,7 @@ use crate::transfer::content::Content;
 
 /// Maximum bytes of table changes kept for the backup. Above it, the oldest are dropped.
 const BYTES_MAX: usize = 64 << 20;
-/// Maximum number of revision times kept for the backup: one per second for a day.
+/// Maximum number of revision timestamps kept in memory for the continuous backup: one per second for a day.
 const TIMES_MAX: usize = 86_400;
 /// Estimated bytes of memory that a table change takes besides its key and value.
 const OVERHEAD: usize = 112;
@@ -51,13 +51,14 @@ impl TableEdit {
     }
 }
 
-/// What the continuous backup must upload next: the changes since a revision and a log index.
+/// The changes that the continuous backup must upload next.
 pub struct Changes {
-    /// The records after the revision. It also includes all tables in full if `edits` is `None`.
+    /// The puts and deletions since the last upload. If `edits` is `None`, it also has all metadata tables in
+    /// full.
     pub content: Content,
-    /// The table changes after the log index, or `None` if some of them are no longer kept.
+    /// The metadata table changes since the last upload, or `None` if some of them are no longer in memory.
     pub edits: Option<Vec<TableEdit>>,
-    /// `(revision, Unix time in seconds)` for the revisions after the given one, at most one entry per
+    /// When the new revisions were written, as `(revision, Unix time in seconds)`, at most one entry per
     /// second.
     pub times: Vec<(i64, i64)>,
 }
@@ -77,9 +78,10 @@ struct Kept {
     open: Vec<TableEdit>,
     closed: VecDeque<TableEdit>,
     bytes: usize,
-    /// `(revision, Unix time in seconds)` entries, which may be more precise than those in the small tables.
+    /// When revisions were written, as `(revision, Unix time in seconds)`. These may be more precise than the
+    /// timestamps stored on disk.
     times: VecDeque<(i64, i64)>,
-    /// The Unix time of the last command that carried one. `current` is the revision after the last command.
+    /// The timestamp of the last applied command that had one, in Unix seconds.
     latest_seconds: i64,
     current: i64,
     /// Every table change after this log index is still kept.
@@ -116,8 +118,8 @@ impl Edits {
         Edits { is_on, is_paused: AtomicBool::new(false), state: Mutex::default() }
     }
 
-    /// Forgets everything except the backup's progress, after the store is opened or replaced. The store is
-    /// at log `index` and revision `current`, and may lack records up to revision `compacted`.
+    /// Discards the kept changes after the store is opened or replaced by a snapshot, but remembers how far
+    /// the backup got. The arguments are the store's Raft log index, compacted revision and current revision.
     pub(crate) fn reset(&self, index: u64, compacted: i64, current: i64) {
         let mut state = self.state.lock();
         *state = Kept {
@@ -131,8 +133,8 @@ impl Edits {
 
     /// Records a table change made by the command being applied.
     pub(crate) fn add(&self, table: Table, key: &Bytes, value: Option<&Bytes>) {
-        // A restored cluster gets its own membership, so these tables are not backed up. `Members` is,
-        // because a restore checks whether it is one of the former members.
+        // A cluster restored from a backup gets new members, so these two tables are not backed up. The
+        // `Members` table is, because a restore checks whether the restoring member was in the old cluster.
         let is_needed = !matches!(table, Table::MembersRemoved | Table::Cluster);
         if self.is_on && is_needed {
             self.state.lock().open.push(TableEdit {
@@ -145,7 +147,7 @@ impl Edits {
         }
     }
 
-    /// Records a command's Unix time. It dates the next revision, even if this command changes nothing.
+    /// Sets the Unix time that the backup records for the next revision, even if a later command creates it.
     pub(crate) fn set_command_time(&self, seconds: i64) {
         if self.is_on {
             // Overwrite instead of keeping the maximum, so that one fast clock does not misdate all later
@@ -207,7 +209,8 @@ impl Edits {
             let size = edit.size();
             let index = edit.index;
             state.bytes -= size;
-            // A request for the changes since an earlier index must now learn that they are incomplete.
+            // The changes up to `index` were just discarded, so a request that starts earlier must be told
+            // so.
             state.complete_after = state.complete_after.max(index);
             state.closed.pop_front();
         }
@@ -215,7 +218,8 @@ impl Edits {
 
     /// Returns true if the backup needs records that a compaction at `revision` removes, or may need them.
     pub(crate) fn needs(&self, revision: i64) -> bool {
-        // A backup at revision 0 starts with a full backup, which needs no old records.
+        // Revision 0 means that nothing is backed up yet. The first backup is a full one, and needs no old
+        // revisions.
         let is_behind = |backed_up| (1..revision).contains(&backed_up);
         self.is_on && !self.is_paused.load(Ordering::Relaxed) && {
             let state = self.state.lock();

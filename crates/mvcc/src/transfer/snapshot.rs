@@ -78,7 +78,7 @@ impl SnapshotReader {
         self.content.size_hint()
     }
 
-    /// Returns the bytes of the next frame. May be empty between two stages.
+    /// Returns the next encoded frame of the snapshot. It may be empty when one section of the snapshot ends.
     fn next_frame(&mut self) -> Result<Bytes> {
         match self.stage {
             Stage::Head => {

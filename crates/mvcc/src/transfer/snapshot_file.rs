@@ -119,15 +119,15 @@ impl Frames {
     }
 }
 
-/// Returns the CRC of a frame's number and kind, which its entries then extend.
+/// Returns the initial CRC of a frame, computed from its sequence number and kind.
 fn seed(number: u64, kind: u8) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&number.to_be_bytes()), &[kind])
 }
 
 /// Extends `crc` by the bytes of `fields` and then by the record's content, without reading the content.
 fn append_record(crc: u32, fields: &[u8], record: Summary) -> u32 {
-    // The record's CRC also covers its revision key. CRCs are linear, so XORing that part in again cancels
-    // it.
+    // The record's stored CRC also covers its revision, which must not be included here. CRCs are linear, so
+    // XORing in the CRC of the revision alone cancels it.
     let before = crc32c::crc32c_append(crc, fields) ^ record_crc(&record.key, &[]);
     combine(before, record.crc, record.length.into())
 }
@@ -137,8 +137,8 @@ pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-/// Writes a snapshot into an empty `generation`, and returns its tables. Commits it as the state at
-/// `position`, or at the snapshot's own position if that is `None`.
+/// Writes a snapshot into the empty store files of `generation`, and returns its metadata tables. Commits it
+/// at the Raft log `position`, or at the snapshot's own position if that is `None`.
 ///
 /// Fails if the snapshot is damaged or in a newer format. The caller must then discard the generation.
 pub(crate) fn load(
@@ -207,7 +207,7 @@ impl<'a> Source<'a> {
         Ok(source)
     }
 
-    /// Reads the first frame: the position and the newest revision.
+    /// Reads the snapshot's first frame, and returns its Raft log position and newest revision.
     fn head(&mut self) -> Result<(Position, Revision)> {
         let mut bytes = self.frame()?.body;
         let index = self.number(&mut bytes)?;

@@ -38,7 +38,7 @@ impl Batch {
         Batch { parts: HashMap::new(), bytes_left: Some(bytes) }
     }
 
-    /// Adds each record for every watcher of `group` that wants it and has not received it.
+    /// Adds each record as an event for every watcher in `group` that matches it and has not received it.
     pub(crate) fn add(&mut self, group: &Group, records: &[(RevKey, Bytes)]) {
         for (record, kv) in records {
             let mut event = None;
@@ -85,8 +85,7 @@ impl Batch {
         }
     }
 
-    /// Returns each watcher with its delivery, which is complete up to `revision`, and that delivery's size
-    /// in bytes.
+    /// Returns each watcher, the message with its events up to `revision`, and that message's size in bytes.
     pub(crate) fn into_deliveries(
         self,
         revision: i64,

@@ -26,12 +26,13 @@ use crate::revision::{RevKey, Revision};
 const SLICE_RECORDS: usize = 1000;
 /// Maximum bytes read in one step of catching up, unless a single revision is larger.
 const SLICE_BYTES: usize = 4 << 20;
-/// Maximum number of watchers that catch up together from the same reads. It bounds how long the hub's lock
-/// is held when they rejoin the synced watchers.
+/// Maximum number of lagging watchers that share the same reads of past events. It bounds how long writes are
+/// blocked when those watchers switch to live events.
 const GROUP_MAX: usize = 2048;
-/// Watchers within this many revisions of the present finish catching up while holding the hub's lock.
+/// A lagging watcher reads at most this many final revisions with live events blocked, so that it can switch
+/// to them without a gap.
 const LAST_REVISIONS: i64 = 32;
-/// Number of slices read for one group of watchers before the next group is served.
+/// Number of batches of past events that one group of lagging watchers gets before the next group's turn.
 const ROUNDS: usize = 16;
 /// The pause after a failed read.
 const RETRY: Duration = Duration::from_millis(100);
@@ -72,7 +73,8 @@ fn run(parts: &StoreParts) {
 struct Slice {
     records: Vec<(RevKey, Bytes)>,
     end: i64,
-    /// If the slice is a single large revision, the first of its records that is not read yet.
+    /// If these records are only the start of one large revision, the first of its records that is not read
+    /// yet.
     rest: Option<Revision>,
 }
 
@@ -107,8 +109,8 @@ fn pass(parts: &StoreParts, behind: &mut Vec<Arc<Watcher>>) -> Result<bool> {
     result.map(|()| true)
 }
 
-/// Sends past events to the watchers in `group`. Watchers whose client queue is full return to `behind`, and
-/// those that have caught up move to the hub.
+/// Sends past events to the watchers in `group`. Those that catch up switch to live events, and those whose
+/// client queue is full return to `behind`.
 fn serve(
     parts: &StoreParts,
     group: &mut Group,
@@ -134,8 +136,8 @@ fn serve(
     Ok(())
 }
 
-/// Sends the last revisions, starting at `from`, under the hub's lock, and moves the watchers to the synced
-/// group. Returns false if too much is left to read while holding the lock.
+/// Sends the remaining revisions, starting at `from`, and switches the watchers to live events. The caller's
+/// lock on `state` blocks new events, so this returns false if too much is left to read.
 fn move_to_hub(
     parts: &StoreParts,
     state: &mut SyncedWatchers,
@@ -162,7 +164,7 @@ fn move_to_hub(
     Ok(true)
 }
 
-/// Reads one bounded slice of records, starting at revision `from` and ending at `to` at the latest.
+/// Reads a size-limited batch of records, starting at revision `from` and ending at `to` at the latest.
 fn read_slice(parts: &StoreParts, from: i64, to: i64) -> Result<Slice> {
     let last = Revision::new(to, i64::MAX);
     let mut records: Vec<(RevKey, Bytes)> = Vec::new();
@@ -194,8 +196,8 @@ fn read_slice(parts: &StoreParts, from: i64, to: i64) -> Result<Slice> {
     finish_revision(parts, records, to)
 }
 
-/// Trims `records` to end at a revision boundary. If they all belong to one revision, reads the rest of that
-/// revision instead, up to the size of another slice.
+/// Trims `records` to end at a revision boundary. If they all belong to one revision, reads up to one more
+/// batch of that revision instead.
 fn finish_revision(
     parts: &StoreParts,
     mut records: Vec<(RevKey, Bytes)>,
@@ -233,8 +235,8 @@ fn next_page(parts: &StoreParts, rest: &mut Option<Revision>) -> Result<Vec<(Rev
     Ok(page)
 }
 
-/// Queues the slice's events for the watchers in `group`, and cancels those whose next revision is compacted.
-/// `state` is `Some` if the caller holds the hub's lock.
+/// Queues the events in `slice` for the watchers in `group`, and cancels those whose next revision is
+/// compacted. `state` is `Some` if the caller has already locked the synced watchers.
 fn hand_out(
     parts: &StoreParts,
     group: &mut Group,
@@ -283,7 +285,8 @@ fn cancel(
     state: Option<&SyncedWatchers>,
 ) {
     if state.is_some() {
-        // Removing the watcher takes the hub's lock, which the caller holds, so leave it to the next pass.
+        // Removing the watcher here would deadlock, because the caller has locked `state`. Remove it on the
+        // next pass.
         behind.push(Arc::clone(watcher));
         return;
     }

@@ -42,16 +42,17 @@ pub struct WatchLag {
     pub watchers: [(i64, i64); LAG_STEPS.len()],
 }
 
-/// What a progress notification for a whole stream needs to know about the stream's watchers.
+/// The facts about a stream's watchers that are needed to send a progress notification for the whole stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StreamState {
     /// The highest start revision of any watcher in the stream.
     pub(crate) start: i64,
-    /// The serial number of the newest watcher.
+    /// The creation sequence number of the stream's newest watcher.
     pub(crate) newest: u64,
 }
 
-/// The watchers that have caught up, and the revision that they have reached. The hub's lock protects it.
+/// The watchers that have caught up and receive events as they are written, and the revision they have
+/// reached.
 #[derive(Debug)]
 pub(crate) struct SyncedWatchers {
     /// The synced watchers have received everything up to this revision.
@@ -101,8 +102,8 @@ pub(crate) struct Hub {
     arrivals: Mutex<Arrivals>,
     wake: Condvar,
     outboxes: Mutex<HashMap<usize, Weak<Outbox>>>,
-    /// The watchers that are behind, by serial number, for computing the lag. Changed only while `state` is
-    /// locked.
+    /// The watchers that are still reading past events, by `Watcher::serial`, for the lag statistics. Changed
+    /// only while `state` is locked.
     behind: Mutex<HashMap<u64, Arc<Watcher>>>,
     pub(crate) counters: Counters,
     pub(crate) budget: Arc<EventBudget>,
@@ -162,9 +163,9 @@ impl Hub {
         }
     }
 
-    /// Sends the changes of revision `main` to its watchers. Readers can already see the revision.
-    /// `records` are those that were not [staged](Self::stage), or `None` if there was no watcher when the
-    /// transaction ended. Watchers that were created since then read the records later.
+    /// Sends the changes of revision `main`, which readers can already see, to the synced watchers. `records`
+    /// are the changes not already passed to [`stage`](Self::stage). It is `None` if there were no watchers
+    /// when the transaction ended; any created since then read the changes from the store.
     pub(crate) fn publish(&self, main: i64, records: Option<Vec<(RevKey, Bytes)>>) {
         // Declared before the lock guard, so that the clients are woken after the lock is released.
         let mut wakes = ParcelBatch::default();
@@ -232,7 +233,7 @@ impl Hub {
         }
     }
 
-    /// Queues a delivery of `bytes` bytes for the watcher's client, and adds the client to `wakes` if it is
+    /// Queues a message of `bytes` bytes for the watcher's client, and adds the client to `wakes` if it is
     /// waiting. Returns false if the client's queue is full or closed.
     pub(crate) fn deliver(
         &self,
@@ -253,8 +254,9 @@ impl Hub {
         }
     }
 
-    /// Registers the watcher that `build` creates from a serial number and a first revision, and returns it
-    /// with the current revision. A watcher that starts in the past goes to the catch-up thread first.
+    /// Registers a watcher, and returns it with the current revision. `build` creates it from a unique
+    /// sequence number and its first revision. If that revision is past, the watcher first catches up from
+    /// the store.
     pub(crate) fn register(
         &self,
         current: impl FnOnce() -> i64,
@@ -263,8 +265,8 @@ impl Hub {
     ) -> (Arc<Watcher>, i64) {
         let mut state = self.state.lock();
         state.serial += 1;
-        // Readers may already see a revision that the hub has not published. A watcher that starts now must
-        // skip it.
+        // The store's revision may be ahead of the last one sent to watchers. Use the higher of the two, so
+        // that a watcher that starts now gets only later changes.
         let current = current().max(state.revision);
         let next = if start == 0 { current + 1 } else { start };
         let watcher = Arc::new(build(state.serial, next));
@@ -296,7 +298,7 @@ impl Hub {
         self.counters.watchers.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Returns a watcher to the synced group. It must have received everything up to `state.revision`.
+    /// Switches a watcher back to live events. It must have received everything up to `state.revision`.
     pub(crate) fn admit(&self, state: &mut SyncedWatchers, watcher: Arc<Watcher>) {
         if watcher.sync_state() == SyncState::Behind {
             self.clear_behind(&watcher);
@@ -306,8 +308,8 @@ impl Hub {
         }
     }
 
-    /// Moves the hub to `revision` after the store has skipped ahead, as with a snapshot. All watchers catch
-    /// up by reading the store.
+    /// Continues live events after `revision`, when the store has skipped ahead, as with a snapshot. All
+    /// watchers catch up by reading the store.
     pub(crate) fn reset(&self, revision: i64) {
         let mut state = self.state.lock();
         self.unsync_all(&mut state);

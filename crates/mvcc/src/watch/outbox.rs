@@ -73,8 +73,8 @@ pub enum Delivery {
     },
 }
 
-/// A delivery with the serial number of its watcher. If it is for the whole stream, the number is
-/// that of the stream's newest watcher, or 0 if there is none.
+/// A queued message, with the `Watcher::serial` that tells whether its watcher has since been cancelled. A
+/// message for the whole stream has the serial of the stream's newest watcher, or 0 if there is none.
 #[derive(Debug)]
 pub(crate) struct QueuedDelivery {
     pub(crate) serial: u64,
@@ -120,47 +120,48 @@ impl Delivery {
     }
 }
 
-/// A client task to wake, with the lane that batches wake-ups for its thread.
+/// A client task to wake, with the queue that batches wake-ups for its thread.
 #[derive(Debug)]
 pub(crate) struct Waiter {
     pub(crate) lane: Option<Arc<Lane<Waker>>>,
     pub(crate) waker: Waker,
 }
 
-/// The result of adding a delivery.
+/// The result of queuing a message for a watch client.
 #[derive(Debug)]
 pub(crate) enum Pushed {
     /// The queue is full or closed.
     Refused,
-    /// The delivery was added. If the client was waiting, it must be woken.
+    /// The message was queued. If the client was waiting, the caller must wake it.
     Queued(Option<Waiter>),
 }
 
-/// The deliveries that wait for one client.
+/// The queue of watch responses for one client.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     queue: Mutex<Queue>,
-    /// Number of the stream's watchers that are behind. It changes only under the hub's lock.
+    /// Number of the stream's watchers that are still reading past events. It changes only while `Hub::state`
+    /// is locked.
     pub(crate) behind: AtomicUsize,
 }
 
-/// Whether a delivery is added even if the client's queue is full.
+/// Whether a message is queued even if the watch client's queue is full.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WhenFull {
     Refuse,
-    /// For a small delivery that must not be lost.
+    /// Queue it anyway. This is for small messages that must not be lost.
     Accept,
 }
 
 impl Outbox {
-    /// Creates an empty queue whose size limit is an equal part of the budget in `budget`.
+    /// Creates an empty queue. Its size limit is an equal share of `budget`, which all watch streams use.
     pub(crate) fn new(budget: Arc<EventBudget>) -> Outbox {
         let outbox = Outbox::default();
         outbox.queue.lock().budget = budget;
         outbox
     }
 
-    /// Adds a delivery of `bytes` bytes.
+    /// Queues a message for the client. `bytes` is its size, which counts towards the queue's limit.
     pub(crate) fn push(&self, item: QueuedDelivery, bytes: usize, when_full: WhenFull) -> Pushed {
         let mut queue = self.queue.lock();
         if queue.closed || (queue.is_full() && when_full == WhenFull::Refuse) {
@@ -220,9 +221,8 @@ impl Outbox {
         !full
     }
 
-    /// Takes the next delivery, or returns `None` after [`Self::close`]. The flag is true if the
-    /// catch-up thread waits for space and there is enough again. Only the last task that polled is
-    /// woken.
+    /// Takes the next message, or returns `None` after [`Self::close`]. The flag is true if the caller must
+    /// wake the catch-up thread, because the queue has space again. Only the last task that polled is woken.
     pub(crate) fn poll_pop(
         &self,
         context: &mut Context<'_>,

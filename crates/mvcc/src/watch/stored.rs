@@ -12,7 +12,8 @@ use crate::store::Store;
 /// Maximum number of records that are read at once.
 const PAGE_RECORDS: usize = if cfg!(test) { 10 } else { 1024 };
 
-/// The events that a watcher has yet to read from one revision. A clone reads the same events again.
+/// A watcher's events in one revision that is too large for memory, read from the store page by page. A clone
+/// reads the same events again.
 #[derive(Clone, Debug)]
 pub struct StoredEvents {
     keys: Keys,
@@ -53,8 +54,8 @@ impl StoredEvents {
         self.remaining
     }
 
-    /// Keeps compaction from removing the events, or returns `None` if they are already compacted. The hold
-    /// is taken only now, not when they are queued, because a client that stops reading would block
+    /// Keeps compaction from removing the events, or returns `None` if they are already compacted. Queued
+    /// events are not protected before this call, so that a client that stops reading cannot block
     /// compaction.
     pub fn hold(&self, store: &Store) -> Option<Hold> {
         self.hold_from(store, self.revision())
@@ -81,7 +82,7 @@ impl StoredEvents {
             let next = page.last().and_then(|(key, _)| key.revision().next());
             self.next = next.ok_or_else(|| Error::Engine {
                 action: "read the events of a large revision",
-                message: "some of them were compacted: watch again".into(),
+                message: "some of the events were compacted: watch again".into(),
             })?;
             for (record, kv) in page {
                 let is_ignored = if record.is_tombstone() { self.no_delete } else { self.no_put };

@@ -56,7 +56,7 @@ pub struct WatchStream {
     outbox: Arc<Outbox>,
     watchers: HashMap<i64, Arc<Watcher>>,
     next_id: i64,
-    /// The serial number of the newest watcher.
+    /// The `Watcher::serial` of the most recently created watcher in this stream.
     newest: u64,
 }
 

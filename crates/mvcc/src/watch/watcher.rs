@@ -33,8 +33,8 @@ impl Keys {
     }
 }
 
-/// Whether a watcher has caught up, is reading past events, or is cancelled. Changed only under the hub's
-/// lock.
+/// Whether a watcher has caught up, is reading past events, or is cancelled. Changed only while `Hub::state`
+/// is locked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum SyncState {

@@ -93,7 +93,10 @@ impl WriteTxn<'_> {
         for (record, revision) in self.all(&revisions)?.into_iter().zip(revisions) {
             prev.push(record.ok_or_else(|| {
                 let place = format!("the record of {revision}");
-                Error::corrupt(place, "it is in the index but missing from the segments")
+                Error::corrupt(
+                    place,
+                    "the record is in the key index but missing from the data files",
+                )
             })?);
         }
         Ok((self.next().sub.abs_diff(first.sub), prev))
@@ -111,7 +114,7 @@ impl WriteTxn<'_> {
         self.delete_slice(slice, |_, _, _| {});
     }
 
-    /// Deletes the keys of `slice` that exist, and calls `deleted` with the tombstone, the previous state
+    /// Deletes those keys in the batch that exist, and calls `deleted` with the tombstone, the previous state
     /// and the lease of each.
     fn delete_slice(&mut self, slice: Slice, mut deleted: impl FnMut(&Bytes, KeyState, i64)) {
         let parts = self.writer.parts();

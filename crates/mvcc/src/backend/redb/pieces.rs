@@ -11,7 +11,7 @@
 use ::redb::{Error, ReadTransaction, ReadableTable, TableDefinition};
 use bytes::Bytes;
 
-/// The table with all pieces of a long value except the first.
+/// Long values are split into pieces that fill redb's pages. This table stores every piece but the first.
 pub(super) const REST: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("kvd.rest");
 
 /// Size of redb's smallest page.

@@ -59,7 +59,8 @@ impl RecordId {
 pub(super) struct Changes<'a> {
     pub(super) puts: &'a [Change],
     pub(super) tombstones: &'a [Change],
-    /// The creation revision and the version of the first put. Earlier puts may be compacted.
+    /// The `create_revision` of the oldest remaining put, and below it that put's version. Both are stored
+    /// because earlier puts may have been compacted.
     pub(super) created: i64,
     pub(super) version: i64,
     /// The lease of the last put, if the key exists.
@@ -78,13 +79,13 @@ fn count_below(changes: &[Change], bound: Revision) -> usize {
 }
 
 impl<'a> Changes<'a> {
-    /// Returns the index in `puts` of the first put since the last deletion before the put at `position`.
+    /// Returns the index of the oldest put in `puts` that has no deletion between it and `puts[position]`.
     fn generation_start(&self, position: usize) -> usize {
         let earlier = count_below(self.tombstones, self.puts[position].revision());
         self.tombstones[..earlier].last().map_or(0, |it| count_below(self.puts, it.revision()))
     }
 
-    /// Returns the state after the put at `position`.
+    /// Returns the key's state after `puts[position]`.
     pub(super) fn key_state(&self, position: usize) -> KeyState {
         let start = self.generation_start(position);
         let (created, first_version) = match start {
@@ -135,9 +136,9 @@ impl<'a> Changes<'a> {
         (tombstone.main == main).then(|| tombstone.revision())
     }
 
-    /// Returns the lowest revision at which a compaction removes something: normally that of the second
-    /// change, which makes the first obsolete. A leading tombstone is obsolete one revision after its own at
-    /// the latest.
+    /// Returns the lowest revision at which a compaction may remove one of these changes. That is normally
+    /// the revision of the second change, which makes the first obsolete. If the first change is a tombstone,
+    /// it is obsolete by the next revision.
     pub(super) fn compaction_due(&self) -> i64 {
         let main_of = |change: Option<&Change>| change.map_or(i64::MAX, |it| it.main);
         let put = self.puts.first();

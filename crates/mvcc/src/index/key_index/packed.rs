@@ -112,7 +112,8 @@ impl Liveness {
         Liveness::Live { lease }
     }
 
-    /// Returns `None` if the numbers do not fit, or if the tombstone is older than the put.
+    /// Encodes a deletion at `tombstone` relative to the preceding `put`. Returns `None` if the numbers are
+    /// too large for the packed form, or if the deletion is older than the put.
     pub(super) fn deleted(put: Revision, tombstone: Revision) -> Option<Liveness> {
         if tombstone < put {
             return None;

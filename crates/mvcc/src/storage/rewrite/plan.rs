@@ -4,10 +4,11 @@ use std::ops::Range;
 
 use crate::storage::segments::{RECORDS_MAX, SegmentSize};
 
-/// Fewer dead bytes than this are not worth a rewrite, unless space is short.
+/// A segment file is not rewritten to reclaim fewer bytes than this, unless space is short.
 const FEW_BYTES: u64 = 1 << 20;
 
-/// Returns how many dead bytes are tolerated in a store with `live` bytes.
+/// Returns how many bytes of compacted ("dead") records may stay on disk next to `live` bytes of other
+/// records.
 ///
 /// The allowance is normally `live / 4`; with less, the same records would be copied too often. It falls to
 /// `live / 100` as `live` approaches `capacity`, so that dead records do not fill the quota or the disk.
@@ -16,8 +17,8 @@ pub(super) fn dead_bytes_allowed(live: u64, capacity: u64) -> u64 {
     (live / 4).max(FEW_BYTES).min(when_short)
 }
 
-/// Returns the index of the emptiest segment that is due for a rewrite. If the store has more than `allowed`
-/// dead bytes in total, any segment with dead records is due. Otherwise a segment must be at least half dead.
+/// Returns the index of the emptiest segment file that is worth rewriting. At least half of it must be
+/// compacted records, unless all files together have more than `allowed` bytes of those.
 pub(super) fn emptiest(sizes: &[SegmentSize], allowed: u64) -> Option<usize> {
     let is_over = sizes.iter().map(|size| size.dead_bytes).sum::<u64>() > allowed;
     (0..sizes.len())
@@ -29,8 +30,9 @@ fn is_due(size: &SegmentSize, is_over: bool) -> bool {
     if is_over { size.dead_bytes > 0 } else { size.dead_bytes >= size.live_bytes.max(FEW_BYTES) }
 }
 
-/// Extends a rewrite of the segment `number` to its small or half-dead neighbours, as long as their live
-/// records fit into one segment of `limit` bytes. This keeps small segments from piling up.
+/// Returns the indexes of the segments to rewrite together: the one at index `number`, and its small or
+/// half-compacted neighbours, up to `limit` bytes of remaining records. This keeps small files from piling
+/// up.
 pub(super) fn with_neighbours(sizes: &[SegmentSize], number: usize, limit: u64) -> Range<usize> {
     let mut bytes = sizes[number].live_bytes;
     let mut records = sizes[number].live_records;

@@ -6,12 +6,12 @@ use super::segment::Segment;
 use crate::error::{Error, Result};
 use crate::storage::page_cache::{Pause, reload};
 
-/// A scrub verifies this many bytes between two pauses.
+/// The background integrity check verifies this many bytes between two pauses.
 const STEP_BYTES: u64 = 4 << 20;
 
 impl Segments {
-    /// Verifies every record, live or dead, and every footer, and records any [damage](super::damage).
-    /// Appends and rewrites continue meanwhile.
+    /// Verifies all segment files completely, including compacted records, and records any
+    /// [damage](super::damage). Appends and rewrites continue meanwhile.
     ///
     /// Fails with [`Error::Corrupt`] if a file is missing, and with [`Error::Closed`] if `pause` returns
     /// false.
@@ -65,7 +65,8 @@ impl Segments {
             slot_indexes.iter().for_each(|it| plan.add(0, segment, *it));
             damage_of(plan.read(self, Source::Disk, |_, _, _| {}))?;
         }
-        // A damaged footer loses nothing, because a rewrite rebuilds it from the records.
+        // The footer is only an index of the file's records, so damage there loses no data: a rewrite
+        // rebuilds it.
         let damage = damage_of(segment.check_footer())?;
         let list = self.list.read();
         if let Some(error) = damage

@@ -20,7 +20,7 @@ const NAMED_MAX: usize = 20;
 
 #[derive(Default)]
 pub(crate) struct Damage {
-    /// The damaged live records that still need a good copy, each with its error message.
+    /// The damaged records that still need a good copy from a peer, each with its error message.
     pub(crate) wanted: BTreeMap<Summary, String>,
     /// When `wanted` last became non-empty.
     pub(crate) wanted_since: Option<Instant>,
@@ -34,7 +34,8 @@ pub(crate) struct Damage {
 }
 
 impl Damage {
-    /// Marks the segment `id` for a rewrite, and reports `finding` if it is the segment's first.
+    /// Marks the segment file `id` as damaged, so that it is rewritten. Only its first error message is
+    /// reported.
     pub(super) fn note_file(&mut self, id: u64, finding: String) {
         if self.segments.insert(id) {
             self.findings.push(finding);
@@ -70,7 +71,8 @@ impl Damage {
         }
     }
 
-    /// Returns true if copies of all damaged records would take more memory than the largest segment.
+    /// Returns true if there is too much damage to repair record by record: the good copies, which stay in
+    /// memory, would be larger than the largest segment file.
     pub(crate) fn is_too_large(&self) -> bool {
         self.wanted.keys().chain(self.patches.keys()).map(|it| u64::from(it.length)).sum::<u64>()
             > SEGMENT_BYTES_MAX
@@ -147,10 +149,12 @@ impl Segments {
         Err(Error::corrupt(names.join(", "), problem))
     }
 
-    /// For a salvage: marks all damaged records as dead, and lists them in the findings. Earlier records of
-    /// the same keys are dropped too, because an old value would otherwise appear to be current.
+    /// Drops all damaged records so that the rest of the data can be recovered, and reports each of them.
+    /// Earlier revisions of the same keys are dropped too, because an old value would otherwise appear to be
+    /// current.
     pub(crate) fn drop_damaged(&self) -> Result<()> {
-        // These records were found damaged while loading without a footer, so their keys may be wrong.
+        // The keys of these records may be wrong: they were read from the damaged records themselves, because
+        // the file had no intact index.
         let guessed = BTreeSet::from_iter(self.wanted());
         self.check(&mut || true)?;
         let wanted = std::mem::take(&mut self.damage.lock().wanted);
@@ -170,8 +174,9 @@ impl Segments {
             }
             let mut finding = name(change.key, change.summary);
             let is_guessed = guessed.contains(&change.summary);
-            // The record belongs to this key if it continues the key's generation or is a deletion. A
-            // deletion is recognised by its version of 0, even if its header is lost.
+            // The damaged record probably belongs to this key if it has the same `create_revision` as the
+            // previous one, or is a deletion. A deletion is recognised by its version of 0, even if its
+            // header is lost.
             let fits = change.created == created || change.version == 0;
             if !key.is_empty() && !earlier.is_empty() && (fits || !is_guessed) {
                 finding += ", and the earlier revisions of that key";

@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::integrity::local_digest::Summary;
 use crate::revision::RevKey;
 
-/// A footer's keys are written in checksummed frames of about this many bytes.
+/// The key index at the end of a segment file is written in checksummed frames of about this many bytes.
 const FRAME_BYTES: usize = if cfg!(test) { 64 } else { 16 << 10 };
 
 /// A record without its value.
@@ -34,7 +34,7 @@ pub(crate) struct KeyChange<'a> {
     pub(crate) lease: i64,
 }
 
-/// The keys of the open segment, in order of revision.
+/// The keys in the segment file that is being appended to, in revision order.
 #[derive(Default)]
 pub(super) struct KeyList {
     bytes: Vec<u8>,
@@ -117,7 +117,9 @@ impl Cursor<'_> {
             match self.decode() {
                 Some(true) => return Ok(true),
                 Some(false) => {}
-                None => return Err(self.segment.file.damaged("a key in its footer is damaged")),
+                None => {
+                    return Err(self.segment.file.damaged("a key in the file's index is damaged"));
+                }
             }
         }
     }
@@ -134,7 +136,7 @@ impl Cursor<'_> {
             *number = decode_varint(&mut rest).ok()?.cast_signed();
         }
         match rest.len() {
-            // Free the frame now, because a huge key makes it just as large.
+            // Free the exhausted frame now, because it can be as large as the largest key.
             0 => self.frame = Bytes::new(),
             left => self.frame.advance(self.frame.len() - left),
         }
@@ -221,7 +223,7 @@ impl Segments {
             0 => Ok(()),
             _ => Err(Error::corrupt(
                 "the segments",
-                "the keys in the footers do not match the records",
+                "the keys in the files' indexes do not match the stored records",
             )),
         }
     }

@@ -30,7 +30,7 @@ const WINDOW_EXTENTS: usize = 32;
 /// Maximum number of bytes that one reader has in flight, unless a single record is larger.
 const WINDOW_BYTES: u64 = 512 << 10;
 
-/// Number of cached block checksums that are combined before the lock is released.
+/// Number of cached checksums, each for a block of records, that `HashKV` combines per lock acquisition.
 const BLOCKS_AT_ONCE: usize = 16;
 
 /// Where a read may get its bytes.
@@ -164,8 +164,8 @@ pub(super) fn reread(file: &SegmentFile, offset: u64, summary: Summary) -> Resul
 }
 
 impl Segments {
-    /// Handles a record that failed a read: rereads it, and falls back to a repaired copy. Returns `None` if
-    /// it is damaged but already compacted.
+    /// Handles a record whose read failed: rereads it, and then falls back to a good copy from a peer.
+    /// Returns `None` if it is damaged but already compacted.
     #[cold]
     fn read_suspect(
         &self,
@@ -211,8 +211,8 @@ impl Segments {
         let segments = &list.segments;
         let mut next = (0, 0);
         for (position, revision) in revisions.iter().enumerate() {
-            // Try the slot after the previous hit before searching: records read together were often written
-            // together.
+            // Try the record after the previous match before searching, because records that are read
+            // together were often written together.
             let is_next = segments.get(next.0).is_some_and(|segment| {
                 segment.slots.get(next.1).is_some_and(|slot| {
                     segment.revision(slot) == *revision && !slot.is_dead() && !slot.is_tombstone()
@@ -270,8 +270,9 @@ impl Segments {
             .collect()
     }
 
-    /// Returns the checksum of the first live records with `from <= revision < end`, and the revision at
-    /// which to continue. Returns `None` if no slot is in that range. Reads no file.
+    /// Returns the checksum of the first batch of uncompacted records with `from <= revision < end`, and the
+    /// revision at which to continue. Returns `None` if the segments have no record in that range. Reads no
+    /// file.
     pub(crate) fn checksum(&self, from: Revision, end: Revision) -> Option<(Checksum, Revision)> {
         let list = self.list.read();
         let number = list.segments.partition_point(|it| it.last() < from);
@@ -311,7 +312,7 @@ fn sum_checksums(segment: &Segment, from: Revision, to: Revision) -> u64 {
     }
 }
 
-/// Iterates over the live records with `from <= revision <= to`, as their segment and slot index.
+/// Iterates over the uncompacted records with `from <= revision <= to`, as a segment and an index within it.
 fn live(
     segments: &[Segment],
     from: Revision,

@@ -21,7 +21,8 @@ use crate::options::Access;
 use crate::revision::{RevKey, Revision};
 use crate::storage::directory::{SEGMENTS, io_at};
 
-/// No real store reaches this revision. Rejecting higher ones saves most checksum computations in a search.
+/// No real store reaches this revision. When a damaged file is searched for records, a candidate with a
+/// higher revision is rejected without computing its checksum.
 const REVISION_MAX: i64 = 1 << 48;
 
 /// A stretch of a damaged segment file: a record, or bytes in which no record was recognised.
@@ -111,8 +112,8 @@ pub(super) fn split(file: &Bytes, mut least: Revision) -> Vec<Piece> {
 }
 
 impl Segment {
-    /// Rebuilds the slots of a damaged segment by scanning its `count` records up to the offset `end`, and
-    /// returns their keys. `dead` is the manifest's bitmap of dead records.
+    /// Rebuilds the index of a damaged segment file by scanning its `count` records up to the offset `end`,
+    /// and returns their keys. `dead` is the bitmap of its compacted records.
     ///
     /// Fails with [`Corrupt`](crate::Error::Corrupt) if the record boundaries cannot be recovered.
     pub(super) fn scan_remains(
@@ -127,8 +128,8 @@ impl Segment {
         let pieces = split(&file, self.first);
         let mut gaps = pieces.iter().filter(|it| matches!(it, Piece::Gap(_))).count();
         let mut surplus = count.saturating_sub(pieces.len());
-        // With several gaps, the dead bits may be assigned to the wrong records, and a salvage has no digest
-        // to catch that.
+        // With several unreadable stretches, it is unclear how many records each held, so the `dead` bitmap
+        // may be applied to the wrong records. Salvage mode has no overall checksum that would detect this.
         let is_ambiguous = access == Access::Salvage && gaps > 1 && surplus > 0 && !dead.is_empty();
         let mut keys = KeyList::default();
         let mut pieces = pieces.into_iter().peekable();
@@ -236,8 +237,7 @@ pub(super) fn first_revision(file: &SegmentFile) -> Result<Option<Revision>> {
     Ok(record.map(|(summary, _)| summary.key.revision()))
 }
 
-/// Searches the files of the store in `dir`, which may be damaged in any way, and returns the `wanted`
-/// records that are intact there.
+/// Searches the possibly damaged files of the store in `dir` for intact copies of the records in `wanted`.
 pub fn search_records(dir: &Path, wanted: &[Summary]) -> Result<BTreeMap<Summary, Bytes>> {
     let wanted = BTreeSet::from_iter(wanted);
     let mut records = BTreeMap::new();

@@ -28,15 +28,15 @@ use crate::revision::{RevKey, Revision};
 /// Size in bytes of the header that precedes each record in the file.
 pub(super) const HEADER: usize = 21;
 const SLOT: usize = 16;
-/// Size in bytes of a manifest entry, without its bitmap of dead records.
+/// Size in bytes of a segment's encoded metadata, without the bitmap of compacted records that follows it.
 const ENTRY: usize = 40;
-/// The open segment is read in blocks of this many bytes when the store is opened.
+/// At startup, the unfinished segment file is read in blocks of this many bytes.
 const SCAN_BYTES: u64 = 1 << 20;
 
 /// `HashKV` caches one checksum for each block of this many records.
 const BLOCK_SLOTS: usize = if cfg!(test) { 4 } else { 256 };
 
-/// Flags in [`Slot::offset`].
+/// Flag bit in [`Slot::offset`] that marks the record as a deletion.
 const TOMBSTONE: u32 = 1 << 31;
 const DEAD: u32 = 1 << 30;
 
@@ -65,7 +65,8 @@ impl Slot {
     }
 }
 
-/// The length of a footer and the checksum of its slots. Both are 0 while the segment is open.
+/// Describes the index at the end of a finished segment file: its length, and the CRC of its record offsets
+/// table. Both are 0 while the file is being appended to.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Footer {
     bytes: u64,
@@ -83,8 +84,8 @@ pub(super) struct Segment {
     pub(super) end: u64,
     /// The number, total size and checksum sum of the records that are not compacted.
     pub(super) live: Digest,
-    /// The checksum of the live records in each full block of slots, cached so that `HashKV` need not
-    /// recompute it.
+    /// A cached checksum for each full block of `BLOCK_SLOTS` records, so that `HashKV` need not recompute
+    /// it. Compacted records are excluded.
     checksums: Vec<OnceLock<Checksum>>,
     dead_bytes: u64,
     /// Total size of the live tombstone records, in bytes.
@@ -92,7 +93,7 @@ pub(super) struct Segment {
     footer: Footer,
     /// The segment's keys, rebuilt from its records because the footer is damaged.
     pub(super) salvaged_keys: Option<Vec<Bytes>>,
-    /// True if the segment has changed since its manifest entry was last written.
+    /// True if the segment's metadata has changed since it was last handed out for a commit.
     is_changed: bool,
 }
 
@@ -104,7 +105,7 @@ pub(crate) struct SegmentSize {
     pub(crate) first: Revision,
     pub(crate) last: Revision,
     pub(crate) live_records: u64,
-    /// The bytes of the records in the file, with their headers.
+    /// Bytes that the uncompacted records occupy in the file, with their headers.
     pub(crate) live_bytes: u64,
     pub(crate) dead_bytes: u64,
     pub(crate) is_open: bool,
@@ -123,13 +124,13 @@ pub(super) fn header(summary: Summary) -> [u8; HEADER] {
     header
 }
 
-/// Decodes a manifest entry into the total size of the segment's records and the bitmap of dead records.
+/// Decodes a segment's stored metadata into the total size of its records and the bitmap of compacted ones.
 pub(super) fn extent_of(entry: &[u8]) -> Option<(u64, &[u8])> {
     let (fields, dead) = entry.split_at_checked(ENTRY)?;
     Some(((&fields[20..]).get_u64(), dead))
 }
 
-/// Returns true if a manifest entry's bitmap marks the record at `position` as dead.
+/// Returns true if the bitmap `dead` marks the record at `slot_index` as compacted.
 pub(super) fn has_bit(dead: &[u8], slot_index: usize) -> bool {
     dead.get(slot_index / 8).is_some_and(|bits| bits >> (slot_index % 8) & 1 == 1)
 }
@@ -186,8 +187,8 @@ impl Segment {
         }
     }
 
-    /// Returns an empty segment that collects the next records of this one, so that they can be written
-    /// without holding the readers' lock.
+    /// Returns an empty `Segment` for the same file, which collects appended records until `extend` merges
+    /// them. This lets them be written without holding the readers' lock.
     pub(super) fn continuation(&self) -> Segment {
         Segment { end: self.end, ..Segment::new(self.file.clone(), self.first) }
     }
@@ -207,13 +208,12 @@ impl Segment {
         (self.end, self.is_changed) = (added.end, true);
     }
 
-    /// Returns true if `revision` is close enough to the segment's first revision to fit into a slot's 32
-    /// bits.
+    /// Returns true if `revision` can be stored in this segment, as a 32-bit offset from its first revision.
     pub(super) fn reaches(&self, revision: Revision) -> bool {
         u32::try_from(revision.main.wrapping_sub(self.first.main)).is_ok()
     }
 
-    /// Adds the slot of a record.
+    /// Adds a record to the segment's in-memory index.
     ///
     /// Fails with [`Error::Corrupt`] if its revision or offset does not fit into a slot.
     pub(super) fn push(&mut self, summary: Summary) -> Result<()> {
@@ -241,8 +241,8 @@ impl Segment {
         (self.checksums).resize_with(self.slots.len() / BLOCK_SLOTS, OnceLock::new);
     }
 
-    /// Returns the checksum of the live records from the slot `start` to the end of its block, or to the slot
-    /// `end` if that comes first. Also returns the number of the next slot.
+    /// Returns the checksum of the uncompacted records with indexes in `start..end`, stopping early at the
+    /// next multiple of `BLOCK_SLOTS`. Also returns the index at which to continue.
     pub(super) fn checksum(&self, start: usize, end: usize) -> (Checksum, usize) {
         let block = start / BLOCK_SLOTS;
         let end = end.min((block + 1) * BLOCK_SLOTS);
@@ -286,7 +286,7 @@ impl Segment {
         self.slots.last().map_or(self.first, |it| self.revision(it))
     }
 
-    /// Returns the number of the first slot at or after `revision`.
+    /// Returns the index of the segment's first record at or after `revision`.
     pub(super) fn seek(&self, revision: Revision) -> usize {
         self.slots.partition_point(|it| self.revision(it) < revision)
     }
@@ -309,13 +309,13 @@ impl Segment {
         self.end + self.footer.bytes
     }
 
-    /// Returns the size of the live records, plus a proportional part of the footer.
+    /// Estimates the file bytes of the uncompacted records, including their share of the file's index.
     pub(super) fn live_file_bytes(&self) -> u64 {
         let footer = self.footer.bytes * self.live.count / self.slots.len().max(1) as u64;
         self.end - self.dead_bytes + footer
     }
 
-    /// Returns the size of the live tombstones, plus a proportional part of the footer.
+    /// Estimates the file bytes of the uncompacted tombstones, including their share of the file's index.
     pub(super) fn tombstone_file_bytes(&self) -> u64 {
         self.tombstone_bytes * self.file_bytes() / self.end.max(1)
     }
@@ -360,7 +360,8 @@ impl Segment {
         [self.file.id.to_be_bytes(), offset.to_be_bytes()].concat()
     }
 
-    /// Reads the frames of keys from the footer, one at a time. The caller must stop at an error.
+    /// Reads the sorted key list at the end of the file, one checksummed frame at a time. The caller must
+    /// stop at an error.
     pub(super) fn key_frames(&self) -> impl Iterator<Item = Result<Bytes>> {
         let mut offset = self.end + (self.slots.len() * SLOT) as u64;
         std::iter::from_fn(move || {
@@ -376,7 +377,7 @@ impl Segment {
     }
 
     fn read_frame(&self, offset: &mut u64) -> Result<Bytes> {
-        let damaged = || self.file.damaged("the keys in its footer are damaged");
+        let damaged = || self.file.damaged("the keys in the file's index are damaged");
         let name = self.frame_name(*offset);
         let mut length = [0; 4];
         self.file.read(*offset, &mut length)?;
@@ -390,8 +391,8 @@ impl Segment {
         schema::unseal(&name, &sealed.into()).map_err(|_| damaged())
     }
 
-    /// Returns the segment's ID and encoded manifest entry, or `None` if it has not changed since the last
-    /// call.
+    /// Returns the segment's ID and encoded metadata for the next commit, or `None` if the metadata has not
+    /// changed since the last call.
     pub(super) fn take_changed_entry(&mut self) -> Option<(u64, Bytes)> {
         if !std::mem::take(&mut self.is_changed) {
             return None;
@@ -399,7 +400,7 @@ impl Segment {
         debug_assert_eq!(
             self.slots.iter().filter(|it| !it.is_dead()).count() as u64,
             self.live.count,
-            "the bits of the manifest agree with its digest"
+            "the bitmap of compacted records must agree with the live record count"
         );
         debug_assert!(self.dead_bytes + self.tombstone_bytes <= self.end);
         let mut entry = Vec::with_capacity(ENTRY);
@@ -417,8 +418,9 @@ impl Segment {
         Some((self.file.id, entry.into()))
     }
 
-    /// Loads the segment that the manifest `entry` describes. If it has no intact footer, scans its records
-    /// instead and adds the damaged ones to `damage`. An open segment also adds its keys to `keys`.
+    /// Loads a segment from its file and its stored metadata in `entry`. If the file does not end with an
+    /// intact index, scans its records instead and adds the damaged ones to `damage`. The keys of an
+    /// unfinished segment are added to `keys`.
     ///
     /// Fails with [`Error::Corrupt`] if the entry is malformed or the record boundaries cannot be recovered.
     pub(super) fn load(
@@ -429,7 +431,7 @@ impl Segment {
         access: Access,
     ) -> Result<Self> {
         let Some((mut fields, dead)) = entry.split_at_checked(ENTRY) else {
-            return Err(file.damaged("its entry in the manifest is cut short"));
+            return Err(file.damaged("the file's entry in the segment list is cut short"));
         };
         let mut segment = Segment::new(file, Revision::new(fields.get_i64(), fields.get_i64()));
         let count = fields.get_u32() as usize;
@@ -484,11 +486,11 @@ impl Segment {
         self.key_frames().try_for_each(|frame| frame.map(drop))
     }
 
-    /// Reads and checks the `count` slots in the footer.
+    /// Reads and verifies the index entries of `count` records from the end of the file.
     fn read_slots(&self, count: usize) -> Result<Vec<Slot>> {
         let encoded = self.file.read_vec(self.end, count * SLOT)?;
         if crc32c::crc32c(&encoded) != self.footer.slots_crc {
-            return Err(self.file.damaged("the slots in its footer are damaged"));
+            return Err(self.file.damaged("the record offsets in the file's index are damaged"));
         }
         let slots = encoded.chunks_exact(SLOT).map(|mut fields| Slot {
             main: fields.get_u32(),
@@ -499,8 +501,8 @@ impl Segment {
         Ok(slots.collect())
     }
 
-    /// Rebuilds the slots and keys of an open segment by reading and verifying its records up to the offset
-    /// `end`.
+    /// Rebuilds the index and key list of an unfinished segment file by reading and verifying its records up
+    /// to the offset `end`.
     fn scan_records(&mut self, end: u64, keys: &mut KeyList) -> Result<()> {
         let file = self.file.clone();
         let mut unread = Bytes::new();
