@@ -234,7 +234,7 @@ pub fn seen(this: &ThisMember, round: &Round) -> Vec<Seen> {
             name: identity.name.clone(),
             state: match (&identity.started, &identity.promise) {
                 _ if identity.token != this.token => format!(
-                    "stranger: its cluster has the token {:?}, this member has {:?}",
+                    "stranger: its --initial-cluster-token is {:?}, but this member's is {:?}",
                     identity.token, this.token
                 ),
                 (Some(started), _) => format!("started: cluster {}", started.cluster_id),
@@ -342,7 +342,10 @@ fn universe(this: &ThisMember, expect: u32, others: &[&PeerIdentity]) -> Result<
     let has_answered =
         |name: &str| name == this.founder.name || others.iter().any(|other| other.name == name);
     let missing = |names: Vec<String>| {
-        Step::Wait(format!("waiting for {} of {expect} members to answer", names.join(", ")))
+        Step::Wait(format!(
+            "waiting for {} (of {expect} initial members) to answer",
+            names.join(", ")
+        ))
     };
     let Some((set, number)) = name::ordinal(&this.founder.name) else {
         let mut names: Vec<String> = others.iter().map(|other| other.name.clone()).collect();

@@ -221,7 +221,8 @@ fn wish(view: &View, policy: &Policy, member: &Member) -> Option<Result<Action, 
         let desired = view.desired.unwrap_or(0);
         if member.answers() {
             let why = format!(
-                "the desired size is {desired}: it will be removed once its process is stopped"
+                "the desired size is {desired}: this surplus member will be removed once its \
+                 process is stopped"
             );
             return Some(Err(why));
         }
@@ -468,7 +469,7 @@ fn replace(view: &View, policy: &Policy, who: &Applicant, old: &Member) -> Admis
     let called = old.called();
     if old.local {
         return Admission::Refuse(format!(
-            "the leader is also named {called}: two members with one name"
+            "the leader is also named {called}: two members with one name; give the new member another --name"
         ));
     }
     if old.answers() {

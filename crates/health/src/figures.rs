@@ -118,7 +118,7 @@ impl Figures<'_> {
         let unused = whole - self.status.db_size_in_use;
         let cause = (whole >= UNUSED.1 && unused as f64 > UNUSED.0 * whole as f64).then(|| {
             let unused = size(unused.unsigned_abs());
-            format!("{unused} of the store of {} are unused", self.name)
+            format!("{unused} of disk space in the store of {} is unused", self.name)
         });
         let remedy = "Reclaim the space with `kvctl defrag --cluster`, which defragments one member \
             at a time.";
@@ -211,7 +211,7 @@ impl Figures<'_> {
             )),
             AlarmType::Corrupt if alarm.member_id == 0 => Some(Condition::bad(
                 "alarms",
-                "the members' data differs, and no majority agrees",
+                "the members' data differs, and no majority agrees on which copy is correct",
                 TIE_REMEDY,
             )),
             AlarmType::Corrupt => Some(Condition::bad(

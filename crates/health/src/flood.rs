@@ -26,11 +26,12 @@ const ADVISED: (u64, u64) = (100, 1_000_000);
 /// Returns a sentence if operators usually share this user or address. The other one is empty.
 pub fn operator_caveat(user: &str, address: &str) -> Option<&'static str> {
     if user == "root" {
-        return Some("The limit also applies to you when you are logged in as root.");
+        return Some("The rate limit also applies to you when you are logged in as root.");
     }
     let address: IpAddr = address.parse().ok()?;
     address.to_canonical().is_loopback().then_some(
-        "The limit also applies to you when you connect from a member's machine or through a forwarded port.",
+        "The rate limit also applies to you when you connect from a member's machine or through \
+         a forwarded port.",
     )
 }
 

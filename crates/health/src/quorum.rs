@@ -225,7 +225,7 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
             format!(" If its disk is lost, replace it: {}.", replacement(member)),
         ),
         Presence::Unknown(reason) => (
-            format!("member {name} at {urls} is not reachable from here: {reason}"),
+            format!("member {name} at {urls} is not reachable from this machine: {reason}"),
             "It may be running. Try again from a machine that can reach this URL.".to_owned(),
             String::new(),
         ),
@@ -249,11 +249,11 @@ fn parity(view: &ClusterView) -> Option<Finding> {
             && it.inspection.received_percent.is_none()
     });
     let remedy = if !have_all_joined {
-        "Wait until all members are running and have joined before you change to an odd number."
+        "Wait until all members are running and have joined before you change to an odd number of members."
     } else if voters == 2 {
         "Add a third member, so that the cluster can survive a failure."
     } else {
-        "Add or remove one member to get an odd number."
+        "Add or remove one member to get an odd number of voters."
     };
     Some(Finding {
         problem: format!("{voters} voting members tolerate no more failures than {}", voters - 1),

@@ -243,7 +243,7 @@ impl<H: Handler> Session<H> {
             return Err(Error::protocol("the first frame is not SETTINGS"));
         }
         if self.unfinished.is_some() && frame.kind != kind::CONTINUATION {
-            return Err(Error::protocol("a frame interrupts a block of headers"));
+            return Err(Error::protocol("another frame arrived before the end of a header block"));
         }
         match frame.kind {
             kind::DATA => self.data(frame),
@@ -381,7 +381,7 @@ impl<H: Handler> Session<H> {
         let mut block = frame.unpadded()?;
         if frame.has(flag::PRIORITY) {
             let rest = block.get(5..);
-            let what = "HEADERS are too short for their priority";
+            let what = "a HEADERS frame is too short to contain its priority fields";
             block = rest.ok_or_else(|| Error::of(Reason::FrameSize, what))?;
         }
         let ends_stream = frame.has(flag::END_STREAM);

@@ -26,7 +26,8 @@ fn main() -> ExitCode {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     if let Err(error) = repair::import_settings() {
         logging::print_fatal(&format!(
-            "kvd cannot read its settings after restarting: {error}; start it again to repair the damage"
+            "kvd cannot read its settings after restarting: {error}; start it again to repair \
+             its damaged data"
         ));
         return EXIT_FAILURE.into();
     }
@@ -69,10 +70,10 @@ fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
     match run::run(settings) {
         Ok(run::Exit::Stop) => ExitCode::SUCCESS,
         Ok(run::Exit::Restart) => {
-            info!("restarting to repair the damage");
+            info!("restarting to repair the damage found in this member's data");
             drop(guard);
             logging::print_fatal(&format!(
-                "kvd cannot restart itself: {}; start it to repair the damage",
+                "kvd cannot restart itself: {}; start it manually to repair its damaged data",
                 repair::restart()
             ));
             EXIT_FAILURE.into()

@@ -124,7 +124,10 @@ impl Member for ServedMember {
 
     fn members(&self) -> Vec<etcdserverpb::Member> {
         apply::members(&self.member.store).unwrap_or_else(|error| {
-            tracing::error!(%error, "the member records cannot be read");
+            tracing::error!(
+                %error,
+                "the member records cannot be read from the store: reporting an empty member list"
+            );
             Vec::new()
         })
     }

@@ -390,7 +390,10 @@ async fn stop(
     for serving in clients {
         let cut = serving.stop(member_limits::DRAIN_DEADLINE).await;
         if cut > 0 {
-            warn!(connections = cut, "closed connections before their requests were finished");
+            warn!(
+                connections = cut,
+                "closed connections before their requests were finished, because the member is stopping"
+            );
         }
     }
     if has_led && !server.member().raft.is_leader() {

@@ -32,8 +32,8 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, Applier>;
 /// etcd's base timeout for a request. As in etcd, two election timeouts are added to it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a read index could not be obtained. Separate from [`Error`], which cannot be cloned, because every
-/// reader that shares the round gets a copy.
+/// Why a read index could not be obtained. Concurrent readers share one request and each gets a copy of its
+/// result, so this type stands in for [`Error`], which cannot be cloned.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ReadFailure {
     NoLeader,
@@ -51,7 +51,8 @@ pub(crate) struct NodeContext {
     /// Timeouts for requests to peers.
     pub(crate) limits: Limits,
     pub(crate) raft: Raft,
-    /// The apply task updates the applied index and reports faults. The watcher updates most other fields.
+    /// The node's published status. The apply task updates the applied index and reports faults. The task in
+    /// `watcher.rs` copies most other fields from openraft's metrics.
     pub(crate) status: Arc<watch::Sender<Status>>,
     /// The last applied entry, updated by the apply task.
     pub(crate) progress: Arc<Progress>,
@@ -61,9 +62,10 @@ pub(crate) struct NodeContext {
     pub(crate) peers: Arc<Peers>,
     /// When the leader's last message arrived. Updated by the peer service.
     pub(crate) contact: Arc<Contact>,
-    /// Lets the peer service and the prober wake the failover task when the leader may be gone.
+    /// Wakes the task that starts an early election. The peer service and the prober use it when the leader
+    /// may be gone.
     pub(crate) failover: Failover,
-    /// True while the log's disk is considered stalled. Set by the log's watchdog.
+    /// True while the disk of the write-ahead log is considered stalled, because its writes take too long.
     pub(crate) stalled: watch::Receiver<bool>,
     /// Progress of the snapshot that is being received, or `None` if there is no transfer. Updated by the
     /// peer service.
@@ -136,8 +138,8 @@ impl NodeContext {
         });
     }
 
-    /// Handles a vote request as part of a leadership transfer, so that the current leader's lease does not
-    /// cause it to be rejected.
+    /// Passes a vote request to openraft as part of a leadership transfer. openraft would reject an ordinary
+    /// request while the current leader's lease lasts.
     pub(crate) async fn vote_despite_lease(
         &self,
         mut request: VoteRequest<TypeConfig>,
@@ -158,8 +160,9 @@ impl NodeContext {
         REQUEST_TIMEOUT + 2 * self.options.election
     }
 
-    /// Returns true if the current log write is taking too long, or if any disk is hung. Unlike this check,
-    /// `stalled` stays true until the log's disk has worked well for a while.
+    /// Returns true if the current write to the log is taking too long, or if any disk is hung. This
+    /// describes the present moment, whereas `self.stalled` stays true until the log's disk has worked well
+    /// for a while.
     pub(crate) fn is_stuck(&self) -> bool {
         let limit = self.options.stall.after;
         !limit.is_zero() && (self.log.busy_for() > limit || self.hung_call().is_some())

@@ -60,13 +60,14 @@ pub enum Error {
         /// The last entry purged from the log.
         purged: LogIndex,
     },
-    /// An option, a peer URL, or the state machine's stored position cannot be used.
+    /// An option or a peer URL is invalid, or stored data such as the state machine's applied log position
+    /// cannot be decoded.
     #[error("{0}")]
     Unusable(String),
 }
 
 impl Error {
-    /// Returns the error for a stored position that cannot be decoded.
+    /// Returns the error for a state machine whose record of its last applied entry cannot be decoded.
     pub(crate) fn position(why: impl std::fmt::Display) -> Error {
         Error::Unusable(format!("cannot read the store's log position: {why}"))
     }

@@ -36,10 +36,10 @@ impl Limits {
     }
 
     /// Length of a leader's lease. A follower refuses to elect another leader for this long after a
-    /// heartbeat. A leader takes no writes if a quorum acknowledged nothing within this time.
+    /// heartbeat. A leader accepts no writes if no quorum has acknowledged anything for this long.
     ///
-    /// A follower waits for the lease to expire and then for a random time. In election timeouts that is 0.8
-    /// + (0.2 to 0.8), which lies within the one to two that etcd's users expect.
+    /// A follower campaigns after the lease (0.8 election timeouts) plus a random wait (0.2 to 0.8 election
+    /// timeouts). The total lies within the one to two election timeouts that etcd's users expect.
     pub(crate) fn lease(self) -> Duration {
         self.election * 4 / 5
     }
@@ -68,14 +68,15 @@ impl Limits {
         self.election * 10
     }
 
-    /// A follower that has heard nothing from the leader for this long asks the others to [fail
-    /// over](crate::election::failover). Until then it supports no other candidate.
+    /// Returns how long a follower must hear nothing from the leader before it asks the other voters for an
+    /// [early election](crate::election::failover). Until then it supports no other candidate.
     pub(crate) fn failover(self, round_trip: Duration) -> Duration {
         self.election * 5 / 4 + round_trip.min(self.round_trip_max())
     }
 
-    /// Like [`Limits::failover`], but for a leader whose connection broke and that still responds to probes.
-    /// It is below two election timeouts, after which a follower stops asking for a failover.
+    /// Returns how long a follower waits for a leader that still responds to probes to reopen its broken
+    /// connection. It replaces [`Limits::failover`] in that case. It is under two election timeouts, because
+    /// after those a follower no longer asks for an early election.
     pub(crate) fn reconnection(self, round_trip: Duration) -> Duration {
         self.failover(round_trip) + self.election * 2 / 5
     }
@@ -86,8 +87,8 @@ impl Limits {
         self.election * 2
     }
 
-    /// Timeout for one read index request. The leader may first wait for a round that is already in flight,
-    /// and then for its own check with a quorum.
+    /// Timeout for one read index request. The leader may have to wait for two leadership checks with a
+    /// quorum: one that is already in flight, and then one for this request.
     pub(crate) fn read(self) -> Duration {
         self.election * 2
     }

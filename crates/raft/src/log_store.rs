@@ -74,7 +74,8 @@ impl LogStore {
         index < self.commit_end.load(Ordering::Acquire)
     }
 
-    /// If `entry` changes the membership, records that in the copy that is stored next to the vote.
+    /// If `entry` changes the membership, records the new membership in the vote files too, where it survives
+    /// the loss of the log.
     pub(crate) fn copy_membership(&self, entry: &Entry) -> io::Result<()> {
         let EntryPayload::Membership(membership) = &entry.payload else {
             return Ok(());
@@ -115,7 +116,8 @@ impl LogStore {
             tracing::warn!(
                 applied = applied.index,
                 last = last.map(|id| id.index),
-                "the log is behind the store: emptied it to continue after the store's last entry"
+                "the log is behind the store: discarded the Raft log, and continuing after the \
+                 last entry that the store has applied"
             );
             self.wal.truncate_after(None)?;
             self.wal.purge(applied)?;
@@ -123,19 +125,20 @@ impl LogStore {
         Ok(self.save_space(applied)?)
     }
 
-    /// Checks the log against a peer's evidence that this member once stored a vote in `term`, and the entry
-    /// `last` from that term's leader. Returns a description of what is missing, or `None` if the log has
-    /// both, or if this member already knows that it may have lost them.
+    /// Checks whether this member has lost data that a peer saw it store: a vote in `term`, and the log up to
+    /// entry ID `last` from that term's leader. Returns a description of what is missing. Returns `None` if
+    /// nothing is missing, or if this member already knows that it may have lost that data.
     pub(crate) fn lost(&self, term: u64, last: Option<LogId>) -> Option<String> {
-        // Read the doubt before the entries, because it is cleared only after the missing entries have
-        // arrived.
+        // Read `doubt` (what the log already knows it may have lost) before the entries. It is cleared only
+        // after the missing entries have arrived, so this order cannot report a false loss.
         let doubt = self.doubt();
         if doubt.is_some_and(|doubt| doubt.has_lost_vote()) {
             return None;
         }
         let last = last.filter(|last| doubt.is_none_or(|doubt| id_out(*last) > doubt.bound));
-        // Read the entry, the purge point and the vote in this order, to tolerate concurrent changes: a
-        // purged entry is then seen as purged, and a replaced entry is preceded by a vote in a later term.
+        // The log may change concurrently, so read the entry first, then the purge point, then the vote. An
+        // entry that is missing because it was just purged or replaced then shows up as a later purge point
+        // or vote.
         let is_held = last.is_none_or(|last| {
             let held = self.wal.last_of_each_term(last.index, last.index);
             held.first() == Some(&id_out(last))
@@ -164,7 +167,7 @@ impl LogStore {
         self.wal.doubt()
     }
 
-    /// Lowers the upper bound on the entries that the log may have lost, and waits until that is durable.
+    /// Records that the log can have lost entries only up to `bound`, and waits until that record is durable.
     /// `None` declares that nothing was lost.
     pub(crate) async fn limit_doubt(&self, bound: Option<wal::LogId>) -> io::Result<()> {
         durably(|done| self.wal.limit_doubt(bound, done)).await
@@ -175,8 +178,9 @@ impl LogStore {
         self.wal.bounds().1
     }
 
-    /// Checks the entry `ids` sent by the leader of `term` against the entries committed here. Returns a
-    /// description of the first conflict, which means that the members have diverged.
+    /// Compares the entry IDs sent by the leader of `term` with the entries that this member has committed.
+    /// Returns a description of the first mismatch, which means that the two members have different committed
+    /// logs.
     pub(crate) fn contradiction(
         &self,
         term: u64,
@@ -233,8 +237,8 @@ impl LogStore {
         self.wal.busy_for()
     }
 
-    /// Purges all applied entries if the disk is almost full, because replaying the remaining entries needs
-    /// the space.
+    /// Purges all applied entries from the log if the disk is almost full. The store needs that space to
+    /// replay the remaining entries at startup.
     fn save_space(&self, applied: wal::LogId) -> wal::Result<()> {
         let is_tight = self.wal.options().space_is_tight.load(Ordering::Relaxed);
         if is_tight && self.segment_count() > 1 { self.wal.purge(applied) } else { Ok(()) }
@@ -250,7 +254,8 @@ impl LogStore {
         self.wal.fault()
     }
 
-    /// Appends an entry after `last`, in the newest term, and waits until it is durable.
+    /// Appends `payload` as the entry that follows the ID `last`, in the newest term, and waits until it is
+    /// durable.
     pub(crate) async fn append_and_sync(
         &self,
         last: LogId,
@@ -261,7 +266,7 @@ impl LogStore {
         self.write(id, payload).await
     }
 
-    /// Appends the entry `id`, and waits until it is durable.
+    /// Appends `payload` as an entry with the given `id`, and waits until it is durable.
     pub(crate) async fn write(&self, id: LogId, payload: EntryPayload) -> io::Result<()> {
         let entry = Entry::new(id, payload);
         self.copy_membership(&entry)?;
@@ -347,8 +352,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
-        // Check the vote after reading each chunk. If it is unchanged, the chunk's entries belong to
-        // `leader`.
+        // Read the stored vote again after each chunk of entries. If it still names `leader`, no other leader
+        // can have replaced those entries during the read.
         let state = (self.clone(), Some(bounds(&range)), Vec::new().into_iter());
         Box::pin(stream::try_unfold(state, move |(store, range, mut ready)| async move {
             let mut range = range;
@@ -403,8 +408,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        // Return an error rather than assert, because a remote leader that has lost committed entries can
-        // cause this.
+        // Return an error instead of asserting if the commit index would go back. The cause can be outside
+        // this process: a leader that has lost committed entries.
         let end = committed.map_or(0, |id| id.index.saturating_add(1));
         let previous = self.commit_end.fetch_max(end, Ordering::Release);
         if end < previous {

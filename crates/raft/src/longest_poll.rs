@@ -15,10 +15,12 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// How long a reading of the CPU clock is reused, to save system calls.
 const RESOLUTION: Duration = Duration::from_millis(2);
-/// A new longest poll is logged if it takes at least this long, which is the default heartbeat interval.
+/// A poll that sets a new record for CPU time is logged if it takes at least this long. The value is the
+/// default heartbeat interval, because a poll on the consensus thread delays heartbeats.
 const LOGGED: Duration = Duration::from_millis(100);
 
-/// CPU time of the longest poll so far, in microseconds.
+/// CPU time, in microseconds, of the longest uninterrupted piece of work (poll) on the consensus thread so
+/// far.
 static LONGEST: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
@@ -27,7 +29,8 @@ thread_local! {
     static IN_POLL: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Returns the CPU time of the longest poll since the process started.
+/// Returns the CPU time of the longest uninterrupted piece of work (poll) on the consensus thread since the
+/// process started. Heartbeats cannot be sent during a poll.
 pub fn get() -> Duration {
     Duration::from_micros(LONGEST.load(Ordering::Relaxed))
 }
@@ -45,7 +48,8 @@ pub fn measure<T>(now: Instant, poll: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Ends the current measurement, because this thread is about to hand its tasks to another thread.
+/// Stops timing the current poll. Called before this thread hands its tasks to another thread, after which
+/// the poll no longer delays heartbeats.
 pub(crate) fn interrupt() {
     if IN_POLL.get() {
         end_if_long();
@@ -65,7 +69,10 @@ fn record(before: Duration) {
     let took = cpu_time().saturating_sub(before);
     let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
     if LONGEST.fetch_max(micros, Ordering::Relaxed) < micros && took >= LOGGED {
-        tracing::warn!(cpu_ms = micros / 1000, "one piece of work has delayed the heartbeats");
+        tracing::warn!(
+            cpu_ms = micros / 1000,
+            "one piece of work has delayed the heartbeats by keeping the consensus thread busy"
+        );
     }
 }
 

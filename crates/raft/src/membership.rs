@@ -60,7 +60,8 @@ pub(crate) fn next_vote_raises_quorum(membership: &Membership) -> bool {
     membership.voter_ids().count() % 2 == 1
 }
 
-/// Lists the members that were added as voters but are still waiting for their vote, in ascending order.
+/// Lists, in ascending order, the members that were added as voters but cannot vote until they have caught
+/// up.
 pub(crate) fn pending(membership: &Membership) -> Vec<MemberId> {
     let (_, others) = split(membership);
     others

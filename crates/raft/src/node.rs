@@ -290,7 +290,7 @@ impl Node {
         *self.parts.context.received_percent.lock()
     }
 
-    /// Makes `source` available for the member `to` to fetch while it [repairs](crate::repair) its store.
+    /// Offers `source` as a snapshot that member `to` can fetch to [repair](crate::repair) its damaged store.
     /// Does nothing if `to` is not a member.
     pub fn offer_snapshot(&self, to: MemberId, transfer_id: u64, source: Box<dyn SnapshotSource>) {
         if let Some(peer) = self.parts.context.peer(to) {
@@ -419,8 +419,8 @@ impl NodeParts {
         spawn("reachability", until_stop(reachability::run(context.clone()).boxed()));
         spawn("failover", until_stop(failover::run(context.clone()).boxed()));
         let stopping = stop.clone();
-        // The watcher returns when openraft has stopped. Stop the other tasks then, because no proposal can
-        // succeed.
+        // `watcher::watch` returns when openraft has stopped. Cancel the node's other tasks then, because no
+        // proposal can succeed any more.
         let watcher = watcher::watch(context.clone()).map(move |()| stopping.cancel());
         spawn("watcher", until_stop(watcher.boxed()));
         NodeParts {
@@ -457,8 +457,8 @@ fn peers(options: &Options, status: Arc<watch::Sender<Status>>) -> Peers {
     Peers::new(identity, limits, dialer, events, status)
 }
 
-/// Opens the log, repairs it if necessary, and logs any damage. `position` is the state machine's stored
-/// position.
+/// Opens the write-ahead log, repairs it if necessary, and reports any damage as a warning. `position` is the
+/// state machine's encoded record of its last applied entry.
 async fn open_log(
     options: &Options,
     position: Option<Bytes>,
@@ -494,16 +494,17 @@ async fn open_log(
     Ok(log)
 }
 
-/// Returns true if this member is the only voter, according to the store's `position` and the memberships
-/// saved next to the vote. No other member could then supply lost entries.
+/// Returns true if this member is the only voter, in which case no other member could supply lost entries.
+/// Consults both the membership that the store has applied (`position`) and the memberships in the vote
+/// files.
 fn is_sole_voter(
     options: &Options,
     wal: &wal::Options,
     position: Option<AppliedState>,
 ) -> Result<bool> {
     let copy = doubt::copy::decode(wal::saved_memberships(wal)?);
-    // Without saved memberships, assume that the known peers vote, because the store may predate their
-    // addition.
+    // If the vote files hold no memberships, assume that the peers in `options.known_peers` are voters. The
+    // store's membership may be from before they were added.
     if copy.is_none() && !options.known_peers.is_empty() {
         return Ok(false);
     }
@@ -529,10 +530,10 @@ fn first_status(log: &LogStore) -> Status {
     }
 }
 
-/// Rewrites the initial membership entry if the log has lost it, for example in a power cut during the first
-/// start. Without that entry, openraft would wait for a leader forever if it has a stored vote, and would
-/// otherwise campaign although the log may have lost entries. The entry is identical on all founding members,
-/// and says nothing about the current voters; see [`doubt`].
+/// Rewrites the log's first entry, the initial membership, if it was lost, for example in a power cut during
+/// the first start. Without it, openraft would either wait for a leader forever (if it has a stored vote), or
+/// campaign with a log that may have lost entries. Rewriting is safe: the entry is identical on all founding
+/// members, and is not trusted as the current list of voters; see [`doubt`].
 async fn restore_first_entry(log: &LogStore, bootstrap: Option<&[Member]>) -> Result<()> {
     let has_begun = log.voted_term() > 0 || log.doubt().is_some();
     let members = match bootstrap {

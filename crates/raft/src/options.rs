@@ -24,10 +24,12 @@ pub struct Options {
     pub member_id: MemberId,
     /// Requests that carry a different cluster ID are refused.
     pub cluster_id: u64,
-    /// The hash of the state that this member was restored from. Peers with a different hash are refused.
+    /// A hash of the data that this member was restored from. Peers with a different hash are refused,
+    /// because they began with different data.
     pub origin: Option<u64>,
     pub wal_dir: PathBuf,
-    /// Path of the second copy of the vote. It must be outside `wal_dir`, in an existing directory.
+    /// Path of a file that holds a second copy of the Raft vote, which survives the loss of `wal_dir`. It
+    /// must be outside `wal_dir`, in an existing directory.
     pub vote_copy: PathBuf,
     /// True if an earlier start created the log. An empty `wal_dir` then means that the log was lost.
     pub has_begun: bool,
@@ -82,7 +84,8 @@ pub struct Options {
     /// Returns true for members that were removed from the cluster. Their requests are refused, and
     /// the refusal tells them that they were removed.
     pub is_removed: IsRemoved,
-    /// Returns the cluster's protocol level. Members below it are refused, and get no data.
+    /// Returns the cluster's protocol level: the version of kvd's internal protocol that all members must
+    /// support. Members that do not support it are refused, and get no data.
     pub protocol_level: ProtocolLevel,
     /// Thresholds above which the log's disk is considered stalled. This member then hands over leadership,
     /// and lets the other members campaign first.

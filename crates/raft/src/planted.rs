@@ -4,8 +4,8 @@
 
 use std::sync::OnceLock;
 
-/// A deliberate bug. The first two produce wrong [verdicts](crate::proposal::verdicts), which make a member
-/// propose a committed batch again.
+/// A deliberate bug, which tests enable to check that they detect it. With either of the first two, a member
+/// [misjudges](crate::proposal::verdicts) a committed batch as lost and proposes it again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
     /// A member overlooks its own batch among the applied entries, and considers it lost in the next term.

@@ -26,7 +26,8 @@ use crate::transport::Dialer;
 use crate::transport::channel::{PeerChannel, Target};
 use crate::transport::client::Peer;
 
-/// A receiver's request for a stream: the byte offset to start at, and the channel to send the parts to.
+/// A request to stream a snapshot to a member that is repairing its store: the byte offset to start at, and
+/// the channel for the snapshot's chunks.
 type Opened = (u64, mpsc::Sender<Part>);
 
 /// The snapshots offered to members that are repairing their stores. Holds the latest transfer for each
@@ -93,8 +94,9 @@ async fn serve_offer(
     }
 }
 
-/// Returns a channel suited to a long transfer from the peer at `urls`. `id` is `NONE` if the peer's ID is
-/// unknown. `timers` are the heartbeat interval and the election timeout.
+/// Returns a gRPC channel for a long transfer, such as a snapshot, from the peer at `urls`. `id` is
+/// `MemberId::NONE` if the peer's ID is unknown. `timers` are the heartbeat interval and the election
+/// timeout.
 pub fn connect(
     dialer: &Arc<dyn Dialer>,
     id: MemberId,

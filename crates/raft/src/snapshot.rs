@@ -26,7 +26,8 @@ pub(crate) use send::send;
 /// How long the sender waits for an interrupted snapshot transfer to resume.
 pub const RESUME_WAIT: Duration = Duration::from_secs(60);
 
-/// Returns a random non-zero ID, by which a resumed stream finds its transfer.
+/// Returns a random non-zero ID for a snapshot transfer. After a broken connection, the ID identifies the
+/// transfer to resume.
 pub fn new_transfer_id() -> u64 {
     rand::random_range(1..=u64::MAX)
 }
@@ -34,9 +35,10 @@ pub fn new_transfer_id() -> u64 {
 /// openraft's snapshot type, which pairs a log position with [`SnapshotData`].
 pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId, Membership, SnapshotData>;
 
-/// The content of a snapshot, besides its position.
+/// The state machine data in a snapshot, as opposed to its metadata (the last log ID and the membership).
 pub(crate) enum SnapshotData {
-    /// No content, because openraft needs only the position. The state is read only when a peer needs it.
+    /// No data, because openraft needs only the snapshot's last log ID and membership. The state is read only
+    /// when a peer needs it.
     PositionOnly,
     /// A view of this member's state, to be sent.
     Source(Box<dyn SnapshotSource>),

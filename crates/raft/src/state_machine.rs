@@ -42,8 +42,8 @@ pub trait StateMachine: Send + 'static {
 
     /// Called for `--force-new-cluster` after the whole log has been applied, so that the state can be made
     /// distinct from the old cluster's. Returns false if nothing was changed. Otherwise the state and
-    /// `position` must be durable on return. No entry has that position, so the log is discarded, and new
-    /// members get a snapshot.
+    /// `position` must be durable on return. The change is in no log entry, so the log is then discarded, and
+    /// new members get a snapshot.
     fn fork(&mut self, _position: Position) -> std::result::Result<bool, Fault> {
         Ok(false)
     }

@@ -29,15 +29,16 @@ pub struct Status {
     pub learners: Vec<MemberId>,
     /// True if this member was removed from the cluster. It never becomes a member again.
     pub removed: bool,
-    /// Set if a peer has shown that this member lost data that it once had on disk. Describes that data. The
-    /// member's votes and acknowledgements must no longer count.
+    /// Set if a peer has proved that this member lost a vote or log entries that it once had on disk, for
+    /// example because the disk was replaced by an older copy. The text says what is missing. The member's
+    /// votes and acknowledgements must no longer count.
     pub outdated: Option<String>,
-    /// Set while the log may have lost acknowledged entries. Describes those entries and what the member is
-    /// waiting for. Meanwhile the member does not campaign, and votes only for candidates whose logs cover
-    /// the possible loss.
+    /// Set while the log may have lost acknowledged entries. The text says which entries, and what the member
+    /// is waiting for. Meanwhile the member does not campaign, and votes only for candidates that are sure to
+    /// have those entries.
     pub doubt: Option<String>,
-    /// Descriptions of the damage, including a torn tail, that was found and repaired in the log and the vote
-    /// files at startup.
+    /// Descriptions of the damage that was found and repaired at startup in the log and the vote files. This
+    /// includes an incomplete last write after a crash.
     pub log_findings: Vec<String>,
     /// Which data is damaged, if damage is the cause of `fault`.
     pub damage: Option<Damage>,

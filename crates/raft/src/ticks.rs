@@ -14,27 +14,30 @@ use kvd_base::tasks;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
-/// The start of the first 64 ms slot of tokio's timers. All ticks are aligned to it.
+/// The approximate start of tokio's timer wheel, which groups timers into 64 ms slots. Periodic timers are
+/// aligned to this instant, so that they fire together and wake the thread less often.
 static EPOCH: OnceLock<Instant> = OnceLock::new();
 
 /// Length of a slot in tokio's timer wheel, in microseconds.
 const SLOT: u64 = 64_000;
 
-/// Period of the timer that is kept armed. No request timeout is shorter.
+/// Period of a dummy timer that always expires before any request timeout. Setting a request timeout then
+/// never creates the earliest timer, which would make tokio wake its own thread.
 const SHORTEST_LIMIT: Duration = Duration::from_secs(1);
 
 thread_local! {
-    /// True if a request timeout was set on this thread since the armed timer last fired.
+    /// True if a request timeout was set on this thread since `keep_timer_armed` last woke up. That task
+    /// exits after a period without any.
     static HAS_LIMITS: Cell<bool> = const { Cell::new(false) };
-    /// True while a task keeps a timer armed.
+    /// True while the `keep_timer_armed` task is running on this thread.
     static HAS_TIMER_TASK: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Ticks are scheduled this much early, because tokio rounds deadlines up to the next millisecond.
 const EARLY: Duration = Duration::from_micros(500);
 
-/// Aligns future ticks with tokio's timer slots. Call it right before building the runtime. Omitting it only
-/// causes more wake-ups.
+/// Records the current time as the start of tokio's timer wheel, so that periodic timers can be aligned with
+/// it. Call it right before building the runtime. Omitting the call only causes more wake-ups.
 pub fn begin() {
     began();
 }
@@ -58,15 +61,16 @@ pub fn ticks(period: Duration) -> Interval {
     ticks
 }
 
-/// Call this before setting a request timeout of a second or more. The timeouts then wake this thread once
-/// per second, instead of once per request.
+/// Call this before setting a request timeout of a second or more. tokio wakes its thread whenever a new
+/// timer is the earliest one, so this keeps an earlier timer pending. The thread is then woken once per
+/// second instead of once per request.
 pub fn before_limit() {
     HAS_LIMITS.set(true);
     if HAS_TIMER_TASK.get() {
         return;
     }
-    // A multi-threaded runtime needs no extra timer: its threads share their timers, and one of those always
-    // expires soon.
+    // Only a single-threaded runtime needs the dummy timer that avoids wake-ups. The threads of a
+    // multi-threaded runtime share their timers, and one of those always expires soon.
     if let Ok(runtime) = Handle::try_current()
         && runtime.runtime_flavor() == RuntimeFlavor::CurrentThread
     {
@@ -91,8 +95,8 @@ async fn keep_timer_armed() {
     }
 }
 
-/// Rounds `period`, in microseconds, to the nearest multiple of a timer slot. A shorter period is rounded
-/// down to a power-of-two fraction of a slot.
+/// Rounds `period`, in microseconds, to the nearest multiple of 64 ms, the slot length of tokio's timer
+/// wheel. A shorter period is rounded down to 32 ms, 16 ms, 8 ms and so on.
 fn fit(period: u64) -> u64 {
     if period >= SLOT {
         (period + SLOT / 2) / SLOT * SLOT

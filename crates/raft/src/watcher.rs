@@ -69,8 +69,8 @@ async fn next_change(
             break;
         }
     }
-    // The status is built from the full metrics, so wait for those too. openraft publishes them a moment
-    // later, possibly on another thread.
+    // The caller builds the status from openraft's full metrics, so wait until they show the change too.
+    // openraft publishes them a moment after the server metrics, possibly on another thread.
     let mut full = context.raft().metrics();
     let is_current = {
         let full = full.borrow_and_update();
@@ -144,7 +144,8 @@ pub(crate) fn current(context: &NodeContext) -> Status {
         ServerState::Learner => Role::Learner,
         ServerState::Leader | ServerState::Follower | ServerState::Shutdown => Role::Follower,
     };
-    // Read the fault first. Damage is recorded before the fault that it causes, so it cannot be missed.
+    // Read the fault before checking the log for damage. The log records damage before it causes a fault, so
+    // in this order a fault is never reported without its damage.
     let fault = fault(context, metrics);
     let damage = context.log.damage();
     Status {

@@ -186,7 +186,11 @@ impl Metrics {
         let mut text = String::new();
         // Writing fails only for a wrong row of the table, and a test rules that out.
         if let Err(error) = TextEncoder::new().encode_utf8(&families, &mut text) {
-            tracing::error!(%error, "the metrics could not be written");
+            tracing::error!(
+                %error,
+                "cannot encode the metrics in the Prometheus text format: the response \
+                 is incomplete"
+            );
         }
         text
     }

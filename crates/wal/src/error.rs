@@ -124,8 +124,8 @@ pub enum Error {
 }
 
 /// Advice for damage that is found while the member runs, or that a start cannot read past.
-pub(crate) const ADVICE_DAMAGED: &str = "at startup, kvd repairs a damaged log from the store and the \
-    other members, or says what it needs";
+pub(crate) const ADVICE_DAMAGED: &str = "at startup, kvd repairs a damaged log from the store \
+    and the other members, or explains what to do if it cannot";
 
 /// Advice for a loss that no other member can repair.
 pub(crate) const ADVICE_LOST: &str = "acknowledged writes are lost, and no other member has them. Nothing \

@@ -453,7 +453,7 @@ fn decode(record: Bytes, id: LogId, at: Location, segment: &Segment) -> Result<E
             Ok(entry)
         }
         _ => {
-            let what = format!("entry {} differs from what was written", id.index);
+            let what = format!("entry {} on the disk differs from what was written", id.index);
             Err(Error::corrupt(&segment.path, at.offset, what))
         }
     }

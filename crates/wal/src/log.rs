@@ -135,11 +135,11 @@ impl Log {
         );
         debug_assert!(
             self.cold == 0 || self.slots[self.cold - 1].location.is_some(),
-            "only written entries leave the memory"
+            "an entry must be written to disk before it is evicted from the cache"
         );
         debug_assert!(
             self.slots.get(self.cold).map_or(self.cached_bytes == 0, |it| it.entry.is_some()),
-            "the cache has the newest entries"
+            "the cache must hold the newest entries of the log"
         );
     }
 

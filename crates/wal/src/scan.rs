@@ -139,7 +139,7 @@ impl Scan {
                 Next::Gap { offset, sequence } => {
                     let what = format!(
                         "frame {} is damaged: the later frame {sequence} at byte {offset} is \
-                         intact, so it was durable",
+                         intact, so this is not a torn write but corruption",
                         self.sequence
                     );
                     self.split(Finding::new(&segment.path, self.offset, what));
@@ -171,7 +171,7 @@ impl Scan {
         }
         (segment.sequence != self.sequence).then(|| {
             let what = format!(
-                "frame {} is damaged: {} continues with frame {}, so it was durable",
+                "frame {} is damaged: {} continues with frame {}, so this is not a torn write but corruption",
                 self.sequence,
                 segment.path.display(),
                 segment.sequence

@@ -210,7 +210,11 @@ impl Worker {
             };
             // Not fatal: the writer creates its own segment, or fails for the same reason.
             if let Err(error) = done {
-                tracing::warn!(%error, "cannot prepare the next log segment");
+                tracing::warn!(
+                    %error,
+                    "cannot prepare the next log segment in advance: kvd will try again when it \
+                     needs the segment"
+                );
             }
         }
     }

@@ -105,7 +105,7 @@ impl<H: Handler> Session<H> {
             return self.fail(place, Reason::EnhanceYourCalm);
         }
         let message =
-            "the connection was buffering too much while the member lacked memory: try again";
+            "this connection was buffering too much data while the member lacked memory: try again";
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", HeaderValue::from_static(UNAVAILABLE));
         trailers.insert("grpc-message", HeaderValue::from_static(message));

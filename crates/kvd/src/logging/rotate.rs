@@ -84,7 +84,11 @@ impl Rotating {
             let thread = std::thread::Builder::new().name("kvd-log-old".into());
             self.cleaning = Some(thread.spawn(move || {
                 if let Err(error) = old.clean() {
-                    tracing::warn!(%error, "old log files cannot be cleaned up");
+                    tracing::warn!(
+                        %error,
+                        "old log files cannot be cleaned up after a rotation, so they may \
+                         fill the disk"
+                    );
                 }
             })?);
         }

@@ -241,7 +241,7 @@ impl Handshake<'_> {
                 return refusal::handshake(rejected, address, live).await;
             }
             Err(_) => {
-                let error = "the handshake was not finished in time";
+                let error = "the TLS handshake was not finished in time";
                 return refusal::slow_handshake(address, live, error);
             }
         };
@@ -290,7 +290,10 @@ impl<S: Connection> SniffedConnection<S> {
             Protocol::Tls | Protocol::Unknown => false,
         };
         if !is_served {
-            return debug!(?protocol, "connection closed: this port does not serve its protocol");
+            return debug!(
+                ?protocol,
+                "connection closed: this port does not serve the client's protocol"
+            );
         }
         if protocol == Protocol::Http2 && !opened(options, &self.stop).await {
             return;

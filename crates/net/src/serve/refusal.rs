@@ -23,7 +23,7 @@ static LINES: LogLimit = LogLimit::ten_a_second();
 fn may_write() -> bool {
     let admitted = LINES.admit("refused", Instant::now());
     if let Some(left_out @ 1..) = admitted {
-        warn!(left_out, "some refused connections were not logged");
+        warn!(left_out, "some refused connections were not logged, to avoid flooding the log");
     }
     admitted.is_some()
 }
@@ -141,7 +141,7 @@ async fn answer_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), an
     match timeout(LINGER, talk).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => debug!(%error, "a refused connection ended"),
-        Err(_) => debug!("a refused client did not hang up"),
+        Err(_) => debug!("a refused client did not close its connection in time: closing it"),
     }
 }
 

@@ -74,7 +74,10 @@ impl Serving {
         let cut = self.connections.len();
         self.stop.cut.cancel();
         if timeout(CUT, self.connections.wait()).await.is_err() {
-            warn!(connections = self.connections.len(), "connections did not close in time");
+            warn!(
+                connections = self.connections.len(),
+                "connections did not close in time during shutdown: no longer waiting for them"
+            );
         }
         cut
     }

@@ -96,7 +96,7 @@ impl PeerDialer {
             if log_limit.allows("kept") {
                 tracing::warn!(
                     %error,
-                    "keeping the established peer connections, because a new one fails: check the \
+                    "keeping the established peer connections, because a new connection fails: check the \
                      certificates of both members before you restart either"
                 );
             }

@@ -181,7 +181,10 @@ impl Live {
         };
         if contents == reading.contents {
             if reading.trouble.take().is_some_and(|trouble| trouble.is_said) {
-                info!(port = self.port.name(), "the TLS files match those in use again");
+                info!(
+                    port = self.port.name(),
+                    "the TLS files on disk are usable again, and match the ones in use"
+                );
             }
             self.show();
             return false;

@@ -32,12 +32,14 @@ pub(crate) fn config(options: &Options) -> Result<Config> {
         // term.
         enable_leader_restore: Some(false),
         removed_leader_step_down: StepDownPolicy::After(to_millis(limits.round_trip_max())),
-        // `Node::open` enables elections later, unless the log may have lost entries.
+        // Let openraft catch up a follower whose log has shrunk. The transport reports a shrunken log only if
+        // the follower itself knows that it may have lost entries; see doubt.rs.
         enable_elect: false,
         // The transport tells openraft that a follower has lost entries only if that follower is in doubt;
         // see doubt.rs.
         allow_log_reversion: Some(true),
-        // quorum.rs replaces this option, which mistakes distant followers for quorum loss.
+        // Disable openraft's detection of quorum loss, because it mistakes distant followers for lost ones.
+        // quorum.rs does the check instead.
         quorum_loss_probe_interval: None,
         ..Config::default()
     };

@@ -25,8 +25,8 @@ use crate::transport::append::{Link, Session};
 use crate::transport::client::{Peer, Peers};
 use crate::transport::codec;
 
-/// Delay before reporting that a peer does not support the protocol level. Without it, openraft would retry
-/// immediately.
+/// Delay before telling openraft that a peer's version of kvd is too old for the cluster's protocol level.
+/// Without the delay, openraft would retry in a tight loop.
 const LEVEL_PAUSE: Duration = Duration::from_millis(80);
 
 pub(crate) struct NetworkFactory {
@@ -68,7 +68,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 }
 
-/// openraft's connection to one member, for one purpose.
+/// openraft's client for one other member and one kind of traffic, such as log entries or heartbeats.
 pub(crate) struct Network {
     peers: Arc<Peers>,
     peer: Arc<Peer>,
@@ -109,8 +109,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
     where
         S: stream::Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        // A certificate reload replaces the `Peer`. Switch to the new one, because only its connections are
-        // opened in advance.
+        // Reloading the TLS certificate replaces the `Peer` in the peer table. Switch to the current `Peer`,
+        // because connections are opened in advance only for that one.
         if self.link.get_mut().is_none()
             && let Some(peer) = self.peers.current(self.peer.id)
         {
@@ -126,8 +126,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let link = self.link.get_mut();
         let session = Session::new(&self.peer, self.purpose, link, input);
         let session: BoxStream<'s, _> = if self.purpose == Purpose::Control {
-            // The response may be waiting for the follower's disk. Give up after one lease, so that the next
-            // heartbeat arrives before the follower's election timer expires.
+            // The response may be stuck behind the follower's disk. Give up after the length of a leader
+            // lease, so that the next heartbeat arrives before the follower's election timer expires.
             Box::pin(session.take_until(sleep(self.peer.limits.lease())))
         } else {
             Box::pin(session)
@@ -199,22 +199,27 @@ impl RaftNetworkV2<TypeConfig> for Network {
     }
 }
 
-/// Fails unless `peer` supports the protocol `level`. An outdated peer thus receives no data, never catches
-/// up, and is never given a vote that would raise the quorum.
+/// Fails unless `peer` has reported that it supports protocol level `level`. A peer whose kvd is too old
+/// therefore receives no data. It never catches up, so it is never given a vote that would raise the quorum.
 async fn check_level(peer: &Peer, level: u32) -> Result<(), RPCError<TypeConfig>> {
     if level > 0 && peer.report().is_none() {
-        // Probe the peer to learn its level. Ignore a failure, which the prober reports.
+        // Probe the peer, so that it reports which protocol level it supports. A failure is ignored here,
+        // because the periodic probes report it.
         drop(timeout(peer.limits.response_timeout(), peer.probe(0)).await);
     }
     if peer.supports(level) {
         return Ok(());
     }
     sleep(LEVEL_PAUSE).await;
-    Err(Unreachable::from_string("the member has not confirmed the protocol level").into())
+    Err(Unreachable::from_string(
+        "the member has not confirmed that its version of kvd supports \
+         the cluster's protocol level",
+    )
+    .into())
 }
 
-/// Fails if cannot open the connection for log replication. Such a peer gets no heartbeats or vote requests
-/// either, so that it is free to follow another member.
+/// Fails if the connection that carries log entries to `peer` cannot be opened. Such a peer gets no
+/// heartbeats or vote requests either, so that it is free to follow another member.
 fn check_append_connection(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
     if peer.failures.is_blocked(Purpose::Append) {
         return Err(Unreachable::from_string("cannot open the connection for log replication"));
@@ -222,8 +227,8 @@ fn check_append_connection(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
     Ok(())
 }
 
-/// Fails while `peer` has not responded to the requests of an abandoned session (its
-/// [backlog](crate::transport::append::backlog)). More data would only pile up behind its disk.
+/// Fails while `peer` still owes replies to append requests that the leader has stopped waiting for (its
+/// [backlog](crate::transport::append::backlog)). More data would only pile up behind its slow disk.
 fn check_backlog(peer: &Peer) -> Result<(), Unreachable<TypeConfig>> {
     if peer.backlog.is_outstanding() {
         return Err(Unreachable::from_string("the member has not answered earlier requests"));

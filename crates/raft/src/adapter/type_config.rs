@@ -11,9 +11,9 @@ use openraft::vote::RaftLeaderId;
 use crate::adapter::runtime::Runtime;
 use crate::proposal::commands::Commands;
 
-/// kvd's type parameters: one leader per term (as in the Raft thesis and in etcd), and framed commands as the
-/// content of an entry. Terms and log indexes are plain numbers here, and become `Term` and `LogIndex` when
-/// they leave this crate.
+/// The types that kvd plugs into openraft. They allow one leader per term, as in the Raft thesis and in etcd,
+/// and make each entry a batch of commands. Terms and log indexes are plain numbers inside this crate, and
+/// `Term` and `LogIndex` outside it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TypeConfig;
 

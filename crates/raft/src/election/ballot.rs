@@ -20,7 +20,8 @@ pub(crate) enum VoterResponse {
     Abstains,
 }
 
-/// The tally of one question to all voters. It is decided as soon as enough responses have arrived.
+/// Counts the voters' responses when this member asks whether it is, or may become, the leader. The outcome
+/// is decided as soon as enough responses have arrived.
 pub(crate) struct Ballot {
     membership: Arc<StoredMembership>,
     count: Mutex<Count>,
@@ -29,7 +30,7 @@ pub(crate) struct Ballot {
 struct Count {
     agreeing: BTreeSet<MemberId>,
     abstaining: BTreeSet<MemberId>,
-    /// `None` once the ballot is decided.
+    /// Sends the outcome to the caller: true if a majority agrees. `None` once the outcome has been sent.
     outcome: Option<oneshot::Sender<bool>>,
 }
 

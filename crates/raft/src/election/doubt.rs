@@ -68,7 +68,7 @@ use crate::log_store::{id_in, id_out, vote_in};
 use crate::transport::codec;
 use crate::wal::{self, Doubt};
 
-/// Delay between two rounds of asking the voters where their logs end.
+/// Delay before a member that may have lost entries asks the voters again where their logs end.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns the text for `Status::doubt`, which says which entries the log may have lost.
@@ -76,10 +76,11 @@ pub(crate) fn describe(doubt: Doubt) -> String {
     format!("the log may have lost {doubt}")
 }
 
-/// If the log may have lost entries, resolves that doubt and then lets the member vote and campaign again.
+/// Does nothing unless the log may have lost entries. In that case, waits until the log is known to contain
+/// every committed entry, and then lets the member vote and campaign normally again.
 pub(crate) async fn run(context: Arc<NodeContext>) {
     if context.log.doubt().is_some() {
-        // An error means that consensus has stopped, which the watcher reports.
+        // An error means that openraft has stopped. `watcher.rs` reports that, so a debug message is enough.
         if let Err(error) = resolve(&context).await {
             tracing::debug!(%error, "stopped before establishing whether the log has lost entries");
             return;
@@ -174,8 +175,8 @@ async fn ask_voters(context: &NodeContext, previous: &Round) -> Round {
         has_lost_memberships: !known.is_complete,
         ..Response::default()
     };
-    // Read the memberships again after the log's last entry, so that they include every change up to that
-    // entry.
+    // Read this member's own memberships a second time, after `own.last` was read, so that they include every
+    // membership change up to that entry.
     memberships.merge(&context.log.memberships.get().memberships);
     let mut responses = BTreeMap::from([(asker, own)]);
     for (id, reply) in others.into_keys().zip(replies) {
@@ -203,8 +204,8 @@ async fn ask(
     let synced = reply.doubt.and_then(|doubt| doubt.synced).map(read_id);
     let response = Response {
         term: vote.term,
-        // This is false for a former leader that has restarted, because it does not report its own vote as
-        // committed.
+        // A committed vote for itself means that the member is the leader. A former leader that has restarted
+        // does not report its vote as committed, so it does not count.
         leads: vote.committed && vote.node_id == Some(id.0),
         last: reply.last_log_id.map(read_id),
         synced,

@@ -43,18 +43,20 @@ use crate::log_store::id_in;
 use crate::transport::codec;
 use crate::transport::prober::{self, Reach};
 
-/// Delay, on top of one round trip, between the pre-votes of two successive followers.
+/// When the leader is gone, followers send their pre-votes one after another to avoid a split vote. This is
+/// the delay between two followers, on top of one round trip.
 const STAGGER: Duration = Duration::from_millis(10);
 
-/// How often a follower tries to start an election after suspecting the leader. The other voters may notice
-/// the leader's failure slightly later.
+/// Number of times that a follower tries to start an election after suspecting that the leader is gone. It
+/// retries because the other voters may notice the failure slightly later.
 const ROUNDS: usize = 4;
 
-/// The state that the failover's task shares with the peer service.
+/// State shared by the peer service and the task that starts an early election when the leader is gone.
 #[derive(Default)]
 pub(crate) struct Failover {
     hint: Notify,
-    /// The term and the time of the last failover candidacy that this member supported or started itself.
+    /// The term and time of the last early election that this member started or agreed to. The member does
+    /// not start a competing election shortly afterwards.
     granted: Mutex<Option<(u64, Instant)>>,
 }
 
@@ -67,8 +69,9 @@ pub(crate) fn note_close(context: &NodeContext, from: MemberId) {
     }
 }
 
-/// Wakes the failover task if the leader has been silent for a whole lease, or its stream has closed. Does
-/// nothing once the status shows no leader, so that a partitioned member does not keep asking forever.
+/// Wakes the task that starts an early election if the leader's stream has closed, or the leader has been
+/// silent for the length of its lease. Does nothing once the status shows no leader, so that a partitioned
+/// member does not keep polling the voters forever.
 pub(crate) fn check_leader(context: &NodeContext) {
     let is_missed = context.contact.is_closed() || is_silent_for(context, context.limits.lease());
     if is_missed && context.status.borrow().leader.is_some() {
@@ -92,8 +95,8 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
     }
 }
 
-/// Decides a failover pre-vote. Returns true if this member has lost the same leader as the candidate, and
-/// would not be a better successor.
+/// Decides a pre-vote from a candidate that reports the leader as gone. Returns true if this member also
+/// finds that leader gone, and would not itself be a better successor than the candidate.
 pub(crate) async fn grants(context: &NodeContext, request: &VoteRequest<TypeConfig>) -> bool {
     let candidate = request.vote.leader_id;
     let Some((leader, membership)) = followed(context) else {
@@ -133,9 +136,9 @@ pub(crate) async fn keeps_leader(context: &NodeContext, candidate: MemberId) -> 
     }
 }
 
-/// Returns the vote that identifies the leader that this member follows, and the current membership. Returns
-/// `None` if this member is the leader or not a voter, during an election, and before any leader has sent a
-/// message.
+/// Returns the leader that this member follows, in the form of its Raft vote (term and ID), and the current
+/// membership. Returns `None` if this member is the leader or not a voter, during an election, and before any
+/// leader has sent a message.
 fn followed(context: &NodeContext) -> Option<(Vote, Arc<StoredMembership>)> {
     let me = context.options.member_id;
     context.contact.age()?;
@@ -195,7 +198,7 @@ fn predecessors(
     voters.into_iter().take_while(|id| *id != me).collect()
 }
 
-/// Campaigns if a majority has lost `leader`.
+/// Asks the other voters whether they also find `leader` gone, and starts an election if a majority does.
 async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMembership>) {
     let me = context.options.member_id;
     let old = leader.leader_id.voted_for;
@@ -212,7 +215,8 @@ async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMem
         {
             return;
         }
-        // Check both conditions again afterwards, because they may change while the voters respond.
+        // Repeat `is_gone` and `may_campaign` after asking the voters, because both may change in the
+        // meantime.
         if may_campaign(context, &leader)
             && ask_voters(context, &leader, membership, &others).await
             && is_gone(context, &leader, context.limits).await
@@ -242,8 +246,8 @@ fn may_campaign(context: &NodeContext, leader: &Vote) -> bool {
     !defers && context.may_lead(&context.status.borrow())
 }
 
-/// Returns true if a majority agrees that this member should succeed `leader`. `others` are all voters except
-/// these two.
+/// Returns true if a majority agrees that this member should succeed `leader`. `others` lists all voters
+/// except this member and `leader`.
 async fn ask_voters(
     context: &NodeContext,
     leader: &Vote,

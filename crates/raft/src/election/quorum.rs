@@ -21,8 +21,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::context::NodeContext;
 
-/// Number of consecutive checks that must find no quorum. One is not enough, because all responses look stale
-/// at the first check after this process was suspended.
+/// Number of consecutive checks that must find no quorum before a leader pauses its heartbeats. One is not
+/// enough: right after this process was suspended, every peer's last response looks old.
 const FAILED_CHECKS_MIN: u32 = 2;
 
 /// Detects that this member, as leader, has lost contact with its quorum.
@@ -46,7 +46,10 @@ impl Quorum {
                  member can be elected"
             );
         } else {
-            tracing::info!("a quorum is reachable again, or another member is the leader");
+            tracing::info!(
+                "heartbeats are no longer paused: a quorum is reachable again, or another \
+                 member is the leader"
+            );
         }
     }
 }

@@ -28,7 +28,8 @@ type Reports = BTreeMap<MemberId, Vec<MemberId>>;
 /// Hands over leadership whenever another voter has been better connected for a while. Runs until it is
 /// cancelled.
 pub(crate) async fn run(context: Arc<NodeContext>) {
-    // Wait longer than it takes to refresh a peer's report, so that one lost probe causes no handover.
+    // Time for which another voter must stay better connected before it is made leader. It is longer than the
+    // interval between probes, so that one lost probe causes no handover.
     let patience = context.options.election + prober::INTERVAL;
     let mut ticks = ticks(prober::INTERVAL);
     let mut since = None;
@@ -47,7 +48,8 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
             "other members cannot connect to this leader, so it is handing over leadership: check \
              its peer URLs, its certificate and the firewall"
         );
-        // An error is only informational: the successor may have won but be unable to reach this member.
+        // An error does not mean that the transfer failed: the successor may have won the election but be
+        // unable to reach this member.
         if let Err(error) = transfer::transfer_leadership(&context, Some(successor)).await {
             tracing::info!(%error, "the leadership transfer was not confirmed");
         }

@@ -17,8 +17,8 @@ use crate::error::Error;
 use crate::ticks::ticks;
 use crate::transport::prober::{self, Reach};
 
-/// Delay between two handover attempts. It is also the time, on top of a round trip, within which a successor
-/// must store the latest entries.
+/// Delay between two attempts to hand over leadership while the disk is stalled. A voter also gets this long,
+/// plus a round trip, to store the latest entries and so qualify as the successor.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Time between two checks for a hung disk.
 const HANG_INTERVAL: Duration = Duration::from_secs(2);
@@ -28,8 +28,9 @@ pub(crate) async fn run(context: Arc<NodeContext>, stalled: watch::Receiver<bool
     tokio::join!(watch_log(&context, stalled), watch_hangs(&context));
 }
 
-/// Logs when a disk hangs or recovers. Also hands over leadership if the log is not stalled, because the
-/// log's watchdog does not cover the store's disk.
+/// Logs when a disk hangs or recovers, and hands over leadership while one hangs. The handover is needed for
+/// the store's disk. It is skipped while the log's disk is marked as stalled, which triggers its own
+/// handover.
 async fn watch_hangs(context: &NodeContext) {
     let mut ticks = ticks(HANG_INTERVAL);
     let mut was_hung = false;
@@ -40,7 +41,8 @@ async fn watch_hangs(context: &NodeContext) {
             Some(call) if !was_hung => tracing::error!(
                 path = %call.path.display(),
                 waited = ?call.age,
-                "a write or sync has not returned: this member is not ready until it does; check the disk"
+                "a disk write or sync has not returned: this member is not ready until it does; \
+                 check the disk"
             ),
             None if was_hung => tracing::info!("the disk responds again"),
             _ => {}

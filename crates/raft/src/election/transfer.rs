@@ -19,9 +19,10 @@ use crate::transport::client::Peer;
 use crate::transport::prober::{self, Reach};
 use crate::watcher;
 
-/// Time for the chosen successor to win its election before another member is asked. Three round trips are
-/// added: for the request, the election and the announcement. The time doubles with each attempt, because an
-/// election takes longer on a slow machine, and a second candidate would only compete with the first.
+/// Time that the chosen successor gets to win its election before another member is asked to take over. Three
+/// round trips are added: for the request, the election and the announcement. The time doubles with each
+/// attempt, because elections take longer on slow machines, and a second candidate would only compete with
+/// the first.
 const TAKE_OVER: Duration = Duration::from_millis(150);
 
 /// Hands leadership to `to`, or to the best successor if `to` is `None`. Waits until another member is the

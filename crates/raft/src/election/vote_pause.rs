@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Cap on the measured duration of a vote, so that a disk that hung once does not delay the next election
-/// equally long.
+/// Cap on the measured time to save a vote to disk. Campaigning pauses for a multiple of that time, so
+/// without a cap a disk that hung once would delay the next election for too long.
 const VOTE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// The time during which a member does not campaign.
+/// Keeps a member from campaigning while it saves a vote and shortly afterwards, so that an election on slow
+/// disks can finish before the next one starts.
 #[derive(Debug, Default)]
 pub(crate) struct VotePause {
     is_saving: AtomicBool,
@@ -22,8 +23,8 @@ pub(crate) struct VotePause {
 }
 
 impl VotePause {
-    /// Suppresses campaigning while `saving` writes a vote, and afterwards for a multiple of the time that it
-    /// took.
+    /// Awaits `saving`, which writes a vote to disk. Campaigning is suppressed during the write, and
+    /// afterwards for one to three times as long as the write took.
     pub(crate) async fn during<T>(&self, saving: impl Future<Output = T>) -> T {
         let started = Instant::now();
         self.is_saving.store(true, Ordering::Relaxed);
@@ -33,7 +34,8 @@ impl VotePause {
         outcome
     }
 
-    /// Suppresses campaigning for a random one to three times `took`, the duration of a vote.
+    /// Suppresses campaigning for a random time between `took` and `3 * took`, where `took` is the time that
+    /// saving a vote has taken.
     pub(crate) fn extend(&self, took: Duration) {
         let pause = took.min(VOTE_TIME_MAX).mul_f64(rand::random_range(1.0..3.0));
         self.pause_for(pause);

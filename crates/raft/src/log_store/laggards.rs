@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use kvd_base::disk_calls::HUNG_AFTER;
 use kvd_base::ids::MemberId;
 
-/// Time within which a lagging follower must make progress. A disk that is slow but not hung completes a sync
-/// in this time.
+/// The leader keeps log entries for a lagging follower only if it makes progress within this time. A disk
+/// that is slow but not hung completes a sync in this time.
 const PATIENCE: Duration = HUNG_AFTER;
 
 /// A follower that lacks entries which are due to be purged.
@@ -31,8 +31,9 @@ pub(super) struct Progress {
 pub(crate) struct Laggards(BTreeMap<MemberId, Laggard>);
 
 impl Laggards {
-    /// Updates the state from `followers`, which lists all that lack entries due to be purged. Returns the
-    /// last index that may be purged without affecting those that are catching up, or `None` if none is.
+    /// Returns the last index that may be purged without removing entries that a follower needs to catch up,
+    /// or `None` if no follower is catching up. `followers` must list every follower that lacks entries which
+    /// are due to be purged. Their progress is remembered for the next call.
     pub(super) fn purge_limit(&mut self, followers: &[Progress], now: Instant) -> Option<u64> {
         self.0.retain(|id, _| followers.iter().any(|it| it.id == *id));
         let kept = followers.iter().filter(|follower| {
@@ -53,11 +54,11 @@ struct Laggard {
     matched: u64,
     /// When the follower last acknowledged new entries, or `None` if it has not since it fell behind.
     advanced_at: Option<Instant>,
-    /// The start of the current [`PATIENCE`] period. The lag fluctuates, so it is compared only at the end of
-    /// a period.
+    /// When the follower's lag was last checked for improvement. The lag fluctuates, so it is checked only
+    /// once per [`PATIENCE`].
     compared_at: Instant,
-    /// The lag at the end of the first period. The leader gives up if a later period ends with no smaller
-    /// lag.
+    /// The follower's lag, in entries, at the first periodic check. If a later check finds that the lag is no
+    /// smaller, the leader stops keeping log entries for this follower.
     lag_max: Option<u64>,
     is_abandoned: bool,
 }
@@ -74,7 +75,8 @@ impl Laggard {
             self.is_abandoned |= self.lag_max.is_some_and(|max| progress.lag >= max);
             self.lag_max.get_or_insert(progress.lag);
         }
-        // Tolerate a missed probe from a follower that is catching up, but keep nothing for one that is down.
+        // Keep log entries for a follower that is connected, or that has made progress and may only have
+        // missed a probe. Keep none for a follower that is down.
         !self.is_abandoned && (progress.is_connected || self.advanced_at.is_some())
     }
 }

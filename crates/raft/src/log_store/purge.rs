@@ -26,7 +26,7 @@ use crate::context::NodeContext;
 /// work.
 const PURGE_FRACTION: u64 = 10;
 /// While disk space is short, entries are kept for lagging followers only in this many of the newest log
-/// files. With one, a healthy follower would need a snapshot whenever a new file begins.
+/// files. If it were 1, a healthy follower would need a snapshot whenever a new file begins.
 const SEGMENTS_WHEN_SHORT: usize = 2;
 
 /// Triggers a snapshot once enough entries have been applied, and purges the entries that are no longer

@@ -23,7 +23,7 @@ use crate::wal::{self, Wal};
 /// The term in which a restored cluster starts, before its first election.
 const TERM: u64 = 1;
 
-/// The decoded form of the log position that the state machine stores with its data.
+/// The record of its last applied entry that the state machine stores with its data, in decoded form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredPosition {
     /// The index of the last entry applied.

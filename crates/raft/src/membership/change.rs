@@ -92,9 +92,9 @@ pub(crate) async fn change(
     Ok(index)
 }
 
-/// If the change at `index` lets a pending member vote without raising the quorum, waits until the promoter
-/// has committed that vote. The caller may stop this leader next, and the other members could then need the
-/// vote.
+/// After the membership change at `index`, a member that is still catching up may become able to vote without
+/// raising the quorum. If so, waits up to an election timeout until it has been made a voter. The caller may
+/// stop this leader next, and the remaining members could then need that vote.
 async fn wait_for_due_vote(context: &NodeContext, index: LogIndex) {
     let wait = context.raft().wait(Some(context.options.election));
     let vote_committed = wait.metrics(
@@ -144,9 +144,9 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
             })?;
             append(context, basis, proposed).await
         }
-        // Leave the node's `learner` flag set, because it is ignored for a voter. openraft cannot change the
-        // flag and the voters in one entry, and between two entries the member list would show a majority
-        // that cannot elect a leader.
+        // Make the member a voter but leave its `learner` flag set, because the flag is ignored for voters.
+        // openraft would need a second entry to clear it. Between the two entries, the member list would show
+        // a majority that cannot elect a leader.
         Change::Promote(id) if !next_vote_raises_quorum(membership) => {
             find_node(membership, id)?;
             let proposed = rebuilt(membership, |voters, _| {
@@ -172,9 +172,10 @@ fn find_node(membership: &Membership, id: MemberId) -> Result<PeerNode> {
         .ok_or_else(|| Error::Membership(format!("member {id:x} does not exist")))
 }
 
-/// Gives a pending member (a voter that is still catching up) its vote before another voter is added.
-/// Otherwise two pending members and one of three voters would look like a majority in the member list, but
-/// be unable to elect a leader. A sole voter is exempt, because it has the only copy of the data.
+/// Called before another voter is added. If a member is pending (listed as a voter, but unable to vote until
+/// it has caught up), gives that member its vote first. Otherwise two pending members plus one of three real
+/// voters would look like a majority in the member list, but be unable to elect a leader. Does nothing if
+/// there is only one voter, because that voter has the only copy of the data.
 ///
 /// Fails with [`Error::Superseded`] if a member was pending. That member stays pending if giving it a vote
 /// would cost the cluster its quorum.
@@ -190,7 +191,7 @@ async fn settle_pending_vote(context: &NodeContext, stored: &StoredMembership) -
     Err(Error::Superseded)
 }
 
-/// Counts this leader and the connected voters that have replicated the membership `stored`.
+/// Counts this leader plus the connected voters that have replicated the log entry which created `stored`.
 fn count_active_voters(context: &NodeContext, stored: &StoredMembership) -> usize {
     let progress =
         context.raft().metrics().borrow_watched().replication.clone().unwrap_or_default();

@@ -52,8 +52,8 @@ pub(crate) async fn make_sole_member(
     Ok(())
 }
 
-/// Commits and applies the whole log after [`make_sole_member`], and then calls
-/// [`StateMachine::fork`](crate::StateMachine::fork).
+/// Finishes `--force-new-cluster` after [`make_sole_member`]: commits and applies the whole log, and then
+/// calls [`StateMachine::fork`](crate::StateMachine::fork) to make the state distinct from the old cluster's.
 ///
 /// Fails on an I/O error in the log, or a fault of the state machine.
 pub(crate) async fn fork(log: &mut LogStore, applier: &mut Applier) -> Result<()> {
@@ -63,8 +63,8 @@ pub(crate) async fn fork(log: &mut LogStore, applier: &mut Applier) -> Result<()
     log.save_committed(Some(last)).await.map_err(failed)?;
     applier.replay(log).await?;
     applier.fork(log_id(last.leader_id.term, last.index + 1)).map_err(failed)?;
-    // This is crash-safe: the next start would find the store ahead of the log, and reconcile them in the
-    // same way.
+    // A crash before this call is safe: the next start would find the store ahead of the log, and would make
+    // the same call.
     log.reconcile(applier.applied())
 }
 

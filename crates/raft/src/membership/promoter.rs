@@ -32,23 +32,26 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
         };
         let member = format!("{id:x}");
         match change::give_vote(&context, &stored, id).await {
-            Ok(_) => tracing::info!(member, "a new member got its vote"),
+            Ok(_) => tracing::info!(
+                member,
+                "a new member got its vote and now counts towards the quorum"
+            ),
             Err(Error::Superseded | Error::NotLeader { .. }) => {}
             Err(error) => tracing::warn!(member, %error, "cannot make a new member a voter"),
         }
     }
 }
 
-/// Remembers the commit position at each recent check, oldest first. A new member has caught up when it
-/// reaches the oldest one.
+/// Decides when a new member has caught up and may vote. It remembers the leader's recent commit indexes, and
+/// the member must reach the one from about an election timeout ago.
 #[derive(Default)]
 struct Promoter {
     commits: VecDeque<(Instant, Option<LogId>)>,
 }
 
 impl Promoter {
-    /// Returns the current membership and a pending member that should now get its vote. Returns `None` if
-    /// there is no such member, or if this member is not the leader.
+    /// Returns the current membership, and a new member that is waiting for its vote and should now get it.
+    /// Returns `None` if there is no such member, or if this member is not the leader.
     fn due(&mut self, context: &NodeContext) -> Option<(Arc<StoredMembership>, MemberId)> {
         let receiver = context.raft().metrics();
         let metrics = receiver.borrow_watched();

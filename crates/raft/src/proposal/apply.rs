@@ -73,8 +73,8 @@ pub(crate) struct Applier {
     verdicts: Arc<Verdicts>,
     log: LogStore,
     events: Arc<dyn Events>,
-    /// True once startup is complete and peers may need snapshots. Before that, openraft needs only a
-    /// snapshot's position.
+    /// True once startup is complete and peers may need snapshots. Until then, snapshots contain no data,
+    /// because openraft needs only their last log ID and membership.
     serving: bool,
 }
 
@@ -109,9 +109,9 @@ impl Applier {
         Ok(applier)
     }
 
-    /// Applies the entries that are known to be committed, and then updates the memberships saved next to the
-    /// vote. openraft would replay the entries itself at startup, but it reads 64 at a time, however large
-    /// they are.
+    /// Applies the entries that are known to be committed, and then updates the copy of the membership in the
+    /// vote files. This replaces openraft's own replay at startup, which reads 64 entries into memory at a
+    /// time, however large they are.
     ///
     /// Fails with [`Error::Stopped`] if an entry cannot be read or applied.
     pub(crate) async fn replay(&mut self, log: &mut LogStore) -> Result<()> {
@@ -131,8 +131,8 @@ impl Applier {
         replay.await.map_err(|error| Error::Stopped { fault: Some(error.to_string()) })
     }
 
-    /// Lets the state machine diverge from the old cluster for `--force-new-cluster`, and advances to `next`
-    /// if it did. See [`StateMachine::fork`].
+    /// For `--force-new-cluster`: lets the state machine make its state distinct from the old cluster's. If
+    /// it changes anything, `next` becomes the last applied entry. See [`StateMachine::fork`].
     pub(crate) fn fork(&mut self, next: LogId) -> io::Result<()> {
         let position = Position { index: LogIndex(next.index), bytes: self.encoder.encode(&next) };
         let result = self.machine.lock().fork(position);
@@ -153,7 +153,8 @@ impl Applier {
         self.applied
     }
 
-    /// Returns the tracker that this applier notifies of applied batches.
+    /// Returns the tracker that tells proposers whether their batches were applied or lost. This applier
+    /// feeds it the applied entries.
     pub(crate) fn verdicts(&self) -> Arc<Verdicts> {
         Arc::clone(&self.verdicts)
     }
@@ -163,7 +164,8 @@ impl Applier {
         &self.membership
     }
 
-    /// Records the applied membership in the copy that is stored next to the vote.
+    /// Records the applied membership in the vote files too, where it survives the loss of the log or the
+    /// store.
     fn copy_membership(&self) -> io::Result<()> {
         let copy = &self.log.memberships;
         copy.update(|it| it.commit(self.applied, &self.membership)).map_err(wal::Error::into_io)
@@ -232,7 +234,8 @@ impl Applier {
             status.applied_index = LogIndex(applied.index);
             status.commit_index = status.commit_index.max(status.applied_index);
             status.last_index = status.last_index.max(status.applied_index);
-            // Do not wake all subscribers for every entry. The watcher notifies them periodically.
+            // Return false, so that the status's subscribers are not woken for every entry. `watcher.rs`
+            // notifies them periodically instead.
             false
         });
     }
@@ -245,7 +248,8 @@ impl Applier {
     }
 }
 
-/// Turns a panic of the state machine into a fault. openraft would notice it only with the next entry.
+/// Runs `call`, and turns a panic of the state machine into a fault. Otherwise openraft would not notice the
+/// panic until it tried to apply the next entry.
 fn catch_panic<T>(
     call: impl FnOnce() -> std::result::Result<T, Fault>,
 ) -> std::result::Result<T, Fault> {
@@ -364,8 +368,8 @@ impl RaftStateMachine<TypeConfig> for Applier {
         Ok(())
     }
 
-    /// Returns a fresh snapshot, which may be newer than the last one that openraft knows of. The receiving
-    /// member continues from the snapshot's own position.
+    /// Takes a snapshot of the current state, which may be newer than the last snapshot that openraft knows
+    /// of. That is safe, because the receiver continues from the log index recorded in the snapshot itself.
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         if self.applied.is_none() {
             return Ok(None);
@@ -393,8 +397,8 @@ pub fn let_others_run<T>(call: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Returns the applied position as a snapshot. The state machine is durable by itself, so openraft
-/// needs only the position up to which the log may be purged.
+/// Builds snapshots for openraft that hold no data, only the last applied entry and the membership. The state
+/// machine is durable by itself, so openraft needs to know only how far the log may be purged.
 pub(crate) struct PositionBuilder {
     meta: SnapshotMeta,
 }

@@ -117,8 +117,8 @@ impl Batcher {
         }
     }
 
-    /// Waits for proposals and builds a batch from them. If a refused batch comes back first, returns that
-    /// batch instead.
+    /// Waits for proposals and builds a batch from them. If the leader refuses an earlier batch in the
+    /// meantime, returns that batch instead, so that it is retried.
     async fn fill(&mut self, permit: OwnedSemaphorePermit) -> Option<Batch> {
         let commands_max = self.context.options.batch_commands_max;
         let mut proposals = Vec::new();
@@ -143,7 +143,8 @@ impl Batcher {
         self.frame(permit)
     }
 
-    /// Frames the drained proposals into one batch. Drops those whose deadline has passed.
+    /// Encodes the proposals already taken from the queue as one batch. Drops those whose deadline has
+    /// passed.
     fn frame(&mut self, permit: OwnedSemaphorePermit) -> Option<Batch> {
         let now = Instant::now();
         let commands_max = self.context.options.batch_commands_max;
@@ -180,7 +181,7 @@ impl Batcher {
         let in_flight = InFlight::new(self.context.clone(), batch, self.refuse.clone());
         if let Some(Pause { leader, end }) = pause {
             let changed = self.status.wait_for(|now| Leader::of(now) != Some(leader));
-            // Retry as soon as the leader changes or the pause is over.
+            // Retry as soon as the leader changes, or at `end`, when the delay for a refused batch is over.
             drop(timeout_at(end, changed).await);
         }
         loop {

@@ -12,7 +12,7 @@ use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Bytes that framing adds to each command.
+/// Size of the header before each command in an entry: an 8-byte request ID and a 4-byte length.
 pub(crate) const FRAME_HEADER_BYTES: usize = 8 + 4;
 
 /// Framed commands of one entry, in the order in which they were proposed.

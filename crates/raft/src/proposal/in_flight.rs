@@ -64,7 +64,8 @@ pub(crate) struct Batch {
     pub(crate) _permit: OwnedSemaphorePermit,
 }
 
-/// Holds back a refused batch until `end`, or until `leader` is replaced.
+/// Delays the retry of a batch that `leader` refused, until the time `end` or until another leader is
+/// elected.
 pub(crate) struct Pause {
     pub(crate) leader: Leader,
     pub(crate) end: Instant,
@@ -89,8 +90,9 @@ impl From<Verdict> for Outcome {
     }
 }
 
-/// A batch that is being proposed. Its permit is released whatever the outcome. Dropping it without an
-/// outcome means that the node has stopped, and reports the batch as failed.
+/// A batch that is being proposed. It counts towards the limit on entries in flight until the attempt ends,
+/// whatever the outcome. If it is dropped without an outcome, the node has stopped, and the batch is reported
+/// as failed.
 pub(crate) struct InFlight {
     context: Arc<NodeContext>,
     batch: Option<Batch>,
@@ -118,7 +120,7 @@ impl InFlight {
         let callback = Callback::on_complete(move |result| self.complete(leader, ticket, result));
         let write = context.raft().write(commands).with_leader(leader.term.0);
         if let Err(error) = write.responder(callback).await {
-            // openraft dropped the callback, which reported the batch as failed.
+            // openraft has dropped the callback, and dropping it has already reported the batch as failed.
             tracing::debug!(%error, "cannot propose a batch");
         }
     }
@@ -241,12 +243,15 @@ async fn read_reply(
                 return Outcome::Refused(UNREACHABLE_PAUSE);
             }
             let error = innermost(&status);
-            tracing::debug!(error, "lost the leader's response to a proposal");
+            tracing::debug!(
+                error,
+                "lost the leader's response to a proposal: it may or may not be applied"
+            );
             ProposeFailure::ConnectionLost
         }
     };
-    // If the leader runs an older version, no verdict can come. Wait only once then, to give its successor
-    // time to commit the batch.
+    // Wait while a new leader may still commit the batch. If the old leader runs an older version of kvd, the
+    // log cannot show what became of the batch, so wait only once.
     let wait = context.options.election / 2;
     loop {
         sleep(wait).await;

@@ -59,7 +59,8 @@ impl Verdicts {
         Ticket { verdicts, verdict }
     }
 
-    /// Resolves the batches that `entries`, which were just applied, show to be applied or lost.
+    /// Compares the tracked batches with `entries`, which were just applied. Notifies the proposer of each
+    /// batch that they show to be applied or lost.
     pub(crate) fn note_applied(&self, entries: &[Committed]) {
         let mut open = self.open.lock();
         for entry in entries {
@@ -73,13 +74,14 @@ impl Verdicts {
             for batch in open.extract_if(.., is_decided) {
                 let verdict =
                     if batch.first_id == first_id { Verdict::Applied } else { Verdict::Lost };
-                // The ticket may have been dropped.
+                // Sending fails if the proposer has stopped waiting for the result, which is harmless.
                 let _ = batch.verdict.send(verdict);
             }
         }
     }
 
-    /// Gives up on all batches, because this member has installed a snapshot that may contain them.
+    /// Stops tracking all batches and leaves their outcome unknown, because this member has installed a
+    /// snapshot that may or may not contain them.
     pub(crate) fn note_snapshot(&self) {
         if !Bug::OverlookedSnapshot.is_planted() {
             self.open.lock().clear();
@@ -88,7 +90,8 @@ impl Verdicts {
 }
 
 impl Ticket {
-    /// Waits until the batch is applied or lost. Returns `None` if an installed snapshot hides the outcome.
+    /// Waits until the batch is known to be applied or lost. Returns `None` if this member has installed a
+    /// snapshot meanwhile, because it then cannot tell which.
     pub(crate) async fn verdict(mut self) -> Option<Verdict> {
         (&mut self.verdict).await.ok()
     }

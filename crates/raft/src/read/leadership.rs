@@ -29,8 +29,9 @@ struct LeaderState {
     membership: Arc<StoredMembership>,
 }
 
-/// A follower that requests a read index, and the term of its last vote, read after its readers arrived. This
-/// counts as its confirmation of the leader, but only for those readers.
+/// A follower that requests a read index, with the term of its last vote. If that is the leader's term, the
+/// request itself confirms the leadership. The confirmation is valid only for the reads in this request,
+/// because the follower looked up the term after they arrived.
 #[derive(Clone, Copy)]
 pub(crate) struct Witness {
     pub(crate) id: MemberId,

@@ -127,8 +127,8 @@ async fn ask(context: &Arc<NodeContext>, leader: MemberId) -> Option<Round> {
     }
 }
 
-/// Confirms with a quorum that this member is the leader. Concurrent callers share one round: local readers
-/// and, with more than three voters, requesting followers.
+/// Confirms with a quorum that this member is the leader. Concurrent callers share one check. The callers are
+/// local readers and, in clusters with more than three voters, followers that request a read index.
 async fn confirm(context: &Arc<NodeContext>) -> Confirmation {
     let confirmations = &context.confirmations;
     let confirmation =
@@ -138,8 +138,9 @@ async fn confirm(context: &Arc<NodeContext>) -> Confirmation {
 
 async fn ask_quorum(context: Arc<NodeContext>, witness: Option<Witness>) -> Confirmation {
     if !context.raft().runtime_config().is_heartbeat_enabled() {
-        // Heartbeats are paused because no quorum responds. Followers with an older version would treat the
-        // question as a heartbeat, which would keep them from electing another leader.
+        // This leader has paused its heartbeats because no quorum responds, so do not ask for confirmation
+        // either. Followers with an older version would treat the request as a heartbeat, and not elect
+        // another leader.
         return Ok(None);
     }
     leadership::confirm(context, witness).await

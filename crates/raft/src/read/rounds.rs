@@ -13,19 +13,20 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// After a round with at least this many callers, the next round waits briefly for more. That saves a quarter
-/// of the CPU time when 100 clients read.
+/// If at least this many callers shared a request, the next request waits briefly so that more callers can
+/// share it. That saves a quarter of the CPU time when 100 clients read.
 const MANY: usize = 16;
 
-/// How long a round waits for more callers. tokio's timers add up to a millisecond.
+/// How long a shared request is delayed under load, so that more callers can join it. tokio's timers may add
+/// up to a millisecond to this.
 const GATHER_DELAY: Duration = Duration::from_micros(500);
 
 struct Schedule<T> {
-    /// True while a caller runs a round for itself.
+    /// True while a caller makes a request for itself alone, on its own task.
     inline: bool,
-    /// True while a task runs rounds.
+    /// True while a background task makes shared requests for the waiting callers.
     running: bool,
-    /// The callers that share the task's next round.
+    /// The callers that will share the result of the background task's next request.
     waiting: Vec<oneshot::Sender<T>>,
 }
 
@@ -42,9 +43,11 @@ impl<T> Default for Rounds<T> {
 }
 
 impl<T: Copy + Send + 'static> Rounds<T> {
-    /// Returns the result of a call of `ask` that begins after this call. All callers of one `Rounds` must
-    /// pass the same `ask` and `context`. Shared rounds run on `runtime`. Returns `None` if this member is
-    /// stopping.
+    /// Returns the result of calling `ask`, which may be shared with concurrent callers. That call always
+    /// begins after `join` was called, so the result is never stale. Shared calls run on `runtime`. Returns
+    /// `None` if this member is stopping.
+    ///
+    /// All callers of one `Rounds` must pass the same `ask` and `context`.
     pub(crate) async fn join<C, F, A>(
         &self,
         runtime: &Handle,
@@ -91,15 +94,16 @@ impl<T: Copy + Send + 'static> Rounds<T> {
     }
 }
 
-/// How a caller obtains its result.
+/// How a caller of `Rounds::join` obtains its result: from its own request, or from a shared one.
 enum Participation<'r, T> {
-    /// The caller runs a round itself.
+    /// No request is in progress, so the caller makes one itself.
     Inline(Inline<'r, T>),
-    /// A background task runs the round and sends the result.
+    /// A background task makes one request for all waiting callers, and sends the result on this channel.
     Shared(oneshot::Receiver<T>),
 }
 
-/// A guard for a round that a caller runs itself. Dropping it lets the next caller do the same.
+/// A guard that a caller holds while it makes a request for itself alone. Dropping it lets the next caller do
+/// the same.
 struct Inline<'r, T> {
     schedule: &'r Mutex<Schedule<T>>,
 }
@@ -110,7 +114,7 @@ impl<T> Drop for Inline<'_, T> {
     }
 }
 
-/// Runs rounds until no caller waits.
+/// Calls `ask` once for all waiting callers and sends them the result. Repeats until no caller is waiting.
 async fn run<T, C, F, A>(schedule: &Mutex<Schedule<T>>, context: &Arc<C>, ask: F)
 where
     T: Copy,

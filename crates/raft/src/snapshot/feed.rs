@@ -16,12 +16,12 @@ use crate::transport::transfers::Transfers;
 
 /// Maximum number of chunks that have been read from the disk but not yet sent.
 const CHUNKS_AHEAD: usize = 8;
-/// Bytes of sent chunks that are kept for resending. Flow control allows fewer bytes in flight, so a broken
-/// connection loses no older chunks.
+/// Bytes of already sent chunks that are kept for resending after a broken connection. This exceeds what flow
+/// control allows in flight, so every chunk that can have been lost is still available.
 const KEPT_BYTES: u64 = 12 << 20;
 
-/// The parts of an outgoing snapshot, with a buffer for resending. Dropping it releases the snapshot's
-/// source.
+/// Supplies the chunks of an outgoing snapshot, and keeps the latest ones for resending after a broken
+/// connection. Dropping it releases the view of the store that the snapshot is read from.
 pub(crate) struct Feed {
     unsent: mpsc::Receiver<Part>,
     /// The most recently sent parts, each with its byte offset in the snapshot.
@@ -89,8 +89,8 @@ impl Feed {
     }
 }
 
-/// Returns an error status once transfers are [cancelled](crate::Node::cancel_transfers) while the task
-/// `reading` is still reading the store.
+/// Waits until snapshot transfers are [cancelled](crate::Node::cancel_transfers) while the `reading` task is
+/// still reading the store. Returns the error with which the transfer must fail.
 pub(crate) async fn cancellation<T>(peer: &Peer, reading: &tasks::Task<T>) -> Status {
     loop {
         peer.transfers.cancelled.notified().await;

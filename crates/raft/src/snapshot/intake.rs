@@ -9,7 +9,8 @@ use tokio::task::JoinError;
 
 /// Maximum number of chunks that have been received but not yet written to the disk.
 const CHUNKS_AHEAD: usize = 8;
-/// Cap on the spare disk space that must remain for the old state and the log while a snapshot is received.
+/// Receiving a snapshot requires some free disk space beyond the snapshot's size, so that the old state and
+/// the log can keep growing. This is the most that is required.
 const MARGIN_MAX: u64 = 64 << 20;
 
 /// Returns the free bytes that a disk needs to receive a snapshot of about `size_hint` bytes.

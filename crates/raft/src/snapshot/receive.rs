@@ -38,8 +38,8 @@ const PART: &str = "part";
 const KEPT: Duration = RESUME_WAIT.saturating_mul(2);
 /// How often the receiver checks whether an unfinished transfer should be discarded.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a snapshot that was refused for lack of disk space is still reported. The leader retries much
-/// sooner.
+/// How long this member keeps reporting that it lacks disk space after it has refused a snapshot for that
+/// reason. The leader retries much sooner, so the report lasts as long as the problem.
 const REFUSAL_KEPT: Duration = Duration::from_secs(30);
 
 /// Receives snapshots, one at a time.
@@ -267,7 +267,7 @@ impl Download {
         let partial = slot.as_mut().ok_or_else(discarded)?;
         if !partial.intake.push(chunk).await {
             slot.take().ok_or_else(discarded)?.finish().await?;
-            return Err(peer_malformed("the snapshot continues after its end"));
+            return Err(peer_malformed("received more data after the end of the snapshot"));
         }
         self.bytes.store(end, Ordering::Release);
         Ok(())
@@ -287,8 +287,8 @@ impl Download {
     }
 }
 
-/// Keeps a transfer resumable until it has had no stream for [`KEPT`], or this member has voted in a term
-/// after the sender's `term`.
+/// Keeps a partly received snapshot so that its transfer can resume. Gives up once the sender has been
+/// disconnected for [`KEPT`], or this member has voted in a term later than the sender's `term`.
 async fn keep(download: Arc<Download>, context: Weak<NodeContext>, term: u64) {
     let mut last_used = Instant::now();
     while is_current_term(&context, term) && last_used.elapsed() < KEPT {
@@ -297,7 +297,8 @@ async fn keep(download: Arc<Download>, context: Weak<NodeContext>, term: u64) {
             last_used = Instant::now();
         }
     }
-    // Let an open stream finish, so that a deposed sender learns of the later term from the reply.
+    // Discard the download only if no stream is using it. An open stream may finish, so that its reply tells
+    // a deposed sender about the later term.
     if Arc::strong_count(&download) == 1 {
         download.discard().await;
     }

@@ -23,7 +23,7 @@ use crate::transport::client::{Peer, unreachable};
 use crate::transport::codec;
 use crate::transport::transfers::Transfer;
 
-/// Delay before each request that asks the receiver where to resume.
+/// Delay after a snapshot stream breaks, before each attempt to ask the receiver where to resume.
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 /// The transfer fails after this many consecutive streams that deliver no new bytes.
 const IDLE_STREAMS_MAX: usize = 10;
@@ -71,7 +71,8 @@ struct Upload<'a> {
     peer: &'a Peer,
     header: pb::SnapshotHeader,
     feed: Feed,
-    /// Set once the peer accepts the first part. While it is set, the log is kept for that peer.
+    /// Set once the peer accepts the first part of the snapshot. From then on it postpones purging the Raft
+    /// log, because the peer will need the entries that follow the snapshot.
     transfer: Arc<OnceLock<Transfer>>,
 }
 
@@ -108,8 +109,8 @@ impl Upload<'_> {
     /// Streams the snapshot from the resume offset, and waits for the peer's reply.
     async fn stream(&mut self) -> Result<pb::SnapshotReply, Status> {
         let (parts, outgoing) = mpsc::channel(1);
-        // Hold only a weak reference: the connection may keep a broken stream alive, and that must not
-        // postpone purging the log.
+        // Give the stream only a weak reference to `self.transfer`, which postpones purging the Raft log. The
+        // connection may keep a broken stream alive, and that must not delay the purge.
         let begun = Arc::downgrade(&self.transfer);
         let transfers = self.peer.transfers.clone();
         let outgoing = ReceiverStream::new(outgoing).map(move |part| {

@@ -43,19 +43,21 @@ use crate::adapter::type_config::{LogId, TypeConfig};
 use crate::limits::Purpose;
 use crate::planted::Bug;
 
-/// Maximum number of requests in flight on a link.
+/// Maximum number of unanswered requests on one append stream to a peer.
 const REQUESTS_MAX: usize = 128;
-/// Maximum number of bytes in flight on a link, unless a single request is larger.
+/// Maximum bytes of unanswered requests on one append stream to a peer, unless a single request is larger.
 const BYTES_MAX: usize = 16 << 20;
 
 type Opening = Pin<Box<dyn Future<Output = Result<Streaming<pb::AppendReply>, Status>> + Send>>;
 
-/// A long-lived gRPC append stream to a peer, shared by successive sessions. It may still be opening.
+/// A long-lived gRPC stream that carries append requests to a peer. It may still be opening. openraft's
+/// successive replication streams (`Session`) all reuse it.
 pub(crate) struct Link {
     requests: mpsc::UnboundedSender<pb::AppendRequest>,
     replies: Replies,
     next_sequence: u64,
-    /// The number of requests sent since the last reply arrived, including those of dropped sessions.
+    /// The number of requests sent on this gRPC stream since the last reply arrived. It includes requests
+    /// that openraft no longer waits for.
     unanswered: usize,
 }
 
@@ -109,15 +111,16 @@ pub(crate) struct Session<'s, S> {
     peer: &'s Arc<Peer>,
     purpose: Purpose,
     link: &'s mut Option<Link>,
-    /// `None` once openraft has no more requests, or the session is over.
+    /// The requests that openraft wants to send. `None` once it has no more, or this replication stream has
+    /// finished.
     input: Option<S>,
     pending: VecDeque<Pending>,
     pending_bytes: usize,
     /// The last log ID covered by the most recent request that expects a reply.
     last_sent: Option<LogId>,
     notices: Notices<AppendEntriesRequest<TypeConfig>>,
-    /// The index up to which the leader wants to purge its log. `purge_indexes` delivers updates to it, and
-    /// is `None` for heartbeat sessions.
+    /// The index up to which the leader wants to purge its log. New values arrive on `purge_indexes`. That
+    /// field is `None` if this stream carries only heartbeats.
     purge_index: u64,
     purge_indexes: Option<BoxStream<'static, u64>>,
 }
@@ -165,8 +168,8 @@ where
         }
     }
 
-    /// Returns true if `request` only updates the commit position, so that its reply would repeat the
-    /// previous one.
+    /// Returns true if `request` has no entries and only tells the follower the new commit index. Such a
+    /// request needs no reply, because the reply would repeat the previous one.
     fn is_notice(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         request.entries.is_empty()
             && self.last_sent.is_some()
@@ -176,8 +179,8 @@ where
     fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
         let notice = self.is_notice(&request);
         if self.pending.is_empty() {
-            // Replace a link that broke while no session was using it, or on which heartbeats have piled up,
-            // as they do while the peer's disk is hung.
+            // Drop the gRPC stream, so that a new one is opened, if it broke while idle or if unanswered
+            // heartbeats have piled up on it. They pile up while the peer's disk is hung.
             self.link.take_if(|link| link.requests.is_closed() || link.unanswered >= REQUESTS_MAX);
         }
         let link = self.link.get_or_insert_with(|| Link::open(self.peer, self.purpose));
@@ -195,7 +198,8 @@ where
         };
         let bytes = message.encoded_len();
         self.peer.events().peer_sent(self.peer.id, bytes as u64);
-        // If the link has just broken, reading the replies returns the reason.
+        // Ignore a send error: it means that the gRPC stream has just broken, and reading the replies reports
+        // why.
         let _ = link.requests.send(message);
         if notice {
             return;
@@ -213,7 +217,8 @@ where
         self.pending_bytes += bytes;
     }
 
-    /// Converts a reply into a result for openraft. Returns `None` if the reply is not for this session.
+    /// Converts a reply into a result for openraft. Returns `None` for a late reply to a request from an
+    /// earlier `Session` on the same gRPC stream.
     fn take_reply(&mut self, reply: pb::AppendReply) -> Option<Item> {
         use pb::append_reply::Result as Reply;
         let oldest = self.pending.front()?;
@@ -245,8 +250,8 @@ where
             Some(Reply::Partial(up_to)) => partial(self, Some(codec::log_id_in(up_to))),
             Some(Reply::Nothing(_)) => partial(self, None),
             Some(Reply::Conflict(_)) => match prev {
-                // The peer has lost an acknowledged entry without knowing it, so it may have voted as if it
-                // had never had the entry. Do not let openraft catch it up.
+                // The peer has lost an entry that it acknowledged, and does not know it. It may have voted as
+                // if it had never had that entry, so fail instead of letting openraft resend it.
                 Some(prev) if !reply.in_doubt && self.peer.evidence.covers(term, prev) => {
                     let what = format!("the peer has lost acknowledged entry {}", prev.index);
                     self.peer.has_lost(&what, None);
@@ -289,8 +294,8 @@ where
             && !Bug::EndlessStream.is_planted()
     }
 
-    /// Gives up on a follower that blocks a purge. Its outstanding requests become its backlog, which it must
-    /// work off before it gets more data.
+    /// Stops waiting for a follower that lacks entries which the leader wants to purge. The follower gets no
+    /// more data until it has replied to the requests already sent.
     fn abandon_follower(&mut self) -> RPCError<TypeConfig> {
         tracing::warn!(
             peer = format!("{:x}", self.peer.id),
@@ -301,11 +306,14 @@ where
             self.peer.backlog.drain(link);
         }
         self.end(
-            Unreachable::from_string("the member is too far behind to keep the log for it").into(),
+            Unreachable::from_string(
+                "the member is too far behind: the log entries that it needs are being purged",
+            )
+            .into(),
         )
     }
 
-    /// Stops sending requests and waiting for replies, but keeps the link open for the next session.
+    /// Stops sending requests and waiting for replies, but keeps the gRPC stream open for the next `Session`.
     fn finish(&mut self) {
         self.input = None;
         self.notices = Notices::new();
@@ -313,7 +321,7 @@ where
         self.pending_bytes = 0;
     }
 
-    /// Finishes the session and closes the link, after an error that makes the link unusable.
+    /// Stops sending requests and closes the gRPC stream, after an `error` that makes the stream unusable.
     fn end(&mut self, error: RPCError<TypeConfig>) -> RPCError<TypeConfig> {
         self.finish();
         *self.link = None;

@@ -69,8 +69,8 @@ impl PeerChannel {
         let is_verified = Arc::<Mutex<Weak<AtomicBool>>>::default();
         let current_flag = Arc::clone(&is_verified);
         let connector = tower::service_fn(move |_: Uri| {
-            // Take the token before resolving the name, so that a `disconnect` during the lookup also closes
-            // this connection.
+            // Clone the cancellation token before resolving the host name, so that a `disconnect` during the
+            // DNS lookup also closes this connection.
             let token = tokens.lock().clone();
             dial_hints.forget_connection();
             let urls = target.urls.lock().clone();
@@ -88,7 +88,7 @@ impl PeerChannel {
             }
         });
         let (interval, timeout) = limits.pings(purpose);
-        // The URI is never dialled. The connector has its own target.
+        // tonic requires a URI, but this one is a placeholder: the connector dials the peer's real URLs.
         let channel = Endpoint::from_static("http://peer.kvd")
             .http2_keep_alive_interval(interval)
             .keep_alive_timeout(timeout)
@@ -131,7 +131,8 @@ impl PeerChannel {
     }
 }
 
-/// Everything that a background task needs to call a peer: a client, the identity metadata and a runtime.
+/// What a background task needs to call a peer: a gRPC client, a runtime, and the request metadata that
+/// identifies the cluster, the sender and the receiver.
 pub(crate) struct Route {
     client: Client,
     metadata: MetadataMap,
@@ -144,7 +145,8 @@ impl Route {
         Route { client: channel.client(), metadata: metadata.clone(), runtime: Handle::current() }
     }
 
-    /// Returns a client, and `message` as a request with the identity metadata.
+    /// Returns a gRPC client, and a request with `message` and the metadata that identifies the cluster, the
+    /// sender and the receiver.
     pub(crate) fn prepare<T>(&self, message: T) -> (Client, Request<T>) {
         (self.client.clone(), with_metadata(&self.metadata, message))
     }
@@ -194,7 +196,8 @@ pub(crate) fn innermost(status: &Status) -> String {
 struct ClosableConnection {
     connection: Box<dyn Connection>,
     _is_verified: Arc<AtomicBool>,
-    /// True if this connection has already yielded to other tasks since the last flush.
+    /// True if this connection has already yielded to other tasks since its last flush. It yields once before
+    /// writing, so that small writes are combined.
     has_waited: bool,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
 }

@@ -214,7 +214,7 @@ pub(crate) struct Peer {
     pub(crate) transfers: Arc<Transfers>,
     log_limit: LogLimit,
     status: Arc<watch::Sender<crate::status::Status>>,
-    /// Set by any response, and cleared when a probe fails.
+    /// The time since which the peer has been reachable, or `None` if its last probe has failed.
     connected_since: Mutex<Option<Instant>>,
     /// Time of the last response to any request.
     last_response: Mutex<Option<Instant>>,
@@ -231,21 +231,23 @@ pub(crate) struct Peer {
     processes: Mutex<Processes>,
     /// The votes and entries that the peer has acknowledged, used to detect that it has lost data.
     pub(crate) evidence: Arc<Evidence>,
-    /// Counts failed attempts to open the other connections while the control connection works.
+    /// Counts failures to open connections for entries, snapshots or forwarding while the peer responds to
+    /// probes.
     pub(crate) failures: Arc<ConnectFailures>,
-    /// Requests of an abandoned session, to which the peer must respond before it gets more data.
+    /// Append requests that the leader no longer waits for. The peer gets no more data until it has answered
+    /// them.
     pub(crate) backlog: Arc<Backlog>,
     /// The stream on which this member, as leader, asks the peer to confirm its leadership.
     pub(crate) questions: Questions,
     /// Forwards proposals and read index requests while the peer is the leader.
     pub(crate) forwards: Forwards,
-    /// Set when the peer has a write or read that is waiting for this leader's commit position.
+    /// Set when the peer has a write or read that is waiting to learn this leader's commit index.
     pub(crate) notice_wanted: NoticeWanted,
 }
 
 impl Peer {
-    /// Creates a peer without connections. If it replaces `old`, it inherits the addresses, evidence,
-    /// failures and backlog.
+    /// Creates a peer without connections. If it replaces `old`, it keeps what is known about that member:
+    /// its addresses, acknowledged data, connection failures and unanswered requests.
     fn new(
         id: MemberId,
         node: &PeerNode,
@@ -366,8 +368,8 @@ impl Peer {
         }
     }
 
-    /// Records a response, which marks the peer as reachable. Does nothing while the connection for entries
-    /// cannot be opened.
+    /// Records a response, which marks the peer as reachable. Does nothing while the connection that carries
+    /// log entries to the peer cannot be opened.
     pub(crate) fn note_response(&self) {
         if self.failures.is_blocked(Purpose::Append) {
             return;
@@ -438,8 +440,8 @@ impl Peer {
         Ok(reply)
     }
 
-    /// After a probe, closes the connections that may lead to the wrong process: the control connection if
-    /// the probe was refused, and the others if the peer has moved to a new address.
+    /// After a probe, closes connections that may lead to the wrong process. If the probe was refused, closes
+    /// the connection that carried it. If the peer has moved, closes the connections to its old address.
     fn close_stale_connections(&self, failure: Option<&Status>) {
         if let Some(status) = failure {
             let is_response = status.source().is_none();
@@ -456,7 +458,8 @@ impl Peer {
     }
 
     /// Remembers the source address of a call from this peer, as one more address to dial. Ignored while the
-    /// peer is reachable, because a caller at another address could then only be a clone.
+    /// peer is reachable, because a caller at another address could then only be a second copy of that
+    /// member.
     pub(crate) fn note_caller(&self, address: SocketAddr) {
         if !self.is_connected() {
             self.addresses.lock().caller = Some(address.ip().to_canonical());
@@ -469,15 +472,15 @@ impl Peer {
         let Some(report) = self.report() else {
             return level == 0;
         };
-        // Older releases do not report their level. Among those, only the release with level 3 sets
-        // `checks_terms`.
+        // Older releases do not report their protocol level, so infer it: the one with level 3 sets
+        // `checks_terms`, and the others count as level 0.
         let theirs = report.protocol_level.unwrap_or(if report.checks_terms { 3 } else { 0 });
         if theirs < level && self.log_limit.allows("level") {
             tracing::warn!(
                 peer = format!("{:x}", self.id),
                 urls = self.urls.lock().join(","),
                 protocol_level = level,
-                "a member is below the cluster's protocol level: update kvd on it"
+                "a member is below the cluster's protocol level, so it gets no data: update kvd on it"
             );
         }
         theirs >= level

@@ -232,7 +232,8 @@ pub(crate) fn position_in(pb: pb::Position) -> Read<AppliedState> {
     Ok((pb.applied.map(log_id_in), stored))
 }
 
-/// Encodes log positions, reusing the encoded membership because it seldom changes.
+/// Encodes the record that the state machine stores: the last applied log ID and the membership. The encoded
+/// membership is cached, because it seldom changes.
 pub(crate) struct PositionEncoder {
     membership_part: Vec<u8>,
 }
@@ -242,8 +243,8 @@ impl PositionEncoder {
         PositionEncoder { membership_part: position_out(None, stored).encode_to_vec() }
     }
 
-    /// Encodes the position of `applied`. Appending the cached membership is valid, because a protobuf
-    /// message is the concatenation of its fields.
+    /// Encodes `applied` together with the cached membership. The two encodings can simply be joined, because
+    /// a protobuf message is the concatenation of its fields.
     pub(crate) fn encode(&self, applied: &LogId) -> Bytes {
         let head = pb::Position {
             applied: Some(log_id_out(applied)),

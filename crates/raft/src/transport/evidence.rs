@@ -65,7 +65,8 @@ impl Evidence {
         newest.term == term && newest.last.is_some_and(|last| last.index >= id.index)
     }
 
-    /// Returns the evidence as a message to the peer, or `None` if there is none.
+    /// Returns the newest vote and entry that the peer is known to have stored, as a message that lets the
+    /// peer check its own log. Returns `None` if nothing is known.
     pub(crate) fn message(&self) -> Option<pb::Evidence> {
         let Newest { term, last } = *self.0.lock();
         (term > 0).then(|| pb::Evidence { term, last: last.as_ref().map(codec::log_id_out) })

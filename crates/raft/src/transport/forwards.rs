@@ -26,10 +26,11 @@ use tonic::{Status, Streaming};
 
 use super::channel::{Route, innermost};
 
-/// How long one stream accepts requests before it is replaced.
+/// How long one gRPC stream accepts requests for forwarding to the leader before it is replaced.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Number of calls within a [`PERIOD`] after which a stream is opened.
+/// Number of requests forwarded to the leader within a [`PERIOD`] after which a follower opens a stream,
+/// instead of making a separate call for each.
 const CALLS: u64 = 4;
 
 /// Maximum size of a proposal that is sent on the stream. Larger ones use a separate call, so that reads do
@@ -48,17 +49,19 @@ pub(crate) struct Forwards {
     period: Mutex<Option<Period>>,
 }
 
-/// Counts the requests in one [`PERIOD`], and holds the stream that is opened if there are enough.
+/// Counts the requests forwarded to the leader during one [`PERIOD`]. If there are many, it also holds the
+/// gRPC stream that is opened for them.
 struct Period {
     start: Instant,
     count: u64,
     outgoing: Arc<Mutex<Outgoing>>,
 }
 
-/// The sending end of a stream.
+/// The sending end of a stream on which a follower forwards requests to the leader.
 #[derive(Default)]
 struct Outgoing {
-    /// `None` until the leader has accepted the stream, and again once the stream's period is over.
+    /// Sends requests to the leader. `None` until the leader has accepted the stream, and again once the
+    /// stream has reached its age limit.
     requests: Option<mpsc::UnboundedSender<pb::ForwardRequest>>,
     /// The callers that are waiting for a reply, by sequence number.
     callers: BTreeMap<u64, oneshot::Sender<Reply>>,

@@ -11,8 +11,8 @@ use tower::Service;
 
 use super::client::Peer;
 
-/// A channel to the application's services on a peer's port. It adds the identity metadata to each call, and
-/// shares the connection for forwarded requests.
+/// A gRPC channel to the application's own services on a peer. It adds the cluster, sender and receiver IDs
+/// to each call, and uses the same connection as the requests that are forwarded to the leader.
 #[derive(Clone)]
 pub struct PeerHandle {
     peer: Arc<Peer>,

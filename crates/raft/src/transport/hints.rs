@@ -20,14 +20,16 @@ use parking_lot::Mutex;
 pub(crate) struct PeerAddresses {
     /// The `host:port` from the peer's URL, and the address at which the peer last accepted a probe.
     verified: Option<(String, SocketAddr)>,
-    /// The `host:port` and address of the latest control connection, until a probe succeeds on it.
+    /// The `host:port` and IP address of the latest connection for heartbeats and probes. Cleared once a
+    /// successful probe shows that the right peer is at that address.
     unverified: Option<(String, SocketAddr)>,
     pub(super) caller: Option<IpAddr>,
 }
 
 impl PeerAddresses {
-    /// Marks the address of the control connection as verified, after a successful probe. Returns that
-    /// address if the peer has moved.
+    /// After a successful probe, remembers the address of the connection that carried it as the peer's
+    /// verified address. Returns that address if it differs from the previous one, which means that the peer
+    /// has moved.
     pub(super) fn mark_verified(&mut self) -> Option<SocketAddr> {
         self.caller = None;
         let (name, address) = self.unverified.take()?;
@@ -54,13 +56,16 @@ impl Hints {
         (verified_name == name).then_some(address)
     }
 
-    /// Returns the address that accepted the last control connection but no probe, and should be tried last.
+    /// Returns an address to dial last, because another process may have taken it over: it accepted the
+    /// previous connection, but no probe succeeded there. Returns `None` unless this channel carries the
+    /// probes.
     pub(super) fn suspect(&self) -> Option<SocketAddr> {
         let address = self.peer.lock().unverified.as_ref()?.1;
         self.is_for_probes.then_some(address)
     }
 
-    /// Takes the source address of the peer's last call. Only the control connection gets it, and only once.
+    /// Returns and forgets the address from which the peer last called this member. It may be a proxy's
+    /// address, so only the channel that carries the probes gets it.
     pub(super) fn take_caller(&self) -> Option<IpAddr> {
         self.peer.lock().caller.take_if(|_| self.is_for_probes)
     }

@@ -74,8 +74,8 @@ impl Identity {
         if to != self.member_id {
             return Err(Refusal::OtherMember { from, to, ours: self.member_id });
         }
-        // Members restored from different snapshots have the same IDs and the same log, so only the origin
-        // hash tells them apart.
+        // Members restored from different snapshots have the same IDs and the same log. Only `origin`, the
+        // hash of the data that each was restored from, tells them apart.
         let origin =
             metadata.get(ORIGIN).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
         if origin.zip(self.origin).is_some_and(|(theirs, ours)| theirs != ours) {
@@ -90,8 +90,8 @@ fn read_id(metadata: &MetadataMap, key: &str) -> Result<u64, Refusal> {
     text.and_then(|text| u64::from_str_radix(text, 16).ok()).ok_or(Refusal::Anonymous)
 }
 
-/// Refuses a request from the member `from` if that member does not support the cluster's protocol level,
-/// `ours`.
+/// Refuses a request if its sender, `from`, runs a version of kvd that is too old for the cluster. `ours` is
+/// the protocol level that the cluster uses.
 pub(crate) fn check_level(
     metadata: &MetadataMap,
     from: MemberId,

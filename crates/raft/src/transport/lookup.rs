@@ -22,7 +22,8 @@ use tokio::time::Instant;
 /// How long a connection attempt waits for DNS. A result that takes longer is cached for the next attempt.
 pub(super) const IN_TIME: Duration = Duration::from_secs(1);
 
-/// How long a late DNS result is cached. A caller that gave up on it retries within seconds.
+/// How long a DNS result is cached if it arrived after its caller timed out. That caller retries within
+/// seconds.
 const KEPT: Duration = Duration::from_secs(10);
 
 /// The shared lookups through the system's resolver.
@@ -47,7 +48,8 @@ async fn ask_resolver(host: String) -> io::Result<Vec<SocketAddr>> {
     Ok(tokio::net::lookup_host((host.as_str(), 0)).await.map_err(mark_if_temporary)?.collect())
 }
 
-/// Recognises `EAI_AGAIN` by the texts of glibc and musl, because the standard library drops the code.
+/// Marks a temporary DNS failure (`EAI_AGAIN`) as `TimedOut`. It is recognised by the error texts of glibc
+/// and musl, because the standard library drops the error code.
 fn mark_if_temporary(error: io::Error) -> io::Error {
     let text = error.to_string();
     if text.ends_with("Temporary failure in name resolution") || text.ends_with("Try again") {

@@ -18,12 +18,12 @@ use std::time::Duration;
 use futures_util::task::AtomicWaker;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// How long a commit notice is held back in the hope that the next entry will carry the commit position.
-/// tokio's timers add up to a millisecond.
+/// How long the leader delays a request that only updates a follower's commit index, in the hope that the
+/// next entry will carry that index instead. tokio's timers may add up to a millisecond to this.
 const HOLD: Duration = Duration::from_millis(1);
 
-/// Signals that a follower is waiting for the commit position. The follower's forwarded requests set it, and
-/// the append session clears it.
+/// Signals that a follower is waiting to learn the commit index, so that the leader must not delay sending
+/// it. The follower's forwarded requests set the signal, and the task that replicates to it clears it.
 #[derive(Default)]
 pub(crate) struct NoticeWanted {
     is_set: AtomicBool,
@@ -37,14 +37,15 @@ impl NoticeWanted {
     }
 }
 
-/// Delays an append session's commit notices (requests without entries), so that the next entries can replace
-/// them.
+/// Delays commit notices: append requests that have no entries and only update a follower's commit index. If
+/// entries follow soon, they carry that index and the notice is never sent.
 pub(super) struct Notices<T> {
     held: Option<T>,
-    /// When the first notice after the most recent entries was added.
+    /// When the leader began to delay a commit index update that no request with entries has carried since.
     since: Option<Instant>,
     is_back_to_back: bool,
-    /// Reused for successive notices, because setting a timer wakes the thread.
+    /// Fires when the delayed commit index update is due. The timer is reused, because setting a new one
+    /// wakes the thread.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -53,13 +54,14 @@ impl<T> Notices<T> {
         Notices { held: None, since: None, is_back_to_back: false, timer: None }
     }
 
-    /// Holds `notice`, replacing any earlier notice.
+    /// Delays `notice`, a request that only updates the follower's commit index. It replaces any earlier one.
     pub(super) fn add(&mut self, notice: T) {
         self.held = Some(notice);
         self.since.get_or_insert_with(Instant::now);
     }
 
-    /// Drops the held notice, because a request with entries carries the commit position too.
+    /// Discards the delayed commit index update, because a request with entries is being sent and carries
+    /// that index too.
     pub(super) fn replace_by_entries(&mut self) {
         self.held = None;
         if let Some(since) = self.since.take() {
@@ -67,7 +69,8 @@ impl<T> Notices<T> {
         }
     }
 
-    /// Returns the held notice if it is due. Otherwise arranges for the task to be woken when it is.
+    /// Returns the delayed commit index update if it is time to send it. Otherwise arranges for the task to
+    /// be woken at that time.
     pub(super) fn take_due(
         &mut self,
         notice_wanted: &NoticeWanted,

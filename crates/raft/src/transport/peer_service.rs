@@ -51,11 +51,13 @@ impl PeerService {
 /// Returns the member ID of a request's sender.
 fn sender<T>(request: &Request<T>) -> Result<MemberId, Status> {
     let sender = request.extensions().get::<Sender>();
-    sender.map(|it| it.0).ok_or_else(|| peer_refused("the sender was not checked"))
+    sender.map(|it| it.0).ok_or_else(|| {
+        peer_refused("internal error: the identity of the request's sender was not checked")
+    })
 }
 
-/// Refuses a leader's data while this member has lost its stored vote, because it may have voted for a later
-/// leader.
+/// Refuses entries and snapshots while this member has lost its stored vote. The lost vote may have been for
+/// a leader in a later term than the sender's.
 fn check_vote_is_known(context: &NodeContext) -> Result<(), Status> {
     if context.log.doubt().is_some_and(|doubt| doubt.has_lost_vote()) {
         Err(peer_unavailable(
@@ -151,7 +153,8 @@ impl Peer for PeerService {
         let vote = if pre_vote || !may_grant {
             self.context.raft().pre_vote(request).await
         } else if is_transfer {
-            // A delayed request cannot depose a later leader, because its term is too low.
+            // Ignoring the lease is safe even if this transfer request was delayed: its term is then too low
+            // to depose a later leader.
             self.context.vote_despite_lease(request).await
         } else {
             self.context.raft().vote(request).await
@@ -174,7 +177,7 @@ impl Peer for PeerService {
     ) -> Result<Response<pb::TransferReply>, Status> {
         let request = codec::transfer_in(request.into_inner()).map_err(malformed)?;
         let obstacle = match self.context.log.doubt() {
-            Some(_) => Some("the log of this member may lack entries"),
+            Some(_) => Some("this member's Raft log may have lost entries"),
             None => self.context.is_stuck().then_some("this member's disk is stalling"),
         };
         if let Some(reason) = obstacle
@@ -203,7 +206,8 @@ impl Peer for PeerService {
     ) -> Result<Response<pb::SnapshotReply>, Status> {
         let from = sender(&request)?;
         check_vote_is_known(&self.context)?;
-        // Refuse early: each attempt would leave a blocked thread here, and delay the sender's compactions.
+        // Refuse a snapshot at once while the disk is hung. Each attempt would leave a blocked thread on this
+        // member, and delay compactions on the sender.
         if self.context.hung_call().is_some() {
             return Err(peer_unavailable("this member's disk is not responding"));
         }
@@ -285,7 +289,8 @@ impl Peer for PeerService {
     }
 }
 
-/// An append request that is being processed. Yields `None` for a commit notice, which needs no reply.
+/// An append request that is being processed. Yields its reply, or `None` if the request only updates the
+/// commit index and needs no reply.
 type InFlight = Pin<Box<dyn Future<Output = Option<pb::AppendReply>> + Send>>;
 
 /// The stream of replies to an append stream. Requests go to openraft in the order of arrival, and each gets
@@ -380,10 +385,11 @@ fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFli
         return Err(peer_unavailable(fault));
     }
     Ok(Box::pin(async move {
-        // Read this before appending, because the doubt may be resolved while the reply waits for the disk.
+        // Note whether the log may have lost entries before appending, because that may change while the
+        // reply waits for the disk.
         let in_doubt = context.log.doubt().is_some();
-        // Record the contact before waiting for the disk, so that a slow local disk is not mistaken for a
-        // silent leader.
+        // Record that the leader was heard from before waiting for the disk, so that a slow local disk is not
+        // mistaken for a silent leader.
         let term = request.vote.leader_id.term;
         let is_from_leader = term >= context.log.voted_term();
         let is_first = is_from_leader && context.contact.note();

@@ -143,7 +143,8 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
         .collect()
 }
 
-/// Probes a peer on the control connection. Returns true if it responded and supports the protocol level.
+/// Probes a peer on the connection for heartbeats. Returns true if it responded, and its version of kvd
+/// supports the cluster's protocol level.
 async fn probe(context: &NodeContext, peer: &Peer) -> bool {
     let started = Instant::now();
     let patience = context.limits.response_timeout().max(PATIENCE);
@@ -181,8 +182,9 @@ async fn probe(context: &NodeContext, peer: &Peer) -> bool {
     false
 }
 
-/// Compares this member's log with what a peer says it has acknowledged. If data is missing, pauses
-/// campaigning, tells the peer, and sets `Status::outdated` to the reason why this member must stop.
+/// Checks that this member's log still has the vote and entries that `peer` saw it store (`evidence`). If
+/// data is missing, pauses campaigning, tells the peer, and sets `Status::outdated` to the reason why this
+/// member must stop.
 async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::Evidence>) {
     let Some(pb::Evidence { term, last }) = evidence else {
         return;
@@ -204,8 +206,9 @@ async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::
     });
 }
 
-/// Logs a report from the address `sender` that `peer` has lost data. If a different process responds at the
-/// peer's URLs, the sender is a clone, and the real member is not affected.
+/// Logs a report, received from the address `sender`, that `peer` has lost data. If a different process
+/// responds at the peer's URLs, the report came from a stale copy of that member, and the real member is not
+/// affected.
 pub(crate) async fn report_loss(
     context: Arc<NodeContext>,
     peer: Arc<Peer>,

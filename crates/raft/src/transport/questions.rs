@@ -24,8 +24,8 @@ use super::codec;
 use crate::adapter::type_config::Vote;
 use crate::election::ballot::{Ballot, VoterResponse};
 
-/// Maximum number of outstanding questions to one peer. Beyond that, the peer counts as abstaining without
-/// being asked.
+/// Maximum number of unanswered requests that ask one peer to confirm this member's leadership. Beyond that,
+/// the peer is not asked, and does not count towards the majority.
 const UNANSWERED_MAX: usize = 256;
 
 /// The stream on which a leader asks one peer to confirm that it has not voted in a later term.
@@ -41,7 +41,7 @@ struct Outgoing {
     unanswered: Arc<Mutex<Unanswered>>,
 }
 
-/// The ballots that are waiting for this peer's response, oldest first.
+/// The leadership checks that are waiting for this peer's response, oldest first.
 #[derive(Default)]
 struct Unanswered {
     ballots: VecDeque<(u64, Arc<Ballot>)>,
@@ -55,7 +55,8 @@ impl Questions {
         Questions { peer, route, stream }
     }
 
-    /// Asks the peer to confirm `leader`, and later records the response in `ballot`. Never waits.
+    /// Asks the peer to confirm that it has not voted in a later term than `leader`. Returns immediately, and
+    /// records the response in `ballot` when it arrives.
     pub(crate) fn ask(&self, leader: &Vote, ballot: &Arc<Ballot>) {
         let mut stream = self.stream.lock();
         stream.take_if(|stream| stream.unanswered.lock().is_over);
@@ -69,7 +70,8 @@ impl Questions {
         unanswered.ballots.push_back((sequence, ballot.clone()));
         drop(unanswered);
         stream.next_sequence += 1;
-        // If the stream has just closed, its reader counts every outstanding question as an abstention.
+        // Ignore a send error. If the stream has just closed, the task that reads it counts every unanswered
+        // request as not confirmed.
         let _ = stream.requests.send(pb::AppendRequest {
             vote: Some(codec::vote_out(leader)),
             sequence,
@@ -103,7 +105,8 @@ impl Outgoing {
 
 type Opened = Result<tonic::Response<tonic::Streaming<pb::AppendReply>>, Status>;
 
-/// Records each response in its ballot until the stream closes.
+/// Reads the peer's responses to leadership checks until the stream closes, and counts each one in the check
+/// that it belongs to.
 async fn read_responses(
     peer: MemberId,
     opened: Opened,
@@ -128,8 +131,8 @@ async fn read_responses(
     Ok(())
 }
 
-/// Interprets a peer's response. An older version handles the question as an append, but checks the vote
-/// first, so any result about its log means that it agrees.
+/// Interprets a peer's response to a leadership check. An older version of kvd handles the check as an append
+/// request. It compares terms before logs, so even a log conflict means that it accepts the leader.
 fn read_response(result: Option<pb::append_reply::Result>) -> VoterResponse {
     use pb::append_reply::Result as Reply;
     match result {

@@ -123,11 +123,11 @@ async fn attempt(address: SocketAddr) -> (SocketAddr, io::Result<TcpStream>) {
     (address, stream.unwrap_or_else(|late| Err(late.into())))
 }
 
-/// Dials the remembered addresses and those that `name` resolves to. Attempts are staggered and overlap,
-/// because the address of a deleted pod does not respond at all.
+/// Dials the addresses remembered in `hints`, and those that `name` resolves to. Attempts are staggered and
+/// overlap, because the address of a deleted pod does not respond at all.
 ///
-/// On failure, ignores the errors from remembered addresses, because the caller takes a refused connection to
-/// mean that the member's process has exited.
+/// If all attempts fail, the error never comes from a remembered address. Such an address may be outdated,
+/// and the caller takes a refused connection to mean that the member's process has exited.
 async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, TcpStream)> {
     let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "must be HOST:PORT");
     let (host, port) = name.rsplit_once(':').ok_or_else(invalid)?;
@@ -139,7 +139,7 @@ async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, T
     if let Ok(Some((address, Ok(stream)))) = timeout(HEAD_START, attempts.next()).await {
         return Ok((address, stream));
     }
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
     let named = look_up(host, port).await.unwrap_or_else(|error| {
         last = error;
         Vec::new()
@@ -201,7 +201,7 @@ fn parse(url: &str) -> Result<Target<'_>> {
         }
         "unix" if rest.is_empty() => refuse("it has no path"),
         "unix" => Ok(Target::Unix(rest)),
-        "https" => refuse("this dialer does not speak TLS"),
+        "https" => refuse("it requires TLS, but this connection is not configured for TLS"),
         _ => refuse("its scheme is not http or unix"),
     }
 }

@@ -79,11 +79,12 @@ fn check(context: &NodeContext, request: &mut Request<Body>) -> Result<(), Statu
 fn may_be_anonymous(context: &NodeContext, path: &str) -> bool {
     match path.strip_prefix("/kvdpeerpb.").unwrap_or_default() {
         "Lessor/Renew" | "Lessor/TimeToLive" | "Lessor/Note" | "Lessor/Recall" => true,
-        // While a peer refuses this member, the sender may have been restored from different data, and this
-        // member's hash would wrongly outvote it.
+        // Do not give an unidentified sender this member's data hash while any peer refuses this member. The
+        // sender may have been restored from different data, and comparing hashes would wrongly mark it as
+        // corrupt.
         "Integrity/HashKv" | "Integrity/Digest" => !context.peers.any_refuses(),
-        // A member without a store may not know the receiver's ID. Its message contains its own ID and origin
-        // hash.
+        // A member that has lost its store may not know the receiver's ID, so it cannot send the usual
+        // headers. The request body contains its own ID and the hash of the data that it was restored from.
         "Integrity/FetchStore" | "Records/Fetch" => true,
         _ => false,
     }

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Time for which the log is kept after each part of a snapshot, and after its installation. Source: etcd
-/// `releaseDelayAfterSnapshot`.
+/// Time for which purging the Raft log is postponed after a peer accepts a part of a snapshot or installs it.
+/// The peer will need the entries that follow the snapshot. Source: etcd `releaseDelayAfterSnapshot`.
 const RELEASE_DELAY: Duration = Duration::from_secs(30);
 
 /// Tracks outgoing snapshot transfers, to decide whether purging the log must wait.

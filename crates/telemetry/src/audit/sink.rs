@@ -186,7 +186,11 @@ impl Writer {
                 self.is_cut = false;
             }
             Err(error) => {
-                tracing::error!(%error, "the audit log cannot be reopened after a rotation")
+                tracing::error!(
+                    %error,
+                    "the audit log cannot be reopened after a rotation: still writing to \
+                     the old file"
+                )
             }
         }
     }

@@ -12,14 +12,16 @@ use prost::Message;
 use super::Memberships;
 use crate::wal::{self, Wal};
 
-/// The memberships that this member has seen in its log or store, persisted in the vote files.
+/// A copy of the cluster memberships that this member has seen. It is saved in the same files as the Raft
+/// vote, so that it survives the loss of the log or the store.
 #[derive(Debug)]
 pub(crate) struct MembershipCopy {
     wal: Wal,
     content: Mutex<KnownMemberships>,
 }
 
-/// The memberships that this member remembers.
+/// The cluster memberships (sets of members) that this member remembers, and whether it may have forgotten
+/// any.
 #[derive(Debug, Clone)]
 pub(crate) struct KnownMemberships {
     pub(crate) memberships: Memberships,
@@ -33,7 +35,8 @@ pub(crate) fn decode(bytes: Bytes) -> Option<Memberships> {
 }
 
 impl MembershipCopy {
-    /// Starts from the copy that `wal` found when it was opened, if any.
+    /// Loads the memberships that `wal` found in its vote files. If there were none, the copy starts empty
+    /// and is marked as incomplete.
     pub(crate) fn new(wal: Wal) -> MembershipCopy {
         let saved = decode(wal.memberships());
         let content = Mutex::new(KnownMemberships {
@@ -47,8 +50,8 @@ impl MembershipCopy {
         self.content.lock().clone()
     }
 
-    /// Applies `change`. If that adds or removes a membership and the copy is complete, queues the copy for
-    /// writing.
+    /// Applies `change` to the remembered memberships. If that adds or removes one, queues them for writing
+    /// to the vote files. They are not written while some may be missing.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Memberships)) -> wal::Result<()> {
         let mut content = self.content.lock();
         let before = content.memberships.ids();
@@ -59,8 +62,8 @@ impl MembershipCopy {
         Ok(())
     }
 
-    /// Marks the copy as complete and starts saving it, provided that the log contains every entry that it is
-    /// known to have synced.
+    /// Declares that no membership is missing any more, and resumes saving them to the vote files. Does
+    /// nothing while the log lacks an entry that it is known to have synced.
     pub(crate) fn resume(&self) -> wal::Result<()> {
         let synced = self.wal.doubt().and_then(|doubt| doubt.synced);
         let mut content = self.content.lock();

@@ -12,11 +12,12 @@ use kvd_base::ids::MemberId;
 use crate::adapter::type_config::{LogId, PeerNode, StoredMembership};
 use crate::transport::codec::{position_in, position_out};
 
-/// The newest committed membership, and all later ones, known to one or more members.
+/// The cluster memberships that may be in force: the newest one known to be committed, and all later ones.
+/// The knowledge may come from one member or be merged from several.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Memberships {
     committed: Option<LogId>,
-    /// The membership in force at the entry `committed`.
+    /// The newest committed membership: the one in force at the log entry in `self.committed`.
     base: StoredMembership,
     later: BTreeMap<Option<LogId>, StoredMembership>,
 }
@@ -72,7 +73,7 @@ impl Memberships {
         }
     }
 
-    /// Returns `None` if the message is malformed.
+    /// Converts from the protobuf form. Returns `None` if the message is malformed.
     pub(crate) fn from_message(message: pb::Memberships) -> Option<Memberships> {
         let mut memberships = Memberships::default();
         let (entry, base) = position_in(message.committed?).ok()?;

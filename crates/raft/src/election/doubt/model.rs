@@ -62,7 +62,8 @@ impl History {
         StoredMembership::new(Some(log_id(1, index as u64)), membership)
     }
 
-    /// Returns the memberships of a log that ends at `last`, which it does not know to be committed.
+    /// Returns the memberships known to a member whose log ends at index `last`. That member knows every
+    /// entry to be committed except the last one.
     fn memberships(&self, last: usize) -> Memberships {
         let mut memberships = Memberships::default();
         let committed = last.saturating_sub(1);
@@ -92,7 +93,8 @@ impl History {
         round.decide(doubt, &round)
     }
 
-    /// Checks every possible loss of entries in this history and its successors. Returns the number of cases.
+    /// Checks the recovery decision for every way in which member 0 can lose entries, in this sequence of
+    /// membership changes and in its extensions. Returns the number of cases checked.
     fn check(&self) -> usize {
         let mut cases = 0;
         let everybody = (1 << MEMBERS) - 1;

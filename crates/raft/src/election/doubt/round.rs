@@ -25,28 +25,33 @@ pub(super) struct Response {
     pub(super) has_lost_memberships: bool,
 }
 
-/// The responses collected in one round of asking all voters.
+/// The responses that a member which may have lost entries gets from asking all voters once where their logs
+/// end.
 #[derive(Debug, Default)]
 pub(super) struct Round {
-    /// The member in doubt. `responses` includes its own state.
+    /// The member that may have lost entries and is asking the others. `responses` includes its own state.
     pub(super) asker: MemberId,
     pub(super) responses: BTreeMap<MemberId, Response>,
-    /// The memberships reported in this round and all earlier rounds.
+    /// The cluster memberships that any member has reported so far, in this round of requests or an earlier
+    /// one.
     pub(super) memberships: Memberships,
 }
 
-/// What the member in doubt does after a round.
+/// What a member that may have lost entries does after asking the voters where their logs end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     Wait,
-    /// Give up the vote in this term. The member cannot have voted in any later term.
+    /// The member has lost its stored vote, so it must act as if it had already voted in this term. No voter
+    /// has seen a later term, so the member cannot have voted in one.
     SpendVote(u64),
-    /// Lower the doubt's bound to this entry, because no lost entry after it can be committed.
+    /// The member needs to recover its log only up to this entry, because no later entry that it may have
+    /// lost can be committed.
     Limit(Option<LogId>),
 }
 
 impl Round {
-    /// Decides how this round, together with the `previous` one, narrows `doubt`.
+    /// Decides whether the responses in this round and the `previous` one narrow down which entries the
+    /// member may have lost (`doubt`), or whether it must keep waiting.
     pub(super) fn decide(&self, doubt: Doubt, previous: &Round) -> Step {
         if let Some(leader) = self.leader(doubt.bound.term) {
             Step::Limit(leader.last)
@@ -88,8 +93,8 @@ impl Round {
         self.silent().is_empty() && self.knows_voters()
     }
 
-    /// Returns true if no unknown membership can have counted an acknowledgement from the member in doubt.
-    /// Requires that all known voters have responded.
+    /// Returns true if the asking member cannot have acknowledged entries under a membership that none of the
+    /// responses mention. Requires that all known voters have responded.
     fn knows_voters(&self) -> bool {
         if self.memberships.voter_sets().next().is_none() {
             return false;
@@ -113,7 +118,8 @@ impl Round {
         sets.any(|voters| 2 * self.count(voters, |it| it.synced > newest) > voters.len())
     }
 
-    /// Explains to the operator why the doubt is not yet resolved.
+    /// Tells the operator what this member is waiting for before it can recover the entries that it may have
+    /// lost.
     pub(super) fn obstacle(&self, doubt: Doubt) -> String {
         let silent = Vec::from_iter(self.silent().iter().map(|id| format!("{id:x}"))).join(", ");
         if !silent.is_empty() && doubt.has_lost_vote() {
@@ -125,7 +131,9 @@ impl Round {
              kvd; if the cluster has a leader, upgrade the leader or replace this member"
                 .into()
         } else if self.has_majority_lost() {
-            "a majority has lost entries that no member has, so the cluster cannot continue".into()
+            "a majority has lost entries, and no member has a copy of them, so the cluster \
+             cannot continue"
+                .into()
         } else {
             "it is waiting for a leader".into()
         }

@@ -17,7 +17,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Link;
 
-/// Tracks the requests that a peer had not responded to when the leader gave up on its session.
+/// Lets the leader stop waiting for a slow follower in order to purge its log, and tracks the append requests
+/// that the follower has yet to answer.
 #[derive(Default)]
 pub(crate) struct Backlog {
     /// The last entry that the leader has decided to purge.
@@ -27,7 +28,8 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    /// Closes the peer's session if it is still waiting for the acknowledgement of an entry up to `index`.
+    /// Announces that the log is being purged up to `index`. If replication to this peer is still waiting for
+    /// an entry up to `index` to be acknowledged, it is stopped.
     pub(crate) fn release_log(&self, index: u64) {
         self.purge_index.send_if_modified(|current| {
             let is_higher = index > *current;
@@ -36,8 +38,8 @@ impl Backlog {
         });
     }
 
-    /// Returns true until the peer has responded to all requests of the abandoned session, or its connection
-    /// breaks.
+    /// Returns true while the peer still owes replies to append requests that the leader has stopped waiting
+    /// for. Returns false once all have arrived, or the connection has broken.
     pub(crate) fn is_outstanding(&self) -> bool {
         self.draining.lock().as_ref().is_some_and(|task| !task.is_finished())
     }
@@ -59,7 +61,7 @@ impl Backlog {
     pub(super) fn drain(&self, link: Link) {
         let mut replies = link.replies;
         let task = tokio::spawn(async move {
-            // Ignore the error. If the connection is broken, the next session reports that.
+            // Ignore the error. If the connection is broken, the next attempt to replicate reports that.
             while poll_fn(|cx| replies.poll_reply(cx)).await.is_ok() {}
         });
         *self.draining.lock() = Some(AbortOnDropHandle::new(task));

@@ -18,10 +18,12 @@ use parking_lot::Mutex;
 use super::Peer;
 use crate::limits::Purpose;
 
-/// Number of consecutive failures after which a connection is blocked. One lost packet can cause the first.
+/// Number of consecutive failures to open a connection after which it is considered blocked, for example by a
+/// firewall. A single failure may be just a lost packet.
 const FAILURES_MIN: u32 = 2;
 
-/// Counts consecutive failures to open each kind of connection to a peer whose control connection works.
+/// Counts consecutive failures to open each kind of connection to a peer that does respond to probes on its
+/// heartbeat connection.
 #[derive(Default)]
 pub(crate) struct ConnectFailures(Mutex<BTreeMap<Purpose, u32>>);
 
