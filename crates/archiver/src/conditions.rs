@@ -26,10 +26,10 @@ impl Backup {
         let cause = match (self.status.verdict(state), failure) {
             (Restorability::Restorable, _) => return Condition::good(NAME),
             (Restorability::Unknown, _) if self.status.is_audit_due() => {
-                return Condition::unknown(NAME, "the destination is being checked");
+                return Condition::unknown(NAME, "the backup destination is being checked");
             }
             (Restorability::Unknown, None) => {
-                return Condition::unknown(NAME, "the destination has not been checked yet");
+                return Condition::unknown(NAME, "the backup destination has not been checked yet");
             }
             (Restorability::Broken { cause, since }, None) if since.elapsed() < GRACE => {
                 return Condition::unknown(NAME, cause);
@@ -121,7 +121,7 @@ impl Reporter for Backup {
             }
             Some(_) => vec![Condition::unknown(
                 "backup_age",
-                "the backup is waiting for the source cluster to be copied",
+                "the backup is waiting for the source cluster to be copied (--follow)",
             )],
         }
     }

@@ -132,10 +132,11 @@ impl<'a> Monitor<'a> {
         if let Ok(catalog) = &catalog
             && let Err(error) = self.uploader.find_predecessor(&state.history, catalog).await
         {
-            tracing::debug!(%error, "the other histories cannot be listed");
+            tracing::debug!(%error, "cannot list the other clusters' backups in the destination");
         }
         if let Err(error) = self.find_lost_writes().await {
-            tracing::debug!(%error, "the parent histories cannot be listed");
+            tracing::debug!(%error, "cannot check this cluster's earlier backups for writes that \
+                --force-new-cluster lost");
         }
         let (Ok(catalog), Some(before)) = (catalog, self.uploader.before(state)) else {
             return;
@@ -182,7 +183,7 @@ impl<'a> Monitor<'a> {
         match kvd_backup::last_notice(&self.uploader.repository, self.auditor.history()).await {
             Ok(notice) => notice.is_some() && notice >= catalog.last_written(),
             Err(error) => {
-                tracing::debug!(%error, "the other histories cannot be listed");
+                tracing::debug!(%error, "cannot list the other clusters' backups in the destination");
                 false
             }
         }
@@ -269,7 +270,7 @@ impl<'a> Monitor<'a> {
                 tracing::info!(
                     history,
                     objects,
-                    "removed the expired history that this cluster was restored from"
+                    "removed the expired backup history that this cluster was restored from"
                 );
             }
         }

@@ -116,11 +116,11 @@ impl Backup {
                  backup history {history}"
             ),
             format!(
-                "That history may be the last copy of these writes, so it does not expire, and a \
+                "That backup history may be the last copy of these writes, so it does not expire, and a \
                  restore asks which history to use. Save it with `kvutl restore {choice} \
-                 --to-file=lost.db`, and put back what you need. Once that file is safe, `kvutl \
-                 backup delete {choice}` clears this finding. If the old cluster is still running, \
-                 give this cluster a different --backup-to instead."
+                 --to-file=lost.db`, and put back what you need. Once that file is safe, `kvutl backup \
+                 delete {choice}` clears this finding. If the old cluster is still running, give this \
+                 cluster a different --backup-to instead."
             ),
         )
     }
@@ -131,8 +131,8 @@ impl Backup {
             self.status.predecessors.lock().iter().cloned().unzip();
         let (history, owner) = match &names[..] {
             [] => return Condition::good(NAME),
-            [only] => (only.as_str(), "the history of another cluster"),
-            _ => ("HISTORY", "histories of other clusters to choose from"),
+            [only] => (only.as_str(), "the backup history of another cluster"),
+            _ => ("HISTORY", "backup histories of other clusters to choose from"),
         };
         let url = &settings.to;
         let texts = texts.join("; ");

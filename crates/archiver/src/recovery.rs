@@ -110,7 +110,11 @@ impl Recovery {
             point::rehearse(&history, self.target, runtime.handle()).map_err(with_own_flags)?;
         refuse_without_root(&point.output)?;
         for note in &point.warnings {
-            tracing::warn!(note, "a warning about the state that would be restored");
+            tracing::warn!(
+                note,
+                "a warning about the state that would be restored from the backup: see \
+                the note field"
+            );
         }
         tracing::info!(
             history = history.name,
@@ -162,7 +166,10 @@ impl Recovery {
         }
         refuse_without_root(&restored.output)?;
         for note in &restored.warnings {
-            tracing::warn!(note, "a warning about the restored state");
+            tracing::warn!(
+                note,
+                "a warning about the restored state of the cluster: see the note field"
+            );
         }
         tracing::info!(
             revision = restored.revision,
@@ -182,7 +189,8 @@ impl Recovery {
             histories.retain(|history| history.owner == self.owner);
             Some(succession::choose_own(&histories)?.ok_or_else(|| {
                 StartError::Config(
-                    "the destination no longer contains a history of this --backup-owner"
+                    "cannot restore: the destination no longer contains a backup labelled with this \
+                     --backup-owner"
                         .to_owned(),
                 )
             })?)
@@ -206,8 +214,8 @@ impl Recovery {
                 tracing::warn!(
                     chosen = history.name,
                     passed_over = %older,
-                    "the chosen history has replaced another one. If it comes from a restore drill, \
-                     restore again with --restore-history"
+                    "the backup history being restored has replaced another one. If a restore drill \
+                     wrote it, restore again and select the other one with --restore-history"
                 );
             }
         }
@@ -216,7 +224,7 @@ impl Recovery {
                 Ok(more) => histories.extend(more),
                 // The user may restore from a replica because that destination is down.
                 Err(error) => {
-                    tracing::warn!(%error, "cannot look for a newer history in --backup-to")
+                    tracing::warn!(%error, "cannot look for a newer backup history in --backup-to")
                 }
             }
         }
@@ -274,8 +282,8 @@ fn refuse_without_root(tables: &Tables) -> Result<()> {
         return Ok(());
     }
     Err(StartError::Config(
-        "the backup is from a locked standby that had no root user: `kvutl restore` restores it with \
-         authentication off"
+        "the backup is from a standby that had not copied its source cluster's users and had no root \
+         user, so nobody could log in: use `kvutl restore`, which restores it with authentication off"
             .to_owned(),
     ).into())
 }
@@ -295,9 +303,9 @@ fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Res
         return Ok(());
     }
     Err(StartError::Config(format!(
-        "this member was one of {} in the cluster of history {history}, and the others may still have their data. \
-         If they do, run {}, and start this member with the flags that it prints. If all data is lost, add \
-         --restore-history={history}",
+        "this member was one of {} in the cluster that wrote the backup history {history}, and the \
+         others may still have their data. If they do, run {}, and start this member with the flags \
+         that it prints. If all data is lost, add --restore-history={history}",
         members.len(),
         kvd_api::health::replace_command(&config.name, 0)
     )).into())
@@ -326,8 +334,8 @@ fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
         }
         if !is_own_log {
             return Err(StartError::Config(format!(
-        "{} has the log of an earlier member. Is the disk of --data-dir mounted? If that data is \
-             lost, move the log away",
+        "{} has the log of an earlier member. Check that the disk of --data-dir is mounted. If that \
+         member's data is lost, move this write-ahead log away before restoring",
         wal_dir.display()
         )).into());
         }

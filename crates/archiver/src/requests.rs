@@ -88,7 +88,8 @@ impl Backup {
 
     fn explain_stop(&self) -> Error {
         Error::Unknown(match self.settings {
-            Some(_) => "the backup is not running: it runs only while this cluster owns its data"
+            Some(_) => "the backup is not running: it pauses while a copy made with --follow is \
+                incomplete, or while the members' data differs"
                 .to_owned(),
             None => "this member has no continuous backup: start all members with --backup-to"
                 .to_owned(),
@@ -115,7 +116,7 @@ impl Uploader {
             if tokio::time::Instant::now() > deadline {
                 let cause = match status.verdict(&state) {
                     Restorability::Broken { cause, .. } => cause,
-                    _ => "the destination has not answered".to_owned(),
+                    _ => "the backup destination has not answered".to_owned(),
                 };
                 return Err(Error::Backup(format!(
                     "the full backup was uploaded, but cannot be restored: {cause}"

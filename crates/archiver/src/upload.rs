@@ -46,7 +46,7 @@ impl Sink {
             while !self.is_compaction_urgent() {
                 tokio::time::sleep(SPACE_POLL).await;
             }
-            "the destination is too slow, and a compaction must free space now"
+            "the backup destination is too slow, and the upload blocks a compaction that must free space now"
         })
     }
 
@@ -56,7 +56,7 @@ impl Sink {
             while !self.is_disk_short() {
                 tokio::time::sleep(SPACE_POLL).await;
             }
-            "the member's disk has no room to keep the temporary file"
+            "the member's disk has no room to keep the temporary file of the upload"
         })
     }
 
@@ -111,7 +111,9 @@ pub(crate) fn hashed_content(store: &Store) -> Result<(Content, HashKv)> {
         }
     }
     Err(Error::Unknown(
-        "compactions are too frequent to read the whole store between them".to_owned(),
+        "cannot take a full backup: compactions are too frequent to read the whole store \
+         between them"
+            .to_owned(),
     ))
 }
 

@@ -146,7 +146,7 @@ impl Uploader {
             tracing::warn!(
                 history = state.history,
                 member = format!("{:x}", state.member),
-                "starting a new history, because this member's destination does not contain the \
+                "starting a new backup history, because this member's destination does not contain the \
                  history that another member uploads to. Set --backup-to to a destination that all \
                  members share"
             );
@@ -159,7 +159,8 @@ impl Uploader {
                 tracing::debug!(
                     after = state.revision,
                     compacted,
-                    "these changes are compacted here: leaving their upload to another member"
+                    "this member has compacted changes that the backup lacks: leaving their upload to \
+                     another member"
                 );
                 self.backup.status.note_stuck(state);
                 // Success would clear the report of an outage that continues.
@@ -170,8 +171,8 @@ impl Uploader {
                 tracing::warn!(
                     after = state.revision,
                     compacted,
-                    "a compaction removed changes before they were in the backup: revisions between \
-                     these two cannot be restored; a new full backup follows"
+                    "a compaction removed changes before they were in the backup: the revisions between \
+                     `after` and `compacted` cannot be restored; starting a new full backup"
                 );
                 return self.begin_chain(state, false).await;
             }
@@ -189,7 +190,7 @@ impl Uploader {
             }
             self.upload_delta(&state, false).await?;
         }
-        Err(Error::Internal("this member cannot upload its last changes".to_owned()))
+        Err(Error::Internal("this member cannot upload its last changes to the backup".to_owned()))
     }
 
     /// Uploads the changes that the backup lacks. A restore finds them even if the log does not note them.
@@ -411,7 +412,11 @@ impl Uploader {
                 return Ok(true);
             }
         }
-        Err(Error::Unknown("other members keep changing the state of the backup".to_owned()))
+        Err(Error::Unknown(
+            "cannot record the backup's progress, because other members keep updating it \
+            at the same time"
+                .to_owned(),
+        ))
     }
 
     /// Returns the command that sets `state`. Members below its protocol level get the state inside another

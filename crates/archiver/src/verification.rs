@@ -134,7 +134,7 @@ fn check_memory(member: &MemberContext) -> Result<()> {
     while member.budget.is_exceeded() {
         if started.elapsed() > MEMORY_WAIT {
             let text = format!(
-                "a verification does not fit into --memory-limit={}: give the member more memory",
+                "a backup verification does not fit into --memory-limit={}: give the member more memory",
                 member.config.memory_limit
             );
             return Err(Error::Io {
@@ -214,7 +214,8 @@ async fn compare_current(uploader: &Uploader) -> Result<Plan> {
         }
     }
     Err(Error::Internal(
-        "the backup contained no state that this member could compare with its own; try again"
+        "cannot verify the backup: it contained no revision that this member could compare with its own \
+         data; try again"
             .to_owned(),
     ))
 }

@@ -118,8 +118,8 @@ impl Auditor {
             };
             let end = plan.segments.last();
             if end.is_some_and(|end| !has_head(catalog, &end.segment, head)) {
-                let text =
-                    "the last upload is missing, or a clone's upload would be restored instead";
+                let text = "the last upload is missing, or an upload from a clone of this cluster would be \
+                     restored instead";
                 (audit.problem, audit.is_displaced) = (Some(text.to_owned()), true);
                 return Ok(audit);
             }

@@ -223,7 +223,10 @@ pub(crate) fn open(
     let is_encrypted = flags & ENCRYPTED != 0;
     let body = match named {
         Some(key) if is_encrypted == (key == KeyId::NONE) => {
-            return Err(damaged(name, "its header contradicts its name"));
+            return Err(damaged(
+                name,
+                "its header and its name disagree about whether it is encrypted",
+            ));
         }
         _ if !is_encrypted && keys.accepts(KeyId::NONE) => object.to_vec(),
         _ if !is_encrypted => return Err(Error::Unencrypted(name.to_owned())),

@@ -190,21 +190,21 @@ pub(crate) fn advice(error: &Error) -> String {
         Error::Etcd { message, .. }
             if NotServing::decode(message) == Some(NotServing::LacksRoom) =>
         {
-            return "Until it has enough disk space, point --endpoints at another member.\n"
+            return "Until this member has enough disk space, point --endpoints at another member.\n"
                 .to_owned();
         }
         Error::Etcd { message, .. }
             if NotServing::decode(message) == Some(NotServing::Repairing) =>
         {
-            return "The repair requires a healthy member: start the others, and point --endpoints at \
-                    one.\n"
+            return "This member needs a healthy member to repair its data: start the others, and point \
+                --endpoints at one of them.\n"
                 .to_owned();
         }
         Error::Etcd { message, .. }
             if message.starts_with(&format!("{}: ", WireError::NoSpace)) =>
         {
-            return "A quota is full: see `kvctl quota list`. Deleting keys frees bytes and keys, and \
-                    `kvctl compaction now` frees history.\n".to_owned();
+            return "A quota is full: see `kvctl quota list`. To get below a --bytes or --keys limit, \
+                delete keys. To get below a --history-bytes limit, run `kvctl compaction now`.\n".to_owned();
         }
         _ if error.wire() == Some(WireError::NoSpace) => {
             return format!("{}\n{WHICH_LIMIT}\n", no_space_remedy());
@@ -243,8 +243,8 @@ fn remedy(error: WireError) -> Option<&'static str> {
             "Authentication is required: pass --user NAME, or set KVCTL_USER.\n"
         }
         WireError::UnhealthyCluster => {
-            "The members must have been connected for at least 5 s. Try again, or find the missing member \
-             with `kvctl doctor`.\n"
+            "A membership change requires that the members have been connected for at least 5 s. Try \
+             again, or find the missing member with `kvctl doctor`.\n"
         }
         WireError::TooManyRequests | WireError::NoMemory => {
             "The member is overloaded, or your user or address has a rate limit. `kvctl limit list` shows \

@@ -126,6 +126,6 @@ pub(crate) fn check_change(source: &SourceCluster, request: &Request) -> Result<
         _ => return Ok(()),
     };
     Err(failed(format!(
-        "kvd: this user is the --follow-user, and all clients would be locked out: {remedy}"
+        "kvd: this user is the --follow-user, and after this change all clients would be locked out: {remedy}"
     )))
 }

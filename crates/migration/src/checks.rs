@@ -138,7 +138,7 @@ async fn run_essential(
             } else if is_refused {
                 "correct the credentials that this cluster uses for the source cluster"
             } else {
-                "make it reachable, or use --old-cluster-lost if it is gone for good"
+                "make it reachable from this cluster, or use --old-cluster-lost if it is gone for good"
             };
             let causes = [vec![error.to_string()], source.identity.skipped_endpoints()].concat();
             let condition = diverged(migration, "old_cluster")
@@ -227,7 +227,9 @@ fn room(migration: &Migration) -> Condition {
         .ok()
         .filter(|quota| size / QUOTA_PERCENT.unsigned_abs() >= quota / 100)
         .map(|quota| {
-            format!("the copy takes {size} bytes, too close to this cluster's quota of {quota}")
+            format!(
+                "the copied data takes {size} bytes, too close to this cluster's quota of {quota}"
+            )
         });
     Condition::checked("room", cause, "raise --quota-backend-bytes")
 }
@@ -263,7 +265,7 @@ async fn lag(migration: &Migration, client: &Client) -> Condition {
         let revision = revision_of(client).await.map_err(source_error)?;
         let is_close = reaches_soon(migration, revision).await;
         let behind = revision - migration.member.store.current_revision();
-        Ok((!is_close).then(|| format!("the copy is {behind} revisions behind")))
+        Ok((!is_close).then(|| format!("the copy is {behind} revisions behind the source cluster")))
     };
     judge("lag", measuring.await, "try again later")
 }

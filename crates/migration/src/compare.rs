@@ -43,7 +43,8 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
         }
         match compare(migration, source).await {
             Err(error) => {
-                tracing::warn!(%error, "the copy could not be verified against the source");
+                tracing::warn!(%error, "this cluster's copy could not be verified against the source \
+                    cluster");
             }
             Ok(()) => tracing::info!("the copy matches the source cluster"),
         }

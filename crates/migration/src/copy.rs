@@ -138,7 +138,8 @@ async fn copy_unless_diverged(migration: &Migration, source: &SourceCluster) {
         // Only a cutover ends a divergence.
         while divergence::known(migration).is_some() {
             if let Err(error) = divergence::replicate(migration).await {
-                tracing::debug!(%error, "cannot record the divergence in the log; trying again");
+                tracing::debug!(%error, "cannot record in the Raft log that this cluster differs from \
+                    the source cluster; trying again");
             }
             sleep(RETRY).await;
         }
@@ -183,8 +184,12 @@ async fn abort_stalled_cutovers(migration: &Migration, source: &SourceCluster) -
         match state.phase() {
             Phase::Fencing => {
                 if timeout(patience, states.changed()).await.is_err() {
-                    give_up(migration, state, "the member that took over did not finish in time")
-                        .await?;
+                    give_up(
+                        migration,
+                        state,
+                        "the member that ran the cutover did not finish in time",
+                    )
+                    .await?;
                 }
             }
             Phase::Lifting => {
@@ -336,7 +341,11 @@ async fn monitor(migration: &Migration, client: &Client) -> Result<()> {
 async fn copy_snapshot(migration: &Migration, client: &Client) -> Result<()> {
     let state = migration.following.state();
     let revision = migration.member.store.current_revision();
-    tracing::warn!(revision, "the history after this revision is compacted: copying a snapshot");
+    tracing::warn!(
+        revision,
+        "the source cluster has compacted revisions that were not copied yet: \
+        copying a snapshot"
+    );
     if snapshot::copy(migration, client, true).await? {
         Ok(())
     } else {

@@ -92,7 +92,10 @@ async fn wait_for_members(migration: &Migration) -> Result<()> {
         })
     });
     if timeout(migration.member.config.request_timeout(), tasks::join_all(waits)).await.is_err() {
-        tracing::warn!("a member has not learned of the cutover yet");
+        tracing::warn!(
+            "a member has not learned of the cutover yet, and may still depend on the source \
+            cluster"
+        );
     }
     Ok(())
 }
@@ -132,14 +135,14 @@ async fn fence_and_open(
     let failure = error.to_string();
     // If this fails, the leader does it later.
     if let Err(error) = give_up(migration, fencing, &failure).await {
-        tracing::warn!(%error, "the cutover has not been aborted yet");
+        tracing::warn!(%error, "the failed cutover could not be aborted; the leader will abort it later");
     }
     migration.member.read_barrier().await?;
     match migration.following.state() {
         // The answer to the opening was lost, and it came first.
         state if state.phase() == Phase::Open => Ok(state.revision),
         state if state.phase() == Phase::Fencing => Err(failed(format!(
-            "{failure}. The leader decides which cluster continues: see kvctl follow status"
+            "{failure}. The leader will complete or abort the cutover: see kvctl follow status"
         ))),
         _ => Err(failed(format!("{failure}. The source cluster continues"))),
     }
@@ -179,7 +182,7 @@ async fn open(
     }
     let took = started.elapsed();
     if !open_at(migration, fencing, revision, leases).await? {
-        return Err(failed("the migration's state changed in the meantime"));
+        return Err(failed("the migration's state changed during the cutover"));
     }
     tracing::info!(revision, ?took, "this cluster has taken over: stop the old members now");
     Ok(())
@@ -223,7 +226,8 @@ async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
         }
         Err(_) if force => return Ok(()),
         Err(error) if refuses_account(&error) => {
-            "the source cluster is running, but refuses the account of this cluster: correct the account".to_owned()
+            "the source cluster is running, but refuses the account of this cluster: correct the \
+             account (--follow-user or --follow-cert)".to_owned()
         }
         Err(_) if source.check_endpoints().is_err() => format!(
             "the source cluster may still run, because no endpoint leads to it ({}): {}",
@@ -231,13 +235,13 @@ async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
             checks::CORRECT_FOLLOW
         ),
         Err(_) if fence::check_no_foreign(migration).is_err() => {
-            "the source cluster was fenced when it last responded, so this copy may be outdated: follow the \
-             cluster that has taken over"
+            "the source cluster was fenced by another cluster's cutover when it last responded, so this \
+             copy may be outdated: follow the cluster that has taken over"
                 .to_owned()
         }
         Err(_) => return Ok(()),
     };
-    Err(failed(format!("{doubt}, or add --force to open this copy nevertheless")))
+    Err(failed(format!("{doubt}, or add --force to take over anyway")))
 }
 
 /// Opens this cluster without the source cluster. Returns the last copied revision.
@@ -256,7 +260,7 @@ async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
     {
         Ok(revision)
     } else {
-        Err(failed("the migration's state changed in the meantime: try again"))
+        Err(failed("the migration's state changed during the cutover: try again"))
     }
 }
 
@@ -282,7 +286,7 @@ pub fn give_back(migration: &Migration) -> BoxFuture<'_, Result<()>> {
         migration.member.read_barrier().await?;
         let state = migration.following.state();
         if state.phase() != Phase::Open {
-            return Err(failed("this cluster has not taken over"));
+            return Err(failed("this cluster has not taken over, so there is no cutover to undo"));
         }
         let Some(source) = &migration.source else {
             return Err(failed(
@@ -342,8 +346,8 @@ async fn check_can_continue(
     let ended = ended.into_iter().flatten().collect();
     match direct_leases::find_promised(migration, ended).await? {
         Some(id) => Err(refuse_give_back(format!(
-            "the lease {id:016x} was renewed here, but has expired at the source cluster, which would delete \
-             its keys"
+            "the lease {id:016x} was renewed on this cluster, but has expired at the source cluster, \
+             which would delete its keys"
         ))),
         None => Ok(()),
     }

@@ -167,7 +167,7 @@ async fn describe(client: &Client, statuses: &[PolledMember], id: i64) -> Result
     let unknown =
         statuses.iter().find(|it| !it.answer.as_ref().is_ok_and(|it| it.protocol_level >= LEVEL));
     Ok(match unknown {
-        None => format!("{lease}, and not through this one"),
+        None => format!("{lease}, and not through this cluster"),
         Some(it) => format!(
             "{lease}, or through member {}, which does not answer or needs an update",
             member_name(&it.member)

@@ -95,7 +95,8 @@ pub(crate) async fn run(migration: &Migration) {
     loop {
         migration.following.wait_for_owner(|owner| owner == FOLLOWED).await;
         if let Err(error) = classify(migration).await {
-            tracing::debug!(%error, "lost track of direct writes; starting over");
+            tracing::debug!(%error, "lost track of which writes went directly to the source cluster; \
+                starting over");
             sleep(limits::CHANGE_PAUSE).await;
         }
     }
@@ -124,7 +125,7 @@ async fn classify(migration: &Migration) -> Result<()> {
             let statuses = members::ask_all(member, StandingRequest::default()).await?;
             if last_round.elapsed() > FORWARDED_AGE_MAX / 2 {
                 return Err(failed(
-                    "the members may no longer remember which writes they forwarded",
+                    "the members may no longer remember which writes they forwarded to the source cluster",
                 ));
             }
             pending.remove_forwarded(&statuses);
@@ -271,7 +272,8 @@ pub(crate) async fn wait_classified(migration: &Migration, revision: i64) -> Res
         Ok(())
     } else {
         Err(failed(format!(
-            "the origin of revision {revision} is unknown, because the copy is behind: try again later"
+            "cannot tell whether revision {revision} was written directly to the source cluster, \
+             because the copy is behind: try again later"
         )))
     }
 }

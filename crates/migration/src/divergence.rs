@@ -160,8 +160,8 @@ pub(crate) async fn record(migration: &Migration, evidence: &str) -> Error {
         tracing::error!("{divergence}");
         divergence.clone_into(&mut migration.notes.divergence.lock());
         if let Err(error) = replicate(migration).await {
-            tracing::warn!(%error, "the divergence could not be recorded in the log; only this \
-                member refuses clients");
+            tracing::warn!(%error, "cannot record in the Raft log that this cluster differs from the \
+                source cluster; only this member refuses clients");
         }
     }
     failed(divergence)

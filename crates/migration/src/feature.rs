@@ -207,7 +207,7 @@ impl Upstream for Migration {
             // The probe's own time limit would hide the cause.
             let limit = self.member.config.request_timeout() / 2;
             timeout(limit, reads::catch_up(self)).await.unwrap_or(Err(Error::Unavailable(
-                "kvd: the other cluster does not answer, or the copy is far behind: see kvctl follow status",
+                "kvd: the source cluster does not answer, or the copy is far behind: see kvctl follow status",
             )))
         })
     }

@@ -48,7 +48,11 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
             .unwrap_or_default();
         let before = std::mem::replace(&mut *notes.obstacle.lock(), reason.clone());
         if reason != before && !reason.is_empty() {
-            tracing::warn!(reason, "cannot make sure that the source cluster stays fenced");
+            tracing::warn!(
+                reason,
+                "cannot make sure that the source cluster stays fenced, so it may \
+                accept writes again"
+            );
         }
     }
 }
@@ -106,8 +110,8 @@ pub(crate) fn lost_writes(migration: &Migration) -> Option<String> {
     let last = state.slipped_revision.max(noted);
     (state.phase() == Phase::Open && !state.is_finished && last >= first).then(|| {
         format!(
-            "the source cluster took writes after the cutover, which are not here (its revisions {first} to \
-             {last}): stop its members"
+            "the source cluster took writes after the cutover, which this cluster lacks (its revisions \
+             {first} to {last}): stop its members"
         )
     })
 }
@@ -129,7 +133,8 @@ async fn record_lost_writes(migration: &Migration, state: &FollowState, revision
         ..AmendFollowState::default()
     });
     if let Err(error) = migration.member.propose(amendment).await {
-        tracing::debug!(%error, "only this member knows of the lost writes; trying again");
+        tracing::debug!(%error, "cannot tell the other members that the source cluster accepted writes \
+            after the cutover; trying again");
     }
 }
 
@@ -174,7 +179,9 @@ pub fn finish(migration: &Migration) -> BoxFuture<'_, Result<()>> {
         let amendment = AmendFollowState { finish: true, ..AmendFollowState::default() };
         match migration.member.propose(Request::AmendFollowState(amendment)).await?.applied {
             Applied::Followed { accepted: true } => Ok(()),
-            _ => Err(failed("this cluster has not taken over")),
+            _ => {
+                Err(failed("this cluster has not taken over, so the migration cannot be finished"))
+            }
         }
     })
 }

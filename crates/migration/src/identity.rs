@@ -197,8 +197,9 @@ pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
     }
     if tasks::join_all(unverified.iter().map(has_no_copy)).await.contains(&true) {
         return Err(failed(
-            "an endpoint of --follow is a kvd that has not begun its own copy: if it leads back to this \
-             cluster, in a loop, give --follow the addresses of the old members",
+            "an endpoint of --follow is a kvd member that also uses --follow and has not copied \
+             anything yet: if it leads back to this cluster, in a loop, give --follow the addresses of \
+             the old members",
         ));
     }
     // A refusal says more than an endpoint that is down.

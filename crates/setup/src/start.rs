@@ -127,7 +127,10 @@ pub fn removed_early<'a>(server: &'a Server, security: &'a Security) -> LocalBox
         // The discovery of the first start may no longer work, so the known peers are used.
         match identity::load(&config.data_dir) {
             Ok(identity) => urls.extend(identity.into_iter().flat_map(|identity| identity.peers)),
-            Err(error) => warn!(%error, "cannot determine the other members of the joined cluster"),
+            Err(error) => {
+                warn!(%error, "cannot read the peer URLs that were saved when this member \
+                joined; using only those in --initial-cluster")
+            }
         }
         urls.retain(|url| !config.peer_urls.contains(url));
         let cluster_id = server.member().cluster_id;

@@ -128,8 +128,8 @@ fn of_certificate(error: &CertificateError) -> String {
             "the certificate is not valid for the requested host name: add the name to its subjectAltName"
         }
         InvalidPurpose | InvalidPurposeContext { .. } => {
-            "the certificate's extended key usage does not allow this: a server needs serverAuth, a client \
-             clientAuth, and a member both"
+            "the certificate's extended key usage does not allow this: a server needs serverAuth, a \
+             client needs clientAuth, and a member needs both"
         }
         Revoked => "the certificate is revoked: issue a new one",
         BadEncoding => "the certificate is damaged: issue a new one",

@@ -125,11 +125,9 @@ impl History {
                 Ok((plan, mut warnings)) => {
                     let revision = plan.revision;
                     let index = plan.segments.last().map_or(0, |last| last.segment.index);
-                    warnings.extend(
-                        skipped
-                            .iter()
-                            .map(|error| format!("{error}. Other objects were used instead")),
-                    );
+                    warnings.extend(skipped.iter().map(|error| {
+                        format!("{error}. Other objects in the backup were used instead")
+                    }));
                     match restore(plan) {
                         Ok(output) => {
                             return Ok(Restored { output, revision, index, warnings });
@@ -187,8 +185,8 @@ impl History {
         if plan.may_lack_edits {
             let revision = plan.segments.first().map_or(0, |full| full.segment.revision);
             warnings.push(format!(
-                "the delta that ends at revision {revision} is missing. All keys are intact, but a change of leases, \
-                 users or roles right after that revision may be missing"
+                "the delta that ends at revision {revision} is missing from the backup. All keys are \
+                 intact, but a change of leases, users or roles right after that revision may be missing"
             ));
         }
         Ok((plan, warnings))

@@ -113,7 +113,8 @@ impl Planner {
     pub fn up_to(mut self, index: u64) -> Result<Planner> {
         if !self.segments().any(|stored| stored.segment.index == index) {
             return Err(Error::Unreachable(format!(
-                "no upload ends at log index {index}: use the --log-index that the first restore printed"
+                "no upload ends at log index {index}: use the --log-index that was printed when you \
+                 restored the first member"
             )));
         }
         for segments in [&mut self.lineage.fulls, &mut self.lineage.deltas] {

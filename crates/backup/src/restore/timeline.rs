@@ -137,7 +137,8 @@ pub(crate) fn revision_at(
         return Ok((last, warning));
     }
     if let Some(revision) = revision_in_full(planner, seconds, since, read)? {
-        let warning = "the time was looked up in a full backup, whose timestamps are accurate only to ten seconds";
+        let warning = "the requested time was looked up in a full backup, whose timestamps are accurate \
+            only to ten seconds";
         return Ok((revision, Some(warning.to_owned())));
     }
     let wanted = time(seconds);
@@ -189,8 +190,8 @@ fn late_upload(step: &Step<'_>, (revision, claimed): (i64, i64), seconds: i64) -
     let is_late = step.uploaded > seconds && step.uploaded > claimed + CLOCKS_DIFFER;
     (step.stored.segment.kind == Kind::Delta && is_late).then(|| {
         format!(
-            "revision {revision} reached the destination only at {}. If a member's clock was behind, it was \
-             written after the requested time",
+            "revision {revision} reached the destination only at {}. If a member's clock was behind, \
+             that revision was written after the requested time",
             time(step.stored.written)
         )
     })
@@ -200,8 +201,9 @@ fn disagreement(step: &Step<'_>, before: Option<&Step<'_>>, seconds: i64) -> Err
     let segment = step.stored.segment;
     let first = before.map_or(segment.since, |before| before.stored.segment.revision);
     Error::Unreachable(format!(
-        "the state at {} is uncertain, because clocks disagree about the revisions {} to {}: the last one has \
-         the time {}, and reached the destination at {}. Choose one from {first} on with --revision",
+        "the state at {} is uncertain, because clocks disagree about the revisions {} to {}: the last \
+         one has the time {}, but reached the backup destination at {}. Choose a revision from {first} \
+         on with --revision",
         time(seconds),
         first + 1,
         segment.revision,

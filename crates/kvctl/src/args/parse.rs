@@ -128,9 +128,13 @@ pub(super) fn profile_flags(
 pub(crate) fn line_op(args: Vec<Vec<u8>>) -> Result<LineOp, String> {
     use std::os::unix::ffi::OsStringExt as _;
     let words: Vec<OsString> = args.into_iter().map(OsString::from_vec).collect();
-    let matches = line_command()
-        .try_get_matches_from(words)
-        .map_err(|err| message(&err).unwrap_or_else(|| "help is not available here".to_owned()))?;
+    let matches = line_command().try_get_matches_from(words).map_err(|err| {
+        message(&err).unwrap_or_else(|| {
+            "help is not available for requests that are \
+            read from standard input"
+                .to_owned()
+        })
+    })?;
     let line = Line::from_arg_matches(&matches).map_err(|err| err.to_string())?;
     surplus::refuse_in_line(&line.op).map_err(|failure| failure.message)?;
     Ok(line.op)

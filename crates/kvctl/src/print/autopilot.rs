@@ -72,7 +72,7 @@ pub(super) fn lines(to: &mut Streams<'_>, status: &Status) -> Outcome {
         writeln!(to.out, "desired replicas: {desired}, by {}", status.desired_source)?;
     }
     if !status.desired_error.is_empty() {
-        writeln!(to.out, "desired replicas cannot be read: {}", status.desired_error)?;
+        writeln!(to.out, "the desired replica count cannot be read: {}", status.desired_error)?;
     }
     if let Some(next) = &status.next {
         writeln!(to.out, "next: {} {}: {}", next.action, next.member, next.reason)?;

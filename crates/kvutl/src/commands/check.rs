@@ -29,8 +29,8 @@ pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
     let member_dir = data_dir.join("member");
     for (path, _) in spare::damaged_files(&member_dir) {
         let problem = format!(
-            "{} differs from its spare copy; the member restores it from that copy at the next \
-                start",
+            "{} differs from its spare copy, a duplicate kept for repairs; the member restores the file \
+             from that copy at the next start",
             path.display()
         );
         report.wrong("files", &problem)?;
@@ -271,7 +271,10 @@ fn check_position(
     if log.vote.is_some_and(|vote| vote.term < term) {
         return report.wrong(
             "applied index",
-            &format!("the store has entries of term {term}, but the log has no such term"),
+            &format!(
+                "the store has entries of term {term}, but the write-ahead log has not reached \
+                that term"
+            ),
         );
     }
     let last = log.last.map_or(0, |id| id.index);

@@ -72,7 +72,7 @@ fn save_into(store: &kvd_mvcc::Store, path: &Path) -> Outcome {
         target.set_len(0).with_context(named)?;
     }
     let mut spool = tempfile::tempfile()?;
-    write(store, &mut spool).context("cannot write the temporary file")?;
+    write(store, &mut spool).context("cannot write the temporary file for the snapshot")?;
     spool.rewind()?;
     // A reader that left has no snapshot, so that a broken pipe is a failure here.
     io::copy(&mut spool, &mut target)
@@ -105,8 +105,8 @@ fn warn_of_log(args: &Save, applied: u64) {
         Ok(Some(identity)) => identity,
         Ok(None) => {
             return tracing::warn!(
-                "the data directory has no identity: the write-ahead log was not \
-                checked for newer entries"
+                "the data directory has no identity file (member/identity): the write-ahead log was not \
+                 checked for newer entries"
             );
         }
         Err(error) => {

@@ -75,7 +75,8 @@ pub(super) fn salvage(data_dir: &Path, timeout: Duration) -> Outcome<(ReadStore,
     };
     let (scratch, left_out) = Scratch::of_remains(data_dir)
         .map_err(|cause| Failure::new(format!("{failure}; cannot rebuild the store: {cause}")))?;
-    tracing::warn!(%failure, "the store cannot be opened: saving the intact records of its segments");
+    tracing::warn!(%failure, "the store cannot be opened: saving only the records that are still intact \
+        in its data files");
     let store =
         ReadStore { store: open(scratch.store(), Access::Read, timeout)?, _scratch: Some(scratch) };
     Ok((store, left_out))

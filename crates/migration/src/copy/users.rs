@@ -54,7 +54,7 @@ pub(crate) fn check_known(migration: &Migration) -> Result<()> {
     }
     if is_locked(migration) {
         Err(Error::Unavailable(
-            "kvd: the other cluster has authentication on, and its users are not copied: see kvctl \
+            "kvd: the source cluster has authentication on, and its users are not copied: see kvctl \
              follow status",
         ))
     } else {

@@ -55,7 +55,8 @@ pub(crate) fn change_users<'a>(
             Ok(true) => Ok(ChangedBy::Upstream(header.revision)),
             Ok(false) => Ok(ChangedBy::Both),
             Err(error) => {
-                tracing::warn!(%error, "a user or role change has not been copied yet");
+                tracing::warn!(%error, "a user or role change has not been copied from the source \
+                    cluster yet; the client gets a timeout");
                 Err(WireError::Timeout.into())
             }
         }

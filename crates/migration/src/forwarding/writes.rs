@@ -134,7 +134,8 @@ async fn forward(
             compact(migration, compacted).await
         };
         if let Err(error) = here.await {
-            tracing::debug!(%error, "the copy is not compacted yet");
+            tracing::debug!(%error, "the source cluster was compacted, but this cluster's copy is not \
+                compacted yet");
         }
     }
     Ok(Reply { revision, applied })

@@ -201,7 +201,7 @@ impl<'a> Bootstrapper<'a> {
                     return Ok(Some(Bootstrapped::Restorer(promise)));
                 }
                 Ok(false) => tracing::info!(
-                    "the backup has no history for this --backup-owner: starting an empty cluster"
+                    "--backup-to contains no backup with this --backup-owner: starting an empty cluster"
                 ),
                 Err(error) => {
                     let why = format!(
@@ -388,9 +388,7 @@ impl<'a> Bootstrapper<'a> {
                     .set_phase(Phase::Refused, &format!("{to}, but the leader refuses: {reason}"));
             }
             Ok(JoinReply::Renew) => {
-                tracing::info!(
-                    "this disk belonged to a former member: joining with a new identity"
-                );
+                tracing::info!("this disk belonged to a former member: joining as a new member");
                 self.disk.renew()?;
                 let nonce = self.disk.nonce();
                 self.board.set_answer(|response| {

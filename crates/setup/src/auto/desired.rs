@@ -86,8 +86,11 @@ pub(super) fn status_error(source: &str, status: StatusCode) -> DesiredError {
 }
 
 fn count_in(body: &[u8]) -> Result<u32, String> {
-    let value: Value = serde_json::from_slice(body)
-        .map_err(|_| "the response is neither a number nor a Swarm service".to_owned())?;
+    let value: Value = serde_json::from_slice(body).map_err(|_| {
+        "the response with the desired replica count is neither a number nor a Swarm \
+            service"
+            .to_owned()
+    })?;
     let number = match &value {
         Value::Number(number) => number.as_u64(),
         service if service["Spec"]["Mode"]["Global"].is_object() => {
@@ -97,9 +100,11 @@ fn count_in(body: &[u8]) -> Result<u32, String> {
         }
         service => service["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64(),
     };
-    number
-        .and_then(|number| u32::try_from(number).ok())
-        .ok_or_else(|| "the response is neither a number nor a Swarm service".to_owned())
+    number.and_then(|number| u32::try_from(number).ok()).ok_or_else(|| {
+        "the response with the desired replica count is neither a number nor a Swarm \
+            service"
+            .to_owned()
+    })
 }
 
 #[cfg(test)]

@@ -133,7 +133,7 @@ fn check_tls_key(
         }
         if correct == inner {
             // Only a key of the document with a dot in it has a correct name here.
-            "write it inside the map".to_owned()
+            "write it inside the map, as a nested key instead of a dotted name".to_owned()
         } else {
             format!("did you mean {correct}?")
         }
@@ -141,7 +141,7 @@ fn check_tls_key(
         if !concerns_security(flag) || is_in_effect(assignments, flag, entry) {
             return Ok(());
         }
-        "move it out of the map".to_owned()
+        "move it out of the map, to the top level of the file".to_owned()
     } else if let Some(correct) =
         nearest(inner.trim_start_matches("peer-"), TLS_KEYS.into_iter(), EDITS_MAX)
     {

@@ -306,8 +306,8 @@ pub(super) const FLAGS: &[Flag] = &[
         "Ordinal of the first member, if member names end in numbers. If unset, the lowest ordinal \
          in --discovery-dns is used, if there is one."),
     row(Own, "autopilot-stabilization-time", Duration, "10s", Works,
-        "How long a learner must be healthy before it is promoted, and how long a surplus member \
-         must be unreachable before it is removed (at least 2s)."),
+        "How long a learner must be healthy before it is promoted, and how long a member in excess of \
+         the desired count must be unreachable before it is removed (at least 2s)."),
     row(Own, "autopilot-statefulset", Text, "", Works,
         "StatefulSet, as NAME or NAMESPACE/NAME, whose replica count is the desired number of members."),
     row(Own, "autopilot-desired-replicas-file", Text, "", Works,
@@ -339,10 +339,10 @@ pub(super) const FLAGS: &[Flag] = &[
         "File of backup encryption keys, one per line, each 64 hexadecimal digits. New uploads are \
          encrypted with the first key."),
     row(Own, "backup-owner", Text, "", Works,
-        "Name of this installation, used to label its histories in --backup-to."),
+        "Name of this installation, used to label its backups in --backup-to."),
     row(Own, "restore-own-backup", Bool, "false", Works,
-        "With autopilot: a new cluster restores the history of --backup-owner from --backup-to, and starts \
-         empty only if there is none. --restore-from takes precedence."),
+        "With autopilot: a new cluster restores the backup labelled with --backup-owner from \
+         --backup-to, and starts empty only if there is none. --restore-from takes precedence."),
     row(Own, "restore-dry-run", Bool, "false", Works,
         "Check that the backup in --restore-from can be restored, then exit without writing anything."),
     row(Own, "restore-from", Text, "", Works,
@@ -354,9 +354,9 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Own, "restore-revision", Uint, "0", Works,
         "Revision to restore (0 for the newest state)."),
     row(Own, "restore-history", Text, "", Works,
-        "History to restore, if the backup has several."),
+        "Backup history to restore, if the destination has several. Each cluster writes its own history."),
     row(Own, "restore-branch", Text, "", Works,
-        "Branch to restore, if two clusters have written to the same history."),
+        "Branch to restore, if a cluster and its clone have written to the same backup history."),
     row(Own, "restore-bump-revision", Uint, "1000000000", Works,
         "Amount to add to the restored revision. The new revision is marked compacted, so that \
          watchers notice the restore (0 to disable)."),

@@ -129,15 +129,17 @@ fn wait_notice(status: &Status, quiet_for: Duration) -> Option<String> {
     match &status.last_direct_write {
         _ if wanted == 0 || status.phase != "following" => None,
         _ if left == 0 => Some(format!(
-            "Comparing the histories, and waiting for leases that were not renewed through this \
-             cluster (--quiet-for={wanted_text}, at least 5s)."
+            "Comparing the histories of both clusters, and checking for leases that clients renew \
+             directly at the source cluster (--quiet-for={wanted_text}, at least 5s)."
         )),
         Some(last) if last.ago_ms < wanted => Some(format!(
-            "Waiting {left} s, until the last direct write (to {}) is {wanted_text} old (--quiet-for).",
+            "Waiting {left} s, until the last direct write (to {}) on the source cluster is \
+             {wanted_text} old (--quiet-for).",
             escape::line(&last.prefix)
         )),
         _ => Some(format!(
-            "Waiting {left} s, until this member has seen no direct write for {wanted_text} (--quiet-for)."
+            "Waiting {left} s, until this member has seen no direct write to the source cluster for \
+             {wanted_text} (--quiet-for)."
         )),
     }
 }

@@ -205,7 +205,7 @@ impl Contact {
                 refusal.reason()
             )),
             Presence::Connected => Some(format!(
-                "{name} is running, but is not reachable from here: forward its port, and point \
+                "{name} is running, but is not reachable from this machine: forward its port, and point \
                  --endpoints at it.\n"
             )),
             Presence::Answers(_) | Presence::Unknown(_) | Presence::Unstarted => None,

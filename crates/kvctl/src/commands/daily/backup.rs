@@ -74,8 +74,9 @@ fn rows(status: &Report, now: i64) -> Vec<(&'static str, String)> {
     }
     rows.extend(ranges(status));
     if let Some(branch) = &status.branch {
-        let text =
-            format!("a clone has written here too: restore this cluster with --branch {branch}");
+        let text = format!(
+            "a clone has written to this backup too: restore this cluster with --branch {branch}"
+        );
         rows.push(("branch", text));
     }
     if let Some(key) = &status.key {

@@ -23,8 +23,8 @@ pub(crate) async fn upgrade(
     };
     let status = response.map_err(|error| match error.code() {
         Some(Code::Unimplemented) => Failure::error(
-            "this member is not upgraded: upgrade kvd on it, or point --endpoints at \
-                another member",
+            "this member is not upgraded to a release that supports this command: upgrade kvd on it, or \
+             point --endpoints at another member",
         ),
         _ => error.into(),
     })?;

@@ -104,12 +104,16 @@ impl Guard<'_> {
         let answer = kvd.client.alarm_list().await.at(kvd)?;
         let header = answer.header.unwrap_or_default();
         if header.cluster_id != self.cluster_id {
-            let reason = "kvd: its endpoints lead to another cluster";
+            let reason =
+                "kvd: its endpoints lead to a different cluster from the one that was mirrored";
             return Err(Stop::Retry(reason.to_owned()));
         }
         if !answer.alarms.contains(&self.alarm) {
             kvd.client.alarm_raise(&self.alarm).await.at(kvd)?;
-            notify("Somebody lifted kvd's fence. The mirror has raised it again.");
+            notify(
+                "Somebody lifted kvd's fence, the alarm that blocks writes to kvd. The mirror has \
+                raised it again.",
+            );
         }
         let ids = leases::list(kvd, &kvd.client).await?;
         let grace = pause(ids.len()) + MARGIN;

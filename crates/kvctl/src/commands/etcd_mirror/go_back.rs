@@ -106,7 +106,8 @@ impl Handover<'_> {
         let Handover { kvd, etcd, .. } = *self;
         if check_pair(kvd, etcd).await?.can_give_back {
             return Err(fail(
-                "the migration to kvd can still be given back, which would make its source writable too",
+                "the migration to kvd can still be given back (undone), which would leave both its \
+                 source cluster and etcd accepting writes",
                 "Run `kvctl follow finish` first, or return to the source with `kvctl follow give-back`.",
             ));
         }
@@ -231,7 +232,7 @@ impl Handover<'_> {
         if let Err(stop) = copied {
             let state = match patiently(async || self.lift(&mut tail).await).await {
                 Ok(()) => {
-                    "The fence is lifted, and kvd accepts writes. Leave the clients on kvd.\n"
+                    "The fence is lifted, and kvd accepts writes again. Leave the clients on kvd.\n"
                         .to_owned()
                 }
                 Err(why) => format!(
@@ -297,7 +298,7 @@ impl Handover<'_> {
         let kvd = self.kvd;
         self.check_no_own_write(tail).await?;
         if fence::is_raised(kvd, &self.handed_over).await? {
-            return Err(fail("another go-back has told the clients to move", ""));
+            return Err(fail("another go-back has told the clients to move to etcd", ""));
         }
         kvd.client.alarm_disarm(&self.pausing).await.at(kvd)?;
         Ok(())

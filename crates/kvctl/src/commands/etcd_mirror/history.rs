@@ -146,7 +146,7 @@ pub(super) async fn oldest_revision(side: &Side, known: i64) -> Step<i64> {
             Ok(compact_revision)
         }
         Ok(Err(error)) => Err(error).at(side),
-        _ => Err(Stop::Retry(format!("{side}: no answer about its compacted revision"))),
+        _ => Err(Stop::Retry(format!("{side}: no answer when asked for its compacted revision"))),
     }
 }
 

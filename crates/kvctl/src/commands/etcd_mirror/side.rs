@@ -188,13 +188,13 @@ pub(super) async fn check_pair(kvd: &Side, etcd: &Side) -> Step<Status> {
     let migration: Status = read_report(&report).map_err(Stop::Fail)?;
     if migration.phase != "none" && migration.taken_over_at.is_none() {
         return Err(fail(
-            "kvd follows another cluster, which owns the data",
+            "kvd follows another cluster (--follow), and has not taken over from it",
             "Complete the migration first: see `kvctl follow status`.",
         ));
     }
     if kvd.roster().await? == etcd.roster().await? {
         return Err(fail(
-            "--endpoints and the argument lead to the same cluster",
+            "--endpoints and the etcd endpoints in the argument lead to the same cluster",
             "Pass kvd's members in --endpoints, and etcd's members as the argument.",
         ));
     }

@@ -298,7 +298,7 @@ async fn compact_until(globals: &Globals, time: &str, to: &mut Streams<'_>) -> O
     let Some(revision) = daily::revision_to_compact(&session.client, time).await? else {
         return Ok(writeln!(
             to.out,
-            "the history begins later than that time: nothing to compact"
+            "the oldest revision is newer than the given time: nothing to compact"
         )?);
     };
     let client = session.without_default_timeout(globals);

@@ -82,7 +82,10 @@ async fn report_holder(client: &Client, name: &[u8]) {
         let key = crate::commands::daily::excerpt(&holder.key);
         let lease = holder.lease;
         let since = holder.create_revision;
-        let line = format!("Waiting for {key}, with lease {lease:x} since revision {since}.");
+        let line = format!(
+            "Waiting for {key}, which has held the lock with lease {lease:x} since \
+            revision {since}."
+        );
         // Without standard error nobody reads it.
         drop(writeln!(io::stderr(), "{line}"));
     }

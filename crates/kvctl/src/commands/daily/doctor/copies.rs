@@ -21,8 +21,8 @@ use super::super::metrics::Metrics;
 
 const END_REVISION: &str = "kvd_backup_end_revision";
 const LAST_INDEX: &str = "kvd_log_last_index";
-const NO_CHOICE: &str = "No copy is known to contain all the writes in the other copies. Keep them all, and choose one \
-     yourself.";
+const NO_CHOICE: &str = "No copy of the data is known to contain all the writes in the other copies. \
+    Keep them all, and choose the one to recover from yourself.";
 
 /// A member that runs.
 pub(super) struct Survivor {
@@ -61,7 +61,7 @@ impl Survivor {
         let measured = self.number("etcd_debugging_mvcc_current_revision");
         let revision = header.map_or(measured, |header| header.revision.unsigned_abs());
         match self.last_index() {
-            0 => format!("member {name} cannot be queried from here"),
+            0 => format!("member {name} cannot be queried from this machine"),
             last => format!("member {name} has revision {revision} and a log up to index {last}"),
         }
     }

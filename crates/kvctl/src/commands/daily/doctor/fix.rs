@@ -33,7 +33,11 @@ pub(super) async fn fix(
     let members = Vec::from_iter(examination.contacts.iter().map(|it| it.member.clone()));
     // Some releases of etcd lift a fence when another alarm ends.
     if fence(&alarms, &members).is_some() {
-        notify(to, "--fix makes no changes to a cluster that is fenced by a cutover.")?;
+        notify(
+            to,
+            "--fix makes no changes to a cluster that is fenced by a cutover (made read-only, so \
+            that another cluster can take over).",
+        )?;
         return Ok(false);
     }
     let alarms: Vec<AlarmMember> =

@@ -18,8 +18,7 @@ pub(super) async fn find_unresolved(contacts: &[Contact]) -> Vec<String> {
         .iter()
         .map(|host| {
             format!(
-                "the name {host} cannot be resolved from here: check the name and your \
-            DNS server"
+                "the name {host} cannot be resolved on this machine: check the name and your DNS server"
             )
         })
         .collect()

@@ -67,8 +67,9 @@ async fn of_locked_copy(client: &Client) -> Option<Finding> {
     let report = client.with_token(None).report(Subject::Follow).await.ok()?;
     let status: kvd_api::follow::Status = serde_json::from_str(&report).ok()?;
     (!status.trouble.is_empty()).then(|| Finding {
-        problem: format!("this copy is not serving clients: {}", escape::line(&status.trouble)),
-        remedy: "Keep it, because it may be the last copy. `kvctl follow status` shows its state."
+        problem: format!("this cluster, a copy made with --follow, is not serving clients: {}", escape::line(&status.trouble)),
+        remedy: "Keep this cluster's data, because it may be the last copy. `kvctl follow status` shows \
+            its state."
             .into(),
         runbook: Some("docs/migration.md#the-source-is-lost".into()),
     })

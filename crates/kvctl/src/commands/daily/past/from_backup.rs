@@ -28,7 +28,8 @@ const TOMBSTONE: u8 = b't';
 const REVISION_LEN: usize = 17;
 
 /// The remedy for a point that the server no longer has.
-pub(crate) const BACKUP_HINT: &str = "A continuous backup may have it: add --from-backup=URL, using the URL from kvd's --backup-to.\n";
+pub(crate) const BACKUP_HINT: &str = "A continuous backup may have that revision: add \
+    --from-backup=URL, using the URL from kvd's --backup-to.\n";
 
 /// The changes of a key or folder, as a server would return them.
 pub(crate) struct Changes {
@@ -88,7 +89,7 @@ async fn default_history(
     notify(
         to,
         &format!(
-            "Reading this cluster's history {name}. Use --backup-history to choose another: {others}"
+            "Reading this cluster's backup history {name}. Use --backup-history to choose another: {others}"
         ),
     )?;
     Ok(Some(name))
@@ -152,11 +153,12 @@ impl Backup {
         match own_history(client).await {
             Ok(own) if own == self.history.name => None,
             Ok(own) => Some(format!(
-                "Warning: this cluster writes the history {own}. The source is from another cluster, or from \
-                 before a restore."
+                "Warning: this cluster writes the backup history {own}. The backup being read is from \
+                 another cluster, or from before a restore."
             )),
             Err(failure) => Some(format!(
-                "Warning: the source may be from another cluster. The history of this one is not known: {}.",
+                "Warning: the backup being read may be from another cluster. This cluster's backup \
+                 history is not known: {}.",
                 failure.message
             )),
         }
@@ -173,8 +175,9 @@ impl Backup {
             return Ok(());
         }
         Err(Failure::error(format!(
-            "the backup ends with revision {} of {}, and may lack the changes up to {}: use that revision \
-             or time, or an earlier one. `kvctl backup status` shows whether uploads are failing",
+            "the backup ends with revision {} (written at {}), and may lack the changes up to {}: use \
+             that revision or time, or an earlier one. `kvctl backup status` shows whether uploads are \
+             failing",
             end.last,
             kvd_backup::time(end.until),
             kvd_backup::time(seconds)

@@ -106,7 +106,7 @@ fn show_deletions(
             writeln!(to.out, "revision {revision}{time}: {}", name_keys(&keys, "deleted"))?;
         }
     }
-    notify(to, "`kvctl revert PREFIX --undo=REVISION` undoes one of them.")
+    notify(to, "`kvctl revert PREFIX --undo=REVISION` undoes one of these deletions.")
 }
 
 fn notify_of_compaction(compacted: Option<i64>, to: &mut Streams<'_>) -> Outcome {
