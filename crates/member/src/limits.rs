@@ -21,13 +21,13 @@ pub const BATCH_COMMANDS_MAX: usize = 1_024;
 pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Most log entries that one member may have proposed but not yet applied.
 pub const INFLIGHT_ENTRIES_MAX: usize = 16;
-/// Largest request that needs no memory reservation, in bytes. It is also the largest message that a
-/// connection's thread compresses itself.
+/// Largest request that may be read without first reserving memory, in bytes. Larger messages are also
+/// compressed on a worker thread instead of the connection's thread.
 pub const SHORT_REQUEST_BYTES: usize = 16 * 1024;
 /// Largest response that needs no memory reservation, in bytes.
 pub const SHORT_RESPONSE_BYTES: usize = 64 * 1024;
-/// A transaction, including its nested ones, may have this many times `--max-txn-ops` operations and
-/// comparisons.
+/// A transaction and its nested transactions may together contain at most `TXN_OPS_FACTOR * --max-txn-ops`
+/// operations and comparisons.
 pub const TXN_OPS_FACTOR: usize = 256;
 /// Estimated memory for one decoded transaction operation and its result, in bytes.
 pub const TXN_OP_BYTES: u64 = 512;
@@ -49,7 +49,7 @@ pub const HASHES_AT_ONCE: u64 = 2;
 pub const AUTH_RETRIES_MAX: u8 = 64;
 /// How often the leader checks for expired leases. etcd: 500 ms.
 pub const LEASE_TICK: Duration = Duration::from_millis(500);
-/// How often the leader advances the lease clock.
+/// How often the leader advances the clock that lease TTLs run on. That clock stops while the leader stalls.
 pub const LEASE_CLOCK_TICK: Duration = Duration::from_millis(100);
 /// Most expired leases that the leader revokes per [`LEASE_TICK`]. etcd: 1,000 per second.
 pub const LEASE_EXPIRIES_PER_TICK: usize = 500;
@@ -66,7 +66,7 @@ pub const LEASE_APPLIED_WAIT: Duration = Duration::from_secs(1);
 pub const RENEWALS_AT_ONCE: usize = 4_096;
 /// How long the leader waits for a peer to record renewals, or to return the renewals that it has recorded.
 pub const LEASE_NOTE_WAIT: Duration = Duration::from_secs(1);
-/// How often a leader retries after it found that too few members can record renewals.
+/// How often a leader asks again after too few members could record lease renewal times for a failover.
 pub const LEASE_NOTE_RETRY: Duration = Duration::from_secs(10);
 /// Largest lease response accepted from the leader, in bytes. It may list all keys attached to the lease.
 pub const LEASE_REPLY_BYTES_MAX: usize = 1 << 30;
@@ -75,7 +75,7 @@ pub const MEMBER_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the collected status of all members is cached.
 pub const MEMBER_STATUS_MAX_AGE: Duration = Duration::from_millis(900);
 
-/// Free space that each disk needs before NOSPACE is disarmed, in percent of its reserve.
+/// NOSPACE is disarmed only once each disk has this percentage of its required minimum free space.
 pub(crate) const DISARM_RESERVE_PERCENT: u64 = 125;
 /// How long a peer must have been connected to count as healthy in a membership change. etcd:
 /// `HealthInterval`.
@@ -95,9 +95,9 @@ pub const TOKEN_SWEEP: Duration = Duration::from_secs(1);
 pub const TOKEN_APPLIED_WAIT: Duration = Duration::from_secs(1);
 /// Time that requests get to finish when the member stops. After it, their connections are closed.
 pub const DRAIN_DEADLINE: Duration = Duration::from_millis(1_500);
-/// How long a command waits for the cluster to reach the protocol level that it needs.
+/// How long a command that needs a newer protocol level (feature version) waits for the cluster to enable it.
 pub const LEVEL_WAIT: Duration = Duration::from_secs(3);
 /// A request that a rate limit would delay longer than this is refused instead.
 pub const RATE_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Longest prefix of a quota, and longest user name of a rate limit, in bytes.
+/// Maximum length in bytes of a quota's key prefix, and of the user name in a rate limit.
 pub const LIMIT_NAME_BYTES_MAX: usize = 1_024;

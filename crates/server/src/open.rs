@@ -31,8 +31,8 @@ use crate::error::{Error, Result};
 use crate::features;
 use crate::supervisor::{Ending, Supervisor};
 
-/// Opens the store and starts consensus. Returns the [`Migration`], which holds the member: each refers to
-/// the other, so they are created together.
+/// Opens the store and starts Raft. The member is returned inside its [`Migration`] state, even if no
+/// migration is configured: the two refer to each other, so they are created together.
 pub(crate) async fn open(
     mut config: Config,
     settings: &features::Settings,
@@ -79,8 +79,8 @@ fn is_alone(store: &kvd_mvcc::Store) -> bool {
     apply::members(store).is_ok_and(|members| members.len() <= 1)
 }
 
-/// Starts a task that repairs the damaged records that startup reads. Awaiting or dropping the result stops
-/// it.
+/// Starts a task that fetches intact copies of any damaged records that are read during startup. Awaiting or
+/// dropping the returned future stops the task.
 fn repair_records_at_start(
     config: &Config,
     identity: &Identity,
@@ -169,8 +169,8 @@ fn open_audit(settings: &audit::Settings, space: &Space) -> Result<Audit> {
         .map_err(|source| Error::Io { path: path.clone(), source })
 }
 
-/// Loads and logs this member's identity. Also returns the initial members if this start founds the cluster.
-/// Fails if the identity cannot be read, or the data directory belongs to another member.
+/// Loads and logs this member's cluster and member IDs. Also returns the initial members if this start
+/// bootstraps the cluster. Fails if the IDs cannot be read, or the data directory belongs to another member.
 fn identify(
     config: &Config,
     store: &kvd_mvcc::Store,
@@ -222,8 +222,8 @@ async fn open_store(
     apply::check_supported(&store)?;
     store.set_quota(u64::try_from(config.quota()).unwrap_or(u64::MAX));
     if let Ok(state) = apply::backup(&store) {
-        // Tell the store how far the backup got, so that a compaction does not wait for data that is
-        // uploaded.
+        // Tell the store how far the backup has got, so that compactions do not wait for revisions that are
+        // already uploaded.
         store.note_backup(state.index, state.revision);
     }
     let applied = store.applied().map(|position| LogIndex(position.index));
@@ -259,7 +259,8 @@ async fn defragment_at_start(config: &Config, store: &kvd_mvcc::Store) -> Result
     Ok(())
 }
 
-/// Describes a store failure, with advice if the disk is full. The engines report that only as text.
+/// Describes a store failure, with advice if the disk is full. That is detected from the error's text,
+/// because the storage engines provide no error code for it.
 fn store_fault(fault: &kvd_mvcc::Error) -> String {
     let fault = format!("the store failed: {fault}");
     if fault.contains("No space left on device") {
@@ -274,7 +275,8 @@ fn store_fault(fault: &kvd_mvcc::Error) -> String {
 fn known_peers(config: &Config, identity: &Identity) -> Vec<kvd_raft::Member> {
     let peers = spare::peers(config).into_iter().map(|peer| kvd_raft::Member {
         id: match MemberId(peer.id) {
-            // Derive the ID that the peer has if it is a founder. If that is wrong, it rejects our requests.
+            // The peer's ID is unknown, so compute the ID that it would have as an initial member. A wrong
+            // guess is harmless: the peer rejects requests for another ID.
             MemberId::NONE => identity::member_id(&peer.urls, &identity.token),
             id => id,
         },

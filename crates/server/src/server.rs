@@ -95,8 +95,8 @@ impl Server {
         &self.member.node
     }
 
-    /// Waits until the cluster knows this member's name and URLs, and the member has its vote if it
-    /// was added with one. The caller may then serve clients.
+    /// Waits until this member has published its name and URLs to the cluster and, if it was added as a
+    /// voter, until Raft counts its vote. The caller may then serve clients.
     pub fn ready(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             self.publish().await;
@@ -112,7 +112,7 @@ impl Server {
         loop {
             let votes = status.borrow_and_update().voters.contains(&id);
             let record = apply::member(&self.member.store, id);
-            // A damaged record must not prevent this member from serving.
+            // Do not wait if the member's own record is unreadable: that must not keep it from serving.
             if votes || record.ok().flatten().is_none_or(|record| record.is_learner) {
                 return;
             }
@@ -148,7 +148,7 @@ impl Server {
                     );
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "publishing this member failed; trying again")
+                    tracing::debug!(%error, "cannot publish this member's name and URLs; trying again")
                 }
             }
             tokio::time::sleep(PUBLISH_RETRY).await;
@@ -156,8 +156,8 @@ impl Server {
         // Clients must be able to read everything that was acknowledged before a restart.
         while let Err(error) = self.member.read_barrier().await {
             tracing::debug!(%error, "waiting for the first linearizable read to succeed");
-            // On a stopping member the barrier fails at once. Without a sleep, this loop could not be
-            // cancelled.
+            // On a stopping member `read_barrier` fails at once, so without a sleep this loop would never
+            // yield and could not be cancelled.
             tokio::time::sleep(PUBLISH_RETRY).await;
         }
         tracing::info!(
@@ -184,7 +184,8 @@ impl Server {
         Ok(())
     }
 
-    /// Waits until the member must stop. Returns the reason. Damage is recorded on the disk by then.
+    /// Waits until the member must stop, and returns the reason. If the reason is damaged data, that is
+    /// already recorded on disk for the next start to repair.
     pub async fn ended(&self) -> Ending {
         let ending = self.supervisor.ended().await;
         if let Ending::Damaged(damage) = &ending

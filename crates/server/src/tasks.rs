@@ -71,8 +71,8 @@ fn end_on_damage(
     search.map(move |damage| supervisor.end(Ending::Damaged(damage))).boxed()
 }
 
-/// Runs the backup, but suspends it while a migration's copy is incomplete or the members' data differs.
-/// Returns only if the backup task does.
+/// Runs the continuous backup, but suspends it while a migration's copy is incomplete or the members' data
+/// differs. Returns only if the backup task exits.
 async fn back_up_while_complete(features: Arc<Features>) {
     let following = &features.migration.following;
     let store = &features.member.store;

@@ -33,19 +33,23 @@ use super::reclaim::Reclaimer;
 use super::refusal::Overload;
 use crate::limits;
 
-/// How often a waiter rereads the process's size. The allocator returns freed memory late, without notice.
+/// How often a request that waits for memory rereads the process's size. Polling is needed because the
+/// allocator returns freed memory to the system late, without notice.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the allocator gets to return freed memory before a list is rejected as too large for the member.
+/// How long to wait for the allocator to return freed memory before a large range response is rejected as too
+/// big for this member.
 const RELEASE_WAIT: Duration = Duration::from_millis(1500);
-/// Through the first reservation of each connection, a client may hold this many times what it leaves free.
+/// A client may normally reserve only as much memory as it leaves free for others. For the first reservation
+/// on each of its connections, it may hold this many times as much.
 const CLIENT_FACTOR: u64 = 16;
-/// A response that reserves up to this many bytes is a [`Purpose::Page`]; a larger one is a list.
+/// Largest range response that counts as a [`Purpose::Page`], in reserved bytes. Larger ones count as lists.
 pub const PAGE_MAX: u64 = 8 << 20;
-/// Each purpose may exceed the limit by `max(limit / OVERDRAFT_PART, OVERDRAFT_MIN)` bytes.
+/// When the memory limit is reached, each kind of reservation may still exceed it by a small overdraft of
+/// `max(limit / OVERDRAFT_PART, OVERDRAFT_MIN)` bytes.
 const OVERDRAFT_PART: u64 = 32;
 const OVERDRAFT_MIN: u64 = 4 << 20;
-/// Largest reservation that may use the overdraft, in bytes. Lists are exempt and may use all available
-/// memory.
+/// Largest reservation that may be granted above the memory limit, in bytes. This does not apply to a
+/// `Purpose::List` response, which may use all of the machine's available memory.
 const OVERDRAWN_RESERVATION_MAX: u64 = 32 << 20;
 
 /// What memory is reserved for. Reservations for different purposes never queue behind each other.
@@ -53,7 +57,7 @@ const OVERDRAWN_RESERVATION_MAX: u64 = 32 << 20;
 pub enum Purpose {
     /// A request, until it is proposed or answered.
     Request,
-    /// The decoded form of a request with many parts.
+    /// The decoded form of a transaction with many operations, which is far larger than its encoding.
     Decoded,
     /// A response with a single key-value pair.
     Key,
@@ -78,13 +82,14 @@ pub struct Budget {
     limit: u64,
     /// Process size at which the kernel would kill the member, in bytes.
     available: u64,
-    /// Tracks the memory and history that streams hold while they wait for their clients.
+    /// Tracks the memory and old revisions that streams hold, so that they can be taken back from slow
+    /// clients.
     pub reclaimer: Reclaimer,
     /// Returns the process's resident memory in bytes.
     resident: fn() -> u64,
     state: Mutex<MemoryUse>,
     freed: Notify,
-    /// How many [`Buffers`] accounts are open, for short calls (index 0) and long calls (index 1).
+    /// How many [`Buffers`] exist: index 0 counts those for short calls, and index 1 those for long calls.
     holders: [AtomicU64; 2],
     was_short: AtomicBool,
 }
@@ -106,7 +111,8 @@ struct MemoryUse {
     accounts: HashMap<Account, u64>,
     /// Waiters queue on these mutexes, so only the first waiter of each queue polls for memory.
     queues: HashMap<(ClientId, Purpose), Arc<tokio::sync::Mutex<()>>>,
-    /// For each queue, the size of the reservation that did not fit. The next reclaim tries to free the sum.
+    /// For each connection and purpose, the size of the reservation that did not fit, in bytes. The member
+    /// then tries to free the sum by closing slow clients' streams.
     lacking: HashMap<(ClientId, Purpose), u64>,
 }
 
@@ -119,7 +125,7 @@ impl MemoryUse {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Charge {
     Regular,
-    /// The reservation exceeds the limit, so it also counts against the overdraft.
+    /// The reservation was granted above the memory limit, from the small allowance for exceeding it.
     Overdraft,
 }
 
@@ -166,8 +172,8 @@ impl Budget {
             if let Ok(reservation) = timeout(RELEASE_WAIT, &mut waiting).await {
                 return reservation;
             }
-            // While other lists run, `idle` may be too high: it can include memory that earlier responses
-            // freed.
+            // Reject the response only if no other large one is in progress. Until then `idle`, the estimated
+            // size of the process without reservations, may be too high, because it can include freed memory.
             let state = self.state.lock();
             let is_only_list = state.balance(Account::Held(None, kind)) == 0;
             is_too_large = kind == Purpose::List
@@ -209,8 +215,9 @@ impl Budget {
         if state.reserved == 0 || resident < state.idle {
             state.idle = resident;
         }
-        // Watch responses always count as first: they have no deadline, so one unread watch could otherwise
-        // stall the connection's other watches forever.
+        // A connection's first reservation is granted more easily. Watch responses always count as first:
+        // they have no deadline, so one unread watch could otherwise stall the connection's other watches
+        // forever.
         let is_first = state.balance(Account::Held(Some(id), kind)) == 0 || kind == Purpose::Events;
         let held = state.balance(Account::Held(Some(id.whole()), kind));
         let kept_free = if is_first { held / CLIENT_FACTOR } else { held };
@@ -231,8 +238,8 @@ impl Budget {
         if is_first && has_overdraft && bytes <= bytes_max {
             return Some(self.grant(&mut state, id, kind, bytes, Charge::Overdraft));
         }
-        // Do not reclaim memory for a reservation that can never fit, or that waits only for its own client's
-        // other reservations.
+        // Close slow clients' streams only if that can help: not if this reservation can never fit, and not
+        // if it is only waiting for its own client to release memory.
         let can_fit = bytes <= bytes_max.max(self.limit.saturating_sub(state.idle));
         if can_fit && (is_first || needed > self.limit) {
             state.lacking.insert((id, kind), bytes);
@@ -284,8 +291,7 @@ impl Budget {
         OVERDRAFT_MIN.max(self.limit / OVERDRAFT_PART)
     }
 
-    /// Reclaims as much memory from slow clients as the member lacks, and drops the queues that have no
-    /// waiters.
+    /// Closes slow clients' streams to free the memory that the member lacks. Also removes empty wait queues.
     pub(crate) fn reclaim(&self) {
         let mut state = self.state.lock();
         state.queues.retain(|_, queue| Arc::strong_count(queue) > 1);
@@ -297,9 +303,11 @@ impl Budget {
     }
 }
 
-/// A connection's allowance for bytes that cannot wait for a reservation, because they are already received
-/// or encoded. Long calls have a separate allowance, because an equal split with thousands of connections
-/// that make short calls would be too small for any of them.
+/// Limits the memory of one connection's buffers. Their bytes are already received or encoded, so they cannot
+/// wait for a reservation.
+///
+/// Long calls and short calls draw on separate allowances. Otherwise thousands of connections that make short
+/// calls would leave too small a share for any long call.
 pub struct Buffers {
     budget: Arc<Budget>,
     kind: usize,
@@ -314,7 +322,7 @@ impl Buffers {
     }
 
     /// Returns true if the connection may buffer `bytes`. Any amount is allowed while the process is within
-    /// its limit. Above the limit, the connections split the overdraft equally.
+    /// `--memory-limit`. Above it, all connections get equal shares of a small fixed allowance.
     pub fn may_hold(&self, bytes: u64) -> bool {
         let holders = self.budget.holders[self.kind].load(Ordering::Relaxed);
         bytes * holders <= self.budget.overdraft() || !self.budget.is_exceeded()

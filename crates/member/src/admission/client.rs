@@ -37,7 +37,8 @@ impl ClientId {
         ClientId { connection: u64::MAX, ..self }
     }
 
-    /// Returns an ID with a separate queue, for requests that must not wait behind the connection's others.
+    /// Returns an ID that is queued separately, so that an urgent request does not wait behind the other
+    /// requests of its connection.
     pub fn urgent(self) -> ClientId {
         ClientId { connection: self.connection ^ 1 << 62, ..self }
     }

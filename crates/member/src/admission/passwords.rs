@@ -31,23 +31,25 @@ const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 /// How many password checks of one connection may be queued before further ones are refused.
 const WAITING_MAX: usize = 1_024;
 
-/// How long a correct password is remembered after its client gave up, and how many are remembered.
+/// If a client times out while its correct password is being checked, the result is kept this long for its
+/// retry. At most `ABANDONED_MAX` results are kept.
 const ABANDONED_LIFETIME: Duration = Duration::from_secs(30);
 const ABANDONED_MAX: usize = 1_024;
 
-/// Digests of correct passwords whose clients gave up before the response, so that a retry succeeds at once.
+/// Remembers hashes of correct passwords whose clients timed out during the slow bcrypt check, so that a
+/// retried login succeeds at once.
 struct AbandonedLogins {
     /// A random salt, so that a digest is useless outside of this process.
     salt: [u8; 32],
-    /// Oldest first.
+    /// The salted SHA-256 hash of each remembered password and when it was added, oldest first.
     digests: Mutex<VecDeque<([u8; 32], Instant)>>,
 }
 
 impl AbandonedLogins {
     fn new() -> AbandonedLogins {
         let mut salt = [0; 32];
-        // If the system has no randomness, tokens cannot be issued either, and every login reports that
-        // error.
+        // The error can be ignored: without system randomness no token can be issued either, so every login
+        // fails and reports it.
         let _failed = rand::fill(&mut salt);
         AbandonedLogins { salt, digests: Mutex::default() }
     }
@@ -79,7 +81,7 @@ impl AbandonedLogins {
     }
 }
 
-/// Runs bcrypt for clients, at most once per CPU at a time.
+/// Hashes and verifies passwords with bcrypt, running at most one bcrypt operation per CPU at a time.
 pub struct Passwords {
     cost: u32,
     semaphore: Arc<FairSemaphore>,
@@ -87,7 +89,7 @@ pub struct Passwords {
 }
 
 impl Passwords {
-    /// Uses `given_cost` for hashes, or the default if bcrypt does not support it, as in etcd.
+    /// Uses `given_cost` as the bcrypt cost. As in etcd, an out-of-range cost is replaced by the default.
     pub(crate) fn new(given_cost: u32) -> Passwords {
         let cost = if COSTS.contains(&given_cost) { given_cost } else { COST };
         if cost != given_cost {

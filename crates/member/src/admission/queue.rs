@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use super::ClientId;
 
-/// Schedules the non-empty queues of one level: all clients, or the connections of one client.
+/// A fair scheduler over non-empty queues. One instance chooses between clients, and a nested instance per
+/// client chooses between that client's connections.
 #[derive(Default)]
 struct Level<L> {
     now: u64,
@@ -22,7 +23,8 @@ struct Level<L> {
 }
 
 impl<L: Default> Level<L> {
-    /// Returns the queue `name`. If it is new, schedules it `cost` after the current virtual time.
+    /// Returns the queue whose ID is `name`, creating it if necessary. A new queue becomes due at the current
+    /// virtual time plus `cost`.
     fn join(&mut self, name: u64, cost: u64) -> &mut L {
         if !self.queues.contains_key(&name) {
             self.serial += 1;
@@ -70,7 +72,8 @@ impl<T> FairQueue<T> {
         if let Some(&(next_cost, _)) = queue.front() {
             *connections.join(connection, next_cost) = queue;
         }
-        // A client is charged for the item just served, because its next item may change while it waits.
+        // Reschedule the client by the cost of the item just served. The cost of its next item is not known
+        // yet, because a new item may arrive and go first.
         if !connections.queues.is_empty() {
             *self.0.join(client, cost) = connections;
         }

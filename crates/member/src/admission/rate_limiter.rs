@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep};
 use crate::admission::refusal::Overload;
 use crate::limits::RATE_WAIT_MAX;
 
-/// How often work that is never refused retries. It cannot just sleep, because its limit may change.
+/// How often a request that is delayed rather than refused rechecks its rate limit. One long sleep would miss
+/// a change of the limit.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// Charges the response bytes of one call against its client's rate limits.
@@ -20,7 +21,7 @@ pub struct RateMeter {
     limiter: Arc<RateLimiter>,
     sender: Sender,
     deadline: Option<Instant>,
-    /// Bytes that [`RateMeter::prepay`] has charged, which the next charge deducts.
+    /// Bytes that [`RateMeter::prepay`] has charged in advance. They are subtracted from the next charge.
     prepaid: AtomicU64,
 }
 
@@ -38,8 +39,8 @@ impl RateMeter {
         })
     }
 
-    /// Waits until a large response fits the client's rate, and charges it before it is read. Otherwise any
-    /// number of lists could start before the first is charged. Fails like [`RateLimiter::throttle`].
+    /// Waits until the client's byte rate allows a large response, and charges for it in advance. Charging
+    /// afterwards would let any number of large reads start at once. Fails like [`RateLimiter::throttle`].
     pub async fn prepay(&self, bytes: u64) -> Result<()> {
         if self.prepaid.load(Ordering::Relaxed) > 0 {
             return Ok(());
@@ -50,8 +51,8 @@ impl RateMeter {
         Ok(())
     }
 
-    /// Waits, without a time limit, until the client's rate covers the stream's earlier messages. Fails with
-    /// `too many requests` if a rate limit blocks the client entirely.
+    /// Waits, without a time limit, until the bytes already sent on a stream are within the client's rate
+    /// limit. Fails with `too many requests` if a rate limit blocks the client entirely.
     pub async fn wait_until_paid(&self) -> Result<()> {
         let RateMeter { limiter, sender, .. } = self;
         while !limiter.pay(sender, Cost::Response(0), RETRY).await {
@@ -103,7 +104,7 @@ impl RateLimiter {
 
     /// Like [`RateLimiter::throttle`], but waits as long as necessary and never fails.
     pub async fn throttle_without_deadline(&self, sender: &Sender, cost: Cost) {
-        // Accept a longer delay than other requests do, or a flood of them would starve this one.
+        // Accept twice the usual maximum delay, so that a flood of ordinary requests cannot starve this one.
         while !self.pay(sender, cost, 2 * RATE_WAIT_MAX).await {
             sleep(RETRY).await;
         }

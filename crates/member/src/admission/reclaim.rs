@@ -32,7 +32,7 @@ use tonic::{Code, Status};
 use super::budget::PAGE_MAX;
 use crate::limits::{MEMORY_WAIT, SHORT_RESPONSE_BYTES};
 
-/// How long a client may keep the member waiting before its resources can be reclaimed.
+/// How long a client may stall a stream before the member may close it to free memory or disk space.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// What the member gains by closing a slow client's stream.
@@ -40,9 +40,10 @@ const PATIENCE: Duration = Duration::from_secs(3);
 pub enum Resource {
     /// Approximately this many bytes of memory.
     Memory(u64),
-    /// The records that a compaction above this revision would remove, kept for a read.
+    /// Old revisions that a read keeps from being compacted. It blocks any compaction above this revision.
     History(i64),
-    /// The records that a compaction above this revision would remove, kept for a watcher with `prev_kv`.
+    /// Old revisions that a watcher with `prev_kv` keeps from being compacted. It blocks any compaction above
+    /// this revision.
     WatchHistory(i64),
     /// A snapshot in progress, which blocks every compaction.
     Snapshot,
@@ -64,10 +65,10 @@ impl Resource {
                  --memory-limit"
             }
             Resource::History(_) | Resource::Snapshot => {
-                "kvd: the member lacks space, and a compaction waited for this client: try again"
+                "kvd: the member lacks space, and this slow read was blocking a compaction: try again"
             }
             Resource::WatchHistory(_) => {
-                "kvd: a compaction waited for this slow watcher, and its space was needed: watch again"
+                "kvd: this slow watcher was blocking a compaction that must free space: watch again"
             }
         };
         passed_on(Code::Unavailable, text.to_owned())
@@ -75,10 +76,11 @@ impl Resource {
 }
 
 struct Slot {
-    /// `None` once the value has been reclaimed.
+    /// What the stream holds for its client. `None` once the member has dropped it because the client is
+    /// slow.
     value: Option<Box<dyn Any + Send>>,
-    /// When the member began to wait for the client, moved forward by the time that the client has earned
-    /// back by reading. `None` while the client waits for the member.
+    /// Since when the member has been waiting for the client to read. Each read moves this time forward in
+    /// proportion to its size. `None` while the client is waiting for the member.
     idle_since: Option<Instant>,
 }
 
@@ -92,7 +94,7 @@ impl Slot {
     }
 }
 
-/// The member's handle to a resource that a client holds, through which it can reclaim the resource.
+/// A handle through which the member can take back the memory or old revisions that a client's stream holds.
 pub struct Registration {
     pub resource: Resource,
     /// The client's address; `None` on a Unix socket.
@@ -101,7 +103,8 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Reclaims the resource if it is still overdue. The client may have read more since it was listed.
+    /// Takes the resource back if its client is still too slow. The client may have caught up in the
+    /// meantime.
     pub(crate) fn reclaim(&self) {
         let mut slot = self.slot.lock();
         if slot.overdue_since().is_some() {
@@ -109,7 +112,7 @@ impl Registration {
         }
     }
 
-    /// Reclaims the resource even if it is not overdue.
+    /// Takes the resource back even if its client is not slow.
     pub fn revoke(&self) {
         self.end(&mut self.slot.lock());
     }
@@ -125,7 +128,8 @@ impl Registration {
     }
 }
 
-/// Lists the reclaimable resources of all clients of a member.
+/// Tracks the memory and old revisions that clients' streams hold, so that the member can take them back from
+/// slow clients.
 #[derive(Clone, Default)]
 pub struct Reclaimer(Arc<Mutex<Vec<Weak<Registration>>>>);
 
@@ -134,13 +138,14 @@ impl Reclaimer {
         ClientResources { reclaimer: self.clone(), address: peer.address }
     }
 
-    /// Returns the overdue resources, slowest client first, and drops the entries of released resources.
+    /// Returns what is held by clients that have stalled for `PATIENCE` or longer, slowest client first. Also
+    /// forgets the resources that have been released.
     fn overdue(&self) -> impl Iterator<Item = Arc<Registration>> {
         let mut registrations = self.0.lock();
         registrations.retain(|registration| registration.strong_count() > 0);
         let mut overdue = Vec::new();
         for registration in registrations.iter().filter_map(Weak::upgrade) {
-            // A locked slot is being polled, so its client is not idle.
+            // If the lock is taken, the stream is being polled right now, so its client is not idle.
             let since = registration.slot.try_lock().and_then(|slot| slot.overdue_since());
             overdue.extend(since.map(|since| (since, registration)));
         }
@@ -148,7 +153,7 @@ impl Reclaimer {
         overdue.into_iter().map(|(_, registration)| registration)
     }
 
-    /// Reclaims overdue memory, slowest client first, until `lacking` bytes are freed.
+    /// Takes memory back from stalled clients, slowest first, until `lacking` bytes are freed.
     pub(super) fn reclaim_memory(&self, mut lacking: u64) {
         for registration in self.overdue() {
             if let Resource::Memory(bytes) = registration.resource
@@ -160,14 +165,15 @@ impl Reclaimer {
         }
     }
 
-    /// Returns the overdue resources that block a compaction at `revision`.
+    /// Returns the reads, watchers and snapshots of stalled clients that block a compaction at `revision`.
     pub fn blocking(&self, revision: i64) -> Vec<Arc<Registration>> {
         self.overdue()
             .filter(|registration| registration.resource.blocks_compaction(revision))
             .collect()
     }
 
-    /// Returns all resources that block a compaction at `revision`, overdue or not.
+    /// Returns all reads, watchers and snapshots that block a compaction at `revision`, even if their clients
+    /// are not slow.
     pub fn all_blocking(&self, revision: i64) -> Vec<Arc<Registration>> {
         let mut registrations = Vec::from_iter(self.0.lock().iter().filter_map(Weak::upgrade));
         registrations.retain(|registration| {
@@ -182,14 +188,16 @@ impl Reclaimer {
 pub struct Reclaimable<T>(Arc<Registration>, PhantomData<fn() -> T>);
 
 impl<T: Clone + 'static> Reclaimable<T> {
-    /// Returns a clone of the value. Fails with the error for the client if the value was reclaimed.
+    /// Returns a clone of the value. If the member has dropped it because the client was slow, fails with the
+    /// error to send to that client.
     pub fn get(&self) -> Result<T, Error> {
         let value = self.0.slot.lock().value::<T>().cloned();
         value.ok_or_else(|| Error::Peer(Box::new(self.0.resource.error())))
     }
 }
 
-/// Registers the resources that one client's streams hold, so that the member can reclaim them.
+/// Registers the memory and old revisions that one client's streams hold, so that the member can take them
+/// back if the client is slow.
 #[derive(Clone)]
 pub struct ClientResources {
     reclaimer: Reclaimer,
@@ -197,7 +205,8 @@ pub struct ClientResources {
 }
 
 impl ClientResources {
-    /// Makes `value` reclaimable. Dropping `value` must release `resource`.
+    /// Wraps `value` so that the member can drop it if the client is slow. `resource` says what dropping it
+    /// frees.
     pub fn register<T: Send + 'static>(&self, resource: Resource, value: T) -> Reclaimable<T> {
         let registration = Arc::new(Registration {
             resource,
@@ -211,13 +220,14 @@ impl ClientResources {
         Reclaimable(registration, PhantomData)
     }
 
-    /// Makes `holds`, which keep old revisions from being compacted, reclaimable.
+    /// Wraps `holds`, which keep old revisions from being compacted, so that the member can drop them if the
+    /// client is slow.
     pub fn history(&self, holds: Vec<Hold>) -> Reclaimable<Vec<Hold>> {
         let oldest = holds.iter().map(Hold::revision).min();
         self.register(Resource::History(oldest.unwrap_or(i64::MAX)), holds)
     }
 
-    /// Makes the `hold` that keeps a watcher's previous values (`prev_kv`) from being compacted reclaimable.
+    /// Like `history`, for the hold that keeps a watcher's previous values (`prev_kv`) from being compacted.
     pub fn watch_history(&self, hold: Option<Hold>) -> Reclaimable<Vec<Hold>> {
         let revision = hold.as_ref().map_or(i64::MAX, Hold::revision);
         self.register(Resource::WatchHistory(revision), Vec::from_iter(hold))
@@ -232,8 +242,9 @@ impl ClientResources {
         resource.error()
     }
 
-    /// Makes a stream that holds `memory` bytes reclaimable. It stays safe while its client reads at least
-    /// `min(memory, PAGE_MAX)` bytes per [`MEMORY_WAIT`]. `length` returns an item's size in bytes.
+    /// Wraps a stream that holds `memory` bytes, so that the member can close it if memory is short and the
+    /// client is slow. A client is fast enough if it reads `min(memory, PAGE_MAX)` bytes per [`MEMORY_WAIT`].
+    /// `length` returns an item's size in bytes.
     pub fn items<T: 'static>(
         &self,
         memory: u64,
@@ -260,8 +271,8 @@ impl ClientResources {
         }))
     }
 
-    /// Like [`Self::items`], for a stream of bytes. It yields small copies, because a slice in the
-    /// connection's buffer would keep its whole piece allocated after a reclaim.
+    /// Like [`Self::items`], for a stream of bytes. It yields small copies of each buffer, because a `Bytes`
+    /// slice still waiting to be sent would keep the whole buffer allocated after the stream is closed.
     pub fn bytes(&self, memory: u64, pieces: Items<Bytes>) -> Items<Bytes> {
         let slices = pieces.map_ok(|piece| slices(piece, SHORT_RESPONSE_BYTES).map(Ok));
         let copies = slices.try_flatten().map_ok(|slice| Bytes::copy_from_slice(&slice));

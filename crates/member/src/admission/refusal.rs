@@ -16,7 +16,7 @@ pub enum Overload {
     Memory,
     /// The connection has too many streams or buffered bytes while memory is short.
     Streams,
-    /// The write timed out waiting for room in the write window.
+    /// The write timed out waiting for the member's other proposals in flight to finish.
     Writes,
     /// The client is above its rate limit.
     RateLimit,

@@ -33,13 +33,15 @@ impl FairSemaphore {
         FairSemaphore::new(std::thread::available_parallelism().map_or(1, usize::from) as u64)
     }
 
-    /// Returns a permit if there is spare capacity. That never jumps the queue, which is empty in that case.
+    /// Returns a permit if capacity is free. This cannot overtake a waiter: while capacity is free, nobody
+    /// waits.
     pub(crate) fn try_acquire(self: &Arc<Self>, weight: u64) -> Option<Permit> {
         let mut state = self.0.lock();
         (state.used < state.capacity).then(|| self.begin(&mut state, weight))
     }
 
-    /// Waits for a permit that occupies `weight` of the capacity. Waiting clients get equal `cost` over time.
+    /// Waits for a permit that occupies `weight` of the capacity. `cost` is the request's size for fair
+    /// queuing: waiting clients are served so that each gets the same total cost over time.
     pub async fn acquire(self: &Arc<Self>, client: ClientId, weight: u64, cost: u64) -> Permit {
         let (sender, receiver) = oneshot::channel();
         self.update(|state| state.queue.push(client, cost, (weight, sender)));

@@ -22,13 +22,15 @@ use super::refusal::Overload;
 use super::{ClientId, FairSemaphore, Permit};
 use crate::limits;
 
-/// Smallest window, in bytes: the size of one full log entry.
+/// The lowest limit on the bytes of proposals in flight: the size of one full Raft log entry.
 const WINDOW_MIN: u64 = limits::BATCH_BYTES_MAX as u64;
-/// The throughput that the window is sized for: 200 MB/s.
+/// The target write throughput, 200 MB/s. The limit on bytes in flight is this times a proposal's round trip.
 const BYTES_PER_MICROSECOND: u128 = 200;
-/// With fewer bytes than this in flight, the window counts as empty and a proposal measures the round trip.
+/// A proposal's latency is used as a round-trip sample only if fewer than this many bytes were in flight
+/// ahead of it.
 const DRAINED: u64 = 32 * 1024;
-/// After this many round trips without a measurement, a full window is drained to get one.
+/// After this many round trips without a latency sample, queued writes are held back until the proposals in
+/// flight have drained, so that a new sample can be taken.
 const DRAIN_AFTER: u32 = 32;
 /// Bytes added to each proposal's size, to account for its fixed overhead.
 const FIXED_COST: u64 = 256;
@@ -36,7 +38,7 @@ const FIXED_COST: u64 = 256;
 /// Limits the bytes of client proposals that this member has in flight.
 pub(crate) struct WriteWindow {
     semaphore: Arc<FairSemaphore>,
-    /// When the last round-trip measurement expires, after which a full window is drained.
+    /// When the last latency sample expires. After that, queued writes are held back to take a new sample.
     outdated_at: Mutex<Instant>,
 }
 
@@ -48,8 +50,8 @@ impl WriteWindow {
         }
     }
 
-    /// Waits until a proposal of `bytes` may enter the log. `is_heavy` marks one that is slow to apply, which
-    /// counts as a full entry. Fails with `too many requests` after `max_wait`.
+    /// Waits until a proposal of `bytes` may be sent to Raft. A proposal that is slow to apply (`is_heavy`)
+    /// counts as a full-size log entry. Fails with `too many requests` after `max_wait`.
     pub(crate) async fn enter(
         &self,
         client: ClientId,
@@ -58,7 +60,8 @@ impl WriteWindow {
         max_wait: Duration,
     ) -> Result<(Permit, RoundTrip<'_>)> {
         let cost = bytes as u64 + if is_heavy { WINDOW_MIN } else { FIXED_COST };
-        // Stay below the smallest window, so that one proposal can be sent while another is being synced.
+        // Never let one proposal use the whole limit, so that the next can be sent while this one is being
+        // synced.
         let weight = cost.min(WINDOW_MIN - 1);
         let permit = match self.semaphore.try_acquire(weight) {
             Some(permit) => permit,
@@ -72,7 +75,7 @@ impl WriteWindow {
     }
 }
 
-/// Times a proposal in flight, and resizes the window when it is dropped.
+/// Times a proposal in flight. When dropped, it adjusts the limit on bytes in flight to the measured latency.
 pub(crate) struct RoundTrip<'a> {
     window: &'a WriteWindow,
     /// `None` if other proposals were ahead of this one, which makes its latency useless as a measurement.

@@ -115,7 +115,8 @@ async fn by_revision(member: &MemberContext, keep: i64) {
     }
 }
 
-/// Returns true on the leader, unless a source cluster owns the data: its compactions are copied instead.
+/// Returns true if this member should run automatic compactions: it is the leader, and no migration is
+/// forwarding writes. During such a migration, the source cluster's compactions are copied instead.
 fn compacts(raft: &RaftView, upstream: &UpstreamLink) -> bool {
     raft.is_leader() && upstream.is_data_ours()
 }

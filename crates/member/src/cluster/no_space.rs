@@ -31,16 +31,20 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Minimum time between warnings about a nearly full disk.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// How long there must be room before the alarm is disarmed.
+/// How long enough space must stay free before the NOSPACE alarm is disarmed.
 const SETTLING: Duration = Duration::from_secs(2);
-/// There is room while the store and the index are below this percentage of their limits.
+/// NOSPACE is disarmed only while the store and the in-memory key index are below this percentage of their
+/// limits.
 const ROOM_PERCENT: u64 = 90;
-/// Deleted keys that no compaction can remove yet are ignored above this percentage of the index's limit.
+/// Deleted keys that no compaction can remove yet count towards the key index's size only up to this
+/// percentage of its memory limit. Otherwise they could keep NOSPACE raised forever.
 const EXCUSED_PERCENT: u64 = 80;
-/// After measuring the index, the task waits this many times as long as the measurement took.
+/// After measuring the key index's memory use, which visits every key, the next measurement waits this many
+/// times as long as that took.
 const INDEX_PAUSE: u32 = 20;
 
-/// Checks the disks and the index every `INTERVAL`, and raises or disarms NOSPACE. Never returns.
+/// Checks free disk space and the key index's memory use every `INTERVAL`, and raises or disarms NOSPACE.
+/// Never returns.
 pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut ticks = kvd_raft::ticks::ticks(INTERVAL);
@@ -63,18 +67,22 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
 struct Monitor {
     disk_full_since: Option<Instant>,
     last_logged: Option<Instant>,
-    /// The index's size in memory, or the process's size as an upper bound while that is small enough.
+    /// The key index's size in memory. While the whole process is well below the index's limit, this holds
+    /// the process's size instead, which is cheaper to measure.
     index_bytes: u64,
     index_due: Option<Instant>,
-    /// A compacted revision, and how many bytes of deleted keys are ignored until the next compaction.
+    /// `(revision, bytes)`: while the store is compacted at `revision`, up to `bytes` of deleted keys do not
+    /// count against the key index's memory limit.
     excused: (i64, u64),
     room_since: Option<Instant>,
-    /// The compacted revision for which snapshot transfers were last cancelled, so that it happens only once.
+    /// The revision of the last compaction for which snapshot transfers were cancelled. It ensures that they
+    /// are cancelled only once per compaction.
     cancelled_for: i64,
 }
 
 impl Monitor {
-    /// Cancels the snapshot transfers that block an urgent compaction. Later transfers do not block it.
+    /// If space is running out, cancels the snapshot transfers that block the pending compaction. This
+    /// happens once per compaction, because transfers that start later do not block it.
     fn free_compaction(&mut self, member: &MemberContext) {
         let compacted = member.store.compacted_revision();
         if self.cancelled_for != compacted && is_compaction_urgent(member) {
@@ -120,7 +128,8 @@ impl Monitor {
             let is_behind = member.can_be_spared() && member.store.is_compacting();
             let bytes = self.measure_index(&member.store, bytes_max).await?;
             if bytes > bytes_max && self.index_bytes <= bytes_max {
-                // A follower that replays old entries has keys that later compactions remove.
+                // Catch up before raising the alarm: a lagging follower may hold keys that later compactions
+                // remove.
                 let compacted = member.store.compacted_revision();
                 member.read_barrier().await?;
                 if is_behind || member.store.compacted_revision() != compacted {
@@ -136,10 +145,10 @@ impl Monitor {
         if is_full { member.raise_no_space(&Full::Index, 0).await } else { Ok(()) }
     }
 
-    /// Returns the index's size in bytes, as counted against its limit.
+    /// Returns the size of the in-memory key index in bytes, as counted against its limit.
     ///
-    /// A compaction keeps the keys that were deleted at its own revision, and the next compaction needs a
-    /// write, which NOSPACE would refuse. Until then, enough of those keys are ignored to let the alarm be
+    /// Keys that were deleted at exactly the compacted revision stay until the next compaction. That needs a
+    /// new write, which NOSPACE would refuse. So enough of those keys are ignored to let the alarm be
     /// disarmed.
     async fn measure_index(&mut self, store: &Store, bytes_max: u64) -> Result<u64> {
         let started = Instant::now();
@@ -166,7 +175,7 @@ impl Monitor {
         if self.room_since.get_or_insert_with(Instant::now).elapsed() < SETTLING {
             return Ok(());
         }
-        // An operator may have raised the alarm in an entry that this member has not applied.
+        // Catch up first: an operator may just have raised the alarm by hand, and that alarm must stay.
         member.read_barrier().await?;
         let Some(member_id) = self.needless_alarm(member) else {
             return Ok(());
@@ -198,8 +207,8 @@ impl Monitor {
     }
 
     fn has_room(&self, member: &MemberContext, shortage: Shortage) -> bool {
-        // One large write can raise the alarm although the store is well below its quota. Unless a compaction
-        // has happened since, that write must fit too.
+        // One large write can raise the alarm although the store is well below its quota. Require room for
+        // that write too, unless a compaction has happened since.
         let size = if member.store.compacted_revision() > shortage.compacted_revision {
             member.store.size()
         } else {

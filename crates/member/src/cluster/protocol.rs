@@ -23,12 +23,13 @@ use tokio::time::sleep;
 use super::members;
 use crate::replica::context::MemberContext;
 
-/// How often the members of a new cluster are asked which level they support.
+/// How often the members of a new cluster are asked which protocol level (feature version) they support.
 const FOUNDING_INTERVAL: Duration = Duration::from_millis(200);
 /// Longest time between checks of whether an upgrade is due to be finalized.
 const FINALIZE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Raises the protocol level whenever one of the three occasions arises. Never returns.
+/// Raises the cluster's protocol level (feature version) when the cluster is new, when a command needs a
+/// higher level, and when an upgrade is due to be finalized. Never returns.
 pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         tokio::join!(
@@ -39,10 +40,10 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     })
 }
 
-/// Waits for a leader, then returns true if the cluster was founded by this start of the member.
+/// Waits for a leader, then returns true if the cluster is being bootstrapped right now.
 ///
-/// An initial member that starts late, or has lost its disk, also believes that it is a founder. But it
-/// cannot win an election with its empty log, and it finds that the others have already written keys.
+/// An empty data directory does not prove that, because this member may have started late or lost its disk.
+/// So the member must also have won the election, or find that no key has been written.
 async fn is_new_cluster(member: &MemberContext) -> bool {
     let mut status = member.raft.subscribe();
     if !member.level_requests.is_founder || status.wait_for(|it| it.leader.is_some()).await.is_err()
@@ -53,8 +54,9 @@ async fn is_new_cluster(member: &MemberContext) -> bool {
         || member.read_barrier().await.is_ok() && member.store.current_revision() <= 1
 }
 
-/// Raises a new cluster to the newest level once all founders respond, so that a feature does not later need
-/// every member to be up. A founder with an older release keeps the level down, to allow a rollback.
+/// Raises a new cluster to the newest protocol level that all initial members support, so that using a
+/// feature later does not need every member to be up. A member with an older release keeps the level low,
+/// which allows a rollback.
 async fn start_at_newest(member: &MemberContext) {
     if !is_new_cluster(member).await {
         return;
@@ -99,8 +101,8 @@ async fn finalize_when_due(member: &MemberContext) {
     }
 }
 
-/// Returns the seconds until all members agree to finalize. Returns `None` if a member is unreachable, runs
-/// an older release, or has automatic finalization disabled.
+/// Returns the seconds until every member's delay for finalizing an upgrade has passed. Returns `None` if a
+/// member is unreachable, runs an older release, or has automatic finalization disabled.
 fn longest_wait(statuses: &[PolledMember]) -> Option<u64> {
     supporters(statuses, PROTOCOL_LEVEL).ok()?;
     let mut answers = statuses.iter().flat_map(|it| &it.answer);
@@ -132,7 +134,7 @@ pub async fn upgrade_status(member: &MemberContext) -> Result<UpgradeStatus> {
 /// Finalizes the upgrade if necessary. Fails with [`Error::Refused`], naming the member that prevents it.
 pub async fn finalize(member: &MemberContext) -> Result<()> {
     member.read_barrier().await?;
-    // Loop, because the command has no effect if a member was added after the members were asked.
+    // Loop, because the proposal has no effect if a member joined after `ask_all` collected the versions.
     while !is_finalized(&member.store) {
         let statuses = members::ask_all(member, Default::default()).await?;
         raise(member, &statuses, PROTOCOL_LEVEL).await?;
@@ -140,15 +142,15 @@ pub async fn finalize(member: &MemberContext) -> Result<()> {
     Ok(())
 }
 
-/// Tries to raise the level whenever a command on this member needs a higher one. Never returns.
+/// Tries to raise the cluster's protocol level whenever a command needs a higher one. Never returns.
 async fn serve_requests(member: Arc<MemberContext>) {
     let mut requests = member.level_requests.wanted.subscribe();
     loop {
         let level = *requests.borrow_and_update();
         if level > apply::protocol_level(&member.store) {
             let raised = match members::statuses(&member).await {
-                // On a founder, a feature may ask before `start_at_newest` is done. That is no upgrade to
-                // log.
+                // In a new cluster, a command may need the level before `start_at_newest` has set it. Skip
+                // `raise`, which would log that as an upgrade.
                 Ok(statuses) if member.level_requests.is_founder => {
                     propose_level(&member, &statuses, level).await
                 }
@@ -172,7 +174,7 @@ async fn propose_level(
     Ok(())
 }
 
-/// Raises the level of an upgraded cluster, and logs that this rules out a rollback.
+/// Raises the protocol level of an upgraded cluster, and logs that older releases can no longer join.
 async fn raise(member: &MemberContext, statuses: &[PolledMember], level: u32) -> Result<()> {
     propose_level(member, statuses, level).await?;
     if apply::protocol_level(&member.store) >= level {
@@ -184,8 +186,8 @@ async fn raise(member: &MemberContext, statuses: &[PolledMember], level: u32) ->
     Ok(())
 }
 
-/// Returns the IDs of all members. Fails, naming the member, if one has not confirmed that it supports
-/// `level`.
+/// Returns the IDs of all members if each has confirmed that it supports protocol level `level`. Otherwise
+/// fails with an error that names a member that has not.
 fn supporters(statuses: &[PolledMember], level: u32) -> Result<Vec<u64>> {
     statuses
         .iter()

@@ -33,15 +33,15 @@ pub async fn note_removal(member: &Arc<MemberContext>) {
     }
 }
 
-/// Marks the data directory as unusable because it was restored from an older copy. Returns a message for the
-/// operator that includes the remedy.
+/// Marks the data directory as unusable because it was restored from an older copy. `lost` describes the
+/// missing data. Returns a message that tells the operator what to do.
 pub async fn outdated(member: &Arc<MemberContext>, lost: &str) -> String {
     let member = Arc::clone(member);
     let lost = lost.to_owned();
     tasks::spawn_blocking(move || {
         let reason = identity::outdated(&member.config, member.member_id, &lost);
         if let Err(error) = identity::mark_unusable(&member.config, &reason) {
-            tracing::error!(%error, "cannot mark the data directory as outdated");
+            tracing::error!(%error, "cannot mark the data directory as outdated; do not use it again");
         }
         reason
     })

@@ -22,7 +22,7 @@ use crate::admission::ClientId;
 use crate::replica::context::MemberContext;
 use crate::replica::upstream::UpstreamLink;
 
-/// Pause before a failed step is retried.
+/// Pause before retrying a failed step of creating the root user and enabling authentication.
 const RETRY: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,15 +32,16 @@ enum Step {
     Enable,
 }
 
-/// Returns true while a root password could still turn authentication on: it is off, the cluster owns its
-/// data, and this member has not published its client URLs.
+/// Returns true while a configured root password could still turn authentication on. That requires that
+/// authentication is off, no migration forwards writes, and this member has not published its client URLs.
 pub fn is_pending(member: &MemberContext) -> bool {
     let record = apply::member(&member.store, member.member_id);
     let is_published = matches!(record, Ok(Some(record)) if !record.client_ur_ls.is_empty());
     !is_published && !member.auth.is_enabled() && member.upstream.is_data_ours()
 }
 
-/// Enables auth if the cluster is new. Must finish before the member publishes itself.
+/// In a new cluster, creates the root user with `password` and enables authentication. Must finish before the
+/// member publishes its client URLs and serves clients.
 pub fn set_up<'a>(member: &'a MemberContext, password: &'a Secret) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         while is_pending(member) {
@@ -60,7 +61,8 @@ pub fn set_up<'a>(member: &'a MemberContext, password: &'a Secret) -> BoxFuture<
     })
 }
 
-/// Proposes the next step. Returns false if there is none.
+/// Proposes the next missing step: add the root user, grant it the root role, or enable authentication.
+/// Returns false if nothing is left to do.
 async fn take_step(member: &MemberContext, password: &Secret) -> Result<bool> {
     member.read_barrier().await?;
     let Some(step) = next_step(member)? else {

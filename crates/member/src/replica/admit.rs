@@ -13,8 +13,9 @@ use super::context::MemberContext;
 use crate::admission::ClientId;
 
 impl MemberContext {
-    /// Admits a client's command, queues it fairly as `client`, and executes it: through the log, or on the
-    /// source cluster while that owns the data. The caller's permission is checked again when it is applied.
+    /// Checks a client's command, queues it fairly among clients, and executes it through the Raft log.
+    /// During a migration it is forwarded to the source cluster instead. The caller's permission is checked
+    /// again when the command is applied.
     ///
     /// Fails, in etcd's order of precedence, on the `validation` error, a missing permission, the quota or an
     /// alarm. After that it fails like [`MemberContext::propose`], or with the source cluster's error.
@@ -33,7 +34,8 @@ impl MemberContext {
             return Err(refusal);
         }
         let cost = commands::cost(&request);
-        // While a source cluster owns the data, its own quota and alarms apply instead.
+        // While a migration forwards writes to the source cluster, that cluster's quota and alarms apply
+        // instead.
         let grows_store = cost > 0 && self.upstream.is_data_ours();
         if grows_store {
             self.check_quota(cost).await?;
@@ -66,8 +68,8 @@ impl MemberContext {
         }
     }
 
-    /// Removes the prefix and its usage from a quota error, unless the caller may read all keys under the
-    /// prefix.
+    /// Removes the key prefix and its size from a "quota exceeded" error, unless the caller may read all keys
+    /// under that prefix.
     fn hide_quota(&self, caller: Option<&Caller>, mut error: Error) -> Error {
         if let Error::OverQuota { prefix, reason } = &mut error
             && !self.may_read_prefix(caller, prefix)

@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// Adds a timestamp only to the first write of each second, because it costs six bytes in the log.
+/// Decides which proposals carry a timestamp, from which the store learns when each revision was written.
+/// Only the first write of each second needs one, which saves six bytes of Raft log on the others.
 #[derive(Debug, Default)]
 pub(super) struct Clock {
     /// The Unix time, in seconds, of the most recent command.
@@ -12,8 +13,8 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// Returns the timestamp for a command: `now`, or 0 if a write has already carried this second. The store
-    /// records the time only for commands that write, so every command carries it until `revision` has grown.
+    /// Returns the timestamp to put in a command: `now`, or 0 if this second is already recorded. Only
+    /// commands that write record their time, so `now` is returned until the store's `revision` has advanced.
     #[inline]
     pub(super) fn stamp(&self, now: i64, revision: i64) -> i64 {
         if self.second.swap(now, Ordering::Relaxed) != now {

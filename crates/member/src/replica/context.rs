@@ -71,7 +71,7 @@ pub struct MemberContext {
     pub metrics: Arc<Metrics>,
     /// Free space on the disks of the store and the log.
     pub space: Space,
-    /// The source cluster, which owns the data during a migration.
+    /// The link to the source cluster of a migration, to which writes are forwarded until the cutover.
     pub upstream: UpstreamLink,
     /// Features that add health conditions and metrics to this member's.
     pub reporters: Reporters,
@@ -90,7 +90,7 @@ pub struct MemberContext {
 pub struct MemberParts {
     pub config: Config,
     pub identity: Identity,
-    /// True if this start founds the cluster.
+    /// True if this is the first start of one of the cluster's initial members.
     pub is_founder: bool,
     pub store: Store,
     pub node: Node,
@@ -110,13 +110,11 @@ pub struct MemberParts {
 
 /// The queues and flags that control how requests are admitted.
 pub struct Requests {
-    /// True while writes are refused because the index takes more memory than it may.
+    /// True while writes are refused because the in-memory key index exceeds its memory limit.
     pub(crate) index_is_full: AtomicBool,
-    /// True while the index is at 90% of its memory limit or more.
+    /// True while the in-memory key index uses at least 90% of its memory limit.
     pub(crate) index_is_tight: AtomicBool,
-    /// True while the store may exceed its quota because a compaction is expected to shrink it. Set at
-    /// startup and by a write above the quota during a compaction; cleared once the store is within the
-    /// quota.
+    /// True while the store may exceed its quota because a compaction is expected to shrink it.
     pub(super) is_overdrawn: AtomicBool,
     waiters: Arc<Waiters>,
     pub(crate) window: WriteWindow,
@@ -194,7 +192,8 @@ impl MemberContext {
             return Ok(None);
         }
         let index = match self.auth.identify(credentials, self.raft.applied_index()) {
-            // A source cluster's token does not refer to an index of this log, so catch up completely.
+            // During a migration the token may come from the source cluster. It then contains no local log
+            // index to wait for, so apply everything that is committed.
             Err(_) if self.upstream.get().is_some() => {
                 Box::pin(self.read_barrier()).await?;
                 self.raft.applied_index()
@@ -282,8 +281,8 @@ impl MemberContext {
         Box::pin(self.propose_with_permit(caller, request, None))
     }
 
-    /// Like [`MemberContext::propose_as`], and holds the write window's `permit` while the request is in
-    /// flight.
+    /// Like [`MemberContext::propose_as`], but holds `permit` while the request is in flight. Permits limit
+    /// how many bytes of writes this member has in flight.
     pub(super) async fn propose_with_permit(
         &self,
         caller: Option<Caller>,
@@ -326,8 +325,8 @@ impl MemberContext {
         };
         let (request_id, mut pending_result) = self.requests.waiters.register();
         let command = encode(request_id, caller, time, request);
-        // The size limit is only for clients. A migration's commands may hold larger records that the source
-        // accepted.
+        // The size limit applies only to clients' requests. A migration must be able to copy any record that
+        // the source cluster accepted, even a larger one.
         if command.len() > self.config.request_bytes_max && row.scope != Scope::Cluster {
             return Err(WireError::RequestIsTooLarge.into());
         }
@@ -412,7 +411,7 @@ impl MemberContext {
         match address {
             Some(address) if *address == self.address(self.member_id) => Ok(()),
             Some(_) => Err(peer_refused("the request is addressed to another member")),
-            None => Err(peer_malformed("the request does not specify its receiver")),
+            None => Err(peer_malformed("the peer request does not say which member it is for")),
         }
     }
 

@@ -37,7 +37,7 @@ use crate::limits;
 const COMPACTION_CHECK: Duration = Duration::from_millis(20);
 /// While a compaction is pending, the store may grow to this many times its quota.
 const OVERDRAFT: u64 = 2;
-/// At this percentage of that larger size, the compaction becomes urgent.
+/// A pending compaction becomes urgent once the store reaches this percentage of `OVERDRAFT * quota`.
 const OVERDRAFT_PERCENT: u64 = 85;
 
 /// Which resource is exhausted when NOSPACE is raised.
@@ -50,8 +50,8 @@ pub(crate) enum Full {
 impl MemberContext {
     /// Raises NOSPACE and fails with [`WireError::NoSpace`] if this member has no room for `cost` more bytes.
     ///
-    /// Fails with [`WireError::TooManyRequests`] if a follower cannot tell because its compaction lags, or if
-    /// the read barrier or the alarm's proposal fails.
+    /// Fails with [`WireError::TooManyRequests`] if a follower is above its quota only until a slow
+    /// compaction finishes. Also fails if catching up with the leader or proposing the alarm fails.
     pub(super) async fn check_quota(&self, cost: u64) -> Result<()> {
         let full = if let Some(room) = self.space.lacks(cost, || self.store.waiting_bytes())
             && !self.can_be_spared()
@@ -88,8 +88,8 @@ impl MemberContext {
         u64::try_from(self.config.quota()).is_ok_and(|quota| size.saturating_add(cost) >= quota)
     }
 
-    /// Returns true if the store exceeded its quota during a compaction, and `cost` fits within
-    /// [`OVERDRAFT`].
+    /// Returns true if a write of `cost` bytes may exceed the quota because a compaction is expected to
+    /// shrink the store. The store may then grow to [`OVERDRAFT`] times its quota.
     fn may_overdraw(&self, cost: u64) -> bool {
         let is_overdrawn = &self.requests.is_overdrawn;
         if self.store.is_compacting() {
@@ -106,16 +106,16 @@ impl MemberContext {
             && self.store.is_compacting()
     }
 
-    /// Withdraws the permission to exceed the quota for a compaction, once the store is within the quota
-    /// again.
+    /// A store may exceed its quota while it waits for a compaction. This ends that exception once the store
+    /// is within the quota again.
     pub(crate) fn end_overdraft_if_within_quota(&self) {
         if !self.is_over_quota() {
             self.requests.is_overdrawn.store(false, Ordering::Relaxed);
         }
     }
 
-    /// Decides whether a store that appears to exceed its quota is really full. A follower or an overdrawn
-    /// member first catches up and waits for a running compaction, which may free enough space.
+    /// Decides whether a store that appears to exceed its quota is really full. On a follower, or if a
+    /// compaction is expected to shrink the store, this first catches up and waits for the compaction.
     async fn stays_full(&self, cost: u64) -> Result<bool> {
         let may_overdraw = self.may_overdraw(cost);
         let is_overdrawn = self.requests.is_overdrawn.load(Ordering::Relaxed);

@@ -99,8 +99,9 @@ impl MemberContext {
         conditions
     }
 
-    /// Returns the other names in `--initial-cluster` if this member has always been alone. Returns nothing
-    /// for a cluster that has shrunk to one member, because the names of removed members are not kept.
+    /// Returns the other members' names in `--initial-cluster` if this member has always been alone in its
+    /// cluster. Returns nothing if the cluster has shrunk to one member, because the listed members may then
+    /// have been removed on purpose.
     pub(super) fn unknown_members(&self) -> Vec<&str> {
         let config = &self.config;
         if config.initial_cluster.len() < 2 || !apply::has_always_been_alone(&self.store) {
@@ -112,8 +113,9 @@ impl MemberContext {
         others.map(|(name, _)| name.as_str()).collect()
     }
 
-    /// Warns if this member was started alone or restored without `--initial-cluster`, and therefore ignores
-    /// that list. As in etcd, it still starts. Call this once the member has applied its log.
+    /// Warns if `--initial-cluster` lists other members but is ignored, because the data directory was
+    /// created for a single member. As in etcd, the member still starts. Call this once it has applied its
+    /// log.
     pub fn warn_if_alone(&self) {
         let unknown_members = self.unknown_members().join(",");
         if !unknown_members.is_empty() {
@@ -148,9 +150,11 @@ impl MemberContext {
         )
     }
 
-    /// Returns why this member is not ready even if it can serve reads: it is in doubt, or its disk hangs.
+    /// Returns why this member is not ready even if it can serve reads: its Raft log may have lost
+    /// acknowledged entries, or its disk hangs.
     pub fn unready_reason(&self) -> Option<String> {
-        // A member in doubt cannot vote freely, so a rolling restart must wait for it.
+        // A member whose log may have lost entries restricts its votes, so a rolling restart must wait for
+        // it.
         self.status().doubt.or_else(|| self.describe_hung_disk())
     }
 
@@ -196,8 +200,8 @@ fn disk_space(name: &str, node: &Node, space: &Space, has_alarm: bool) -> Condit
             "Free some space on the disk, or enlarge it.",
         );
     }
-    // The alarm stays until the disk has more than its reserve free, so report the disk as the cause until
-    // then.
+    // Disarming NOSPACE needs more free space than avoiding it. While the alarm is active, use that higher
+    // threshold, so that the disk is still reported as the cause.
     let is_full = if has_alarm {
         space.has_less_than(limits::DISARM_RESERVE_PERCENT)
     } else {
@@ -210,7 +214,7 @@ fn disk_space(name: &str, node: &Node, space: &Space, has_alarm: bool) -> Condit
             "Free some space on the disk, or enlarge it. The member's log shows which disk is affected.",
         ),
         Err(error) => {
-            Condition::unknown("disk_space", format!("the free space is unknown: {error}"))
+            Condition::unknown("disk_space", format!("cannot measure the free disk space: {error}"))
         }
     }
 }

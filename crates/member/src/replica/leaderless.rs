@@ -44,7 +44,7 @@ impl MemberContext {
     /// Fails with [`WireError::NoLeader`] if this member has no leader because its peers cannot connect to
     /// it. No election fixes that, so the client should try another member instead of waiting.
     ///
-    /// Differs from etcd: its followers dial the leader for their entries.
+    /// Differs from etcd, where followers dial the leader and so need no incoming connections.
     pub fn check_reachable(&self) -> Result<(), WireError> {
         if self.raft.leader().is_some() {
             return Ok(());

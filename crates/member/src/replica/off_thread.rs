@@ -16,7 +16,7 @@ use super::context::MemberContext;
 use crate::admission::{ClientId, FairSemaphore};
 use crate::limits;
 
-/// Niceness of the threads for long reads. They get a third of the time of another busy thread.
+/// Unix nice value of the threads for long reads. It gives them a third of the CPU time of a normal thread.
 const NICENESS: i32 = 5;
 
 /// Bytes added to each job's size in the fair queue, to account for its fixed overhead.
@@ -28,7 +28,8 @@ static LONG_READS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(FairSemaphore::f
 /// Allows one job per CPU that decodes or compresses a large message.
 static CODEC_JOBS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(FairSemaphore::for_each_cpu);
 
-/// Limits the short reads that wait for the disk, because the log's syncs would queue behind more of them.
+/// Limits concurrent short reads that miss the page cache, so that WAL syncs do not queue behind many of
+/// them.
 static DISK_READS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(|| FairSemaphore::new(32));
 
 /// A runtime that exists only for its pool of low-priority blocking threads.
@@ -38,7 +39,7 @@ static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
         .on_thread_start(|| {
             // On Linux, this affects only the calling thread.
             if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
-                tracing::debug!(%error, "long reads have the priority of other threads");
+                tracing::debug!(%error, "cannot lower the CPU priority of the threads for long reads");
             }
         })
         .build();

@@ -16,14 +16,15 @@ use tokio::time::{Instant, timeout};
 use super::context::MemberContext;
 use crate::limits;
 
-/// Passes this member's need for a higher protocol level to the task that raises it.
+/// Lets commands ask a background task to raise the cluster's protocol level (feature version).
 pub(crate) struct LevelRequests {
     /// True on the first start of an initial member, even if the other members started long ago.
     pub(crate) is_founder: bool,
     started: Instant,
-    /// The highest level that a command has needed. Each request notifies the receiver.
+    /// The highest protocol level that a command has needed. Every request wakes the task that raises the
+    /// level.
     pub(crate) wanted: watch::Sender<u32>,
-    /// The reason why the last attempt to raise the level failed.
+    /// Why the last attempt to raise the cluster's protocol level failed.
     pub(crate) obstacle: Mutex<Option<String>>,
 }
 
@@ -39,15 +40,15 @@ impl LevelRequests {
 }
 
 impl MemberContext {
-    /// Returns the time until this member agrees to finalize an upgrade, or `None` if it waits for an
-    /// operator.
+    /// Returns the time until this member allows an upgrade to be finalized automatically, or `None` if
+    /// automatic finalization is disabled.
     pub(crate) fn finalizes_in(&self) -> Option<Duration> {
         let uptime = self.level_requests.started.elapsed();
         Some(self.config.auto_finalize_after?.saturating_sub(uptime))
     }
 
-    /// Returns true if the cluster has reached `level`. Otherwise asks a background task to raise it, unless
-    /// that requires finalizing an upgrade.
+    /// Returns true if the cluster's protocol level is at least `level`. Otherwise asks a background task to
+    /// raise it, unless that would rule out a rollback to the previous release.
     pub fn request_level(&self, level: u32) -> bool {
         let is_reached = apply::protocol_level(&self.store) >= level;
         if !is_reached && level <= ROLLBACK_LEVEL {
@@ -56,15 +57,15 @@ impl MemberContext {
         is_reached
     }
 
-    /// Waits briefly for the cluster to reach `level`, which the command `name` needs. Fails with
-    /// [`Error::Refused`], naming the member that prevents it or the upgrade that must be finalized.
+    /// Waits briefly for the cluster's protocol level to reach `level`. `name` is the command that needs it.
+    /// Fails with [`Error::Refused`] if a member prevents that, or if an upgrade must be finalized first.
     pub async fn require_level(&self, name: &str, level: u32) -> Result<()> {
         if self.request_level(level) {
             return Ok(());
         }
         if level > ROLLBACK_LEVEL {
             return Err(Error::Refused(format!(
-                "kvd: {name} needs a finalized upgrade: see kvctl upgrade status"
+                "kvd: {name} is unavailable until the upgrade is finalized: see `kvctl upgrade status`"
             )));
         }
         // Repeat the request, because an unreachable member may be about to come back.

@@ -11,10 +11,11 @@ use super::off_thread::off_thread;
 use crate::admission::reclaim::Resource;
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Streams are closed for a compaction only if it would free at least `1 / WORTHWHILE_PART` of the store.
+/// Slow clients' streams that block a compaction are closed only if the compaction would free at least
+/// `1 / WORTHWHILE_PART` of the store.
 const WORTHWHILE_PART: u64 = 100;
 
-/// Checks for a shortage every `INTERVAL`. Never returns.
+/// Every `INTERVAL`, closes slow clients' streams if memory or disk space is short. Never returns.
 pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut ticks = kvd_raft::ticks::ticks(INTERVAL);
@@ -29,8 +30,8 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
             if futile == Some(revision) || !lacks_space(&member) {
                 continue;
             }
-            // The compaction can proceed only if every holder lets go. Closing clients' streams gains nothing
-            // while a backup or a peer also holds the history.
+            // The compaction needs every reader of the old revisions to finish. Closing clients' streams
+            // gains nothing while a backup or a transfer to a peer also reads them.
             let registrations = reclaimer.blocking(revision);
             let snapshots = registrations.iter().filter(|it| it.resource == Resource::Snapshot);
             if registrations.is_empty() || store.open_contents() > snapshots.count() {
@@ -48,7 +49,7 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     })
 }
 
-/// Returns true if a compaction is under way, and the store, a disk or the index is nearly full.
+/// Returns true if a compaction is under way, and the store, a disk or the key index is nearly full.
 fn lacks_space(member: &MemberContext) -> bool {
     let is_tight = member.space.is_tight().load(Ordering::Relaxed)
         || member.requests.index_is_tight.load(Ordering::Relaxed);

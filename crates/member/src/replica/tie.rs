@@ -9,14 +9,16 @@ use tokio::sync::watch;
 /// `cluster/damage/compare.rs` updates it.
 #[derive(Default)]
 pub struct Tie {
-    /// True during a tie, when the member must not serve data.
+    /// True while the members' data differs and no version has a majority. The member must not serve data
+    /// then.
     pub is_on: watch::Sender<bool>,
-    /// True if this member has scrubbed its files without finding damage since the tie began.
+    /// True if this member has verified its files and found no damage since the members began to disagree.
     pub(crate) is_checked: AtomicBool,
 }
 
 impl Tie {
-    /// Fails with [`WireError::CorruptCluster`] during a tie, when this member's data cannot be trusted.
+    /// Fails with [`WireError::CorruptCluster`] while the members' data differs and no version has a
+    /// majority.
     #[inline]
     pub fn check(&self) -> Result<(), WireError> {
         if *self.is_on.borrow() { Err(WireError::CorruptCluster) } else { Ok(()) }

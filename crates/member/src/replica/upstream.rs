@@ -18,7 +18,7 @@ use kvd_state::leases::TimeToLive;
 
 use super::context::MemberContext;
 
-/// The outcome of offering a request to the source cluster.
+/// The outcome of trying to forward a request to the source cluster of a migration.
 pub enum Routed<T> {
     /// The request was not forwarded, so this cluster must handle it.
     Here,
@@ -32,7 +32,8 @@ pub enum ChangedBy {
     Here,
     /// The source cluster applied the change, at this revision.
     Upstream(i64),
-    /// The source cluster applied the change, but it may not be copied, so this cluster must apply it too.
+    /// The source cluster applied the change, but it will not be copied from there. This cluster must apply
+    /// it too.
     Both,
 }
 
@@ -47,8 +48,8 @@ pub enum Freshness {
     Linearizable,
 }
 
-/// The source cluster of a migration, which owns the data or did until a moment ago. Methods fail with the
-/// source's error or a timeout.
+/// The cluster that a migration copies from, and to which it forwards writes until the cutover. Methods fail
+/// with that cluster's error or a timeout.
 pub trait Upstream: Send + Sync {
     /// Returns true while writes go to the source cluster.
     fn owns_data(&self) -> bool;
@@ -59,20 +60,22 @@ pub trait Upstream: Send + Sync {
     /// Returns the age of the last renewal of each lease that this member has forwarded, in milliseconds.
     fn forwarded_renewals(&self) -> HashMap<i64, u64>;
 
-    /// Fails until the source's users have been copied, because no caller's permissions can be checked
-    /// before.
+    /// Fails until the source cluster's users have been copied, because permissions cannot be checked without
+    /// them.
     fn check_users_known(&self) -> Result<()>;
 
-    /// Fails if the state of the source or of the copy keeps this cluster from serving clients.
+    /// Fails if the migration keeps this cluster from serving clients, for example because the copy is
+    /// incomplete.
     fn check_serves(&self) -> BoxFuture<'_, Result<()>>;
 
-    /// Executes a client's command on whichever cluster owns the data.
+    /// Executes a client's command: on the source cluster before the cutover, and on this cluster after it.
     fn write(&self, caller: Option<Caller>, request: Request) -> BoxFuture<'_, Result<Reply>>;
 
     /// Waits until the local store is fresh enough for a read.
     fn wait_readable(&self, freshness: Freshness) -> BoxFuture<'_, Result<()>>;
 
-    /// Fails if the source would deny `reads` to the caller. The local copy of the roles may be out of date.
+    /// Fails if the source cluster would deny `reads` to the caller. The source decides, because the local
+    /// copy of its roles may be out of date.
     fn authorize_reads<'a>(
         &'a self,
         caller: Option<&'a Caller>,
@@ -115,11 +118,12 @@ pub trait Upstream: Send + Sync {
     fn wait_for_users(&self) -> BoxFuture<'_, ()>;
 }
 
-/// A member's handle to the source cluster of a migration. Without a migration, each use reads one flag.
+/// A member's handle to the source cluster of a migration. Without a migration, using it costs one atomic
+/// load.
 pub struct UpstreamLink {
-    /// False while this cluster owns the data and no migration involves it.
+    /// True while requests may have to be forwarded to a migration's source cluster.
     is_in_use: Arc<AtomicBool>,
-    /// Weak, because the upstream holds the member.
+    /// Weak, because the migration holds the member, which would form a reference cycle.
     upstream: Weak<dyn Upstream>,
 }
 
@@ -155,7 +159,8 @@ impl UpstreamLink {
         self.get().is_none_or(|upstream| upstream.is_copied())
     }
 
-    /// Fails until a migration has copied the source's users, because permissions cannot be checked before.
+    /// Fails until a migration has copied the source's users, because permissions cannot be checked without
+    /// them.
     #[inline]
     pub fn check_users_known(&self) -> Result<()> {
         self.get().map_or(Ok(()), |upstream| upstream.check_users_known())
@@ -163,10 +168,11 @@ impl UpstreamLink {
 }
 
 impl MemberContext {
-    /// Waits until the local store is fresh enough for a read. Fails if the read barrier or the source
-    /// cluster does.
+    /// Waits until the local store is fresh enough for a read. Fails if this member cannot catch up with its
+    /// leader or, during a migration, with the source cluster.
     pub async fn wait_readable(&self, freshness: Freshness) -> Result<()> {
-        // Check for a source again after the barrier, which may apply the entry that starts a migration.
+        // Catching up may apply the entry that starts a migration, so the source cluster is looked up again
+        // below.
         if freshness == Freshness::Linearizable && self.upstream.get().is_none() {
             self.read_barrier().await?;
         }

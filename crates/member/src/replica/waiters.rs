@@ -29,7 +29,8 @@ type Shard = Mutex<HashMap<u64, Waiter, BuildHasherDefault<IdHasher>>>;
 
 struct Waiter {
     sender: oneshot::Sender<Result<Reply>>,
-    /// The waiting thread's queue, if that thread receives results in batches with a single wake-up.
+    /// A queue that delivers many results to the caller's thread with one wake-up. `None` if that thread has
+    /// none.
     lane: Option<Arc<Lane<Delivery>>>,
 }
 
@@ -143,7 +144,7 @@ pub(crate) struct PendingResult<'a> {
     receiver: oneshot::Receiver<Result<Reply>>,
     /// True once the result has arrived, which also removed the waiter from the table.
     done: bool,
-    /// The proposal's permit in the write window, and the deadline until which it may be held.
+    /// The permit that counts this proposal against the limit on writes in flight, and when it expires.
     permit: Option<(Permit, Instant)>,
     waiters: &'a Arc<Waiters>,
 }

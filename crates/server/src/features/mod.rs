@@ -24,7 +24,7 @@ pub struct Settings {
 /// A member with its features. Every feature is present, even if its flags leave it idle.
 pub struct Features {
     pub member: Arc<MemberContext>,
-    /// Follows a source cluster.
+    /// Copies data from another cluster during a migration (`--follow`).
     pub migration: Arc<kvd_migration::Migration>,
     /// Uploads the continuous backup.
     pub backup: Arc<kvd_archiver::Backup>,

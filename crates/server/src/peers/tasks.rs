@@ -14,7 +14,7 @@ impl Tasks for PeerPort {
         let task = request
             .into_inner()
             .task
-            .ok_or_else(|| peer_malformed("the request contains no task"))?;
+            .ok_or_else(|| peer_malformed("the relayed request specifies no operation"))?;
         Ok(Response::new(run(&self.member, task).await?))
     }
 }

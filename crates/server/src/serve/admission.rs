@@ -27,8 +27,8 @@ use super::head::{Head, Host, On, When};
 use crate::services::call::Call;
 use crate::services::leader_check;
 
-/// The RPCs that root may still call on a standby that rejects all clients because its source cluster is
-/// unreachable, so that its data can be rescued.
+/// A standby cluster rejects all clients while the cluster that it copies is unreachable. Root may still call
+/// these RPCs, to rescue the standby's data.
 const RESCUE_RPCS: [&str; 3] = [
     "/etcdserverpb.Auth/Authenticate",
     "/etcdserverpb.Maintenance/Snapshot",
@@ -36,8 +36,8 @@ const RESCUE_RPCS: [&str; 3] = [
 ];
 
 impl Head {
-    /// Identifies the client at `peer` and returns its [`Call`]. Fails for the reasons in the module's
-    /// header.
+    /// Identifies the client at `peer` and returns its [`Call`]. Fails if the client lacks the permission, or
+    /// if this member cannot serve the RPC now. The module's documentation lists the cases.
     pub(super) async fn admit(
         &self,
         host: &Host,

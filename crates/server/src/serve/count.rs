@@ -20,7 +20,8 @@ use crate::services::call::Call;
 /// The unary calls that wait for other clients, so that their duration says nothing about the member.
 const WAITING_CALLS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
-/// Collects what is reported about a call in progress. If it is dropped early, the call counts as cancelled.
+/// Collects data about a call in progress for the metrics, the audit log and tracing. If it is dropped before
+/// the call has ended, the call counts as cancelled.
 pub(super) struct Count {
     open: OpenCall,
     /// The call's entry in the audit log, if that is enabled.

@@ -37,15 +37,15 @@ pub(super) enum On {
     Voters,
 }
 
-/// Whether an RPC is served during a tie, when the members' data differs and no version has a majority.
+/// Whether an RPC is still served while the members' data differs and no version has a majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum When {
     Always,
-    /// Only while the members agree, because the response depends on keys.
+    /// Served only while the members' data is not in dispute, because the response depends on stored keys.
     Agreed,
 }
 
-/// An RPC's row in the table of `rpcs.rs`, with its metrics.
+/// The static properties of one RPC, as declared in `rpcs.rs`, and its metrics.
 pub(super) struct Rpc {
     /// In the form `/pkg.Service/Method`.
     pub(super) path: &'static str,

@@ -25,11 +25,12 @@ use tonic::{Code, Status};
 use super::head::Head;
 use crate::services::call::Requests;
 
-/// A request reserves this many times its size, because it is copied into a command.
+/// A request reserves this many times its size in memory, because it is copied into a Raft proposal.
 const COPIES: usize = 2;
 /// After reading this many bytes, the reader yields so that other streams can run.
 const WORK_MAX: usize = 256 * 1024;
-/// Bytes that each message counts towards `WORK_MAX` in addition to its size.
+/// A fixed cost per message, in bytes, that counts towards `WORK_MAX`, so that tiny messages also cause a
+/// yield.
 const MESSAGE_WORK: usize = 1024;
 
 struct Reader {
@@ -115,8 +116,8 @@ impl Reader {
                 return Ok(message.into());
             }
         }
-        // Reserve for the compressed and the decompressed form together. Waiting for the second could
-        // deadlock.
+        // Reserve memory for the compressed and the decompressed message at once. Holding one reservation
+        // while waiting for another could deadlock.
         let limit = self.limit;
         let reservation = self.reserve(length + self.limit).await?;
         let packed = match packed {
@@ -171,7 +172,7 @@ impl Reader {
     /// Waits until there are unread bytes. Returns false at the end of the body.
     async fn fill(&mut self) -> Result<bool, Status> {
         while self.rest.is_empty() {
-            // Even an empty slice would keep its buffer allocated during the wait.
+            // Drop the consumed buffer before waiting: even an empty `Bytes` slice would keep it allocated.
             self.rest = Bytes::new();
             match self.body.frame().await {
                 Some(Ok(frame)) => self.rest = frame.into_data().unwrap_or_default(),

@@ -24,7 +24,8 @@ pub(super) fn count(message: &[u8], ops_max: usize) -> Result<usize, WireError> 
     Ok(most - left)
 }
 
-/// Subtracts the operations of `txn` from the allowance `left`. Returns `None` if a limit is exceeded.
+/// Counts the operations and comparisons in the encoded `txn`, and subtracts them from `left`, the number
+/// still allowed. Returns `None` if a limit is exceeded.
 fn take(txn: &[u8], ops_max: usize, depth: usize, left: &mut usize) -> Option<()> {
     let mut lists = [ops_max; 3];
     for (number, content) in fields(txn).filter(|(number, _)| (1..=3).contains(number)) {

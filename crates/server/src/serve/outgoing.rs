@@ -68,7 +68,8 @@ fn gzip(framed: Bytes) -> Result<Bytes, Status> {
 pub(super) struct Framed<S> {
     /// The replies with their encoded lengths. `None` once they are exhausted.
     replies: Option<S>,
-    /// `Some` if replies are compressed, with the client under which that work is queued.
+    /// The client on whose behalf replies are compressed, for fair queuing. `None` if they are not
+    /// compressed.
     compresses_for: Option<ClientId>,
     /// Bytes that must be sent before the next reply is polled.
     pending: Option<unread::Items<Bytes>>,

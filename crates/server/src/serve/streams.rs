@@ -32,7 +32,7 @@ use crate::services::call::{Call, Requests};
 use crate::services::leader_check::{self, Replies};
 use crate::services::responses::long::Payload;
 
-/// This RPC holds a memory reservation between its replies, so its whole stream must be reclaimable.
+/// This RPC keeps memory reserved between replies, so the member may close it if the client reads too slowly.
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 /// This RPC is really a watch, so a byte rate limit must not delay or close it.
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
@@ -158,8 +158,8 @@ where
     }
 }
 
-/// Encodes a reply for the gateway: as one item, or if it is long, as pieces between two
-/// [marks](PIECES_MARK).
+/// Encodes a reply for the HTTP gateway. A small reply is one item. A large one is a series of partial
+/// messages, with a [marker](PIECES_MARK) before and after them.
 fn for_gateway<M: Message>(reply: Payload<M>) -> Replies<Bytes> {
     let one = |message| stream::iter([Ok(message)]);
     match reply {

@@ -83,7 +83,8 @@ impl<M: Message> Encode for Payload<M> {
     }
 }
 
-/// Encodes a message with its gRPC prefix. For a large one, other tasks are first moved off this thread.
+/// Encodes a message with its gRPC prefix. Before it encodes a large message, it moves other async tasks off
+/// this thread so that they are not delayed.
 fn framed(message: &impl Message) -> Result<Vec<u8>, Status> {
     let length = message.encoded_len();
     let mut framed = Vec::with_capacity(PREFIX_BYTES + length);
@@ -245,8 +246,8 @@ impl Route {
         }
     }
 
-    /// Handles a gRPC call. A small, uncompressed response is returned as a bare message, which is cheaper to
-    /// send.
+    /// Handles a gRPC call. A small, uncompressed reply is returned as bytes rather than as a full HTTP
+    /// response, because that is cheaper to send.
     pub(super) async fn reply(&self, peer: PeerInfo, message: Incoming) -> Quick<Body> {
         match self.answer(peer.clone(), message).await {
             Ok(Encoded::Whole(framed))
@@ -292,8 +293,8 @@ impl Route {
     }
 }
 
-/// Reserves memory for the decoded request. It has a separate purpose, because otherwise it could wait for
-/// the reservation that the encoded request already holds.
+/// Reserves memory for the decoded request. It is accounted separately from the encoded request, because
+/// otherwise the call could wait for memory that it holds itself.
 async fn reserve_decoded(call: &Call, bytes: u64) -> Result<Reservation, Status> {
     Ok(call.member.budget.reserve(call.client(), Purpose::Decoded, bytes).await?)
 }

@@ -24,8 +24,8 @@ use kvd_state::auth::{Caller, ROOT_ROLE, View, simple};
 use super::call::Call;
 use crate::error::{Error, Result};
 
-/// Returns the current users and roles, and a header with a revision at which they were current. Fails if the
-/// read barrier does.
+/// Returns the current users and roles, and a header with a revision at which they were current. The read is
+/// linearizable, so it fails without a quorum.
 async fn read(member: &MemberContext) -> Result<(Arc<View>, Option<ResponseHeader>)> {
     member.sync_users().await?;
     let auth = &member.auth;
@@ -67,7 +67,7 @@ async fn change(call: Call, mut change: command::Request) -> Result<Option<Respo
     Ok(Some(member.header(revision)))
 }
 
-/// Returns true if a change of users or roles fails with `error` when it is made a second time.
+/// Returns true if `error` is what a change to users or roles returns when it has already been made.
 fn is_repetition(error: WireError) -> bool {
     matches!(
         error,
@@ -208,8 +208,8 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
             is_adopted: adopted.is_some(),
         });
         match member.propose(request).await {
-            // The cutover happened meanwhile. Issue a local token, because members no longer wait for the
-            // source's.
+            // The migration's cutover happened during this login, so the source cluster's token may no longer
+            // be accepted. Retry with a token of this cluster.
             Ok(_) if adopted.is_some() && member.upstream.is_data_ours() => adopted = None,
             Ok(reply) if adopted.is_some() => return Ok((secret, reply.revision)),
             Ok(Reply { revision, applied: Applied::TokenAssigned { index } }) => {
@@ -285,7 +285,7 @@ fn permissions_of(view: &View, caller: Option<&Caller>, role: &str) -> Result<Ve
     Ok(record.key_permission.clone())
 }
 
-/// Checks the length of a new user's or role's name, because it becomes a key in snapshots.
+/// Rejects a user or role name that is too long to be a key in an etcd (bbolt) snapshot file.
 fn check_name(name: &str) -> Result<()> {
     if name.len() > kvd_bbolt::KEY_BYTES_MAX {
         return Err(WireError::NameTooLong.into());

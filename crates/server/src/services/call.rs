@@ -38,7 +38,8 @@ pub struct Call {
     pub wants_leader: bool,
     /// The permission that the RPC needs.
     pub rule: Rule,
-    /// The auth revision just before the caller was last identified. A retry helps only if it has changed.
+    /// The auth store's revision when the caller was last identified. A refused request is retried only if
+    /// users or roles have changed since.
     pub auth_revision: u64,
     /// How many more times the request may be retried because users or roles changed.
     pub retries_left: u8,
@@ -91,9 +92,9 @@ impl Call {
         }
     }
 
-    /// Returns the caller, identified again if users or roles have changed. A read calls this after the read
-    /// barrier, because retrying the whole read could meet another change every time. Fails if the token is
-    /// no longer valid.
+    /// Returns the caller, identified again if users or roles have changed. A read calls this after it has
+    /// caught up with the leader. Restarting the whole read instead might never finish if users keep
+    /// changing. Fails if the token is no longer valid.
     pub(crate) fn current_caller(&self) -> Result<Option<Caller>> {
         let auth = &self.member.auth;
         if !auth.is_enabled() || auth.view().fresh(self.caller.as_ref()).is_ok() {
@@ -133,8 +134,8 @@ impl Call {
         Some(line)
     }
 
-    /// Uses up one retry. Returns false if none is left, or if users and roles have not changed since the
-    /// caller was identified, as with an outdated JSON web token.
+    /// Uses up one retry. Returns false if none is left, or if a retry cannot help because users and roles
+    /// have not changed since the caller was identified. That is the case with an outdated JWT.
     fn take_retry(&mut self) -> bool {
         if self.retries_left == 0 || self.member.auth.view().revision() == self.auth_revision {
             return false;

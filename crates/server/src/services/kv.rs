@@ -152,8 +152,7 @@ pub(crate) async fn range_stream(
     let member = &call.member;
     prepare_read(&call, request.serializable, || as_txn(&request)).await?;
     let caller = call.current_caller()?;
-    // Each chunk checks the permission again. This check makes the call itself fail, before any chunk is
-    // sent.
+    // Check the permission now, so that the call fails before any chunk is sent. Each chunk checks it again.
     let reading = member.auth.reading(caller.clone(), |view, caller| {
         view.read(caller, &request.key, &request.range_end)
     })?;
@@ -164,7 +163,8 @@ pub(crate) async fn range_stream(
         let chunks = range_stream::stream_on_demand(&call, held, request)?;
         return Ok(rate_limit::throttle_replies(call.meter, chunks));
     }
-    // Reserve for two chunks of up to twice the target size: one is sent while the next is read.
+    // Reserve memory for two chunks, because one is sent while the next is read. Each may be up to twice the
+    // target chunk size.
     let chunks = member.config.request_bytes_max.min(limits::PIECE_BYTES / 2) as u64 * 4;
     let reservation = reads::reserve(&call, false, chunks).await?;
     let chunks = range_stream::stream(&call, held, reservation, request)?;
@@ -215,8 +215,8 @@ pub(crate) async fn delete_range(
     .await
 }
 
-/// Submits a write whose response may include the results of `reads`. Returns the result of applying it, the
-/// reads that were deferred because they are large, and the memory reserved for them.
+/// Submits a write. `reads` are the ranges that its response may include. Returns the result of applying the
+/// write, the large reads that were postponed until the response is sent, and the memory reserved for them.
 async fn write(
     call: &Call,
     request: command::Request,
@@ -278,7 +278,8 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Payload<TxnRe
         }
     };
     header::fill(&mut response.header, member);
-    // The response may exceed any reservation, because a transaction can read its own puts many times.
+    // Check the actual size. A transaction can read its own puts many times, so its response may be far
+    // larger than the memory that was reserved for it.
     let length = response.encoded_len();
     let is_reserved = reservation.is_some() || length <= limits::SHORT_RESPONSE_BYTES;
     if deferred.is_empty() && is_reserved && length <= limits::INLINE_RANGE_BYTES {
@@ -336,7 +337,8 @@ pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<Co
     if physical && let Some(revision) = compacted {
         let reclaimer = member.budget.reclaimer.clone();
         off_thread(&member.store, move |store| {
-            // As in etcd, a slow reader delays freeing the space, but not the response.
+            // Wait for the compaction to finish, unless a slow reader blocks it. As in etcd, such a reader
+            // does not delay the response.
             store.wait_compacted_unless(revision, || !reclaimer.blocking(revision).is_empty());
             // Flush, so that a crash does not repeat a compaction whose hash was already reported.
             Ok(store.flush()?)

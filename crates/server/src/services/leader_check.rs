@@ -103,8 +103,8 @@ pub(crate) fn until<T: 'static>(
     Box::pin(Until { ends: Some(ends), replies })
 }
 
-/// A stream that any of `ends` can close early. They are polled only when woken, so they cost little per
-/// item.
+/// A stream that closes early when any of the `ends` futures resolves. They are polled only when woken, so
+/// they add little cost per item.
 struct Until<T> {
     /// `None` once the stream has been closed.
     ends: Option<FuturesUnordered<End>>,

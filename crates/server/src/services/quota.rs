@@ -11,9 +11,9 @@ use kvd_state::config::AutoCompaction;
 use super::call::Call;
 use crate::error::{Error, Result};
 
-/// A quota's default history limit, as a multiple of its byte limit.
+/// By default, a prefix quota limits its uncompacted revisions to this multiple of its byte limit.
 const HISTORY_FACTOR: u64 = 4;
-/// Lower bound of the default history limit, in bytes.
+/// Lower bound of a prefix quota's default limit on its uncompacted revisions, in bytes.
 const HISTORY_BYTES_MIN: u64 = 1_000_000;
 
 pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
@@ -21,7 +21,9 @@ pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
     let prefix = quota.prefix.clone();
     check_prefix(&prefix)?;
     if quota.bytes.or(quota.keys).or(quota.history_bytes).is_none() {
-        return Err(Error::Invalid("a quota needs a limit of bytes, keys or history".into()));
+        return Err(Error::Invalid(
+            "a quota needs at least one limit: on bytes, keys or revision history size".into(),
+        ));
     }
     quota.history_bytes = quota
         .history_bytes
@@ -43,8 +45,9 @@ pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
     })
 }
 
-/// Returns a warning if a full history quota might never clear, or an empty string. Compaction by revision
-/// count does not advance while writes are refused.
+/// Returns a warning if a quota limits uncompacted revisions but compaction is not periodic, and
+/// otherwise an empty string. Such a quota might stay full, because compaction by revision count needs new
+/// writes.
 fn warning(quota: &Quota, compaction: &AutoCompaction) -> &'static str {
     let limits_history = quota.history_bytes.is_some() && !quota.warn_only;
     if !limits_history || matches!(compaction, AutoCompaction::Periodic(_)) {
@@ -57,8 +60,8 @@ fn warning(quota: &Quota, compaction: &AutoCompaction) -> &'static str {
 
 pub(crate) async fn delete(call: Call, prefix: Prefix) -> Result<Deletion> {
     check_prefix(&prefix.prefix)?;
-    // Check first, because proposing the deletion of a missing quota would needlessly raise the protocol
-    // level.
+    // Check that the quota exists first. Proposing any quota command can raise the cluster's protocol level,
+    // which shuts out older kvd releases.
     call.member.read_barrier().await?;
     if call.member.store.usage(&prefix.prefix).is_none() {
         return Ok(Deletion { existed: false });

@@ -158,8 +158,8 @@ impl Cursor {
         })
     }
 
-    /// Halves the key limit until the next chunk is near the target size or has one pair. Returns its size in
-    /// bytes.
+    /// Halves the number of keys in the next chunk until the chunk is near the target size or has a single
+    /// key. Returns the chunk's size in bytes.
     fn fit(mut self) -> Result<(u64, Cursor)> {
         if self.request.count_only {
             return Ok((0, self));
@@ -185,7 +185,7 @@ impl Cursor {
         loop {
             let is_one = self.request.limit <= 1;
             let bounds = RangeOptions {
-                // Counting the rest for each chunk would take quadratic time.
+                // Do not count all remaining keys: doing that for every chunk would take quadratic time.
                 count_max: 1,
                 bytes_max: if is_one { 0 } else { self.chunk_bytes * TOO_LONG },
                 ..RangeOptions::default()

@@ -25,7 +25,9 @@ use crate::error::{Error, Result};
 pub(crate) async fn set(call: Call, limit: RateLimit) -> Result<RateLimit> {
     let limit = canonical(limit)?;
     if limit.requests.is_none() && limit.bytes.is_none() {
-        return Err(Error::Invalid("a rate limit needs requests or bytes per second".into()));
+        return Err(Error::Invalid(
+            "a rate limit must specify requests per second, bytes per second, or both".into(),
+        ));
     }
     let request = Request::SetRateLimit(limit.clone());
     call.member.submit(ClientId::default(), call.caller, request, Ok(())).await?;
@@ -34,8 +36,8 @@ pub(crate) async fn set(call: Call, limit: RateLimit) -> Result<RateLimit> {
 
 pub(crate) async fn delete(call: Call, limit: RateLimit) -> Result<Deletion> {
     let limit = RateLimit { requests: None, bytes: None, ..canonical(limit)? };
-    // Check first, because proposing the deletion of a missing limit would needlessly raise the protocol
-    // level.
+    // Check that the limit exists first. Proposing any rate limit command can raise the cluster's protocol
+    // level, which shuts out older kvd releases.
     call.member.read_barrier().await?;
     if call.member.store.table_get(Table::RateLimits, &rate_limits::key(&limit)).is_none() {
         return Ok(Deletion { existed: false });
@@ -63,7 +65,7 @@ fn canonical(mut limit: RateLimit) -> Result<RateLimit> {
     }
     if limit.user.len().max(limit.address.len()) > LIMIT_NAME_BYTES_MAX {
         return Err(Error::Invalid(format!(
-            "the name of a rate limit may be at most {LIMIT_NAME_BYTES_MAX} bytes long"
+            "the user or address of a rate limit may be at most {LIMIT_NAME_BYTES_MAX} bytes long"
         )));
     }
     if limit.user.is_empty() {
@@ -78,7 +80,8 @@ fn canonical(mut limit: RateLimit) -> Result<RateLimit> {
     Ok(limit)
 }
 
-/// Delays each message of a streamed response until the client's byte rate covers the earlier ones.
+/// Delays each message of a streamed response until the bytes already sent are within the client's rate
+/// limit.
 pub(crate) fn throttle_replies<M: Send + 'static>(
     meter: Option<Arc<RateMeter>>,
     replies: Replies<M>,

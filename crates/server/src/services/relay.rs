@@ -29,7 +29,7 @@ pub(crate) async fn relay(call: Call, request: RelayRequest) -> Result<Report> {
     let member = &call.member;
     let id = MemberId(request.member_id);
     let Some(task) = request.task else {
-        return Err(Error::Refused("kvd: the request contains no task".to_owned()));
+        return Err(Error::Refused("kvd: the relay request specifies no operation".to_owned()));
     };
     if id == member.member_id {
         return run(member, task).await;
@@ -43,14 +43,16 @@ pub(crate) async fn relay(call: Call, request: RelayRequest) -> Result<Report> {
     if let Some(error) = WireError::of(&refusal) {
         return Err(error.into());
     }
-    // Callers recognise an incomplete defragmentation by this code.
+    // Keep the code Aborted, by which callers recognise an incomplete defragmentation.
     if refusal.code() == Code::Aborted {
         let status = passed_on(Code::Aborted, refusal.message());
         return Err(Error::Peer(Box::new(status)));
     }
     let reason = match refusal.code() {
         _ if kvd_raft::was_not_sent(&refusal) => "it cannot be reached",
-        Code::Unimplemented => "it runs an older version, so ask it directly",
+        Code::Unimplemented => {
+            "its kvd version is too old for relayed requests; connect to it directly"
+        }
         _ => refusal.message(),
     };
     Err(Error::Refused(format!("kvd: member {id:x}: {reason}")))

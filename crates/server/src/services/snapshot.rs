@@ -35,7 +35,8 @@ const CHUNK_BYTES: u64 = 1 << 20;
 
 pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Replies<SnapshotResponse>> {
     let member = &call.member;
-    // Require only a complete copy: one that has diverged from its source may be the last with this data.
+    // During a migration, require only that the initial copy is complete. Allow a snapshot even if the copy
+    // no longer matches the source cluster, because this may be the only place that still has the data.
     call.features.migration.check_has_copy()?;
     let client = call.client();
     let reservation = member.budget.reserve(client, Purpose::Page, PAGE_MAX).await?;
@@ -75,7 +76,7 @@ async fn send(call: Call, export: Export, sender: mpsc::Sender<Bytes>) -> Result
     };
     if let Err(error) = sent {
         tracing::warn!(total_bytes, %error, "a snapshot download was interrupted");
-        return Err(Error::Backup(format!("the snapshot was cut off: {error}")));
+        return Err(Error::Backup(format!("the snapshot download is incomplete: {error}")));
     }
     let took = started.elapsed();
     call.member.metrics.backend_snapshot.observe(took.as_secs_f64());

@@ -136,9 +136,9 @@ impl<'a> Writes<'a> {
 
 /// Collects the writes of `ops`. Fails if one execution would put a key twice, or both put and delete it.
 ///
-/// Deletes of this level conflict with all nested puts. As in etcd, the order of nested
-/// transactions matters: a put after the delete of an earlier sibling is refused, and a put before
-/// it passes.
+/// A delete directly in `ops` conflicts with a put of its key in any nested transaction. Between nested
+/// transactions the order matters, as in etcd: a put after a sibling's delete is refused, but one before it
+/// passes.
 fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, WireError> {
     let mut writes = Writes::default();
     for op in ops {

@@ -87,7 +87,8 @@ struct WatcherOptions {
 
 /// The state of one Watch stream and all its watchers.
 struct Session {
-    /// Its credentials are resolved again for each new watcher, so watchers may belong to different users.
+    /// The call that opened the stream. Its credentials are resolved again for each new watcher, so watchers
+    /// may belong to different users.
     call: Call,
     watches: WatchStream,
     /// All inputs other than events: requests, timers and notifications. Each is polled only when woken.
@@ -103,7 +104,7 @@ struct Session {
     long: VecDeque<Payload<WatchResponse>>,
     /// The rest of a revision that is being sent in fragments. Nothing else is sent before it.
     unfinished: Option<Box<Pages>>,
-    /// Keeps previous values from being compacted between one large delivery and the next.
+    /// Keeps the previous values (`prev_kv`) of queued events from being compacted until they are sent.
     history: Option<Arc<Reclaimable<Vec<Hold>>>>,
     /// Total size of the watchers' keys and range ends, in bytes.
     key_bytes: usize,
@@ -250,8 +251,8 @@ impl Session {
     async fn request(&mut self, request: WatchRequest) -> Result<(), Status> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                // If the wait fails, close the stream so that the client resumes elsewhere. Refusing the
-                // watcher would be final.
+                // If `wait_readable` fails, close the whole stream, so that the client retries on another
+                // member. A client does not retry a watcher that was refused.
                 let freshness = match create.start_revision {
                     0 => Freshness::Serializable,
                     _ => Freshness::Complete,
@@ -386,10 +387,11 @@ impl Session {
         }
     }
 
-    /// Fails if the next delivery must not be sent, because a watcher has lost its permission or the previous
-    /// values of queued events were reclaimed.
+    /// Fails if the next events must not be sent: a watcher has lost its permission, or the client was so
+    /// slow that the member released the events' previous values (`prev_kv`) for compaction.
     fn check_deliverable(&mut self) -> Result<(), Status> {
-        // An event may have overtaken the notification of an earlier change to users or roles.
+        // Check for changes to users or roles now, because an event can arrive before the notification of an
+        // earlier change.
         if self.auth_changes.has_changed().unwrap_or(false) {
             self.auth_changes.mark_unchanged();
             self.for_all_watchers(Session::check_permissions)?;

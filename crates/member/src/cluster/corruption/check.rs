@@ -72,7 +72,7 @@ async fn check_all(member: &MemberContext) -> Result<()> {
         && then.compact_revision == first.compact_revision
         && then.hash != first.hash;
     if changed {
-        let what = "its hash of the same revision has changed".to_owned();
+        let what = "hashing its data twice at one revision gave different results".to_owned();
         return alarm(member, member.member_id, &what).await;
     }
     if let Some((id, what)) = suspect(&first, &then, &peers) {
@@ -132,7 +132,8 @@ async fn check_compactions(member: &MemberContext, checked: &mut i64) -> Result<
                 );
             }
             HashVerdict::Corrupt(members) => {
-                let what = format!("its hash of compaction {} differs", hash_here.revision);
+                let what =
+                    format!("its hash at compaction {} is in the minority", hash_here.revision);
                 for id in members {
                     alarm(member, id, &what).await?;
                 }
@@ -140,7 +141,7 @@ async fn check_compactions(member: &MemberContext, checked: &mut i64) -> Result<
             }
             HashVerdict::Undecided => {
                 let what = format!(
-                    "members differ at compaction {}, and no hash has a majority",
+                    "the members' hashes differ at compacted revision {}, and none has a majority",
                     hash_here.revision
                 );
                 return alarm(member, MemberId::NONE, &what).await;

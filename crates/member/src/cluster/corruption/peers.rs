@@ -79,7 +79,8 @@ fn may_differ(store: &Store, hash: &HashKv, peer: &HashKvPeerReply) -> bool {
         || peer.has_kept_replaced_key != store.has_kept_replaced_key()
 }
 
-/// Returns true if a healthy peer that runs 0.2.0 or earlier could compute a hash other than `hash`.
+/// Returns true if a healthy peer on kvd 0.2.0 or earlier could compute a different hash, because those
+/// releases treat some compacted stores differently. A mismatch then does not prove corruption.
 pub fn may_differ_from_older(store: &Store, hash: &HashKv) -> bool {
     hash.compact_revision > 0 && (!hash.has_keys || store.may_keep_replaced_key())
 }

@@ -39,42 +39,47 @@ use crate::replica::off_thread::off_thread;
 /// Delay before the first comparison. It doubles after each one, up to [`INTERVAL`].
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const INTERVAL: Duration = Duration::from_secs(4);
-/// How long a member that is asked for a digest waits to apply the requested entry before it abstains.
+/// How long a member that is asked for its data's hash at a log index waits to apply that index. After that,
+/// it replies without a hash.
 const APPLY_WAIT: Duration = Duration::from_secs(1);
-/// If comparisons are disabled, a repair counts as successful once the member has run for this long.
+/// Normally a repair counts as successful once the member's data matches its peers'. If that comparison is
+/// disabled, it counts as successful once the member has run for this long.
 const PROBATION: Duration = Duration::from_secs(60);
-/// Consecutive ties that raise CORRUPT. One is not enough: the member that breaks the tie may have missed it.
+/// CORRUPT is raised after this many comparisons in a row in which the members' data differs and no version
+/// has a majority. One is not enough, because the deciding member may just have failed to reply.
 const TIES_MAX: u32 = 3;
 
-/// How this member's digest compares with those of its peers.
+/// How the hash of this member's data compares with those of its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DigestVerdict {
-    /// No peer returned a digest.
+    /// No comparison was possible, for example because no peer returned a hash of its data.
     Unknown,
-    /// No member differs. `is_complete` is true if none has abstained.
+    /// All hashes that were returned match. `is_complete` is true if every peer returned one.
     Same {
         is_complete: bool,
     },
     Majority,
     Minority,
-    /// Another digest has as many votes. `is_checked` is true if every peer that voted has scrubbed its
-    /// files.
+    /// As many members have another hash as have this member's. `is_checked` is true if every peer that
+    /// replied has verified the checksums of its own files.
     Tie {
         is_checked: bool,
     },
 }
 
-/// One member's digest, with what is needed to weigh it against the others.
+/// The hash of one member's data, with the facts that decide how much it counts when members disagree.
 #[derive(Clone, Copy, Debug)]
 struct Vote {
     digest: StoreDigest,
     is_learner: bool,
     is_checked: bool,
-    /// `None` if the member runs 0.2.0, which does not report this.
+    /// Whether a compaction on the member has kept a key that kvd 0.2.0 would have lost through a bug, which
+    /// changes the hash. `None` if the member runs 0.2.0, which does not report this.
     has_kept_replaced_key: Option<bool>,
 }
 
-/// Compares digests periodically. Returns only when this member is outvoted or finds damage in its files.
+/// Periodically compares a hash of this member's data with its peers'. Returns only when this member is in
+/// the minority or finds damage in its files.
 pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
     Box::pin(async move {
         let member = &monitor.member;
@@ -98,7 +103,8 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
                 DigestVerdict::Unknown
             });
             let previous = std::mem::replace(&mut *monitor.verdict.lock(), verdict);
-            // A single comparison in which all peers abstain does not end a tie.
+            // If the members disagreed without a majority last time, one round without replies does not clear
+            // that.
             let is_tied = matches!(
                 (previous, verdict),
                 (_, DigestVerdict::Tie { .. })
@@ -149,7 +155,7 @@ async fn handle_tie(monitor: &Arc<Monitor>, ties: u32) -> Result<()> {
         member.tie.is_checked.store(true, Ordering::Relaxed);
     }
     if ties >= TIES_MAX {
-        let what = "the digests of members differ, and none has a majority";
+        let what = "the members' data hashes differ, and none has a majority";
         corruption::alarm(member, MemberId::NONE, what).await?;
     }
     Ok(())
@@ -203,8 +209,8 @@ fn vote(member: &Member, reply: DigestReply) -> Option<Vote> {
     })
 }
 
-/// Returns this member's digest as of log entry `index`. The reply has no digest if the member is too far
-/// ahead of that entry or behind it. Fails if the store cannot be read.
+/// Returns a hash of this member's data as of log entry `index`. The reply has no hash if the member is too
+/// far ahead of that entry or behind it. Fails if the store cannot be read.
 pub async fn answer(member: &MemberContext, index: LogIndex) -> Result<DigestReply> {
     let digest = match timeout(APPLY_WAIT, member.raft.wait_applied(index)).await {
         Ok(Ok(())) => {
@@ -221,7 +227,8 @@ pub async fn answer(member: &MemberContext, index: LogIndex) -> Result<DigestRep
     })
 }
 
-/// Weighs this member's digest against the votes of the others. `None` is an abstention.
+/// Decides whether this member's data hash is in the majority. `None` stands for a peer without a usable
+/// hash.
 fn verdict(own: Vote, others: &[Option<Vote>]) -> DigestVerdict {
     let votes = || others.iter().flatten();
     let weight = |digest: StoreDigest| {

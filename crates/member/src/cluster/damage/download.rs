@@ -18,7 +18,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::replica::off_thread::blocking;
 
-/// Time limit for the first chunk of a stream, and for each further one.
+/// Time limit for the first chunk of a store download. `CHUNK_LIMIT` applies to each later chunk.
 const FIRST_CHUNK_LIMIT: Duration = Duration::from_secs(4);
 const CHUNK_LIMIT: Duration = Duration::from_secs(60);
 /// A broken transfer is retried for as long as it has already run, but at least this long. After that, the
@@ -75,7 +75,7 @@ impl Download<'_> {
             return Err(error);
         }
         intake.finish().await.map_err(|error| {
-            Error::Internal(format!("writing the store did not finish: {error}"))
+            Error::Internal(format!("saving the downloaded store did not finish: {error}"))
         })?
     }
 
@@ -138,7 +138,8 @@ fn refused(status: Status) -> Error {
             Error::Refused("its version of kvd is too old to send its store".to_owned())
         }
         Code::FailedPrecondition => Error::Refused(status.message().to_owned()),
-        // Do not pass on the peer's message: it includes its own last failure, which would quote ours.
+        // Use a fixed text. The peer's message includes its own last repair failure, so two damaged members
+        // would keep quoting each other.
         _ if NotServing::decode(status.message()).is_some_and(NotServing::is_repair) => {
             Error::Refused("it is waiting for its own repair".to_owned())
         }

@@ -22,19 +22,20 @@ use crate::replica::context::MemberContext;
 use crate::replica::health::Reporter;
 use crate::replica::off_thread::blocking;
 
-/// How long a finding keeps the `damage` health condition bad, in seconds.
+/// How long the `damage` health condition stays bad after damage was found or repaired, in seconds.
 const RECENT: i64 = 3600;
-/// A scrub is reported as overdue after two scrub intervals plus this time.
+/// The periodic verification of all files is reported as overdue after `2 * --scrub-interval` plus this time.
 const SCRUB_GRACE: Duration = Duration::from_secs(12 * 3600);
 /// Minimum time between checks for a change in the members' URLs.
 const SPARE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Collects the results of scrubs, digest comparisons and repairs, and reports them as health conditions.
+/// Collects the results of file verification, data comparisons with peers, and repairs, and reports them as
+/// health conditions.
 pub struct Monitor {
     pub(super) member: Arc<MemberContext>,
     pub(super) checks: Mutex<Checks>,
     pub(super) verdict: Mutex<DigestVerdict>,
-    /// When the last scrub finished, or when the process started if none has.
+    /// When all files were last verified (scrubbed), or when the process started if they have not been yet.
     pub(super) scrubbed: Mutex<Instant>,
 }
 
@@ -49,13 +50,14 @@ impl Monitor {
         })
     }
 
-    /// Applies `change` to the results in memory and in `member/checks`, and returns them. `change` receives
-    /// the current Unix time in seconds. Blocks.
+    /// Updates the record of damage found and repairs made, in memory and in the `member/checks` file, and
+    /// returns it. `change` also receives the current Unix time in seconds. Blocks.
     pub(super) fn update(&self, change: impl FnOnce(&mut Checks, i64)) -> Checks {
         Checks::update(&self.member.config, |checks, now| {
             let mut in_memory = self.checks.lock();
             if checks.findings + checks.repairs <= in_memory.findings + in_memory.repairs {
-                // The file has nothing newer than memory, and may have been deleted, so start from memory.
+                // Start from the in-memory counts unless the file's are higher: the file may have been
+                // deleted.
                 checks.clone_from(&in_memory);
             }
             change(checks, now);
@@ -96,7 +98,7 @@ impl Monitor {
         if self.scrubbed.lock().elapsed() > interval.saturating_mul(2).saturating_add(SCRUB_GRACE) {
             return Condition::bad(
                 "scrub",
-                format!("the scrub of {name} is overdue"),
+                format!("the scrub (file verification) of {name} is overdue"),
                 "Search the member's log for \"scrub\".",
             );
         }
@@ -125,7 +127,8 @@ impl Monitor {
         }
     }
 
-    /// Describes the last finding by its kind only, because the details may contain user names.
+    /// Reports the most recent damage as a health condition. It gives only the kind of damage, because the
+    /// details may contain user names.
     fn damage(&self) -> Condition {
         let name = &self.member.config.name;
         let checks = self.checks.lock();
@@ -134,7 +137,7 @@ impl Monitor {
         };
         let repair = checks.last_repair.filter(|repaired| *repaired >= found);
         let text = format!(
-            "{name} found at {} that {kind}{}; it has had {} and {}",
+            "{name} found at {} that {kind}{}; in total it has had {} and {}",
             date(found),
             repair.map_or_else(String::new, |time| format!(", and repaired it at {}", date(time))),
             counted(checks.findings, "finding"),
@@ -182,8 +185,8 @@ pub(super) fn set_metrics(metrics: &Metrics, checks: &Checks) {
     metrics.last_finding.set(checks.last_finding.map_or(0, |(time, _)| time));
 }
 
-/// Keeps the other members' URLs in `member/spare`, where a repair finds them without the store. Never
-/// returns.
+/// Keeps the other members' URLs up to date in the `member/spare` file, so that a repair can reach them even
+/// if the store is unreadable. Never returns.
 pub fn keep_spare(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut status = member.raft.subscribe();
@@ -209,7 +212,8 @@ pub fn keep_spare(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     })
 }
 
-/// Rewrites `member/spare` if it is missing, damaged or outdated. Blocks, and fails on an I/O error.
+/// Rewrites `member/spare`, the file with the other members' URLs, if it is missing, damaged or outdated.
+/// Blocks, and fails on an I/O error.
 pub(super) fn save_spare(member: &MemberContext) -> Result<()> {
     if has_joined(member) {
         spare::update(&member.config.member_dir(), peers(&member.store, member.member_id))

@@ -25,11 +25,13 @@ use crate::replica::off_thread::{blocking, off_thread};
 
 /// If no peer supplies any damaged record for this long, the member stops for a full repair.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Pause between rounds of requests. Also how long a leader blocked on a damaged record keeps leadership.
+/// Pause between attempts to fetch damaged records from peers. A leader that cannot apply an entry because of
+/// such a record also hands over leadership within this time.
 const RETRY: Duration = Duration::from_millis(250);
 /// Each peer is asked this much later than the previous one, so that usually only one sends the records.
 const STAGGER: Duration = Duration::from_millis(50);
-/// A request asks for about this many bytes. Each record counts `RECORD_OVERHEAD` bytes besides its length.
+/// Approximate size of the records that one request asks a peer for, in bytes. Each record counts as its
+/// length plus `RECORD_OVERHEAD`.
 const BATCH_BYTES: u64 = 1 << 20;
 const RECORD_OVERHEAD: u64 = 64;
 
@@ -63,7 +65,7 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, ()> {
             })
             .await;
             if let Err(error) = result {
-                tracing::warn!(%error, "cannot record the damage that was found");
+                tracing::warn!(%error, "cannot update the member's record of damage and repairs");
             }
         }
     })
@@ -74,7 +76,8 @@ pub async fn run_at_start(fetcher: Fetcher, store: Store) {
     loop {
         poll_fn(|context| store.poll_damage(context)).await;
         fetcher.repair_records(&store).await;
-        // The findings are left in the store, for `run` to log once the member is running.
+        // The damage is not logged here. The store remembers it, and `run` logs it once the member is
+        // running.
         sleep(STAGGER).await;
     }
 }
@@ -85,7 +88,8 @@ fn record(monitor: &Monitor, store: &Store) {
     if findings.problems.is_empty() && findings.repairs == 0 {
         return;
     }
-    // Passing no records still schedules the rewrite of any damaged segment that a scrub has found.
+    // Even with an empty list, this call schedules the rewrite of any segment file that is known to be
+    // damaged.
     store.repair_records(&[]);
     monitor.update(|checks, now| {
         for damage in &findings.problems {
@@ -150,8 +154,8 @@ impl Fetcher {
         }
     }
 
-    /// Fetches the first batch of the `wanted` records, and verifies their checksums. Returns what the first
-    /// useful peer has, which may be only some of them, or nothing.
+    /// Fetches copies of the first records in `wanted` from a peer, and verifies their checksums. The result
+    /// comes from the first peer that has any of them, so it may be incomplete or empty.
     pub(super) async fn fetch(&self, wanted: &[Summary]) -> Result<Vec<(RevKey, Bytes)>> {
         let mut bytes = 0;
         let batch = wanted.iter().take_while(|record| {

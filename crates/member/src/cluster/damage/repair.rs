@@ -45,9 +45,11 @@ const RETRY: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// Before rechecking its own files, the member waits this many times as long as the last check took.
 const REST_FACTOR: u32 = 4;
-/// After this many repairs that did not help, a peer's store is tried before the member's own files.
+/// A repair normally tries to keep the member's own files. After this many repairs that did not help, it
+/// first tries to download a peer's whole store.
 const RECHECKS_MAX: u32 = 2;
-/// Rounds of asking for single records before asking for the whole store. The peers may be starting too.
+/// How often a repair asks peers for just the damaged records before it downloads a whole store. One attempt
+/// is not enough, because the peers may still be starting.
 const RECORD_ROUNDS: u64 = 4;
 /// Minimum time between log lines that say that the repair is still stuck.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
@@ -126,8 +128,8 @@ struct Repair<'a> {
     has_whole_log: bool,
     recheck: Recheck,
     next_recheck: Instant,
-    /// The damaged records that the last check of the local files found. `None` if records cannot fix the
-    /// files.
+    /// The damaged records that the last check of the local files found. `None` if the damage cannot be fixed
+    /// by fetching single records.
     wanted: Option<Vec<Summary>>,
     patches: Vec<(RevKey, Bytes)>,
     failed_transfers: u32,
@@ -174,8 +176,8 @@ impl<'a> Repair<'a> {
         })
     }
 
-    /// Returns the fetched copies of damaged records, or none if the local files are intact or were replaced.
-    /// `fruitless` is the number of earlier repairs that did not help.
+    /// Retries until the store is repaired. Returns the fetched copies of damaged records, which are empty if
+    /// the local files are intact or were replaced. `fruitless` counts earlier repairs that did not help.
     async fn run(mut self, fruitless: u32) -> Result<Vec<(RevKey, Bytes)>> {
         tracing::warn!(damage = %self.marker.damage, "repairing the store from another member");
         if fruitless > 0 {
@@ -290,8 +292,8 @@ impl<'a> Repair<'a> {
         *self.progress.last_failure.lock() = Some(failures);
     }
 
-    /// Returns the other members, rotated so that each transfer starts with a different one: the previous
-    /// source's store may have been the problem.
+    /// Returns the other members in the order in which to ask them for their store. Each attempt starts with
+    /// a different member, in case the previous one sent a bad store.
     fn sources(&self) -> Vec<Peer> {
         let mut peers = spare::peers(&self.fetcher.config);
         let repairs = Checks::load(&self.fetcher.config).repairs as usize;
@@ -305,8 +307,8 @@ impl<'a> Repair<'a> {
             return Ok(());
         }
         Err(StartError::Unrepairable(format!(
-            "the disk of this member is bad: {REPAIRS_MAX} repairs in a row have failed their check, the last \
-             because {}; replace the disk and the member, or remove {} to try again",
+            "the disk of this member is bad: {REPAIRS_MAX} downloaded stores in a row failed \
+             verification, the last because {}; replace the disk and the member, or remove {} to try again",
             self.marker.damage,
             Marker::path(&self.fetcher.config).display()
         )).into())

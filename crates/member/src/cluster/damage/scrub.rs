@@ -16,11 +16,14 @@ use super::monitor::{Monitor, save_spare};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
 
-/// Minimum delay before a scrub after startup, which has just read the store, or after a failed scrub.
+/// Minimum delay before the files are verified after startup, or again after a failed attempt. Startup has
+/// just read the store, so verifying it at once would gain little.
 const DELAY: Duration = Duration::from_secs(600);
-/// After each step, a background scrub sleeps this many times as long as the step took.
+/// After each step of verifying files in the background, the thread sleeps this many times as long as the
+/// step took. It therefore works 5% of the time.
 const REST_FACTOR: u32 = 19;
-/// Longest sleep between steps. The limit matters only if the process was paused or the disk stalled.
+/// Longest sleep between steps of verifying files. The sleep grows with the step's duration, so this cap
+/// matters only if the process was paused or the disk stalled.
 const REST_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +33,8 @@ pub(super) enum Speed {
     Full,
 }
 
-/// Scrubs every `--scrub-interval`. Returns only when it finds damage that needs a full repair.
+/// Verifies all of the member's files every `--scrub-interval`. Returns only when it finds damage that the
+/// member must stop to repair.
 pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
     Box::pin(async move {
         let Some(interval) = monitor.member.config.scrub_interval else {
@@ -43,7 +47,9 @@ pub fn run(monitor: Arc<Monitor>) -> BoxFuture<'static, Damage> {
             if let Err(error) = scrub(&monitor, Speed::Background).await {
                 match finding(&error) {
                     Some(damage) => return damage,
-                    None => tracing::warn!(%error, "the scrub did not finish"),
+                    None => {
+                        tracing::warn!(%error, "the scrub did not finish, so some files are unverified")
+                    }
                 }
             }
         }

@@ -85,7 +85,7 @@ fn refusal(member: &MemberContext, request: &FetchStoreRequest) -> Result<Option
     } else if *member.tie.is_on.borrow() {
         Some("its data differs from that of other members")
     } else if member.raft.applied_index() < LogIndex(request.purged_index) {
-        Some("it is too far behind")
+        Some("its store is too far behind to be used for this repair")
     } else {
         None
     })

@@ -51,13 +51,15 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
 async fn lead(member: &Arc<MemberContext>, term: Term) {
     while let Err(error) = member.read_barrier().await {
         tracing::debug!(%error, "lease expiry is waiting for this leader to reach a quorum");
-        // On a stopping member the barrier fails at once. Without a sleep, this loop could not be cancelled.
+        // On a stopping member `read_barrier` fails at once, so without a sleep this loop would never yield
+        // and could not be cancelled.
         tokio::time::sleep(limits::LEASE_TICK).await;
     }
     let extend = member.config.election_timeout;
     let recalled = renewals::recall(member, term).await;
     member.leases.promote(term, Instant::now(), extend, recalled.as_ref());
-    // Start the lease clock now, so that a stall before its first tick is detected too.
+    // Tick the clock that lease TTLs run on now, so that a stall before its first regular tick is detected
+    // too.
     member.leases.tick_clock(Instant::now());
     let mut recording = RenewalRecording::of(recalled.as_ref());
     let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_TICK);
@@ -69,8 +71,8 @@ async fn lead(member: &Arc<MemberContext>, term: Term) {
     }
 }
 
-/// Advances the lease clock, and never returns. It runs on the consensus thread, so the clock stops whenever
-/// that thread is too stalled to accept renewals.
+/// Advances the clock that lease TTLs run on, and never returns. It runs on the Raft thread, so leases do not
+/// age while that thread is too stalled to accept renewals.
 async fn tick_clock(leases: &Leases) {
     let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_CLOCK_TICK);
     loop {
@@ -85,14 +87,15 @@ async fn tick_clock(leases: &Leases) {
     }
 }
 
-/// Whether a quorum records this leader's renewals, and whether the log says so. The next leader trusts the
-/// recorded times only if it does.
+/// Lease renewals bypass the Raft log, but a quorum can record their times in memory. This tracks whether
+/// that happens under this leader, and whether a log entry announces it. The next leader trusts the recorded
+/// times only after such an entry.
 enum RenewalRecording {
-    /// A quorum records renewals, but the log does not say so yet.
+    /// A quorum records lease renewals, but the Raft log entry that announces this is not committed yet.
     ToDeclare(Renewals),
-    /// A quorum records renewals, and the log says so.
+    /// A quorum records lease renewals, and a Raft log entry has announced this to future leaders.
     Declared,
-    /// Too few members responded to the last attempt, which was made at this time.
+    /// No quorum is known to record lease renewals. The leader tries again some time after this instant.
     Missing(Instant),
 }
 
@@ -105,8 +108,8 @@ impl RenewalRecording {
         }
     }
 
-    /// Declares in the log that renewals are recorded, or periodically asks again whether a quorum can record
-    /// them. That can become possible when a member is upgraded.
+    /// If a quorum records lease renewals, announces that in the Raft log. Otherwise periodically asks the
+    /// members again, because an upgrade can make them able to record renewals.
     async fn declare_or_retry(&mut self, member: &Arc<MemberContext>, term: Term) {
         match *self {
             RenewalRecording::Declared if member.leases.noting_term().is_some() => {}
@@ -115,7 +118,7 @@ impl RenewalRecording {
                 match renewals::declare(member, term, renewals).await {
                     Ok(()) => *self = RenewalRecording::Declared,
                     Err(error) => {
-                        tracing::debug!(%error, "cannot declare that a quorum records lease renewals")
+                        tracing::debug!(%error, "cannot announce that a quorum records lease renewals")
                     }
                 }
             }

@@ -105,8 +105,8 @@ async fn pause(raft: &RaftView) {
     drop(tokio::time::timeout(RETRY, changed).await);
 }
 
-/// Catches up with the log, and returns the source cluster if it turns out to own the data. In that case the
-/// leader reports every lease as unknown, although the leases are alive.
+/// During a migration, catches up with the Raft log and returns the source cluster if writes still go to it.
+/// The caller must then ask the source, because this cluster's leader reports every lease as unknown.
 async fn upstream_after_barrier(member: &MemberContext) -> Result<Option<Arc<dyn Upstream>>> {
     if member.upstream.get().is_some() {
         member.read_barrier().await?;
@@ -126,7 +126,8 @@ fn out_of_time(raft: &RaftView) -> Error {
 pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<LeaderReply<i64>> {
     let is_known = member.leases.contains(id);
     let has_others = member.raft.subscribe().borrow().voters.len() > 1;
-    // A quorum that records the renewal also confirms the leadership, which saves a round trip.
+    // If a quorum will record this renewal, its replies also confirm the leadership, so no separate round
+    // trip is needed for that.
     let noting = if is_known && has_others { member.leases.noting_term() } else { None };
     let term = match noting {
         Some(term) => Some(term),
@@ -153,7 +154,8 @@ pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<LeaderRe
                 return Ok(LeaderReply::Known(ttl));
             }
             Renewal::Expired(mut settled) => {
-                // `changed` fails once the lease is revoked or this member is deposed.
+                // Wait until the expired lease is revoked or this member is deposed. Either closes the
+                // channel.
                 while settled.changed().await.is_ok() {}
             }
             Renewal::Checkpointed => clear_checkpoint(member, id, term).await?,
@@ -164,7 +166,8 @@ pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<LeaderRe
 /// Asks a quorum to record a renewal. Returns false if the caller must retry, because this member is no
 /// longer the leader or too few members responded.
 ///
-/// If too many members run a version that cannot record renewals, this declares that in the log instead.
+/// If too many members run a version that cannot record renewals, this writes a Raft log entry that tells
+/// future leaders not to rely on recorded times, and returns true.
 async fn note(member: &Arc<MemberContext>, id: i64, term: Term) -> Result<bool> {
     match renewals::note(member, term, id).await {
         Noted::Yes => Ok(true),

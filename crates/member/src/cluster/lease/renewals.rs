@@ -93,10 +93,10 @@ async fn ask_to_note(member: &Arc<MemberContext>, term: Term, ids: Vec<i64>) -> 
     request.quorum(|reply| reply.noted).await.0
 }
 
-/// Collects the recorded renewal times from a quorum. Returns `None` if too few members respond or support
-/// it.
+/// For a new leader, asks a quorum when each lease was last renewed. Returns `None` if too few members
+/// respond or support the request.
 ///
-/// This member must lead in `term` and have applied an entry of it.
+/// This member must be the leader in `term`, and must have applied an entry from that term.
 pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Recalled> {
     let (memory_here, leader_terms) = member.leases.recall(term, Instant::now())?;
     let index = member.raft.applied_index();
@@ -122,7 +122,7 @@ pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Re
     })
 }
 
-/// Writes to the log whether a quorum records the renewals of the leader of `term`.
+/// Proposes a Raft log entry that tells future leaders whether a quorum records the lease renewals of `term`.
 pub(super) async fn declare(member: &MemberContext, term: Term, renewals: Renewals) -> Result<()> {
     let checkpoint =
         LeaseCheckpoint { term: term.0, renewals: renewals.into(), ..LeaseCheckpoint::default() };

@@ -102,8 +102,8 @@ async fn commit_picked(
     }
 }
 
-/// Returns Raft's current membership, on which a change is conditional. On return, the member records in the
-/// store are at least as recent.
+/// Returns Raft's current membership. A change commits only if the membership is still the same. On return,
+/// the member list in the store is at least as recent.
 async fn current_basis(member: &MemberContext) -> Result<Basis> {
     member.read_barrier().await?;
     let basis = member.node.basis()?;

@@ -36,7 +36,8 @@ impl View<'_> {
 
     fn connected_for(&self, id: MemberId, now: Instant) -> bool {
         let since = (self.connected_since)(id);
-        // etcd measures from the start of the connection, but kvd from the first response on it.
+        // Allow some slack: kvd times a connection from its first response, whereas etcd times it from its
+        // start.
         let enough = limits::HEALTH_INTERVAL.saturating_sub(limits::HEALTH_SLACK);
         since.is_some_and(|since| now.saturating_duration_since(since) >= enough)
     }
@@ -84,8 +85,9 @@ impl View<'_> {
         }
     }
 
-    /// Returns true if the started voters would form a quorum after the change. The change removes `gone` and
-    /// adds `more` voters, of which `more_started` have started.
+    /// Returns true if the voters that have started would form a quorum after a membership change. `gone` is
+    /// the voter that it removes, `more` is how many it adds, and `more_started` is how many of those have
+    /// started.
     fn enough_started(&self, gone: Option<MemberId>, more: usize, more_started: usize) -> bool {
         let stay = || self.voters().filter(|voter| Some(MemberId(voter.id)) != gone);
         let all = stay().count() + more;
@@ -144,8 +146,9 @@ impl View<'_> {
     }
 }
 
-/// Returns the members for the quorum check of `change`. For a removal, members that are listed as voters but
-/// are still `without_vote` in Raft count as learners, because they cannot replace the removed voter.
+/// Returns the member list to use in the quorum check of `change`. `without_vote` lists members that were
+/// added as voters but do not vote in Raft yet. For a removal they count as learners, because they cannot
+/// replace the removed voter.
 pub(crate) fn counted(
     members: &[Member],
     without_vote: &[MemberId],
@@ -179,7 +182,8 @@ fn quorum(members: usize) -> usize {
     members / 2 + 1
 }
 
-/// How long a response waits for a committed change to reach the promoted or the forwarding member.
+/// How long the response to a membership change waits for the change to reach the member that was promoted,
+/// or the member that forwarded the request to the leader.
 pub(super) const VOTE_PATIENCE: Duration = Duration::from_secs(2);
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ pub async fn histories(member: &MemberContext) -> Result<Vec<Value>> {
         let reply = reply_of(member, MemberId(record.id), request).await;
         match reply.map(|reply| serde_json::from_str(&reply.history)) {
             Ok(Ok(history)) => entry["history"] = history,
-            Ok(Err(_)) => entry["failure"] = json!("its version keeps no history"),
+            Ok(Err(_)) => entry["failure"] = json!("its kvd version keeps no metrics history"),
             Err(failure) => entry["failure"] = json!(failure),
         }
         entry

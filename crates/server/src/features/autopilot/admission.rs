@@ -100,7 +100,9 @@ fn refused(autopilot: &Autopilot, request: &JoinRequest) -> Option<JoinReply> {
         ));
     }
     if request.name.is_empty() || request.nonce.is_empty() || request.peer_urls.is_empty() {
-        return refuse("the request lacks a name, a nonce or a peer URL".to_owned());
+        return refuse(
+            "the join request lacks a member name, a disk ID (nonce) or a peer URL".to_owned(),
+        );
     }
     let level = apply::protocol_level(&member.store);
     if request.protocol_level < level {
@@ -119,7 +121,8 @@ fn refuse(reason: String) -> Option<JoinReply> {
     Some(JoinReply::Refused { reason })
 }
 
-/// Decides on the applicant and makes at most one membership change. Returns `None` if another must follow.
+/// Decides whether the member `who` may join, and makes at most one membership change. Returns `None` if it
+/// removed the member that `who` replaces, so that the caller must call again to add `who`.
 async fn step(autopilot: &Autopilot, who: &Applicant) -> Result<Option<JoinReply>> {
     let member = &autopilot.member;
     let decided = Mutex::new(None);
@@ -152,7 +155,8 @@ async fn step(autopilot: &Autopilot, who: &Applicant) -> Result<Option<JoinReply
         None => done.map(|_| {
             Some(JoinReply::Wait { reason: "the member records cannot be read".to_owned() })
         }),
-        // The member with this disk's ID has already started once, so its data has been deleted since.
+        // A member with this ID has started before, so the joining member has lost its data and needs a new
+        // ID.
         Some((Admission::Known, true)) => Ok(Some(JoinReply::Renew)),
         Some((Admission::Known, false)) => Ok(Some(admitted())),
         Some((Admission::Wait(reason), _)) => Ok(Some(JoinReply::Wait { reason })),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-/// Timeout for one periodic read of the source.
+/// Timeout for one periodic read of the desired number of members, such as a StatefulSet's replica count.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Why the desired number of members could not be read. The text is shown to operators.
@@ -39,8 +39,8 @@ pub struct DesiredReading {
 }
 
 impl DesiredReading {
-    /// Returns the number unless the most recent read failed. Only a confirmed number may lead to an
-    /// irreversible step, because the desired number can change while its source is unreachable.
+    /// Returns the desired number of members, or `None` if the most recent read failed. An older value may be
+    /// out of date, so it must not lead to an irreversible step such as removing a member.
     pub fn confirmed(&self) -> Option<u32> {
         if self.error.is_none() { self.count } else { None }
     }
@@ -57,7 +57,7 @@ impl Desired {
         Desired { source, last: Mutex::default() }
     }
 
-    /// Returns the source's name, or an empty string if there is no source.
+    /// Returns the name of the place that the desired number of members is read from, or an empty string.
     pub fn source(&self) -> String {
         self.source.as_ref().map_or_else(String::new, |source| source.name())
     }
@@ -73,7 +73,8 @@ impl Desired {
         self.last()
     }
 
-    /// Reads the number within `limit`, and records the result. Returns `None` without a source.
+    /// Reads the desired number of members with a timeout of `limit`, and records the result. Returns `None`
+    /// if no source for that number is configured.
     pub(super) async fn read(&self, limit: Duration) -> Result<Option<u32>, DesiredError> {
         let Some(source) = &self.source else {
             return Ok(None);

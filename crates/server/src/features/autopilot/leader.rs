@@ -16,10 +16,11 @@ use super::view::view;
 const TICK: Duration = Duration::from_millis(500);
 /// How often the leader reads the desired number of members.
 const DESIRED_LEADER: Duration = Duration::from_secs(2);
-/// How often other members read it. They need the number only when they become leader or stop.
+/// How often followers read the desired number of members. They need it only when they become leader or stop.
 const DESIRED_OTHERS: Duration = Duration::from_secs(10);
 
-/// Observes the members, and on the leader carries out autopilot's plan. Never returns.
+/// Monitors the members' connections and progress. On the leader, also makes the membership changes that
+/// autopilot plans. Never returns.
 pub(crate) async fn run(autopilot: Arc<Autopilot>) {
     tokio::join!(observe(&autopilot), read_desired(&autopilot));
 }
@@ -48,7 +49,7 @@ async fn read_desired(autopilot: &Autopilot) {
     }
 }
 
-/// Plans from the current members, and carries out the next action.
+/// Works out which membership change is needed next, if any, and makes it.
 async fn plan_and_act(autopilot: &Autopilot) {
     let member = &autopilot.member;
     let status = member.status();
@@ -82,8 +83,8 @@ fn plan_for(autopilot: &Autopilot, view: &View) -> Plan {
 async fn act(autopilot: &Autopilot, action: &Action, who: &str) {
     let member = &autopilot.member;
     if action.kind == Kind::Leave {
-        // Confirm the desired number first: the periodic read may be stuck on a source that stopped
-        // responding.
+        // Reread the desired number of members before removing one. The cached value may be stale if the
+        // periodic read is stuck.
         autopilot.desired().refresh().await;
     }
     let pick = || {

@@ -18,8 +18,8 @@ use super::view::view;
 /// Time limit for leaving, including reading the desired number of members. After that, the member just
 /// stops, and the leader removes it later if it has a quorum.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Pause between attempts to leave. The leader refuses during another change, or if it has not been connected
-/// to enough voters for long enough.
+/// Pause between a member's attempts to remove itself from the cluster. The leader refuses during another
+/// membership change, or until it has been connected to enough voters for long enough.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How often a stopping member asks for the desired number of members until it gets a response.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
                 %error,
                 name,
                 "this member is stopping without leaving the cluster, because it cannot read the desired \
-                 number of members. If a scale-down has cost the quorum, scale up again"
+                 number of members. If the cluster loses its quorum in a scale-down, scale up again"
             );
             return false;
         }
@@ -100,7 +100,8 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
     }
 }
 
-/// Asks for the desired number until the source responds or refuses. Returns `None` without a source.
+/// Reads the desired number of members, retrying temporary failures until `deadline`. Returns `None` if no
+/// source for that number is configured.
 ///
 /// Earlier requests stay open while new ones begin, because the source may be slow, or may have lost them.
 async fn ask_until(desired: &Desired, deadline: Instant) -> Result<Option<u32>, DesiredError> {
@@ -130,7 +131,8 @@ fn goes_for_good(autopilot: &Autopilot, name: &str, desired: u32, first: u32) ->
     }
 }
 
-/// Marks this member's data as unusable, because at its next start no peer may be left to report the removal.
+/// Records in the data directory that this member was removed, because at its next start no peer may be left
+/// to tell it. Always returns true.
 async fn left(autopilot: &Autopilot) -> bool {
     let member = &autopilot.member;
     note_removal(member).await;

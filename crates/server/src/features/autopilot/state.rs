@@ -25,7 +25,7 @@ const POLL_GAP_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub struct Settings {
-    /// True in auto mode. Otherwise autopilot only reports on the members, and changes nothing.
+    /// True with `--initial-cluster-state auto`. Otherwise autopilot only reports, and changes no membership.
     pub enabled: bool,
     /// The thresholds and delays that govern the leader's actions.
     pub policy: Policy,
@@ -33,9 +33,10 @@ pub struct Settings {
     pub desired: Option<Arc<dyn DesiredSource>>,
     /// Value of `--initial-cluster-token`.
     pub token: String,
-    /// A random ID of this member's disk. Empty if the disk was never used in auto mode.
+    /// A random ID of this member's disk. Empty if it was never used with `--initial-cluster-state auto`.
     pub nonce: String,
-    /// The bootstrap promise with which this member founded its cluster, if it did.
+    /// The set of initial members that this member agreed to bootstrap the cluster with, if it was one of
+    /// them.
     pub promise: Option<Promise>,
 }
 
@@ -74,7 +75,8 @@ struct MemberHistory {
     contact: Option<Instant>,
     /// How long the connection has been down, not counting pauses of this process.
     silent: Duration,
-    /// Since when the member has had, at every poll, all entries that existed at the previous poll.
+    /// Since when the member has kept up with the leader: at each poll, it had all log entries that existed
+    /// at the previous poll.
     caught_up_since: Option<Instant>,
 }
 
@@ -212,7 +214,8 @@ impl Autopilot {
         Some(contact.elapsed())
     }
 
-    /// Returns true once this member has polled the others as leader, which it must do before it judges them.
+    /// Returns true once this member has polled the others as leader. Until then, their replication lag is
+    /// unknown.
     pub(super) fn has_polled(&self) -> bool {
         self.observations.lock().last_index > LogIndex(0)
     }
@@ -243,7 +246,7 @@ impl Autopilot {
                 member,
                 reason = why,
                 error,
-                "autopilot could not act; it will try again"
+                "autopilot could not change the membership; it will try again"
             );
         }
         let done = status::Done {

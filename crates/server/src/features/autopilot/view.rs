@@ -7,7 +7,8 @@ use kvd_state::apply;
 use super::Autopilot;
 use crate::error::Result;
 
-/// Builds the planner's input: each member's record, reachability and lag. Fails if the store cannot be read.
+/// Collects each member's record, reachability and replication lag, from which autopilot plans membership
+/// changes. Fails if the store cannot be read.
 pub(super) fn view(autopilot: &Autopilot, status: &Status) -> Result<View> {
     let member = &autopilot.member;
     let records = apply::members(&member.store)?;

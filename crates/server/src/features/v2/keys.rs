@@ -37,8 +37,8 @@ impl V2Keys {
         V2Keys { member }
     }
 
-    /// Fails with [`WireError::CorruptCluster`] during a tie, when this member's data differs from its peers'
-    /// and cannot be trusted. The v3 RPCs for keys have the same check.
+    /// Fails with [`WireError::CorruptCluster`] while the members' data differs and no version has a
+    /// majority. The v3 RPCs for keys have the same check.
     pub fn admit(&self) -> Result<()> {
         Ok(self.member.tie.check()?)
     }
@@ -93,7 +93,7 @@ impl V2Keys {
         V2Reply {
             outcome: Some(Outcome::Error(V2Error {
                 code: INVALID_FIELD,
-                cause: format!("kvd: a path may have at most {most} elements").into(),
+                cause: format!("kvd: a v2 key path may be at most {most} levels deep").into(),
             })),
             index: 0,
         }

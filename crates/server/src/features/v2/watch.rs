@@ -87,8 +87,8 @@ pub(super) async fn start(
     Ok((Ok(watch), index))
 }
 
-/// Reads the history at `current`. If that revision was compacted since, the history counts as
-/// cleared.
+/// Looks up the stored v2 events from index `since` on, as of revision `current`. If that revision has been
+/// compacted meanwhile, reports the events as cleared.
 fn kept(store: &Store, current: i64, since: i64) -> Result<History> {
     match v2::history(store, current, since) {
         Err(kvd_mvcc::Error::Compacted { compacted, .. }) => Ok(History::Cleared(compacted)),
@@ -145,7 +145,8 @@ impl Watch {
                     }
                 }
                 Some(Delivery::Progress { .. }) => {}
-                // Close the watch. The client then watches again, and gets these events from the history.
+                // The live stream cannot deliver these events, so close the watch. The client then watches
+                // again, and reads them from the stored v2 event history.
                 Some(Delivery::Compacted { .. } | Delivery::Stored { .. }) | None => {
                     return Ok(None);
                 }
@@ -160,8 +161,8 @@ impl Drop for Watch {
     }
 }
 
-/// Returns the first event in `kept` that matches the watch, and the remaining keys. Skips events that are no
-/// longer stored.
+/// Reads the stored v2 events whose keys are in `kept` until one matches the watch. Returns that event and
+/// the unread keys. Skips events that are no longer stored.
 fn next_kept(
     store: &Store,
     params: &WatchParams,

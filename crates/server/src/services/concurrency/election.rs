@@ -231,7 +231,7 @@ async fn next_events(
 fn pair(event: &Event) -> Result<KeyValue, Status> {
     let decoded = mvccpb::Event::decode(event.encoded())
         .map_err(|error| internal(format!("an event cannot be decoded: {error}")))?;
-    decoded.kv.ok_or_else(|| internal("an event has no key-value pair"))
+    decoded.kv.ok_or_else(|| internal("a watch event for the election has no key-value pair"))
 }
 
 pub(crate) async fn observe(

@@ -78,8 +78,8 @@ fn created_at(key: &Bytes, revision: i64) -> Compare {
     }
 }
 
-/// Creates the key for `lease` in the queue `name`, or finds the existing one. Also reads the range `also`,
-/// as the second operation of the same transaction.
+/// Joins the queue of the lock or election `name`: creates the key for `lease`, or finds the existing one. If
+/// `also` is given, that range is read as the second operation of the same transaction.
 ///
 /// This runs as a separate task, so that if the caller gives up before the response, the new key is still
 /// deleted.
@@ -229,8 +229,8 @@ async fn one_deleted(caller: &OnBehalf, keys: [Bytes; 2], revision: i64) -> Resu
 pub(crate) struct QueuedKeyGuard {
     caller: OnBehalf,
     entry: QueuedKey,
-    /// True if dropping deletes the key. For a key that already existed, false until the caller starts to
-    /// wait.
+    /// True if dropping the guard deletes the key. A key that existed before this call is deleted only once
+    /// the caller has started to wait.
     gives_up: bool,
     runtime: Handle,
 }

@@ -93,8 +93,8 @@ pub(crate) async fn list_level(
     Ok(Payload::Long(pieces))
 }
 
-/// Waits for the read barrier, and checks that the caller may read the keys with `prefix`, starting at
-/// `from`. Returns their range.
+/// Prepares a linearizable read of the keys with `prefix`, starting at the key `from`, and checks the
+/// caller's permission. Returns their range.
 async fn begin_read(
     call: &Call,
     prefix: &Bytes,
@@ -111,7 +111,7 @@ async fn begin_read(
     Ok((range, reading))
 }
 
-/// One level of the keys in `range`, at the revision of `pin`.
+/// A listing of the keys and folders directly below a prefix, like one directory, at the revision of `pin`.
 struct Level {
     pin: Pin,
     range: RangeRequest,

@@ -31,7 +31,9 @@ const READER_WAIT: Duration = Duration::from_secs(10);
 pub(super) async fn catch_up(member: &MemberContext) {
     let barrier = tokio::time::timeout(CATCH_UP_WAIT, member.read_barrier()).await;
     if !matches!(barrier, Ok(Ok(_))) {
-        tracing::info!("defragmenting although this member may lack the latest compaction");
+        tracing::info!(
+            "cannot catch up with the leader; defragmenting anyway, which may free less space"
+        );
     }
 }
 
@@ -64,8 +66,8 @@ pub(super) fn finish(store: &Store, reclaimer: &Reclaimer) -> Result<()> {
     }
 }
 
-/// Closes the watch streams that block the compaction, unless it would have to wait for another reader
-/// anyway.
+/// Closes the watch streams that block the compaction at `revision`. Does nothing if another kind of reader
+/// blocks it too, because closing them would not help.
 fn end_watchers(store: &Store, reclaimer: &Reclaimer, revision: i64) {
     let registrations = reclaimer.all_blocking(revision);
     if store.open_contents() == 0

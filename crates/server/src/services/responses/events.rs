@@ -26,8 +26,8 @@ use crate::services::call::Call;
 const EVENTS: u32 = 11;
 /// Protobuf field number of `Event.prev_kv`.
 const PREV_KV: u32 = 3;
-/// Most previous values per piece that the connection's own thread reads. The threads for long reads have low
-/// priority, so a watcher that waited there for every few events would fall further behind.
+/// Up to this many previous values (`prev_kv`) are read on the connection's own thread. More go to the
+/// low-priority reader threads, which would slow a watcher down if it used them for every few events.
 const INLINE_PAIRS: usize = 256;
 
 /// The events' previous key-value pairs, which are kept from compaction until they have been sent.
@@ -101,8 +101,8 @@ impl LongEvents {
         }
     }
 
-    /// Builds one response, or several fragments below `fragment_limit` bytes, taking all other fields from
-    /// `empty`. Fails if a response is too long for gRPC.
+    /// Builds one watch response, or several fragments below `fragment_limit` bytes. `empty` is a response
+    /// without events that supplies all other fields. Fails if a response is too long for gRPC.
     pub(crate) fn responses(
         self,
         call: &Call,

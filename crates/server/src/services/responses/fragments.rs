@@ -7,9 +7,11 @@ use prost::Message;
 
 use super::long::cuts;
 
-/// Splits events of the given encoded `lengths` into fragments below `limit` bytes, as far as single events
-/// allow. Returns, for each fragment, a copy of `empty` and the positions of its events. The last one keeps
-/// the `fragment` flag of `empty`.
+/// Splits a watch response into fragments below `limit` bytes; a larger event gets a fragment to itself.
+/// `lengths` are the events' encoded sizes, and `empty` is the response without its events.
+///
+/// Returns, for each fragment, a copy of `empty` and the indexes of its events. The last fragment keeps the
+/// `fragment` flag of `empty`.
 pub(crate) fn fragments(
     empty: &WatchResponse,
     lengths: impl Iterator<Item = usize>,

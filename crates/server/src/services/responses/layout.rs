@@ -28,7 +28,7 @@ use super::long::{Pieces, begin_field, cuts, explain_reclaimed, field_length};
 use crate::error::Result;
 use crate::services::call::Call;
 
-/// How many pieces are encoded before the connection asks for them.
+/// How many pieces of a large response are encoded in advance, before the connection is ready to send them.
 pub(crate) const AHEAD: usize = 2;
 
 /// Protobuf field numbers from `rpc.proto`.
@@ -48,7 +48,8 @@ enum Part {
     Encoded(Vec<u8>),
     /// Encoded key-value pairs that are in memory, with their protobuf field number.
     Read(u32, Vec<Bytes>),
-    /// Key-value pairs that are still in the store: the field number, the range, and the positions in it.
+    /// Key-value pairs that are not read yet: their protobuf field number, the range result that they belong
+    /// to, and their indexes in that result.
     Unread(u32, Arc<LongRange>, Range<usize>),
 }
 
@@ -61,7 +62,8 @@ pub(crate) struct Layout {
     holds: Vec<Hold>,
 }
 
-/// The result of a range, whose pairs are either in `response` or still `unread` in the store.
+/// The result of a range read. Its key-value pairs are either in `response`, or left in the store to be read
+/// through `unread` while the response is sent.
 struct Listed {
     response: RangeResponse,
     unread: Option<LongRange>,
@@ -93,7 +95,7 @@ impl Listed {
     }
 }
 
-/// The large reads that were deferred while a request was applied, in the order of its operations.
+/// Matches a transaction's operations with their large reads, which were postponed when it was applied.
 struct Gaps {
     reads: Peekable<vec::IntoIter<Deferred>>,
     /// The position of the next operation, counting nested ones.

@@ -100,7 +100,8 @@ impl Pieces {
     }
 }
 
-/// Passes on the result of a `read`. If it failed after `history` was reclaimed, the error says that instead.
+/// Returns `read`, but replaces its error if the member has released the old revisions in `history` because
+/// the client was slow. The new error tells the client that cause.
 pub(crate) fn explain_reclaimed<T>(history: &Reclaimable<Vec<Hold>>, read: Result<T>) -> Result<T> {
     read.map_err(|error| history.get().err().unwrap_or(error))
 }

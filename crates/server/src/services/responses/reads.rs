@@ -22,9 +22,10 @@ use crate::services::call::Call;
 
 /// Most bytes of a streamed response that are encoded but not sent yet.
 const PIECES_BYTES: u64 = ((AHEAD + 1) * limits::PIECE_BYTES) as u64;
-/// A response may outgrow its reservation by `1 / GROWTH_PART` before it needs a new one.
+/// A response may exceed the memory reserved for it by `1 / GROWTH_PART` before it needs a new reservation.
 const GROWTH_PART: u64 = 4;
-/// Largest reservation, in bytes, that the response to a committed write may force above the memory limit.
+/// The response to a committed write may take up to this many bytes even above `--memory-limit`, because the
+/// write can no longer be refused.
 const FORCED_MAX: u64 = 64 << 20;
 
 /// The estimated memory needs of the ranges in a response, in bytes.
@@ -34,7 +35,8 @@ struct Needs {
     content: u64,
     /// Memory that is held until the whole response has been sent.
     kept: u64,
-    /// Peak temporary memory of any one range, for pairs that are read but then cut off by its limit.
+    /// The most memory that any one range needs temporarily, for pairs that it reads but then drops because
+    /// of its `limit`.
     dropped: u64,
 }
 
@@ -50,7 +52,8 @@ impl Needs {
         }
         let size = measure(&apply::options_at_store(request)).unwrap_or_default();
         let content = apply::pair_bytes(request, size);
-        // A range whose pairs are sent unchanged is read while it is sent. Any other is held in memory.
+        // Pairs that need no sorting or filtering are read while they are sent. Otherwise the whole result is
+        // held in memory.
         if apply::is_plain(request) {
             self.content += content;
             self.kept += limits::LONG_RESPONSE_KEY_BYTES * size.pairs;
@@ -133,8 +136,9 @@ pub(crate) async fn reserve_short(
     reserve(call, is_one_key(reads), bytes).await.map(Some)
 }
 
-/// Measures large `reads` on another thread and reserves memory for them. With a `txn`, only the branches
-/// that it would take now count. Fails like [`reserve_short`], or if the response is too long for gRPC.
+/// Measures large `reads` on another thread and reserves memory for their results. If they belong to `txn`,
+/// only those in the branches that it would take now count. Fails like [`reserve_short`], or if the response
+/// is too long for gRPC.
 pub(crate) async fn reserve_long(
     call: &Call,
     mut reads: Vec<RangeRequest>,
@@ -168,8 +172,8 @@ async fn reserve_needs(call: &Call, needs: Needs) -> Result<Option<Reservation>>
     Ok(Some(call.member.budget.reserve_for_list(call.client(), bytes).await?))
 }
 
-/// Reserves memory for the response to a committed write whose first reservation was too small, because its
-/// ranges grew or it took other branches. After a timeout, up to [`FORCED_MAX`] bytes are taken anyway.
+/// Reserves memory for the response to a committed write that turned out larger than estimated. If no memory
+/// is free in time, up to [`FORCED_MAX`] bytes are reserved anyway.
 ///
 /// A larger response could get the member killed, so it fails with [`Error::Unknown`]. `too many requests`
 /// would wrongly tell the client that the write had no effect.
@@ -203,8 +207,9 @@ pub(crate) enum Effect {
     Committed,
 }
 
-/// Completes a response whose `reads` were deferred. Reserves more memory if `reservation` is too small, then
-/// calls `lay_out` to add their results. Fails if no memory is free in time or the store cannot be read.
+/// Completes a response whose large `reads` were postponed when the request was applied. Reserves more memory
+/// if `reservation` is too small, then calls `lay_out` to add their results. Fails if no memory is free in
+/// time or the store cannot be read.
 pub(crate) async fn complete<M>(
     call: &Call,
     effect: Effect,
@@ -226,7 +231,7 @@ pub(crate) async fn complete<M>(
     if let Some(bytes) = needs.bytes(call)
         && bytes > reserved + reserved / GROWTH_PART
     {
-        // Release first, or two responses could each hold what the other waits for.
+        // Release the old reservation before waiting for a larger one, or two responses could deadlock.
         drop(reservation);
         reservation = match effect {
             Effect::None => reserve_needs(call, needs).await?,

@@ -20,7 +20,8 @@ use crate::services::responses::events::LongEvents;
 
 /// With `prev_kv`, a batch of more events than this is sent in pieces, because each event needs a lookup.
 const INLINE_LOOKUPS_MAX: usize = 16;
-/// When a previous value must be read from disk, those of up to this many queued events are read with it.
+/// When one event's previous value (`prev_kv`) must be read from disk, the previous values of up to this many
+/// queued events are prefetched with it.
 const LOOK_AHEAD: usize = 128;
 
 /// Events for the watcher `id`, complete up to `revision`.
@@ -117,7 +118,7 @@ impl Session {
             .peek_events(limit, |id| self.watchers.get(&id).is_some_and(|watcher| watcher.prev_kv))
     }
 
-    /// Lets compactions proceed, unless a queued event still needs its previous value.
+    /// Stops keeping old revisions from compaction, unless a queued event still needs its previous value.
     fn release_unneeded_history(&mut self) {
         if self.history.is_some() && self.queued_with_previous(1).is_empty() {
             self.history = None;
@@ -137,8 +138,8 @@ impl Session {
         })
         .await;
         self.check_deliverable()?;
-        // The error may concern a later event, so do not report it. `send_long` reads again and reports its
-        // own.
+        // Do not report a failed prefetch, which may concern a later event. `send_long` reads this batch
+        // again and reports any error in it.
         if result.is_ok() && self.send_short(&batch).is_ok() {
             return Ok(());
         }

@@ -25,12 +25,13 @@ pub(super) async fn permitted(
         .await
 }
 
-/// Returns the code and cancel reason for a refused watcher, in Go's format. As in etcd, three errors are
-/// passed on and others become PermissionDenied. A check that failed for lack of a quorum stays Unavailable.
+/// Returns the code and cancel reason for a watcher that failed authorization, formatted like a Go gRPC
+/// error. As in etcd, an invalid, outdated or missing token keeps its error, and other refusals become
+/// PermissionDenied. A check that failed for lack of a quorum stays Unavailable.
 pub(super) fn auth_refusal(refusal: &Status) -> (Code, String) {
     if refusal.code() == Code::Unavailable {
-        // Add a prefix: clients give up on the exact text "no leader", which they expect only with
-        // `hasleader`.
+        // Prefix the message, because clients give up on the exact text "no leader". They expect that text
+        // only if they sent the `hasleader` header.
         let reason = format!("kvd: cannot check the permission: {}", refusal.message());
         return (Code::Unavailable, reason);
     }
@@ -46,9 +47,9 @@ pub(super) fn auth_refusal(refusal: &Status) -> (Code, String) {
     (code, format!("rpc error: code = {code:?} desc = {error}"))
 }
 
-/// Logs that a running watcher has lost its authorization, and returns the status that closes its stream. On
-/// Unavailable, clients log in again and recreate their watchers, which surfaces any refusal to their
-/// callers.
+/// Logs that a running watcher has lost its authorization, and returns the status that closes its stream. The
+/// code is normally Unavailable, so that clients log in again and recreate their watchers. A watcher that is
+/// still not permitted is then refused.
 ///
 /// Differs from etcd: etcd checks a watcher only at its creation.
 pub(super) fn interrupt(call: &Call, held: &Held, refusal: WireError) -> Status {
@@ -67,8 +68,8 @@ pub(super) fn interrupt(call: &Call, held: &Held, refusal: WireError) -> Status 
             "closed a watch stream because {cause}"
         );
     }
-    // While a migration lacks the source's users, new streams are refused as Unavailable until an operator
-    // acts. Use another code, or clients would retry silently forever.
+    // Until a migration has copied the source cluster's users, new streams are refused as Unavailable. That
+    // may need an operator, so use a code that clients report instead of retrying forever.
     if let Err(error) = call.member.upstream.check_users_known() {
         return passed_on(Code::FailedPrecondition, error.to_string());
     }

@@ -23,7 +23,8 @@ use crate::services::call::Call;
 use crate::services::responses::events::LongEvents;
 use crate::services::responses::long::{Payload, Pieces, explain_reclaimed};
 
-/// The unread events of one revision for the watcher `id`.
+/// Reads the events of one very large revision from the store, a page at a time, for the watcher with ID
+/// `id`.
 #[derive(Clone)]
 pub(super) struct Pages {
     id: i64,
@@ -79,7 +80,8 @@ impl Pages {
                     Ok(Some((pieces, (pages, left))))
                 }
                 _ => {
-                    let text = "kvd: events were compacted while they were sent: watch again";
+                    let text =
+                        "kvd: a compaction removed events during sending: start the watch again";
                     let status = passed_on(Code::Unavailable, text.to_owned());
                     Err(Error::Peer(Box::new(status)))
                 }
@@ -123,8 +125,8 @@ impl Session {
         })))
     }
 
-    /// Queues the next page as fragments, or the whole revision as one response if the watcher accepts no
-    /// fragments.
+    /// Queues events of a revision that is too large for memory: the next page if the watcher accepts
+    /// fragments, and otherwise the whole revision as one streamed response.
     pub(super) async fn send_stored(&mut self, mut pages: Box<Pages>) -> Result<(), Status> {
         let watcher = self.watchers.get(&pages.id);
         if !watcher.is_some_and(|watcher| watcher.fragment) {
