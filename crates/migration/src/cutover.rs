@@ -142,7 +142,7 @@ async fn fence_and_open(
         // The answer to the opening was lost, and it came first.
         state if state.phase() == Phase::Open => Ok(state.revision),
         state if state.phase() == Phase::Fencing => Err(failed(format!(
-            "{failure}. The leader will complete or abort the cutover: see kvctl follow status"
+            "{failure}. The outcome of the cutover is not known yet: see kvctl follow status"
         ))),
         _ => Err(failed(format!("{failure}. The source cluster continues"))),
     }

@@ -268,8 +268,9 @@ const FOLLOW_LONG: &str = "Controls a live migration or a standby (kvd --follow)
 
 const MIRROR_LONG: &str = "Replicates kvd to an etcd cluster with the same revisions, so that you can \
     switch back to etcd. Restore etcd from a snapshot of kvd first. --endpoints specifies kvd, and the \
-    argument specifies etcd.\n\n$ kvctl mirror run etcd-1:2379,etcd-2:2379,etcd-3:2379\n$ kvctl mirror \
-    go-back etcd-1:2379,etcd-2:2379,etcd-3:2379\n";
+    argument specifies etcd.\n\n\
+    $ kvctl mirror run etcd-1:2379,etcd-2:2379,etcd-3:2379\n\
+    $ kvctl mirror go-back etcd-1:2379,etcd-2:2379,etcd-3:2379\n";
 
 const HISTORY_LONG: &str = "Shows every change to a key since the last compaction, newest first.\n\n\
     $ kvctl history app/color\n$ kvctl history app/config --diff --limit=3\n";

@@ -21,8 +21,8 @@ use crate::print::Streams;
 /// Time for which a refused change is repeated. Members must have been connected for 5 s before one.
 const PATIENCE: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(250);
-const UNSTARTED: &str = "A replaced member has no name until it starts. `kvctl doctor` prints its flags again, so that you \
-     can start it.\n";
+const UNSTARTED: &str = "A replaced member has no name until it starts. `kvctl doctor` prints its \
+    flags again, so that you can start it.\n";
 
 pub(crate) async fn replace(
     globals: &Globals,
