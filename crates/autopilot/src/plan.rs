@@ -32,6 +32,8 @@ pub struct Member {
     pub caught_up_for: Option<Duration>,
     /// Number of entries of the leader's log that it lacks.
     pub lag: Option<u64>,
+    /// True if it is reachable, but reports that a write or sync does not return.
+    pub disk_hangs: bool,
 }
 
 impl Member {
@@ -48,9 +50,14 @@ impl Member {
         self.local || self.reachable_for.is_some()
     }
 
-    /// Returns true if it has started, answers, and lacks few entries.
+    /// Returns true if it can store entries, and so help to form a quorum.
+    fn is_working(&self) -> bool {
+        self.answers() && !self.disk_hangs
+    }
+
+    /// Returns true if it has started, works, and lacks few entries.
     pub fn is_healthy(&self) -> bool {
-        self.local || (!self.name.is_empty() && self.answers() && self.caught_up_for.is_some())
+        self.is_working() && (self.local || !self.name.is_empty() && self.caught_up_for.is_some())
     }
 
     /// Returns the time for which it has been healthy. For the leader that is forever.
@@ -315,6 +322,9 @@ fn learner(policy: &Policy, member: &Member) -> Option<Result<Action, String>> {
     if !member.answers() {
         return Some(Err("it does not answer".to_owned()));
     }
+    if member.disk_hangs {
+        return Some(Err("its disk hangs".to_owned()));
+    }
     if member.caught_up_for.is_none() {
         return Some(Err(match member.lag {
             Some(lag) => format!("it is {lag} log entries behind"),
@@ -371,7 +381,7 @@ fn check_removal(view: &View, member: &Member, least: usize) -> Result<(), Strin
     let mut healthy = 0;
     for other in stay {
         voters += 1;
-        healthy += usize::from(other.answers());
+        healthy += usize::from(other.is_working());
     }
     if voters < least.max(1) {
         return Err(format!(

@@ -264,6 +264,11 @@ impl Node {
         self.parts.context.peers.connected_since(id)
     }
 
+    /// Returns true if a peer is reachable and its disk does not hang, so that it can help to form a quorum.
+    pub fn is_working(&self, id: MemberId) -> bool {
+        self.parts.context.peers.is_working(id)
+    }
+
     /// Returns true if a peer responds to probes, but one of the other connections to it cannot be opened.
     pub fn has_blocked_connection(&self, id: MemberId) -> bool {
         self.parts.context.peer(id).is_some_and(|it| it.failures.is_any_blocked())

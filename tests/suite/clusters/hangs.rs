@@ -80,6 +80,18 @@ async fn a_follower_whose_log_hangs_is_not_ready_and_holds_back_no_purge() -> Re
     })
     .await?;
 
+    // The hung member is connected, but the other two are the only quorum.
+    wait::until("an unhealthy cluster", SOON, || async {
+        let status =
+            String::from_utf8(leader.kvctl(&["autopilot", "status", "-w", "json"])?.stdout)?;
+        ensure!(serde_json::from_str::<serde_json::Value>(&status)?["failure_tolerance"] == 0);
+        Ok(())
+    })
+    .await?;
+    let healthy = cluster.members[2].status().await?.header.unwrap_or_default().member_id;
+    let removal = leader.kvctl(&["member", "remove", &format!("{healthy:x}")])?;
+    ensure!(String::from_utf8_lossy(&removal.stderr).contains("unhealthy cluster"), "{removal:?}");
+
     std::fs::remove_file(&switches[1])?;
     until_readiness_is(hung, 200, "ok").await?;
     leader.put("after", "1").await?;

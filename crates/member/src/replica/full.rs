@@ -150,8 +150,8 @@ impl MemberContext {
     pub(crate) fn can_be_spared(&self) -> bool {
         let status = self.status();
         let others = status.voters.iter().filter(|id| **id != self.member_id);
-        let connected = others.filter(|id| self.node.connected_since(**id).is_some());
-        status.role != Role::Leader && connected.count() > status.voters.len() / 2
+        let working = others.filter(|id| self.node.is_working(**id));
+        status.role != Role::Leader && working.count() > status.voters.len() / 2
     }
 
     /// Proposes the NOSPACE alarm unless it is already active. `refused_bytes` is the size of the write that

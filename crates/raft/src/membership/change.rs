@@ -197,7 +197,7 @@ fn count_active_voters(context: &NodeContext, stored: &StoredMembership) -> usiz
         context.raft().metrics().borrow_watched().replication.clone().unwrap_or_default();
     let active = stored.voter_ids().filter(|id| {
         *id == context.options.member_id
-            || context.peers.is_connected(*id) && progress.get(id) >= Some(stored.log_id())
+            || context.peers.is_working(*id) && progress.get(id) >= Some(stored.log_id())
     });
     active.count()
 }

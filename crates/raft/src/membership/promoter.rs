@@ -60,12 +60,12 @@ impl Promoter {
         let pending = membership::pending(stored.membership());
         let matched = |id: &MemberId| progress.get(id).copied().flatten();
         let id =
-            pending.into_iter().max_by_key(|id| (context.peers.is_connected(*id), matched(id)))?;
+            pending.into_iter().max_by_key(|id| (context.peers.is_working(*id), matched(id)))?;
         let lag_max = context.options.election + context.peers.round_trip();
         self.commits.retain(|(at, _)| at.elapsed() <= lag_max);
         self.commits.push_back((Instant::now(), metrics.local_committed));
         let goal = self.commits[0].1.max(*stored.log_id());
-        let has_caught_up = matched(&id) >= goal && context.peers.is_connected(id);
+        let has_caught_up = matched(&id) >= goal && context.peers.is_working(id);
         let is_due = has_caught_up || !membership::next_vote_raises_quorum(stored.membership());
         is_due.then(|| (Arc::clone(stored), id))
     }

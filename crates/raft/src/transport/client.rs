@@ -174,6 +174,12 @@ impl Peers {
         self.connected_since(id).is_some()
     }
 
+    /// Returns true if a peer is reachable, and its last response to a probe reported no hung disk.
+    pub(crate) fn is_working(&self, id: MemberId) -> bool {
+        let report = self.by_id.lock().get(&id).and_then(|peer| peer.report());
+        self.is_connected(id) && !report.is_some_and(|report| report.disk_hangs)
+    }
+
     /// Returns the record of the votes and entries that the member `id` has acknowledged, or `None` for an
     /// unknown member.
     pub(crate) fn evidence(&self, id: MemberId) -> Option<Arc<Evidence>> {

@@ -122,7 +122,10 @@ pub(super) fn check_quorum(
     let view = View {
         members: &rules::counted(members, &member.status().learners, change),
         local_id: member.member_id,
-        connected_since: &|id| member.node.connected_since(id),
+        // A member whose disk hangs is connected, but acknowledges no entry.
+        connected_since: &|id| {
+            if member.node.is_working(id) { member.node.connected_since(id) } else { None }
+        },
     };
     if let Err(error) = view.check_quorum(change) {
         tracing::warn!(?change, %error, "refused a membership change that would endanger the quorum");
@@ -152,13 +155,15 @@ fn check_ready(member: &MemberContext, id: MemberId) -> Result<()> {
     let Some(matched) = member.node.matched_index(id) else {
         return Err(WireError::NotLeader.into());
     };
-    if rules::is_ready(matched, status.last_index) {
+    let disk_hangs = member.node.connected_since(id).is_some() && !member.node.is_working(id);
+    if rules::is_ready(matched, status.last_index) && !disk_hangs {
         return Ok(());
     }
     tracing::warn!(
         member = format!("{id:x}"),
         matched = matched.0,
         last = status.last_index.0,
+        disk_hangs,
         "rejecting promote learner: learner is not ready"
     );
     Err(WireError::LearnerNotReady.into())
